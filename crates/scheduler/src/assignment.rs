@@ -1,11 +1,25 @@
 //! The result of a choice.
 
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
-use crate::request::{Cached, EngineId};
+use crate::engine_set::EngineId;
+use crate::matches::Cached;
+
+/// What becomes of a request that does not wait, or no longer.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Decision {
+    /// Its engines are reserved.
+    Assigned(Assignment),
+    /// It is sheddable, and would have to wait long. Nothing of it is remembered.
+    Refused {
+        /// The time after which the engines will probably have less to do.
+        retry_after: Duration,
+    },
+}
 
 /// The engines that are reserved for a request.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Assignment {
     /// The engine that computes the prompt.
     pub prefill: Target,
@@ -17,12 +31,12 @@ pub struct Assignment {
     pub best_match: u32,
     /// Why the prompt goes to its engine.
     pub reason: Reason,
-    /// Seconds for which the request was held.
-    pub held: f64,
+    /// How long the request has waited in the queue.
+    pub waited: Duration,
 }
 
 /// A chosen engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Target {
     /// The engine.
     pub engine: EngineId,
@@ -33,7 +47,7 @@ pub struct Target {
 }
 
 /// Where a request is.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Placement {
     /// The engine that computes the prompt.
     pub prefill: EngineId,
@@ -41,6 +55,17 @@ pub struct Placement {
     pub decode: Option<EngineId>,
     /// The match at `prefill`.
     pub cached: Cached,
+}
+
+impl Placement {
+    pub(crate) fn engines(self) -> impl Iterator<Item = EngineId> {
+        [self.prefill].into_iter().chain(self.decode)
+    }
+
+    /// Returns the engine that generates the response.
+    pub(crate) fn responder(self) -> EngineId {
+        self.decode.unwrap_or(self.prefill)
+    }
 }
 
 impl Assignment {
@@ -72,7 +97,7 @@ impl Assignment {
 pub enum Reason {
     /// No engine has less to compute or load.
     BestMatch,
-    /// The engine with the best match has too much work, or too many conversations.
+    /// The engine with the best match has too much work or too many conversations, or the prefix deserves another copy.
     BestMatchBusy,
     /// The conversation's previous turn went there.
     SameConversation,
@@ -82,6 +107,8 @@ pub enum Reason {
     LeastLoaded,
     /// See [`Policy::Random`](crate::Policy::Random).
     Random,
+    /// See [`Policy::RoundRobin`](crate::Policy::RoundRobin).
+    RoundRobin,
     /// See [`Policy::LengthBuckets`](crate::Policy::LengthBuckets).
     LengthBucket,
 }

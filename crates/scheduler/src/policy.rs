@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use strum::VariantArray;
 
-/// How an engine is chosen. Only [`Policy::Cost`] holds requests.
+/// How an engine is chosen. Requests wait in the queue only with [`Policy::Cost`].
 #[derive(
     Debug,
     Clone,
@@ -24,6 +24,8 @@ pub enum Policy {
     Cost,
     /// Any engine, or any pair of a prefill-decode group. A baseline for measurements.
     Random,
+    /// Each engine in turn, or each pair of a prefill-decode group. A baseline for measurements.
+    RoundRobin,
     /// Each prefill-decode group gets a range of prompt lengths, in the order of the groups' names: the last one gets
     /// the longest prompts. Within the group, the cost decides.
     LengthBuckets,

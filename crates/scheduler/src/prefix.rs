@@ -1,32 +1,80 @@
 //! A small sample of a prompt's block hashes, to find the common beginning of two prompts.
 
-use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// Number of samples each time that the length doubles.
 const SAMPLES_PER_DOUBLING: usize = 64;
+/// Number of anchors each time that the length doubles.
+const ANCHORS_PER_DOUBLING: usize = 4;
 
 /// The beginning of a prompt. Common lengths are exact up to 128 blocks, and at most 1.6 % too short beyond. 100,000
 /// tokens take 4 KiB.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Prefix {
     samples: Arc<[u64]>,
     pub(crate) block_size: u32,
+    pub(crate) scope: u64,
+}
+
+/// One of a few fixed lengths at which prompts are looked up in tables.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Anchor {
+    pub(crate) tokens: u32,
+    /// Equal for prompts that begin with the same `tokens` tokens.
+    pub(crate) hash: u64,
 }
 
 impl Prefix {
-    /// Samples the cumulative hashes of a prompt's blocks. Prompts with different `scope`s have nothing in common.
+    /// Samples the cumulative hashes of a prompt's blocks. Prompts with different `namespace`s, such as those of two
+    /// adapters, have nothing in common.
     #[must_use]
-    pub fn new(hashes: &[u64], block_size: u32, scope: u64) -> Self {
-        let samples = (1..).map_while(|count| Some(hashes.get(blocks_of(count) - 1)? ^ scope));
+    pub fn new(hashes: &[u64], block_size: u32, namespace: u64) -> Self {
+        let samples = (1..).map_while(|count| Some(hashes.get(blocks_of(count) - 1)? ^ namespace));
         Self {
             samples: samples.collect(),
             block_size,
+            scope: 0,
         }
+    }
+
+    /// Sets the scope, such as a hash of a credential. A prompt in flight counts as cached only within its scope.
+    #[must_use]
+    pub fn with_scope(self, scope: u64) -> Self {
+        Self { scope, ..self }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
         self.samples.is_empty()
+    }
+
+    /// Returns the length that the samples cover.
+    pub(crate) fn tokens(&self) -> u32 {
+        self.tokens_of(self.samples.len())
+    }
+
+    /// Returns the tokens of a prompt that the index can show. Some engines announce a block only with the next token.
+    pub(crate) fn whole_blocks(&self, tokens: u32) -> u32 {
+        let block_size = self.block_size.max(1);
+        tokens.saturating_sub(1) / block_size * block_size
+    }
+
+    pub(crate) fn heap_bytes(&self) -> usize {
+        size_of_val(&*self.samples)
+    }
+
+    /// Returns the anchors, shortest first. They are at 1 to 8 blocks, then at 10, 12, 14, 16, 20, 24 and so on.
+    pub(crate) fn anchors(&self) -> impl Iterator<Item = Anchor> {
+        (1..).map_while(|number| {
+            let samples = samples_within(length_of(number, ANCHORS_PER_DOUBLING));
+            Some(Anchor {
+                hash: *self.samples.get(samples - 1)?,
+                tokens: self.tokens_of(samples),
+            })
+        })
+    }
+
+    fn tokens_of(&self, samples: usize) -> u32 {
+        (blocks_of(samples) as u32).saturating_mul(self.block_size)
     }
 
     /// Returns the length of the longest common beginning with any of `others` in tokens, but at least `known`. One
@@ -52,14 +100,19 @@ impl Prefix {
                 }
             }
         }
-        known.max((blocks_of(common) as u32).saturating_mul(self.block_size))
+        known.max(self.tokens_of(common))
     }
 }
 
 /// Returns the number of blocks that the first `samples` samples cover.
 fn blocks_of(samples: usize) -> usize {
-    let doublings = (samples / SAMPLES_PER_DOUBLING).saturating_sub(1);
-    (samples - doublings * SAMPLES_PER_DOUBLING) << doublings
+    length_of(samples, SAMPLES_PER_DOUBLING)
+}
+
+/// Returns the length after `steps` steps, if the size of a step doubles with the length.
+fn length_of(steps: usize, steps_per_doubling: usize) -> usize {
+    let doublings = (steps / steps_per_doubling).saturating_sub(1);
+    (steps - doublings * steps_per_doubling) << doublings
 }
 
 /// Returns the number of samples within the first `blocks` blocks.

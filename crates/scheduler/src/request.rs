@@ -1,45 +1,48 @@
-//! The input of a choice: a request, and the engines that can serve it.
+//! A request to schedule.
 
 use serde::{Deserialize, Serialize};
-use std::sync::Arc;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use std::time::Duration;
 
+use crate::engine_set::EngineId;
 use crate::policy::Policy;
 use crate::prefix::Prefix;
+
+/// How long a request may wait in the queue, unless its caller decides otherwise.
+pub const DEFAULT_QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Identifies a request. The caller chooses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct RequestId(pub u64);
 
-/// Identifies one data-parallel rank of an engine: one cache and one queue.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct EngineId(pub u64);
-
-impl EngineId {
-    /// Returns the id for a name and a rank. It is the same in every process.
-    #[must_use]
-    pub fn new(name: &str, dp_rank: u32) -> Self {
-        Self(xxh3_64_with_seed(name.as_bytes(), dp_rank.into()))
-    }
-}
+/// Identifies a flow: the requests that together get one fair share, such as those of one user.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
+)]
+pub struct FlowId(pub u64);
 
 /// A request to schedule.
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Request {
-    /// Length of the whole prompt in tokens. It may be an estimate.
+    /// Length of the whole prompt in tokens, or of all its prompts together. It may be an estimate.
     pub tokens: u32,
-    /// Length of the beginning that the index has answered for. With 0, the request is never held.
+    /// Length of the beginning that the index has answered for.
     pub known_tokens: u32,
-    /// That beginning, to compare it with other prompts in flight.
+    /// That beginning, to compare it with other prompts.
     pub prefix: Prefix,
+    /// The number of answers that the engine generates: prompts × choices. It counts as that many requests.
+    pub sequences: u32,
+    /// The most tokens of one answer, if the request has a limit.
+    pub max_output_tokens: Option<u32>,
     /// Equal for all turns of a conversation.
     pub conversation: Option<u64>,
     /// A hash of the LoRA adapter's name.
     pub adapter: Option<u64>,
-    /// Where the caller expects the rest of the prompt. Without it, that is the conversation's last engine.
+    /// Where the caller expects the rest of the prompt. The scheduler's own memory of the conversation outranks it.
     pub hint: Option<Hint>,
-    /// Seconds for which the request may be held.
-    pub max_hold: f64,
+    /// Its place in the queue.
+    pub precedence: Precedence,
+    /// How long it may wait in the queue. After that, it goes to its best engine.
+    pub queue_timeout: Duration,
     /// Whether the first token will be reported when it appears.
     pub is_streamed: bool,
     /// Whether a decode engine must get even a short prompt from a prefill engine.
@@ -50,8 +53,30 @@ pub struct Request {
     pub policy: Policy,
 }
 
+impl Default for Request {
+    /// Returns an empty request with one answer, which does not wait.
+    fn default() -> Self {
+        Self {
+            tokens: 0,
+            known_tokens: 0,
+            prefix: Prefix::default(),
+            sequences: 1,
+            max_output_tokens: None,
+            conversation: None,
+            adapter: None,
+            hint: None,
+            precedence: Precedence::default(),
+            queue_timeout: Duration::ZERO,
+            is_streamed: false,
+            always_split: false,
+            fallbacks: 0,
+            policy: Policy::default(),
+        }
+    }
+}
+
 impl Request {
-    /// Returns a streamed request whose whole prompt the index has answered for. It is not held.
+    /// Returns a streamed request whose whole prompt the index has answered for. It does not wait.
     #[must_use]
     pub fn matched(tokens: u32) -> Self {
         Self {
@@ -63,107 +88,26 @@ impl Request {
     }
 }
 
+/// Decides which of the waiting requests goes first. Higher numbers go first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Precedence {
+    /// Orders all requests. The operator gives it to a class of traffic.
+    pub priority: i32,
+    /// The flows of one priority get equal shares of the computed tokens.
+    pub flow: FlowId,
+    /// Orders the requests of one flow. The client gives it to a request.
+    pub request_priority: i64,
+    /// Whether `request_priority` also orders the requests of different flows.
+    pub crosses_flows: bool,
+    /// Whether the request is refused if it would have to wait long.
+    pub is_sheddable: bool,
+}
+
 /// A reason to prefer an engine that the index cannot give.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hint {
     /// The engine got this many leading tokens of the prompt before.
     Sent(EngineId, u32),
     /// The engine has nothing yet, but other schedulers will send the next turn there.
     Agreed(EngineId),
-}
-
-/// The part of a request that an engine handles.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr,
-)]
-#[strum(serialize_all = "snake_case")]
-pub enum Role {
-    /// All of it.
-    #[default]
-    Aggregate,
-    /// Computing the prompt.
-    Prefill,
-    /// Generating the response.
-    Decode,
-}
-
-impl Role {
-    /// Returns the role for a worker's or a pod's label. Unknown labels mean [`Role::Aggregate`].
-    #[must_use]
-    pub fn of_label(label: Option<&str>) -> Self {
-        match label {
-            Some("prefill" | "encode-prefill") => Self::Prefill,
-            Some("decode") => Self::Decode,
-            _ => Self::Aggregate,
-        }
-    }
-
-    /// Returns its label.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        self.into()
-    }
-}
-
-/// An engine that can serve a request.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Candidate {
-    /// The engine.
-    pub engine: EngineId,
-    /// Its role.
-    pub role: Role,
-    /// Its prefill-decode group. Engines without one form a group too.
-    pub group: Option<Arc<str>>,
-    /// Its match.
-    pub cached: Cached,
-}
-
-impl Candidate {
-    /// Returns an aggregate engine that has nothing cached.
-    #[must_use]
-    pub fn new(engine: EngineId) -> Self {
-        Self {
-            engine,
-            role: Role::Aggregate,
-            group: None,
-            cached: Cached::default(),
-        }
-    }
-}
-
-/// Lengths of a cached prefix in tokens. Each includes the faster tiers.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Cached {
-    /// On the GPU.
-    pub device: u32,
-    /// With the host's memory.
-    pub host: u32,
-    /// With disks and shared pools.
-    pub all: u32,
-}
-
-impl Cached {
-    /// Returns a prefix that is on the GPU.
-    #[must_use]
-    pub fn on_device(tokens: u32) -> Self {
-        Self {
-            device: tokens,
-            host: tokens,
-            all: tokens,
-        }
-    }
-
-    /// Returns half of each length, for a match that may be too long.
-    #[must_use]
-    pub fn halved(self) -> Self {
-        self.map(|tokens| tokens / 2)
-    }
-
-    pub(crate) fn map(self, change: impl Fn(u32) -> u32) -> Self {
-        Self {
-            device: change(self.device),
-            host: change(self.host),
-            all: change(self.all),
-        }
-    }
 }

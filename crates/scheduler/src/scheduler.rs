@@ -1,28 +1,36 @@
-//! The queue. An engine computes one long prompt at a time; the others wait here, where they can still go to any engine
-//! and short prompts can pass them.
+//! Joins the ledger, the estimate and the queue.
 
-use std::collections::BTreeSet;
 use std::fmt;
+use std::time::Duration;
 
-use crate::assignment::{Assignment, Placement, Reason};
-use crate::choice::Choice;
-use crate::cost::{is_long, work};
-use crate::engine::EngineLoad;
-use crate::filters::{LengthBuckets, keep_complete_groups, keep_random};
-use crate::fleet::{Ending, Fleet};
-use crate::policy::Policy;
-use crate::request::{Candidate, EngineId, Request, RequestId, Role};
+use crate::assignment::{Decision, Placement};
+use crate::candidates::Offer;
+use crate::choice::{Choice, OtherPolicies, Shortlister, Situation};
+use crate::engine_set::EngineId;
+use crate::estimate::{Estimator, duration};
+use crate::ledger::{Ledger, Origin, Output};
+use crate::matches::Cached;
+use crate::queue::{
+    Admission, PassCause, Patience, Pending, Plans, Queue, RequestSize, SHEDDING_WAIT,
+};
+use crate::reports::{Ending, EngineLoad, EngineReading, QueueLoad};
+use crate::request::{Request, RequestId};
+use crate::work::Work;
 
-/// Seconds for which a request may be held, unless its caller decides otherwise.
-pub const DEFAULT_MAX_HOLD: f64 = 30.0;
-/// Maximum number of held requests. Further ones go to their engines at once.
-pub const MAX_HELD: usize = 512;
-/// Number of routes that a held request keeps until its next refresh. Bounds the time of a pass.
-const KEPT_ROUTES: usize = 32;
-/// A request's place in the queue is its arrival plus this many seconds per work, up to a limit. Only requests that
-/// arrive within that time can pass it.
-const DELAY_PER_WORK: f64 = 0.0005;
-const MAX_DELAY: f64 = 60.0;
+/// Time between two updates of contexts, speeds and means.
+const AGEING_INTERVAL: Duration = Duration::from_secs(1);
+/// Number of waiting requests that one pass prices. Bounds its time, however long the queue is.
+const PASS_LENGTH: usize = 128;
+/// Limits of the time after which a refused request should be sent again.
+const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
+const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
+/// The most sequences of one request. Keeps sums from overflowing.
+const MAX_SEQUENCES: u32 = 16_384;
+/// More tokens each second than any engine generates for one sequence. Bounds what a caller can claim.
+const MAX_TOKENS_PER_SECOND: f64 = 5000.0;
+
+/// The decisions of one call of [`Scheduler::dispatch`].
+type Decisions = Vec<(RequestId, Result<Decision, NoEngine>)>;
 
 /// None of a request's candidates can generate a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -36,238 +44,430 @@ impl fmt::Display for NoEngine {
 
 impl std::error::Error for NoEngine {}
 
-/// The requests in flight and the held requests of a fleet. Calls about unknown requests do nothing.
+/// The engines of one model, their requests in flight, and the requests that wait for them.
+///
+/// Calls about unknown requests and engines do nothing.
 #[derive(Debug, Default)]
 pub struct Scheduler {
-    fleet: Fleet,
-    /// Sorted by `place` at the start of each pass.
-    queue: Vec<Waiting>,
-    buckets: LengthBuckets,
+    ledger: Ledger,
+    estimator: Estimator,
+    queue: Queue,
+    shortlister: Shortlister,
+    other_policies: OtherPolicies,
+    aged_at: Duration,
 }
 
-#[derive(Debug)]
-struct Waiting {
-    id: RequestId,
-    request: Request,
-    candidates: Vec<Candidate>,
-    arrived: f64,
-    place: f64,
-    /// Its best engine in the last pass, and the tokens to compute there.
-    planned: Option<(EngineId, u32)>,
-}
-
-impl Waiting {
-    fn set_candidates(&mut self, candidates: Vec<Candidate>) {
-        let best = candidates
-            .iter()
-            .map(|it| it.cached)
-            .max_by_key(|cached| cached.all)
-            .unwrap_or_default();
-        self.place = self.arrived + MAX_DELAY.min(DELAY_PER_WORK * work(self.request.tokens, best));
-        self.candidates = candidates;
+/// Engines.
+impl Scheduler {
+    /// Adds an engine, and returns its number. The number of a removed engine is used again after ten minutes at the
+    /// earliest.
+    pub fn add_engine(&mut self, now: Duration) -> EngineId {
+        let engine = self.ledger.add_engine(now);
+        self.estimator.add_engine(engine);
+        engine
     }
 
-    fn may_wait(&self, now: f64) -> bool {
-        let request = &self.request;
-        request.policy == Policy::Cost
-            && request.known_tokens > 0
-            && now < self.arrived + request.max_hold
+    /// Removes an engine. No request goes there any more, whatever its offer says. Its requests stay until they end.
+    pub fn remove_engine(&mut self, now: Duration, engine: EngineId) {
+        self.ledger.remove_engine(now, engine);
     }
 
-    fn best_assignment(&mut self, fleet: &Fleet) -> Assignment {
-        let choice = Choice::new(fleet, &self.request, &mut self.candidates);
-        let routes = choice.best_routes(self.request.fallbacks.saturating_add(1));
-        let (best, others) = routes
-            .split_first()
-            .expect("an engine that can decode is on a route");
-        let assignment = choice.assignment(*best, others);
-        match self.request.policy {
-            Policy::Cost => assignment,
-            Policy::Random => Assignment {
-                reason: Reason::Random,
-                ..assignment
-            },
-            Policy::LengthBuckets => Assignment {
-                reason: Reason::LengthBucket,
-                ..assignment
-            },
-        }
+    /// Sets whether an engine takes new requests. An engine that sleeps does not, for example. Unlike an exclusion in
+    /// an offer, this also applies to the requests that wait already.
+    pub fn set_available(&mut self, engine: EngineId, is_available: bool) {
+        self.ledger.set_available(engine, is_available);
     }
 
-    fn keep_best_candidates(&mut self, fleet: &Fleet) {
-        if self.candidates.len() > 2 * KEPT_ROUTES {
-            let routes =
-                Choice::new(fleet, &self.request, &mut self.candidates).best_routes(KEPT_ROUTES);
-            let kept = BTreeSet::from_iter(
-                routes
-                    .iter()
-                    .flat_map(|it| it.decode.into_iter().chain([it.prefill])),
-            );
-            self.candidates = kept
-                .into_iter()
-                .map(|position| self.candidates[position].clone())
-                .collect();
-        }
+    /// Sets the capacity of an engine's KV cache. An engine without one is never full of KV.
+    pub fn set_cache_tokens(&mut self, engine: EngineId, tokens: Option<u64>) {
+        self.ledger.set_cache_tokens(engine, tokens);
     }
-}
 
-fn can_decode(candidates: &[Candidate]) -> bool {
-    candidates
-        .iter()
-        .any(|candidate| candidate.role != Role::Prefill)
+    /// Forgets an engine's limits and conversations, because it has restarted.
+    pub fn record_restart(&mut self, now: Duration, engine: EngineId) {
+        self.ledger.restart_engine(now, engine);
+    }
+
+    /// Records the metrics of an engine with these ranks. Call it about once a second, and only with numbers that the
+    /// engine has really published: they correct the ledger.
+    ///
+    /// Requests that the scheduler does not know count as load, and no request waits for such an engine. Requests that
+    /// the engine does not know stop counting after two readings.
+    pub fn record_reading(&mut self, now: Duration, ranks: &[EngineId], reading: EngineReading) {
+        self.ledger.record_reading(now, ranks, reading);
+    }
 }
 
 /// Choosing.
 impl Scheduler {
-    /// Adds a request to the queue; call [`dispatch`](Self::dispatch) next. Cancels a request with the same id.
+    /// Decides about a new request, or puts it into the queue and returns `None`. Cancels a request with the same id.
+    ///
+    /// A waiting request needs no new matches, because the ledger knows the prompts that were sent meanwhile. The call
+    /// takes a few nanoseconds for each candidate, and does not depend on the length of the queue.
     ///
     /// # Errors
-    /// Returns an error if there is no candidate, or only prefill engines.
+    /// Returns an error if no candidate is left, or only prefill engines.
     pub fn submit(
         &mut self,
-        now: f64,
+        now: Duration,
         id: RequestId,
-        mut request: Request,
-        mut candidates: Vec<Candidate>,
-    ) -> Result<(), NoEngine> {
-        if !can_decode(&candidates) {
-            return Err(NoEngine);
-        }
+        request: Request,
+        offer: Offer,
+    ) -> Result<Option<Decision>, NoEngine> {
         self.finish(now, id, Ending::Cancelled);
-        if request.always_split {
-            keep_complete_groups(&mut candidates);
+        let mut pending = Pending {
+            id,
+            request: with_bounds(request),
+            offer,
+            arrived: now,
+        };
+        self.other_policies.narrow(&self.ledger, &mut pending)?;
+        self.queue.record_arrival(now, pending.request.precedence);
+        self.absorb_changes(now);
+        let patience = self.queue.patience(now, &pending);
+        let choice = Choice::new(self.situation(now, self.queue.plans(), patience), &pending)?;
+        if pending.request.precedence.is_sheddable && choice.expected_wait > SHEDDING_WAIT {
+            return Ok(Some(refusal(&choice)));
         }
-        match request.policy {
-            Policy::Cost => {}
-            Policy::Random => keep_random(id, &mut candidates),
-            Policy::LengthBuckets => {
-                self.buckets
-                    .keep_group(&self.fleet, request.tokens, &mut candidates);
+        let tokens = self.expected_tokens(&pending.request, &choice);
+        if choice.must_wait && self.queue.check_memory(&pending) {
+            let least_work = Work::of_prompt(
+                pending.request.tokens,
+                Cached::on_device(choice.matches.best),
+            );
+            let prefill_time = duration(self.estimator.speeds.usual_seconds(least_work));
+            self.queue.insert(
+                pending,
+                RequestSize {
+                    prefill_time,
+                    tokens,
+                },
+                choice.plan,
+            );
+            return Ok(None);
+        }
+        self.queue.charge(pending.request.precedence, tokens);
+        Ok(Some(self.reserve(now, pending, choice, tokens)))
+    }
+
+    /// Returns the waiting requests that wait no longer. Call it after each batch of other calls.
+    ///
+    /// It does nothing unless an engine has changed or a request's time is over. The error means that all engines of a
+    /// request have gone.
+    pub fn dispatch(&mut self, now: Duration) -> Vec<(RequestId, Result<Decision, NoEngine>)> {
+        let mut decisions = Vec::new();
+        self.absorb_changes(now);
+        if let Some(cause) = self.queue.begin_pass(now) {
+            self.pass(now, cause, &mut decisions);
+        }
+        while let Some(id) = self.queue.overdue(now) {
+            self.end_wait(now, id, &mut decisions);
+        }
+        decisions
+    }
+
+    /// Lets time pass: ends prefills that make no progress, and updates the estimates. Call it at least once a second,
+    /// and every 50 ms while requests wait. O(engines).
+    pub fn tick(&mut self, now: Duration) {
+        let speeds = &self.estimator.speeds;
+        let expected = |engine, work| speeds.expected_time(engine, work);
+        let longest = |engine, work| speeds.longest_time(engine, work);
+        self.ledger.expire_prefills(now, expected, longest);
+        let elapsed = now.saturating_sub(self.aged_at);
+        if elapsed < AGEING_INTERVAL {
+            return;
+        }
+        self.aged_at = now;
+        let oldest_match = self.queue.age(now).unwrap_or(now);
+        self.ledger.age(now, oldest_match);
+        self.estimator
+            .age(&self.ledger, elapsed, self.queue.load().requests);
+    }
+}
+
+/// The steps of `submit` and `dispatch`.
+impl Scheduler {
+    /// Tells the queue and the shortlist which engines have changed.
+    fn absorb_changes(&mut self, now: Duration) {
+        let changed = self.ledger.take_changed();
+        for id in changed.iter() {
+            let admission = Admission::of(now, id, self.ledger.engine(id), &self.estimator.speeds);
+            self.queue.record_change(id, admission);
+        }
+        self.shortlister
+            .update(&self.ledger, &self.estimator, &changed);
+    }
+
+    fn situation<'a>(
+        &'a self,
+        now: Duration,
+        ahead: &'a Plans,
+        patience: Patience,
+    ) -> Situation<'a> {
+        Situation {
+            now,
+            ledger: &self.ledger,
+            estimator: &self.estimator,
+            shortlister: &self.shortlister,
+            queue: &self.queue,
+            ahead,
+            patience,
+        }
+    }
+
+    /// Prices the first waiting requests in their order, and assigns those whose best engine takes them.
+    fn pass(&mut self, now: Duration, mut cause: PassCause, decisions: &mut Decisions) {
+        let mut ahead = Plans::default();
+        let mut still_waiting = 0;
+        loop {
+            let front = self.queue.front(PASS_LENGTH);
+            let Some(unseen) = front
+                .get(still_waiting..)
+                .filter(|unseen| !unseen.is_empty())
+            else {
+                return;
+            };
+            for &id in unseen {
+                let Some(pending) = self.queue.get(id) else {
+                    continue;
+                };
+                let patience = self.queue.patience(now, pending);
+                let choice = match Choice::new(self.situation(now, &ahead, patience), pending) {
+                    Ok(choice) if choice.must_wait => {
+                        ahead.add(choice.plan);
+                        self.queue.set_plan(id, choice.plan);
+                        still_waiting += 1;
+                        continue;
+                    }
+                    choice => choice,
+                };
+                let engines = Vec::from_iter(
+                    choice
+                        .iter()
+                        .flat_map(|choice| choice.assignment.placement().engines()),
+                );
+                self.take_from_queue(now, id, choice, decisions);
+                if let PassCause::Opened(opened) = &mut cause {
+                    let closed = engines
+                        .into_iter()
+                        .filter(|engine| self.queue.admission(*engine).is_closed());
+                    closed.for_each(|engine| opened.remove(engine));
+                    if opened.is_empty() {
+                        return;
+                    }
+                }
             }
         }
-        if self.queue.len() >= MAX_HELD {
-            request.max_hold = 0.0;
+    }
+
+    /// Decides about a request whose time is over.
+    fn end_wait(&mut self, now: Duration, id: RequestId, decisions: &mut Decisions) {
+        let Some(pending) = self.queue.get(id) else {
+            return;
+        };
+        let precedence = pending.request.precedence;
+        if precedence.is_sheddable {
+            let choice = self.choose_now(now, id);
+            self.queue.remove(id);
+            decisions.push((id, choice.map(|choice| refusal(&choice))));
+            return;
         }
-        let mut waiting = Waiting {
+        // It passes the whole queue. So that other flows keep their share, they may send as much.
+        let mut allowance = self.queue.planned_tokens(id);
+        for first in self.queue.front(PASS_LENGTH) {
+            let is_rival = self
+                .queue
+                .get(first)
+                .is_some_and(|other| other.request.precedence != precedence);
+            if !is_rival || allowance == 0 {
+                break;
+            }
+            allowance = allowance.saturating_sub(self.queue.planned_tokens(first).max(1));
+            self.take_from_queue(now, first, self.choose_now(now, first), decisions);
+        }
+        self.take_from_queue(now, id, self.choose_now(now, id), decisions);
+    }
+
+    /// Prices a waiting request as one that cannot wait.
+    fn choose_now(&self, now: Duration, id: RequestId) -> Result<Choice, NoEngine> {
+        let pending = self.queue.get(id).ok_or(NoEngine)?;
+        Choice::new(
+            self.situation(now, self.queue.plans(), Patience::None),
+            pending,
+        )
+    }
+
+    fn take_from_queue(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        choice: Result<Choice, NoEngine>,
+        decisions: &mut Decisions,
+    ) {
+        let mut tokens = 0;
+        if let (Some(pending), Ok(choice)) = (self.queue.get(id), &choice) {
+            tokens = self.expected_tokens(&pending.request, choice);
+            self.queue.charge(pending.request.precedence, tokens);
+        }
+        if let Some(pending) = self.queue.remove(id) {
+            decisions.push((
+                id,
+                choice.map(|choice| self.reserve(now, pending, choice, tokens)),
+            ));
+            self.absorb_changes(now);
+        }
+    }
+
+    /// Returns the tokens that an engine will compute for a request: the rest of its prompt, and its answers.
+    fn expected_tokens(&self, request: &Request, choice: &Choice) -> u64 {
+        let answers = f64::from(request.sequences) * self.estimator.traffic.answer_of(request);
+        choice.plan.load.tokens + answers as u64
+    }
+
+    fn reserve(
+        &mut self,
+        now: Duration,
+        pending: Pending,
+        choice: Choice,
+        charge: u64,
+    ) -> Decision {
+        let Pending {
             id,
             request,
-            candidates: Vec::new(),
-            arrived: now,
-            place: now,
-            planned: None,
-        };
-        waiting.set_candidates(candidates);
-        self.queue.push(waiting);
-        Ok(())
+            arrived,
+            ..
+        } = pending;
+        let placement = choice.assignment.placement();
+        self.estimator
+            .record_choice(&self.ledger, &request, placement, choice.matches);
+        self.shortlister
+            .record_prompt(&self.ledger, &request, placement.prefill);
+        self.ledger.reserve(
+            now,
+            id,
+            request,
+            placement,
+            Origin::Scheduled { arrived, charge },
+        );
+        Decision::Assigned(choice.assignment)
     }
+}
 
-    /// Gives a held request new matches. Call it a few times a second. Ignores candidates of which none can decode.
-    pub fn refresh(&mut self, id: RequestId, mut candidates: Vec<Candidate>) {
-        if let Some(waiting) = self.queue.iter_mut().find(|waiting| waiting.id == id)
-            && can_decode(&candidates)
-        {
-            if waiting.request.always_split {
-                keep_complete_groups(&mut candidates);
-            }
-            waiting.set_candidates(candidates);
-            waiting.keep_best_candidates(&self.fleet);
-        }
+fn with_bounds(request: Request) -> Request {
+    Request {
+        sequences: request.sequences.clamp(1, MAX_SEQUENCES),
+        ..request
     }
+}
 
-    /// Reserves engines for the requests that need not wait, and returns them. Call it after all other changes.
-    /// O(candidates of new requests + held requests).
-    pub fn dispatch(&mut self, now: f64) -> Vec<(RequestId, Assignment)> {
-        self.queue
-            .sort_by(|one, other| one.place.total_cmp(&other.place));
-        let mut assigned = Vec::new();
-        for mut waiting in std::mem::take(&mut self.queue) {
-            let assignment = waiting.best_assignment(&self.fleet);
-            let tokens = waiting.request.tokens;
-            let target = assignment.prefill;
-            let engine = self.fleet.engine_mut(target.engine);
-            if waiting.may_wait(now) && is_long(tokens, target.cached) && engine.is_busy(now) {
-                engine.planned += work(tokens, target.cached);
-                waiting.planned = Some((target.engine, tokens - target.cached.all));
-                waiting.keep_best_candidates(&self.fleet);
-                self.queue.push(waiting);
-            } else {
-                self.fleet
-                    .reserve(now, waiting.id, waiting.request, assignment.placement());
-                assigned.push((
-                    waiting.id,
-                    Assignment {
-                        held: now - waiting.arrived,
-                        ..assignment
-                    },
-                ));
-            }
-        }
-        for (engine, _) in self.queue.iter().filter_map(|waiting| waiting.planned) {
-            self.fleet.engine_mut(engine).planned = 0.0;
-        }
-        assigned
+fn refusal(choice: &Choice) -> Decision {
+    Decision::Refused {
+        retry_after: choice.expected_wait.clamp(MIN_RETRY_AFTER, MAX_RETRY_AFTER),
     }
 }
 
 /// Reports.
 impl Scheduler {
     /// Records a request that was placed without this scheduler, or moves a known one to other engines.
-    pub fn announce(&mut self, now: f64, id: RequestId, request: Request, placement: Placement) {
-        let engines = |placement: Placement| (placement.prefill, placement.decode);
-        if self.fleet.placement(id).map(engines) != Some(engines(placement)) {
-            self.queue.retain(|waiting| waiting.id != id);
-            let request = self
-                .fleet
-                .release(now, id, Ending::Cancelled)
-                .unwrap_or(request);
-            self.fleet.reserve(now, id, request, placement);
+    pub fn announce(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        request: Request,
+        placement: Placement,
+    ) {
+        let placement = Placement {
+            decode: placement
+                .decode
+                .filter(|decode| *decode != placement.prefill),
+            ..placement
+        };
+        let is_valid = placement.engines().all(|engine| self.ledger.exists(engine));
+        let is_unchanged = self
+            .placement(id)
+            .is_some_and(|known| known.engines().eq(placement.engines()));
+        if !is_valid || is_unchanged {
+            return;
         }
+        let (request, origin) = match self.ledger.release(now, id, Ending::Cancelled) {
+            Some(flight) if flight.discounted_by.is_none() => (flight.request, flight.origin),
+            _ => (with_bounds(request), Origin::Announced),
+        };
+        self.queue.remove(id);
+
+        self.ledger.reserve(now, id, request, placement, origin);
     }
 
     /// Records how many tokens of a prompt the index shows on its engine's device. The prefill ends with the last block.
     /// Returns false when further calls are of no use.
     pub fn record_cached(
         &mut self,
-        now: f64,
+        now: Duration,
         id: RequestId,
         engine: EngineId,
         tokens: u32,
     ) -> bool {
-        self.fleet.engine_mut(engine).record_cached(now, id, tokens)
+        let progress = self.ledger.record_cached(now, id, engine, tokens);
+        if progress.is_complete {
+            self.end_prefill(now, id);
+        }
+        progress.expects_more
     }
 
     /// Records that a prompt has just been computed. Releases the prefill engine of a pair.
-    pub fn end_prefill(&mut self, now: f64, id: RequestId) {
-        self.fleet.end_prefill(now, id);
-    }
-
-    /// Ends a request that is held or in flight.
-    pub fn finish(&mut self, now: f64, id: RequestId, ending: Ending) {
-        if self.fleet.release(now, id, ending).is_none() {
-            self.queue.retain(|waiting| waiting.id != id);
+    pub fn end_prefill(&mut self, now: Duration, id: RequestId) {
+        let speeds = &mut self.estimator.speeds;
+        if let Some((engine, sample)) = self.ledger.end_prefill(now, id, speeds.max_sample()) {
+            speeds.record_prefill(engine, sample);
         }
     }
 
-    /// Records the numbers of requests in the metrics of an engine with these ranks. Those that the scheduler does not
-    /// know count as load, and turn holding off for that engine.
-    pub fn record_metrics(&mut self, now: f64, ranks: &[EngineId], waiting: u64, running: u64) {
-        self.fleet.record_metrics(now, ranks, waiting, running);
+    /// Records the tokens that a request has generated so far, in all its answers. Call it about once a second for a
+    /// stream, and just before [`finish`](Self::finish) if the number is known.
+    pub fn record_output(&mut self, now: Duration, id: RequestId, tokens: u32) {
+        let Some(flight) = self.ledger.flight(id) else {
+            return;
+        };
+        let seconds = 1.0 + now.saturating_sub(flight.reserved_at).as_secs_f64();
+        let plausible = MAX_TOKENS_PER_SECOND * seconds * f64::from(flight.request.sequences);
+        let output = Output {
+            tokens: tokens.min(plausible as u32),
+            at: now,
+        };
+        if output.tokens <= flight.output.map_or(0, |before| before.tokens) {
+            return;
+        }
+        if flight.arrival().is_some() {
+            self.estimator.record_output(&self.ledger, flight, output);
+        }
+        self.ledger.record_output(id, output);
     }
 
-    /// Sets the capacity of one engine's cache. Contexts far below it then hardly count.
-    pub fn set_cache_tokens(&mut self, tokens: u64) {
-        self.fleet.cache_tokens = tokens;
-    }
-
-    /// Forgets the history of the engines that have no request, unless `keep` returns true. O(engines).
-    pub fn retain_engines(&mut self, keep: impl Fn(EngineId) -> bool) {
-        self.fleet.retain_engines(keep);
-    }
-
-    /// Lets time pass: ends prefills that make no progress, and ages contexts. Call it at least once a second.
-    /// O(engines).
-    pub fn tick(&mut self, now: f64) {
-        self.fleet.tick(now);
+    /// Ends a request that waits or is in flight.
+    pub fn finish(&mut self, now: Duration, id: RequestId, ending: Ending) {
+        let Some(flight) = self.ledger.release(now, id, ending) else {
+            self.queue.remove(id);
+            return;
+        };
+        let Origin::Scheduled { charge, .. } = flight.origin else {
+            return;
+        };
+        let computed = match (ending, flight.arrival()) {
+            (Ending::Served, Some(arrived)) => {
+                let prompt = flight
+                    .request
+                    .tokens
+                    .saturating_sub(flight.placement.cached.all);
+                let answers = self
+                    .estimator
+                    .record_end(now, &self.ledger, &flight, arrived);
+                answers.map_or(charge, |answers| u64::from(prompt) + answers as u64)
+            }
+            (Ending::Cancelled | Ending::Failed, _) => 0,
+            _ => charge,
+        };
+        self.queue
+            .settle(flight.request.precedence, charge, computed);
     }
 }
 
@@ -276,34 +476,58 @@ impl Scheduler {
     /// Returns where a request in flight is.
     #[must_use]
     pub fn placement(&self, id: RequestId) -> Option<Placement> {
-        self.fleet.placement(id)
+        Some(self.ledger.flight(id)?.placement)
     }
 
-    /// Returns the held requests, each with the tokens that it has to compute.
-    pub fn held(&self) -> impl ExactSizeIterator<Item = (RequestId, u32)> {
-        self.queue
-            .iter()
-            .map(|waiting| (waiting.id, waiting.planned.map_or(0, |(_, tokens)| tokens)))
-    }
-
-    /// Returns the load of an engine. O(its prefills + held requests).
+    /// Returns true if a request is reserved, but its engine's metrics show that it is not there.
     #[must_use]
-    pub fn load(&self, engine: EngineId) -> EngineLoad {
-        let planned = self.queue.iter().filter_map(|waiting| waiting.planned);
-        self.fleet
-            .engine(engine)
-            .load(planned.filter(|(planned, _)| *planned == engine).count())
+    pub fn is_discounted(&self, id: RequestId) -> bool {
+        let flight = self.ledger.flight(id);
+        flight.is_some_and(|flight| flight.discounted_by.is_some())
     }
 
-    /// Returns the number of engines that have load or recent history.
+    /// Returns the state of the queue. O(1).
     #[must_use]
-    pub fn engine_count(&self) -> usize {
-        self.fleet.engine_count()
+    pub fn queue_load(&self) -> QueueLoad {
+        self.queue.load()
+    }
+
+    /// Returns the state of an engine. O(1).
+    #[must_use]
+    pub fn load(&self, id: EngineId) -> EngineLoad {
+        if !self.ledger.exists(id) {
+            return EngineLoad {
+                slowness: 1.0,
+                ..EngineLoad::default()
+            };
+        }
+        let engine = self.ledger.engine(id);
+        let speeds = &self.estimator.speeds;
+        EngineLoad {
+            requests: engine.request_count(),
+            waiting_requests: self.queue.plans().at(id).requests,
+            discounted_requests: engine.discounted_requests(),
+            other_requests: engine.other_sequences().ceil() as u64,
+            backlog_tokens: self.estimator.backlog_tokens(engine),
+            backlog: speeds.expected_time(id, self.estimator.backlog(engine)),
+            context_tokens: engine.context as u64,
+            places: engine.place_limit(),
+            occupancy: engine.occupancy(),
+            slowness: speeds.slowness(id),
+        }
+    }
+
+    /// Returns the time that the usual engine needs to compute a prompt of which nothing is cached.
+    #[must_use]
+    pub fn prefill_time(&self, tokens: u32) -> Duration {
+        let speeds = &self.estimator.speeds;
+        let work = Work::of_prompt(tokens, Cached::default());
+        duration(speeds.overhead() + speeds.usual_seconds(work))
     }
 
     /// Returns the number of prefills so far that have expired without progress.
     #[must_use]
     pub fn stalled_prefills(&self) -> u64 {
-        self.fleet.stalled_prefills
+        self.ledger.stalled_prefills
     }
 }

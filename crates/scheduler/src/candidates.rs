@@ -1,0 +1,121 @@
+//! The engines that may serve a request.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use crate::engine_set::{EngineId, EngineSet};
+use crate::matches::Matches;
+use crate::role::Role;
+
+/// The engines that may serve one request, and how much of its prompt they have.
+#[derive(Debug, Clone, Default)]
+pub struct Offer {
+    /// The engines. Many requests share this value.
+    pub candidates: Arc<Candidates>,
+    /// The candidates that this request must not use.
+    pub excluded: EngineSet,
+    /// What the index shows. It may name engines that are no candidates.
+    pub matches: Matches,
+}
+
+/// An engine that may serve requests.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Candidate {
+    /// The engine.
+    pub engine: EngineId,
+    /// Its role. A decode engine whose group has no prefill engine serves whole requests.
+    pub role: Role,
+    /// Its prefill-decode group. Engines without one form a group too.
+    pub group: Option<Arc<str>>,
+}
+
+impl Candidate {
+    /// Returns an aggregate engine.
+    #[must_use]
+    pub fn new(engine: EngineId) -> Self {
+        Self {
+            engine,
+            role: Role::Aggregate,
+            group: None,
+        }
+    }
+}
+
+/// A set of candidates, sorted by role and group.
+///
+/// Collecting one takes O(engines × log groups), so keep it for as long as the fleet stays the same. An engine that is
+/// listed twice counts as it was listed first.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Candidates {
+    all: EngineSet,
+    pub(crate) prefill: EngineSet,
+    pub(crate) decode: EngineSet,
+    /// The engines of each group, in the order of the groups' names.
+    pub(crate) groups: Vec<Vec<EngineId>>,
+    /// The position in `groups`, by engine.
+    group_numbers: Vec<u32>,
+}
+
+impl Candidates {
+    /// Returns all engines.
+    #[must_use]
+    pub fn engines(&self) -> &EngineSet {
+        &self.all
+    }
+
+    /// Returns the engines with the role [`Role::Prefill`].
+    #[must_use]
+    pub fn prefill_engines(&self) -> &EngineSet {
+        &self.prefill
+    }
+
+    /// Returns the memory that it has allocated.
+    #[must_use]
+    pub fn heap_bytes(&self) -> usize {
+        let sets = self.all.heap_bytes() + self.prefill.heap_bytes() + self.decode.heap_bytes();
+        let groups = self.groups.len() * size_of::<Vec<EngineId>>();
+        sets + groups + (self.all.len() + self.group_numbers.len()) * size_of::<u32>()
+    }
+
+    /// Returns the engines of a candidate's group.
+    pub(crate) fn group_of(&self, engine: EngineId) -> &[EngineId] {
+        &self.groups[self.group_number(engine)]
+    }
+
+    pub(crate) fn group_number(&self, engine: EngineId) -> usize {
+        self.group_numbers[engine.index()] as usize
+    }
+}
+
+impl FromIterator<Candidate> for Candidates {
+    fn from_iter<I: IntoIterator<Item = Candidate>>(listed: I) -> Self {
+        let mut candidates = Self::default();
+        let mut groups = BTreeMap::<_, Vec<_>>::new();
+        for Candidate {
+            engine,
+            role,
+            group,
+        } in listed
+        {
+            if candidates.all.contains(engine) {
+                continue;
+            }
+            candidates.all.insert(engine);
+            match role {
+                Role::Aggregate => {}
+                Role::Prefill => candidates.prefill.insert(engine),
+                Role::Decode => candidates.decode.insert(engine),
+            }
+            groups.entry(group).or_default().push(engine);
+        }
+        candidates.groups = groups.into_values().collect();
+        let highest = candidates.all.iter().last();
+        candidates.group_numbers = vec![0; highest.map_or(0, |engine| engine.index() + 1)];
+        for (group, number) in candidates.groups.iter().zip(0..) {
+            for engine in group {
+                candidates.group_numbers[engine.index()] = number;
+            }
+        }
+        candidates
+    }
+}

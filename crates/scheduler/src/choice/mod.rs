@@ -1,0 +1,569 @@
+//! Chooses the cheapest way to serve one request: one engine, or a prefill engine and a decode engine of one group.
+
+mod other_policies;
+mod shortlist;
+mod usable;
+
+use std::cmp::Ordering;
+use std::time::Duration;
+
+use crate::assignment::{Assignment, Reason, Target};
+use crate::engine_set::{EngineId, EngineSet};
+use crate::estimate::{
+    AnswerJob, Batch, Cost, CostModel, Estimator, FleetMeans, MatchRange, PromptJob,
+    TEMPLATE_BLOCKS, duration,
+};
+use crate::ledger::{Ledger, Turn};
+use crate::matches::Cached;
+use crate::policy::Policy;
+use crate::queue::{Patience, Pending, Plan, PlannedLoad, Plans, Queue};
+use crate::request::Hint;
+use crate::role::Role;
+use crate::scheduler::NoEngine;
+use crate::work::{TRANSFER_SHARE, Work};
+pub(crate) use other_policies::OtherPolicies;
+pub(crate) use shortlist::Shortlister;
+use shortlist::{SHORTLIST, sample_of};
+use usable::Usable;
+
+/// A decode engine may compute this many tokens itself. A second engine's step and the handshake cost about as much.
+const SPLIT_TOKENS: u32 = 256;
+/// Number of decode engines on a shortlist: of the whole fleet, and of each group with a prefill engine on it.
+const LISTED_DECODERS: usize = 4;
+/// The share of an earlier turn that counts as cached without a match. The rest allows for eviction and a changed end.
+const SENT_SHARE: f64 = 0.875;
+/// The share of a prompt that counts as cached at the engine on which schedulers without a node agree.
+const AGREED_SHARE: f64 = 0.5;
+
+/// The state in which a request is priced.
+#[derive(Clone, Copy)]
+pub(crate) struct Situation<'a> {
+    pub(crate) now: Duration,
+    pub(crate) ledger: &'a Ledger,
+    pub(crate) estimator: &'a Estimator,
+    pub(crate) shortlister: &'a Shortlister,
+    pub(crate) queue: &'a Queue,
+    /// The plans of the requests that are ahead in the queue.
+    pub(crate) ahead: &'a Plans,
+    pub(crate) patience: Patience,
+}
+
+/// The best way to serve a request now.
+#[derive(Debug)]
+pub(crate) struct Choice {
+    pub(crate) assignment: Assignment,
+    /// Whether the request should wait for these engines in the queue.
+    pub(crate) must_wait: bool,
+    /// The expected time until the engines begin it.
+    pub(crate) expected_wait: Duration,
+    pub(crate) plan: Plan,
+    pub(crate) matches: MatchRange,
+}
+
+/// An engine that gets an exact price.
+#[derive(Debug, Clone, Copy)]
+struct Bidder {
+    engine: EngineId,
+    /// A decode engine without a prefill engine counts as an aggregate one.
+    role: Role,
+    /// Its match, with prompts in flight and the previous turn.
+    cached: Cached,
+    /// The match that the cost assumes. It is longer at an agreed engine.
+    assumed: Cached,
+    /// Set if a hint has made `assumed` longer.
+    hinted: Option<Reason>,
+}
+
+/// One engine or a pair, as positions among the bidders.
+#[derive(Debug, Clone, Copy)]
+struct Route {
+    prefill: usize,
+    decode: Option<usize>,
+    cost: Cost,
+    must_wait: bool,
+    /// Of equal engines, the least recently chosen one wins.
+    last_chosen: u64,
+}
+
+impl Route {
+    fn compare(&self, other: &Self) -> Ordering {
+        let age = |route: &Self| (route.last_chosen, route.prefill);
+        self.cost
+            .total
+            .total_cmp(&other.cost.total)
+            .then_with(|| age(self).cmp(&age(other)))
+    }
+}
+
+/// The candidates of one request, at one moment.
+struct Chooser<'a> {
+    situation: Situation<'a>,
+    pending: &'a Pending,
+    last_turn: Option<Turn>,
+    /// For the engines that compute prompts, and for the decode engines of pairs.
+    costs: CostModel<'a>,
+    decode_costs: CostModel<'a>,
+    bidders: Vec<Bidder>,
+    /// Length of the prefix that counts as cached everywhere, because it deserves another copy.
+    popular_tokens: u32,
+}
+
+impl Choice {
+    /// Prices a request. A few nanoseconds for each candidate, and about 100 for each of at most 32 of them.
+    pub(crate) fn new(situation: Situation<'_>, pending: &Pending) -> Result<Self, NoEngine> {
+        let Situation {
+            ledger, estimator, ..
+        } = situation;
+        let usable = Usable::new(
+            &pending.offer,
+            ledger.available(),
+            pending.request.always_split,
+        )?;
+        let computing = usable.computing();
+        let means = FleetMeans::of(ledger, &sample_of(&computing));
+        let decode_means = FleetMeans::of(ledger, &sample_of(&usable.decode));
+        let mut chooser = Chooser {
+            situation,
+            pending,
+            last_turn: ledger.last_turn(&pending.request),
+            costs: CostModel::new(ledger, estimator, means),
+            decode_costs: CostModel::new(ledger, estimator, decode_means),
+            bidders: Vec::new(),
+            popular_tokens: 0,
+        };
+        // While the fleet is idle, a copy would only be a miss.
+        let may_copy = means.sequences > 0.0;
+        let is_large = computing.len() + usable.decode.len() > SHORTLIST;
+        let listed = if is_large {
+            if may_copy {
+                chooser.find_popular_prefix(&computing);
+            }
+            chooser.shortlist(&usable, &computing)
+        } else {
+            computing.union(&usable.decode)
+        };
+        chooser.bidders = listed
+            .iter()
+            .map(|engine| chooser.bidder(engine, &usable))
+            .collect();
+        if may_copy {
+            chooser.find_popular_prefix(&computing);
+        }
+        chooser.apply_hint();
+        let routes = chooser.best_routes(pending.request.fallbacks.saturating_add(1));
+        let (best, others) = routes.split_first().ok_or(NoEngine)?;
+        Ok(chooser.describe(*best, others))
+    }
+}
+
+/// The engines and their matches.
+impl Chooser<'_> {
+    /// The scheduler's own memory wins, because it has seen the turns of all replicas.
+    fn hint(&self) -> Option<Hint> {
+        let remembered = self
+            .last_turn
+            .map(|turn| Hint::Sent(turn.engine, turn.tokens));
+        remembered.or(self.pending.request.hint)
+    }
+
+    fn shortlist(&self, usable: &Usable, computing: &EngineSet) -> EngineSet {
+        let Pending { request, offer, .. } = self.pending;
+        let shortlister = self.situation.shortlister;
+        let cheapest = |engines: &EngineSet, count| {
+            shortlister.cheapest(engines, count, &offer.matches, |cached| {
+                self.usual_work(cached)
+            })
+        };
+        let mut listed = EngineSet::from_iter(cheapest(computing, SHORTLIST));
+        // The best match gets a price even if its engine is busy, so that the choice can say why it lost.
+        let groups = offer
+            .matches
+            .groups()
+            .filter(|(_, engines)| engines.intersects(computing));
+        if let Some((_, engines)) = groups.max_by_key(|(cached, _)| cached.all) {
+            listed.extend(engines.intersection(computing).first());
+        }
+        listed.extend(shortlister.last_engines_of(request));
+        if let Some(Hint::Sent(engine, _) | Hint::Agreed(engine)) = self.hint()
+            && self.situation.ledger.exists(engine)
+        {
+            listed.insert(engine);
+        }
+        if usable.decode.is_empty() {
+            return listed.intersection(computing);
+        }
+        listed.extend(cheapest(&usable.decode, LISTED_DECODERS));
+        let mut without_decoder = listed.intersection(&usable.prefill);
+        while let Some(prefill) = without_decoder.first() {
+            let group = EngineSet::from_iter(offer.candidates.group_of(prefill).iter().copied());
+            listed.extend(cheapest(
+                &group.intersection(&usable.decode),
+                LISTED_DECODERS,
+            ));
+            without_decoder = without_decoder.difference(&group);
+        }
+        listed.intersection(&computing.union(&usable.decode))
+    }
+
+    fn bidder(&self, engine: EngineId, usable: &Usable) -> Bidder {
+        let Pending {
+            request,
+            offer,
+            arrived,
+            ..
+        } = self.pending;
+        let role = if usable.prefill.contains(engine) {
+            Role::Prefill
+        } else if usable.decode.contains(engine) {
+            Role::Decode
+        } else {
+            Role::Aggregate
+        };
+        let recent_prompts = &self.situation.ledger.engine(engine).recent_prompts;
+        let cached =
+            recent_prompts.extend_match(&request.prefix, *arrived, offer.matches.of(engine));
+        let cached = cached.map(|tokens| tokens.min(request.tokens));
+        Bidder {
+            engine,
+            role,
+            cached,
+            assumed: cached,
+            hinted: None,
+        }
+    }
+
+    fn computing_bidders(&self) -> impl Iterator<Item = &Bidder> + Clone {
+        self.bidders
+            .iter()
+            .filter(|bidder| bidder.role != Role::Decode)
+    }
+
+    fn find_popular_prefix(&mut self, computing: &EngineSet) {
+        let Pending { request, offer, .. } = self.pending;
+        let groups = offer.matches.groups();
+        let indexed = Vec::from_iter(
+            groups.map(|(cached, group)| (cached.all, group.intersection(computing).len())),
+        );
+        let holders = |tokens: u32| {
+            let in_index = indexed
+                .iter()
+                .filter(|(length, _)| *length >= tokens)
+                .map(|(_, count)| count);
+            let with_prompts_in_flight = self
+                .computing_bidders()
+                .filter(|bidder| bidder.cached.all >= tokens);
+            with_prompts_in_flight.count().max(in_index.sum())
+        };
+        let popularity = &self.situation.estimator.popularity;
+        self.popular_tokens = popularity.tokens_to_copy(&request.prefix, computing.len(), holders);
+    }
+
+    /// Estimates the part of the prompt that the index has not answered for. The engine must have the part before it.
+    fn apply_hint(&mut self) {
+        let Some(hint) = self.hint() else {
+            return;
+        };
+        let request = &self.pending.request;
+        let longest = self.match_range().best;
+        let unknown_of = |tokens: u32| {
+            f64::from(
+                tokens
+                    .min(request.tokens)
+                    .saturating_sub(request.known_tokens.max(longest)),
+            )
+        };
+        let (engine, extra, reason) = match hint {
+            Hint::Sent(engine, sent) => (
+                engine,
+                SENT_SHARE * unknown_of(sent),
+                Reason::SameConversation,
+            ),
+            Hint::Agreed(engine) => (
+                engine,
+                AGREED_SHARE * unknown_of(request.tokens),
+                Reason::ConversationHash,
+            ),
+        };
+        let least =
+            longest.saturating_sub(TEMPLATE_BLOCKS.saturating_mul(request.prefix.block_size));
+        let Some(bidder) = self
+            .bidders
+            .iter_mut()
+            .find(|bidder| bidder.engine == engine)
+        else {
+            return;
+        };
+        if extra < 1.0 || bidder.cached.all < least {
+            return;
+        }
+        bidder.assumed = bidder
+            .cached
+            .map(|tokens| request.tokens.min(tokens.saturating_add(extra as u32)));
+        bidder.hinted = Some(reason);
+        if reason == Reason::SameConversation {
+            bidder.cached = bidder.assumed;
+        }
+    }
+
+    fn match_range(&self) -> MatchRange {
+        let lengths = self.computing_bidders().map(|bidder| bidder.cached.all);
+        MatchRange {
+            worst: lengths.clone().min().unwrap_or(0),
+            best: lengths.max().unwrap_or(0),
+        }
+    }
+}
+
+/// The costs.
+impl Chooser<'_> {
+    /// Returns the `count` cheapest routes, best first.
+    fn best_routes(&self, count: usize) -> Vec<Route> {
+        let positions = 0..self.bidders.len();
+        let decoders = positions
+            .clone()
+            .filter(|position| self.bidders[*position].role == Role::Decode);
+        let mut decoders = Vec::from_iter(decoders.map(|position| self.second_half(position)));
+        decoders.sort_unstable_by(Route::compare);
+        let mut routes =
+            Vec::from_iter(positions.filter_map(|position| self.route_from(position, &decoders)));
+        if count < routes.len() {
+            routes.select_nth_unstable_by(count - 1, Route::compare);
+            routes.truncate(count);
+        }
+        routes.sort_unstable_by(Route::compare);
+        routes
+    }
+
+    /// Returns the route on which this bidder computes the prompt, if there is one. `decoders` are sorted.
+    fn route_from(&self, position: usize, decoders: &[Route]) -> Option<Route> {
+        let Pending { request, offer, .. } = self.pending;
+        let bidder = &self.bidders[position];
+        match bidder.role {
+            Role::Aggregate => Some(self.whole_route(position, &self.costs)),
+            Role::Decode => {
+                let is_short = request.tokens.saturating_sub(bidder.assumed.device) <= SPLIT_TOKENS;
+                (is_short && !request.always_split)
+                    .then(|| self.whole_route(position, &self.decode_costs))
+            }
+            Role::Prefill => {
+                let group_of =
+                    |position: usize| offer.candidates.group_number(self.bidders[position].engine);
+                let decoder = decoders
+                    .iter()
+                    .find(|decoder| group_of(decoder.prefill) == group_of(position))?;
+                let first_half = self.first_half(position, &self.costs);
+                Some(Route {
+                    decode: Some(decoder.prefill),
+                    cost: first_half.cost + decoder.cost,
+                    must_wait: first_half.must_wait || decoder.must_wait,
+                    ..first_half
+                })
+            }
+        }
+    }
+
+    fn whole_route(&self, position: usize, costs: &CostModel<'_>) -> Route {
+        let route = self.first_half(position, costs);
+        Route {
+            cost: route.cost + self.answer_cost(self.bidders[position].engine, costs),
+            ..route
+        }
+    }
+
+    /// Prices the computing of the prompt.
+    fn first_half(&self, position: usize, costs: &CostModel<'_>) -> Route {
+        let Situation {
+            estimator,
+            queue,
+            ahead,
+            patience,
+            ..
+        } = self.situation;
+        let request = &self.pending.request;
+        let bidder = &self.bidders[position];
+        let engine = bidder.engine;
+        let real_work = estimator
+            .speeds
+            .seconds(engine, Work::of_prompt(request.tokens, bidder.cached));
+        let must_wait = queue.admission(engine).delays_prompt(patience, real_work);
+        let job = PromptJob {
+            usual_work: self.usual_work(bidder.assumed),
+            queued_ahead: if must_wait {
+                ahead.at(engine).work
+            } else {
+                Work::default()
+            },
+            own_context: self.own_context(bidder),
+        };
+        Route {
+            prefill: position,
+            decode: None,
+            cost: costs.of_prompt(engine, job) + costs.of_engine(engine, request.adapter),
+            must_wait,
+            last_chosen: self.situation.ledger.engine(engine).last_chosen,
+        }
+    }
+
+    /// Prices the moving of a computed prompt to a decode engine, and its answer there.
+    fn second_half(&self, position: usize) -> Route {
+        let Situation {
+            ledger,
+            estimator,
+            queue,
+            patience,
+            ..
+        } = self.situation;
+        let request = &self.pending.request;
+        let Bidder {
+            engine, assumed, ..
+        } = self.bidders[position];
+        let moved = TRANSFER_SHARE * f64::from(request.tokens.saturating_sub(assumed.device));
+        let transfer = estimator
+            .speeds
+            .usual_seconds(Work::of_tokens(f64::from(SPLIT_TOKENS) + moved));
+        let costs = &self.decode_costs;
+        Route {
+            prefill: position,
+            decode: None,
+            cost: Cost::fixed(transfer)
+                + self.answer_cost(engine, costs)
+                + costs.of_engine(engine, request.adapter),
+            must_wait: queue.admission(engine).delays_answer(patience),
+            last_chosen: ledger.engine(engine).last_chosen,
+        }
+    }
+
+    fn answer_cost(&self, engine: EngineId, costs: &CostModel<'_>) -> Cost {
+        let Situation {
+            estimator,
+            queue,
+            ahead,
+            patience,
+            ..
+        } = self.situation;
+        let request = &self.pending.request;
+        let must_wait = queue.admission(engine).delays_answer(patience);
+        let planned = if must_wait {
+            ahead.at(engine)
+        } else {
+            PlannedLoad::default()
+        };
+        let job = AnswerJob {
+            prompt_tokens: request.tokens,
+            prefix: &request.prefix,
+            sequences: request.sequences.into(),
+            answer_tokens: estimator.traffic.answer_of(request),
+            queued_ahead: Batch {
+                sequences: planned.sequences as f64,
+                tokens: planned.tokens as f64,
+            },
+        };
+        costs.of_answer(engine, job)
+    }
+
+    /// Returns the seconds of work at the usual engine that the cost counts for a match.
+    fn usual_work(&self, cached: Cached) -> f64 {
+        let cached = cached.map(|tokens| tokens.max(self.popular_tokens));
+        let work = Work::of_prompt(self.pending.request.tokens, cached);
+        self.situation.estimator.speeds.usual_seconds(work)
+    }
+
+    /// Returns the part of an engine's context that is this conversation, which does not crowd itself.
+    fn own_context(&self, bidder: &Bidder) -> Option<f64> {
+        let request = &self.pending.request;
+        match (request.conversation, self.last_turn) {
+            (_, Some(turn)) if turn.engine == bidder.engine => {
+                Some(self.situation.ledger.context_of(turn))
+            }
+            (Some(_), _) => Some(0.0),
+            // Schedulers that share no state have different contexts, and must still agree.
+            (None, _) if request.known_tokens == 0 => None,
+            (None, _) => Some(bidder.cached.all.into()),
+        }
+    }
+}
+
+/// The result.
+impl Chooser<'_> {
+    /// `others` are the next best routes.
+    fn describe(&self, route: Route, others: &[Route]) -> Choice {
+        let request = &self.pending.request;
+        let chosen = &self.bidders[route.prefill];
+        let is_fallback = |other: &&Route| route.decode.is_none() && other.decode.is_none();
+        let fallbacks = others
+            .iter()
+            .filter(is_fallback)
+            .map(|other| self.bidders[other.prefill].engine);
+        let assignment = Assignment {
+            prefill: self.target(route.prefill),
+            decode: route.decode.map(|position| self.target(position)),
+            fallbacks: fallbacks.collect(),
+            best_match: self.best_match(),
+            reason: self.reason(chosen),
+            waited: self.situation.now.saturating_sub(self.pending.arrived),
+        };
+        let load = PlannedLoad {
+            requests: 1,
+            sequences: request.sequences.into(),
+            tokens: request.tokens.saturating_sub(chosen.cached.all).into(),
+            work: Work::of_prompt(request.tokens, chosen.cached),
+        };
+        Choice {
+            assignment,
+            must_wait: route.must_wait,
+            expected_wait: duration(route.cost.wait),
+            plan: Plan {
+                engine: chosen.engine,
+                load,
+            },
+            matches: self.match_range(),
+        }
+    }
+
+    fn target(&self, position: usize) -> Target {
+        let Situation {
+            ledger, estimator, ..
+        } = self.situation;
+        let Bidder { engine, cached, .. } = self.bidders[position];
+        Target {
+            engine,
+            cached,
+            backlog_tokens: estimator.backlog_tokens(ledger.engine(engine)),
+        }
+    }
+
+    /// Returns the longest match of any candidate, also of one that is not on the shortlist.
+    fn best_match(&self) -> u32 {
+        let Pending { request, offer, .. } = self.pending;
+        let allowed = offer.candidates.engines().difference(&offer.excluded);
+        let groups = offer
+            .matches
+            .groups()
+            .filter(|(_, engines)| engines.intersects(&allowed));
+        let indexed = groups.map(|(cached, _)| cached.all.min(request.tokens));
+        let priced = self.bidders.iter().map(|bidder| bidder.cached.all);
+        indexed.chain(priced).max().unwrap_or(0)
+    }
+
+    fn reason(&self, chosen: &Bidder) -> Reason {
+        let request = &self.pending.request;
+        let work_at = |bidder: &Bidder| Work::of_prompt(request.tokens, bidder.cached).tokens;
+        match request.policy {
+            Policy::Random => Reason::Random,
+            Policy::RoundRobin => Reason::RoundRobin,
+            Policy::LengthBuckets => Reason::LengthBucket,
+            Policy::Cost
+                if self
+                    .computing_bidders()
+                    .any(|other| work_at(other) < work_at(chosen)) =>
+            {
+                Reason::BestMatchBusy
+            }
+            Policy::Cost => match chosen.hinted {
+                Some(reason) => reason,
+                None if chosen.cached.all > 0 => Reason::BestMatch,
+                None => Reason::LeastLoaded,
+            },
+        }
+    }
+}

@@ -1,0 +1,229 @@
+//! Finds the few engines of a large fleet that are worth an exact price.
+//!
+//! The cost is nearly linear in a prompt's work. So each engine has a *rough cost*, `fixed + per_work × work`, which is
+//! computed again only when the engine changes. A scan of these takes a few nanoseconds for each engine.
+//!
+//! The rough cost sees neither prompts in flight nor adapters. A table from their hashes to engines finds those.
+
+use foldhash::HashMap;
+use std::cmp::Ordering;
+
+use crate::engine_set::{EngineId, EngineSet};
+use crate::estimate::{AnswerJob, Batch, CostModel, Estimator, FleetMeans, PromptJob};
+use crate::ledger::Ledger;
+use crate::matches::{Cached, Matches};
+use crate::prefix::Prefix;
+use crate::request::Request;
+
+/// Up to this many engines, all get an exact price. It is also the length of a shortlist.
+pub(super) const SHORTLIST: usize = 32;
+/// The table of anchors has at least this many of the last entries, and at most twice as many: about 2,000 prompts.
+const GENERATION: usize = 50_000;
+/// Number of engines that a prompt's longest known anchors add to a shortlist.
+const ENGINES_BY_ANCHOR: usize = 4;
+
+#[derive(Debug, Default)]
+pub(crate) struct Shortlister {
+    /// By engine.
+    rough_costs: Vec<RoughCost>,
+    /// The engines whose rough cost is out of date.
+    stale: EngineSet,
+    /// By the hash of an anchor or of an adapter: the engine that got it last.
+    recent_anchors: HashMap<u64, EngineId>,
+    older_anchors: HashMap<u64, EngineId>,
+}
+
+/// In seconds.
+#[derive(Debug, Clone, Copy, Default)]
+struct RoughCost {
+    fixed: f32,
+    per_work: f32,
+    last_chosen: u64,
+}
+
+/// An engine in a scan. Of equal ones, the least recently chosen is the better.
+#[derive(Debug, Clone, Copy)]
+struct Ranked {
+    cost: f32,
+    last_chosen: u64,
+    engine: EngineId,
+}
+
+impl Ranked {
+    fn compare(&self, other: &Self) -> Ordering {
+        let age = |ranked: &Self| (ranked.last_chosen, ranked.engine);
+        self.cost
+            .total_cmp(&other.cost)
+            .then_with(|| age(self).cmp(&age(other)))
+    }
+}
+
+/// The best engines of a scan so far.
+struct BestEngines {
+    count: usize,
+    /// Unsorted, and up to twice as many as needed.
+    found: Vec<Ranked>,
+    /// An engine that is no better than this one is not among the best.
+    bar: Ranked,
+}
+
+impl BestEngines {
+    fn new(count: usize) -> Self {
+        Self {
+            count,
+            found: Vec::with_capacity(2 * count),
+            bar: Ranked {
+                cost: f32::INFINITY,
+                last_chosen: u64::MAX,
+                engine: EngineId(u32::MAX),
+            },
+        }
+    }
+
+    #[inline]
+    fn offer(&mut self, ranked: Ranked) {
+        let bar = &self.bar;
+        if ranked.cost > bar.cost
+            || (ranked.cost == bar.cost && ranked.last_chosen >= bar.last_chosen)
+        {
+            return;
+        }
+        self.found.push(ranked);
+        if self.found.len() == 2 * self.count {
+            self.drop_worse();
+        }
+    }
+
+    fn drop_worse(&mut self) {
+        if self.found.len() > self.count {
+            self.bar = *self
+                .found
+                .select_nth_unstable_by(self.count, Ranked::compare)
+                .1;
+            self.found.truncate(self.count);
+        }
+    }
+
+    fn into_engines(mut self) -> Vec<EngineId> {
+        self.drop_worse();
+        self.found.iter().map(|ranked| ranked.engine).collect()
+    }
+}
+
+impl Shortlister {
+    /// Computes the rough costs that are out of date, if the fleet is large enough to need them.
+    pub(crate) fn update(&mut self, ledger: &Ledger, estimator: &Estimator, changed: &EngineSet) {
+        if changed.is_empty() {
+            return;
+        }
+        self.stale = self.stale.union(changed);
+        if !is_large(ledger) {
+            return;
+        }
+        let means = FleetMeans::of(ledger, &sample_of(ledger.available()));
+        let model = CostModel::new(ledger, estimator, means);
+        let usual_answer = AnswerJob {
+            prompt_tokens: estimator.traffic.computed_tokens.get() as u32,
+            prefix: &Prefix::default(),
+            sequences: 1.0,
+            answer_tokens: estimator.traffic.usual_answer(),
+            queued_ahead: Batch::default(),
+        };
+        let prompt_of = |usual_work| PromptJob {
+            usual_work,
+            own_context: Some(0.0),
+            ..PromptJob::default()
+        };
+        for engine in std::mem::take(&mut self.stale).iter() {
+            let no_work = model.of_prompt(engine, prompt_of(0.0));
+            let one_second = model.of_prompt(engine, prompt_of(1.0));
+            let fixed =
+                no_work + model.of_answer(engine, usual_answer) + model.of_engine(engine, None);
+            let count = self.rough_costs.len().max(engine.index() + 1);
+            self.rough_costs.resize(count, RoughCost::default());
+            self.rough_costs[engine.index()] = RoughCost {
+                fixed: fixed.total as f32,
+                per_work: (one_second.total - no_work.total) as f32,
+                last_chosen: ledger.engine(engine).last_chosen,
+            };
+        }
+    }
+
+    /// Records that an engine gets a prompt.
+    pub(crate) fn record_prompt(&mut self, ledger: &Ledger, request: &Request, engine: EngineId) {
+        if !is_large(ledger) {
+            return;
+        }
+        if self.recent_anchors.len() >= GENERATION {
+            std::mem::swap(&mut self.recent_anchors, &mut self.older_anchors);
+            self.recent_anchors.clear();
+        }
+        let anchors = request.prefix.anchors().map(|anchor| anchor.hash);
+        let hashes = anchors.chain(request.adapter);
+        self.recent_anchors
+            .extend(hashes.map(|hash| (hash, engine)));
+    }
+
+    /// Returns the engines that last got the longest beginnings of a prompt, and its adapter.
+    pub(super) fn last_engines_of(&self, request: &Request) -> Vec<EngineId> {
+        let engine_of = |hash| {
+            self.recent_anchors
+                .get(&hash)
+                .or_else(|| self.older_anchors.get(&hash))
+        };
+        let mut engines = Vec::from_iter(
+            request
+                .prefix
+                .anchors()
+                .map_while(|anchor| engine_of(anchor.hash).copied()),
+        );
+        engines.dedup();
+        let mut engines = engines.split_off(engines.len().saturating_sub(ENGINES_BY_ANCHOR));
+        engines.extend(request.adapter.and_then(engine_of));
+        engines
+    }
+
+    /// Returns the `count` engines with the lowest rough cost. `work_of` gives the usual seconds of work for a match.
+    pub(super) fn cheapest(
+        &self,
+        engines: &EngineSet,
+        count: usize,
+        matches: &Matches,
+        work_of: impl Fn(Cached) -> f64,
+    ) -> Vec<EngineId> {
+        let mut best = BestEngines::new(count);
+        let mut unmatched = engines.clone();
+        for (cached, group) in matches.groups() {
+            self.scan(&unmatched.intersection(group), work_of(cached), &mut best);
+            unmatched = unmatched.difference(group);
+        }
+        self.scan(&unmatched, work_of(Cached::default()), &mut best);
+        best.into_engines()
+    }
+
+    fn scan(&self, engines: &EngineSet, work: f64, best: &mut BestEngines) {
+        let work = work as f32;
+        engines.iter().for_each(|engine| {
+            let rough = self.rough_costs[engine.index()];
+            best.offer(Ranked {
+                cost: rough.fixed + rough.per_work * work,
+                last_chosen: rough.last_chosen,
+                engine,
+            });
+        });
+    }
+}
+
+fn is_large(ledger: &Ledger) -> bool {
+    ledger.available().len() > SHORTLIST
+}
+
+/// Returns all engines of a small set, and an evenly spaced sample of a large one.
+pub(super) fn sample_of(engines: &EngineSet) -> Vec<EngineId> {
+    // An odd step does not keep hitting the same rank of engines that have 2, 4 or 8.
+    let step = match engines.len().div_ceil(SHORTLIST) {
+        0 | 1 => 1,
+        step => step | 1,
+    };
+    engines.every(step)
+}

@@ -1,0 +1,72 @@
+//! Sorts the engines that a request may use by what they can do for it.
+
+use crate::candidates::{Candidates, Offer};
+use crate::engine_set::EngineSet;
+use crate::scheduler::NoEngine;
+
+#[derive(Debug, Default)]
+pub(super) struct Usable {
+    /// Engines that serve whole requests: aggregate ones, and decode engines without a prefill engine.
+    pub(super) whole: EngineSet,
+    /// The two halves of the groups that have both.
+    pub(super) prefill: EngineSet,
+    pub(super) decode: EngineSet,
+}
+
+impl Usable {
+    /// With `always_split`, a decode engine without a prefill engine is used only if no other engine can decode.
+    pub(super) fn new(
+        offer: &Offer,
+        available: &EngineSet,
+        always_split: bool,
+    ) -> Result<Self, NoEngine> {
+        let candidates = &*offer.candidates;
+        let all = candidates
+            .engines()
+            .intersection(available)
+            .difference(&offer.excluded);
+        let prefill = all.intersection(&candidates.prefill);
+        let decode = all.intersection(&candidates.decode);
+        let paired_decode = with_partner(candidates, &decode, &prefill);
+        let mut whole = all.difference(&prefill).difference(&paired_decode);
+        if whole.is_empty() && paired_decode.is_empty() {
+            return Err(NoEngine);
+        }
+        if always_split {
+            let aggregate = whole.difference(&decode);
+            if !aggregate.is_empty() || !paired_decode.is_empty() {
+                whole = aggregate;
+            }
+        }
+        Ok(Self {
+            whole,
+            prefill: with_partner(candidates, &prefill, &decode),
+            decode: paired_decode,
+        })
+    }
+
+    /// Returns the engines that compute long prompts.
+    pub(super) fn computing(&self) -> EngineSet {
+        self.whole.union(&self.prefill)
+    }
+
+    /// Returns the engines that generate responses.
+    pub(super) fn responding(&self) -> EngineSet {
+        self.whole.union(&self.decode)
+    }
+}
+
+/// Returns those of `engines` whose group has one of `partners`.
+fn with_partner(candidates: &Candidates, engines: &EngineSet, partners: &EngineSet) -> EngineSet {
+    if engines.is_empty() || partners.is_empty() {
+        return EngineSet::default();
+    }
+    let mut has_partner = vec![false; candidates.groups.len()];
+    for partner in partners.iter() {
+        has_partner[candidates.group_number(partner)] = true;
+    }
+    engines
+        .iter()
+        .filter(|engine| has_partner[candidates.group_number(*engine)])
+        .collect()
+}

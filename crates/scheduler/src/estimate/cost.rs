@@ -1,0 +1,229 @@
+//! The cost of a request at an engine, in seconds: the delay that it suffers, plus the delay that it causes.
+//!
+//! ```text
+//! cost = place + backlog + work                          its own first token
+//!      + usual work × (waiting + weight × fill)          later prompts, and the blocks that it evicts
+//!      + first ÷ whole × (answer + work × decoding)      its answer, and the answers that it stalls
+//!      + first × sequences ÷ (1 + mean sequences)        balance, for what the estimates miss
+//! ```
+//!
+//! `docs/scheduling.md` works through an example, and decision 0051 shows what each term gains.
+
+use super::Estimator;
+use super::speeds::Batch;
+use crate::engine_set::EngineId;
+use crate::ledger::{Engine, Ledger};
+use crate::prefix::Prefix;
+use crate::work::Work;
+
+/// Weight of a prompt's work at an engine whose cache is as full as the fleet's mean.
+const FILL_WEIGHT: f64 = 0.5;
+/// Additional weight if prompts are nearly all earlier turns, as agents' are. An eviction then costs a whole history.
+const HISTORY_WEIGHT: f64 = 2.5;
+/// The power of the history's share. It keeps that weight small for chats, whose share is about a half.
+const HISTORY_POWER: i32 = 4;
+/// The most that a cache counts as fuller than the mean.
+const MAX_FILL: f64 = 4.0;
+/// The mean context counts as at least this share of a cache. Less evicts nothing.
+const MIN_MEAN_FILL: f64 = 0.125;
+/// Capacity in tokens of a cache if no engine has told its own: a small one.
+const DEFAULT_CACHE_TOKENS: f64 = 32_768.0;
+/// Weight of the wait for a place when the whole fleet is full. A shorter queue then only passes the wait on.
+const SATURATED_WEIGHT: f64 = 0.15;
+/// Seconds for loading an adapter into the GPU.
+const ADAPTER_SECONDS: f64 = 0.1;
+
+/// What the costs of one choice have in common.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CostModel<'a> {
+    ledger: &'a Ledger,
+    estimator: &'a Estimator,
+    means: FleetMeans,
+}
+
+/// Means over the engines that a request may use.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FleetMeans {
+    pub(crate) sequences: f64,
+    cache_tokens: f64,
+    /// Context ÷ capacity.
+    fill: f64,
+    /// Whether one more request for each engine would fill the fleet.
+    is_saturated: bool,
+}
+
+impl FleetMeans {
+    pub(crate) fn of(ledger: &Ledger, engines: &[EngineId]) -> Self {
+        let engines = || engines.iter().map(|id| ledger.engine(*id));
+        let mean_of = |value: fn(&Engine) -> f64| mean(engines().map(value)).unwrap_or(0.0);
+        let capacities = engines().filter_map(|engine| Some(engine.cache_tokens? as f64));
+        let cache_tokens = mean(capacities).unwrap_or(DEFAULT_CACHE_TOKENS);
+        Self {
+            sequences: mean_of(Engine::sequences),
+            cache_tokens,
+            fill: MIN_MEAN_FILL.max(mean_of(|engine| engine.context) / cache_tokens),
+            is_saturated: mean_of(|engine| engine.place_use(1.0).max(engine.memory_use(0.0))) > 1.0,
+        }
+    }
+}
+
+fn mean(values: impl Iterator<Item = f64>) -> Option<f64> {
+    let mut sum = 0.0;
+    let mut count = 0.0;
+    for value in values {
+        sum += value;
+        count += 1.0;
+    }
+    (count > 0.0).then(|| sum / count)
+}
+
+/// Computing a prompt at one engine.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct PromptJob {
+    /// Seconds of work at the usual engine.
+    pub(crate) usual_work: f64,
+    /// The work of the waiting requests that will go to the engine first.
+    pub(crate) queued_ahead: Work,
+    /// The part of the engine's context that is this conversation. `None` if contexts must not count.
+    pub(crate) own_context: Option<f64>,
+}
+
+/// Generating the answers of a request at one engine.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct AnswerJob<'a> {
+    pub(crate) prompt_tokens: u32,
+    pub(crate) prefix: &'a Prefix,
+    pub(crate) sequences: f64,
+    /// Expected tokens of each answer.
+    pub(crate) answer_tokens: f64,
+    /// The waiting requests that will go to the engine first.
+    pub(crate) queued_ahead: Batch,
+}
+
+/// Seconds.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Cost {
+    /// The expected time until the engine begins the request.
+    pub(crate) wait: f64,
+    pub(crate) total: f64,
+}
+
+impl Cost {
+    /// Returns a cost that is no wait.
+    pub(crate) fn fixed(seconds: f64) -> Self {
+        Self {
+            wait: 0.0,
+            total: seconds,
+        }
+    }
+}
+
+impl std::ops::Add for Cost {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            wait: self.wait + other.wait,
+            total: self.total + other.total,
+        }
+    }
+}
+
+impl<'a> CostModel<'a> {
+    pub(crate) fn new(ledger: &'a Ledger, estimator: &'a Estimator, means: FleetMeans) -> Self {
+        Self {
+            ledger,
+            estimator,
+            means,
+        }
+    }
+
+    /// Returns the cost of computing a prompt.
+    pub(crate) fn of_prompt(&self, id: EngineId, job: PromptJob) -> Cost {
+        let engine = self.ledger.engine(id);
+        let Estimator {
+            speeds, traffic, ..
+        } = self.estimator;
+        let backlog = speeds.seconds(id, self.estimator.backlog(engine) + job.queued_ahead);
+        let work = speeds.slowness(id) * job.usual_work;
+
+        let fill_weight =
+            FILL_WEIGHT + HISTORY_WEIGHT * traffic.history_share().powi(HISTORY_POWER);
+        let fill = job
+            .own_context
+            .map_or(1.0, |own_context| self.fill(engine, own_context));
+        let later_prompts = job.usual_work * (traffic.waiting + fill_weight * fill);
+
+        let stalled_answers = self.answer_weight() * work * engine.decoding();
+        let repetition = engine.faults * work;
+        Cost {
+            wait: backlog,
+            total: backlog + work + later_prompts + stalled_answers + repetition,
+        }
+    }
+
+    /// Returns how full of other conversations an engine's cache is, relative to the fleet.
+    fn fill(&self, engine: &Engine, own_context: f64) -> f64 {
+        let capacity = engine
+            .cache_tokens
+            .map_or(self.means.cache_tokens, |tokens| tokens as f64);
+        ((engine.context - own_context) / capacity / self.means.fill).clamp(0.0, MAX_FILL)
+    }
+
+    /// Returns the cost of getting a place and generating the answers.
+    pub(crate) fn of_answer(&self, id: EngineId, job: AnswerJob<'_>) -> Cost {
+        let engine = self.ledger.engine(id);
+        let running = Batch::of(engine);
+        let own_tokens = f64::from(job.prompt_tokens) + job.sequences * job.answer_tokens / 2.0;
+        let batch = Batch {
+            sequences: running.sequences + job.sequences,
+            tokens: running.tokens + own_tokens,
+        };
+        let step = self.estimator.speeds.step_seconds(id, batch);
+        // The first token belongs to the prefill.
+        let own_answer = step * (job.answer_tokens - 1.0).max(0.0);
+        let usual_answer = step * (self.estimator.traffic.answer_tokens.get() - 1.0).max(0.0);
+
+        // Within one usual answer, all places become free once.
+        let place = (occupancy_with(engine, job) - 1.0).max(0.0) * usual_answer;
+        let place_weight = if self.means.is_saturated {
+            SATURATED_WEIGHT
+        } else {
+            1.0
+        };
+        Cost {
+            wait: place,
+            total: place_weight * place + self.answer_weight() * own_answer,
+        }
+    }
+
+    /// Returns the cost of using an engine at all.
+    pub(crate) fn of_engine(&self, id: EngineId, adapter: Option<u64>) -> Cost {
+        let engine = self.ledger.engine(id);
+        let first_token = self.estimator.traffic.first_token.get();
+        let balance = first_token * engine.sequences() / (1.0 + self.means.sequences);
+        let failures = first_token * engine.faults;
+        let loading = match adapter {
+            Some(adapter) if !engine.has_adapter(adapter) => ADAPTER_SECONDS,
+            _ => 0.0,
+        };
+        Cost::fixed(balance + failures + loading)
+    }
+
+    /// Returns the weight of a second of an answer. A percent of the whole time counts like one of the first token's.
+    fn answer_weight(&self) -> f64 {
+        let traffic = &self.estimator.traffic;
+        (traffic.first_token.get() / traffic.whole.get()).min(1.0)
+    }
+}
+
+/// Returns an engine's occupancy with a request added. It may be too high while it is below 1.
+fn occupancy_with(engine: &Engine, job: AnswerJob<'_>) -> f64 {
+    let places = engine.place_use(job.queued_ahead.sequences + job.sequences);
+    let memory_with = |tokens: u32| engine.memory_use(job.queued_ahead.tokens + f64::from(tokens));
+    let mut memory = memory_with(job.prompt_tokens);
+    if memory > 1.0 {
+        memory = memory_with(engine.unshared_tokens(job.prompt_tokens, job.prefix));
+    }
+    places.max(memory)
+}

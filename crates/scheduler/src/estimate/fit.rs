@@ -1,0 +1,174 @@
+//! Learns `time = a + b × x + c × y` for a fleet, and one factor for each engine.
+//!
+//! The fit minimises the squares of the relative errors, so that short and long samples count alike. Each coefficient
+//! is kept as a multiple of its prior, which gives the three the same order of magnitude.
+//!
+//! For example, two engines need 30 ms and 5 µs for each token. One gets prompts of 1,500 tokens, and the other of
+//! 30,000. Their times for a token differ fourfold, but one line fits both, so both factors are 1.
+
+use std::time::Duration;
+
+use crate::engine_set::EngineId;
+
+const TERMS: usize = 3;
+/// Weight of the prior, in samples. It only decides what the samples cannot tell apart.
+const PRIOR_WEIGHT: f64 = 0.05;
+/// About this many of the last samples count, for the fleet and for an engine.
+const FLEET_MEMORY: f64 = 2000.0;
+const ENGINE_MEMORY: f64 = 100.0;
+/// Until the fleet has this many samples, errors are the prior's, and not an engine's.
+const SETTLED_SAMPLES: u64 = 20;
+/// An engine's factor begins with this many imagined samples without an error.
+const NEUTRAL_SAMPLES: f64 = 5.0;
+/// The time in which an engine's samples lose two thirds of their weight. One that looks slow may get no new ones.
+const ENGINE_MEMORY_TIME: Duration = Duration::from_secs(1800);
+/// One sample counts as at most this many times longer or shorter than the fit, so that outliers do little harm.
+const MAX_ERROR: f64 = 4.0;
+/// An engine's factor is 1 unless it differs by more than this. Smaller differences are mostly noise.
+const NOISE: f64 = 1.15;
+/// The least coefficient, as a multiple of its prior.
+const MIN_SCALE: f64 = 0.01;
+/// Rounds of coordinate descent for each sample. The fit starts from the last one, so a few are enough.
+const ROUNDS: usize = 4;
+
+/// One measured time.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Sample {
+    pub(super) engine: EngineId,
+    pub(super) x: f64,
+    pub(super) y: f64,
+    pub(super) seconds: f64,
+    /// How much it says about its engine, from 0 to 1.
+    pub(super) engine_weight: f64,
+}
+
+#[derive(Debug)]
+pub(super) struct Fit {
+    prior: [f64; TERMS],
+    /// The coefficients, as multiples of the prior.
+    scale: [f64; TERMS],
+    /// The normal equations: `squares × scale = products`.
+    squares: [[f64; TERMS]; TERMS],
+    products: [f64; TERMS],
+    samples: u64,
+    engines: Vec<Deviation>,
+}
+
+/// How an engine's samples differ from the fit.
+#[derive(Debug, Clone, Copy)]
+struct Deviation {
+    /// The weighted sum of ln(measured ÷ fitted), and the sum of the weights.
+    sum: f64,
+    weight: f64,
+    factor: f64,
+}
+
+impl Deviation {
+    const NONE: Self = Self {
+        sum: 0.0,
+        weight: 0.0,
+        factor: 1.0,
+    };
+
+    fn update_factor(&mut self) {
+        let factor = (self.sum / (self.weight + NEUTRAL_SAMPLES)).exp();
+        let is_noise = (1.0 / NOISE..NOISE).contains(&factor);
+        self.factor = if is_noise { 1.0 } else { factor };
+    }
+}
+
+impl Fit {
+    /// `prior` has `a`, `b` and `c` in seconds.
+    pub(super) fn new(prior: [f64; TERMS]) -> Self {
+        Self {
+            prior,
+            scale: [1.0; TERMS],
+            squares: [[0.0; TERMS]; TERMS],
+            products: [0.0; TERMS],
+            samples: 0,
+            engines: Vec::new(),
+        }
+    }
+
+    /// Makes an engine a usual one.
+    pub(super) fn reset_engine(&mut self, engine: EngineId) {
+        let count = self.engines.len().max(engine.index() + 1);
+        self.engines.resize(count, Deviation::NONE);
+        self.engines[engine.index()] = Deviation::NONE;
+    }
+
+    /// Returns `a` for the usual engine.
+    pub(super) fn constant(&self) -> f64 {
+        self.prior[0] * self.scale[0]
+    }
+
+    /// Returns `b × x + c × y` for the usual engine.
+    pub(super) fn variable(&self, x: f64, y: f64) -> f64 {
+        self.prior[1] * self.scale[1] * x + self.prior[2] * self.scale[2] * y
+    }
+
+    /// Returns how many times longer an engine takes than the usual one.
+    pub(super) fn factor(&self, engine: EngineId) -> f64 {
+        self.engines[engine.index()].factor
+    }
+
+    pub(super) fn is_settled(&self) -> bool {
+        self.samples > SETTLED_SAMPLES
+    }
+
+    pub(super) fn record(&mut self, sample: Sample) {
+        let fitted = self.constant() + self.variable(sample.x, sample.y);
+        let terms = [
+            self.prior[0],
+            self.prior[1] * sample.x,
+            self.prior[2] * sample.y,
+        ];
+        let usual = sample.seconds / self.factor(sample.engine);
+        let usual = usual.clamp(fitted / MAX_ERROR, fitted * MAX_ERROR);
+        let kept = 1.0 - 1.0 / FLEET_MEMORY;
+        for (row, term) in terms.iter().enumerate() {
+            for (square, other) in self.squares[row].iter_mut().zip(terms) {
+                *square = kept * *square + term * other / (fitted * usual);
+            }
+            self.products[row] = kept * self.products[row] + term / fitted;
+        }
+        self.solve();
+        self.samples += 1;
+        if !self.is_settled() {
+            return;
+        }
+        let error = (sample.seconds / fitted).clamp(1.0 / MAX_ERROR, MAX_ERROR);
+        let kept = 1.0 - sample.engine_weight / ENGINE_MEMORY;
+        let deviation = &mut self.engines[sample.engine.index()];
+        deviation.sum = kept * deviation.sum + sample.engine_weight * error.ln();
+        deviation.weight = kept * deviation.weight + sample.engine_weight;
+    }
+
+    /// Coordinate descent, because it can keep the coefficients positive.
+    fn solve(&mut self) {
+        for row in (0..TERMS).cycle().take(ROUNDS * TERMS) {
+            let others = (0..TERMS).filter(|column| *column != row);
+            let explained: f64 = others
+                .map(|column| self.squares[row][column] * self.scale[column])
+                .sum();
+            let scale = (self.products[row] + PRIOR_WEIGHT - explained)
+                / (self.squares[row][row] + PRIOR_WEIGHT);
+            self.scale[row] = scale.max(MIN_SCALE);
+        }
+    }
+
+    /// Updates the engines' factors. An error that all engines share is the fit's. O(engines).
+    pub(super) fn update_factors(&mut self, elapsed: Duration) {
+        let sum: f64 = self.engines.iter().map(|engine| engine.sum).sum();
+        let weight: f64 = self.engines.iter().map(|engine| engine.weight).sum();
+        if weight == 0.0 {
+            return;
+        }
+        let kept = (-elapsed.div_duration_f64(ENGINE_MEMORY_TIME)).exp();
+        for engine in self.engines.iter_mut().filter(|engine| engine.weight > 0.0) {
+            engine.sum = kept * (engine.sum - engine.weight * sum / weight);
+            engine.weight *= kept;
+            engine.update_factor();
+        }
+    }
+}

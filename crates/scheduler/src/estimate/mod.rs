@@ -1,0 +1,165 @@
+//! The estimate: how long a request would take at an engine, and how much it would delay the others.
+//!
+//! `cost.rs` has the formula. The other files learn its inputs from the requests that this scheduler has placed.
+
+mod cost;
+mod fit;
+mod popularity;
+mod speeds;
+mod traffic;
+
+use std::time::Duration;
+
+use crate::assignment::Placement;
+use crate::engine_set::EngineId;
+use crate::ledger::{Engine, Flight, Ledger, Output};
+use crate::request::Request;
+use crate::work::Work;
+pub(crate) use cost::{AnswerJob, Cost, CostModel, FleetMeans, PromptJob};
+use popularity::Popularity;
+pub(crate) use popularity::TEMPLATE_BLOCKS;
+pub(crate) use speeds::{Batch, Speeds, duration};
+use traffic::Traffic;
+
+/// The least time between two samples of an engine's step time, and the least time that one covers.
+const STEP_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+const MIN_STEP_SAMPLE: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Default)]
+pub(crate) struct Estimator {
+    pub(crate) speeds: Speeds,
+    pub(crate) traffic: Traffic,
+    pub(crate) popularity: Popularity,
+    /// By engine: the time from which it may give the next sample of its step time.
+    next_step_samples: Vec<Duration>,
+}
+
+/// The shortest and the longest match of a request's candidates, in tokens.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct MatchRange {
+    pub(crate) worst: u32,
+    pub(crate) best: u32,
+}
+
+impl Estimator {
+    pub(crate) fn add_engine(&mut self, engine: EngineId) {
+        self.speeds.reset_engine(engine);
+        let count = self.next_step_samples.len().max(engine.index() + 1);
+        self.next_step_samples.resize(count, Duration::ZERO);
+    }
+
+    /// Returns the work that is left of an engine's prompts. Those of other clients count as usual ones.
+    pub(crate) fn backlog(&self, engine: &Engine) -> Work {
+        engine.prefills.left + Work::of_tokens(self.other_backlog_tokens(engine))
+    }
+
+    pub(crate) fn backlog_tokens(&self, engine: &Engine) -> u64 {
+        engine.prefills.tokens_left + self.other_backlog_tokens(engine) as u64
+    }
+
+    fn other_backlog_tokens(&self, engine: &Engine) -> f64 {
+        engine.other_waiting() * self.traffic.computed_tokens.get()
+    }
+
+    /// Learns from a request that is about to be reserved.
+    pub(crate) fn record_choice(
+        &mut self,
+        ledger: &Ledger,
+        request: &Request,
+        placement: Placement,
+        matches: MatchRange,
+    ) {
+        let last_turn = ledger.last_turn(request);
+        let is_continued = match request.conversation {
+            Some(_) => last_turn.is_some(),
+            None => self.popularity.replace_continued(&request.prefix),
+        };
+        if !is_continued {
+            self.popularity
+                .add_first_turn(&request.prefix, ledger.available().len());
+        }
+        // Equal prompts of one group share a key, but are no history.
+        let has_grown = is_continued && last_turn.is_none_or(|turn| turn.tokens < request.tokens);
+        let history = if has_grown {
+            matches.best - matches.worst
+        } else {
+            0
+        };
+        let traffic = &mut self.traffic;
+        traffic.history_tokens.add(history.into());
+        traffic
+            .lacking_tokens
+            .add(request.tokens.saturating_sub(matches.worst).into());
+
+        let work = Work::of_prompt(request.tokens, placement.cached);
+        let first_token = self.speeds.overhead() + self.speeds.seconds(placement.prefill, work);
+        traffic.first_token.add_claim(first_token);
+        traffic.computed_tokens.add_claim(work.tokens.max(1.0));
+    }
+
+    /// Learns an engine's step time from the growth of an answer. `flight` still has the report before.
+    pub(crate) fn record_output(&mut self, ledger: &Ledger, flight: &Flight, output: Output) {
+        let first_token = flight.prefilled_at.map(|at| Output { tokens: 1, at });
+        let Some(before) = flight.output.or(first_token) else {
+            return;
+        };
+        let id = flight.placement.responder();
+        let engine = ledger.engine(id);
+        let elapsed = output.at.saturating_sub(before.at);
+        let steps = output.tokens.saturating_sub(before.tokens) / flight.request.sequences;
+        let next_sample = &mut self.next_step_samples[id.index()];
+        // A prefill makes the steps longer.
+        if steps == 0
+            || elapsed < MIN_STEP_SAMPLE
+            || output.at < *next_sample
+            || !engine.prefills.is_empty()
+        {
+            return;
+        }
+        *next_sample = output.at + STEP_SAMPLE_INTERVAL;
+        self.speeds.record_step(
+            id,
+            Batch::of(engine),
+            elapsed.as_secs_f64() / f64::from(steps),
+        );
+    }
+
+    /// Learns from a request that was served. Returns the tokens of its answers, if they can be told.
+    pub(crate) fn record_end(
+        &mut self,
+        now: Duration,
+        ledger: &Ledger,
+        flight: &Flight,
+        arrived: Duration,
+    ) -> Option<f64> {
+        let whole = now.saturating_sub(arrived).as_secs_f64();
+        self.traffic
+            .whole
+            .add_claim(whole.max(self.speeds.overhead()));
+        let sequences = f64::from(flight.request.sequences);
+        let answer_tokens = match flight.output {
+            Some(output) => f64::from(output.tokens) / sequences,
+            // The caller does not count tokens, so they follow from the time.
+            None => {
+                let id = flight.placement.responder();
+                let step = self.speeds.step_seconds(id, Batch::of(ledger.engine(id)));
+                1.0 + now.saturating_sub(flight.prefilled_at?).as_secs_f64() / step
+            }
+        };
+        self.traffic.answer_tokens.add_claim(answer_tokens.max(1.0));
+        Some(answer_tokens * sequences)
+    }
+
+    /// Lets `elapsed` pass, while `queued` requests wait in the scheduler. O(engines).
+    pub(crate) fn age(&mut self, ledger: &Ledger, elapsed: Duration, queued: usize) {
+        self.speeds.update_factors(elapsed);
+        let engines = ledger.available();
+        let at_engines: f64 = engines
+            .iter()
+            .map(|id| ledger.engine(id))
+            .map(|engine| engine.prefills.len() as f64 + engine.other_waiting())
+            .sum();
+        let per_engine = (queued as f64 + at_engines) / engines.len().max(1) as f64;
+        self.traffic.record_waiting(elapsed, per_engine);
+    }
+}

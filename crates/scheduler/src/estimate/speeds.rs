@@ -1,0 +1,139 @@
+//! How long the engines take for prompts, and for each token of an answer. Both are learnt.
+
+use std::time::Duration;
+
+use super::fit::{Fit, Sample};
+use crate::engine_set::EngineId;
+use crate::ledger::{Engine, PrefillSample};
+use crate::work::Work;
+
+/// Seconds for a prompt, for each of its tokens and for each pair in attention, until they are learnt: those of a dense
+/// model of about 30 B parameters on one current GPU.
+const PREFILL_PRIOR: [f64; 3] = [0.03, 40e-6, 1.2e-9];
+/// Seconds for a step, for each sequence in it and for each token that it reads; for the same engine.
+const DECODE_PRIOR: [f64; 3] = [0.012, 40e-6, 20e-9];
+/// Until the prefill time is learnt, an engine may be this many times slower than the prior.
+const PRIOR_UNCERTAINTY: u32 = 5;
+/// A sample of prefill time ends after this long, although prompts are left. The first samples are needed sooner.
+const MAX_SAMPLE: Duration = Duration::from_secs(5);
+const MAX_FIRST_SAMPLE: Duration = Duration::from_millis(500);
+
+#[derive(Debug)]
+pub(crate) struct Speeds {
+    prefill: Fit,
+    decode: Fit,
+}
+
+/// What an engine's steps have to do.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct Batch {
+    pub(crate) sequences: f64,
+    pub(crate) tokens: f64,
+}
+
+impl Batch {
+    pub(crate) fn of(engine: &Engine) -> Self {
+        Self {
+            sequences: engine.sequences(),
+            tokens: engine.attended_tokens(),
+        }
+    }
+}
+
+impl Default for Speeds {
+    fn default() -> Self {
+        Self {
+            prefill: Fit::new(PREFILL_PRIOR),
+            decode: Fit::new(DECODE_PRIOR),
+        }
+    }
+}
+
+impl Speeds {
+    pub(super) fn reset_engine(&mut self, engine: EngineId) {
+        self.prefill.reset_engine(engine);
+        self.decode.reset_engine(engine);
+    }
+
+    /// Returns the seconds that any prompt takes: the network, tokenizing and one step.
+    pub(crate) fn overhead(&self) -> f64 {
+        self.prefill.constant()
+    }
+
+    /// Returns the seconds for some work at the usual engine.
+    pub(crate) fn usual_seconds(&self, work: Work) -> f64 {
+        self.prefill.variable(work.tokens, work.pairs)
+    }
+
+    /// Returns how many times longer an engine takes for a prompt than the usual one.
+    pub(crate) fn slowness(&self, engine: EngineId) -> f64 {
+        self.prefill.factor(engine)
+    }
+
+    pub(crate) fn seconds(&self, engine: EngineId, work: Work) -> f64 {
+        self.slowness(engine) * self.usual_seconds(work)
+    }
+
+    pub(crate) fn expected_time(&self, engine: EngineId, work: Work) -> Duration {
+        duration(self.seconds(engine, work))
+    }
+
+    /// Returns the time that some work may take, given how little may be known about the engine.
+    pub(crate) fn longest_time(&self, engine: EngineId, work: Work) -> Duration {
+        let expected = self.expected_time(engine, work);
+        if self.prefill.is_settled() {
+            expected
+        } else {
+            PRIOR_UNCERTAINTY * expected
+        }
+    }
+
+    /// Returns the seconds between two tokens of an answer.
+    pub(crate) fn step_seconds(&self, engine: EngineId, batch: Batch) -> f64 {
+        let usual = self.decode.constant() + self.decode.variable(batch.sequences, batch.tokens);
+        self.decode.factor(engine) * usual
+    }
+
+    /// Returns the longest time that one sample of prefill time should cover.
+    pub(crate) fn max_sample(&self) -> Duration {
+        if self.prefill.is_settled() {
+            MAX_SAMPLE
+        } else {
+            MAX_FIRST_SAMPLE
+        }
+    }
+
+    pub(crate) fn record_prefill(&mut self, engine: EngineId, sample: PrefillSample) {
+        // The overhead is mostly not the engine's. Short prompts would make it look slow.
+        let computing = self.usual_seconds(sample.work);
+        let engine_share = computing / (computing + self.overhead());
+        self.prefill.record(Sample {
+            engine,
+            x: sample.work.tokens,
+            y: sample.work.pairs,
+            seconds: sample.time.as_secs_f64(),
+            engine_weight: engine_share * engine_share,
+        });
+    }
+
+    pub(super) fn record_step(&mut self, engine: EngineId, batch: Batch, seconds: f64) {
+        self.decode.record(Sample {
+            engine,
+            x: batch.sequences,
+            y: batch.tokens,
+            seconds,
+            engine_weight: 1.0,
+        });
+    }
+
+    pub(super) fn update_factors(&mut self, elapsed: Duration) {
+        self.prefill.update_factors(elapsed);
+        self.decode.update_factors(elapsed);
+    }
+}
+
+/// Returns an estimate in seconds as a time. It is at most a day, so that sums cannot overflow.
+pub(crate) fn duration(seconds: f64) -> Duration {
+    const DAY: Duration = Duration::from_secs(86_400);
+    Duration::try_from_secs_f64(seconds.max(0.0)).map_or(DAY, |time| time.min(DAY))
+}

@@ -1,0 +1,59 @@
+//! The last turn of each recent conversation.
+
+use foldhash::HashMap;
+use std::time::Duration;
+
+use crate::engine_set::EngineId;
+
+/// The time in which a conversation loses two thirds of its weight in its engine's context. Most users and agents that
+/// return do so within a few minutes.
+const CONTEXT_MEMORY: Duration = Duration::from_secs(180);
+/// At least this many conversations are remembered, and at most twice as many. They take up to 11 MiB.
+const GENERATION: usize = 100_000;
+
+/// Returns the share of a context that is left after `elapsed`.
+pub(super) fn context_left(elapsed: Duration) -> f64 {
+    (-elapsed.div_duration_f64(CONTEXT_MEMORY)).exp()
+}
+
+/// A request of a conversation.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Turn {
+    pub(crate) engine: EngineId,
+    /// The engine's incarnation. An engine that has restarted has lost the conversation.
+    pub(super) incarnation: u32,
+    pub(crate) tokens: u32,
+    /// The tokens that it has added to its engine's context.
+    pub(super) context_tokens: u32,
+    pub(super) at: Duration,
+}
+
+impl Turn {
+    /// Returns its part of its engine's context.
+    pub(super) fn context(self, now: Duration) -> f64 {
+        f64::from(self.context_tokens) * context_left(now.saturating_sub(self.at))
+    }
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Conversations {
+    recent: HashMap<u64, Turn>,
+    older: HashMap<u64, Turn>,
+}
+
+impl Conversations {
+    pub(super) fn get(&self, key: u64) -> Option<Turn> {
+        let turn = self.recent.get(&key).or_else(|| self.older.get(&key));
+        turn.copied()
+    }
+
+    /// Sets the last turn, and returns the one before.
+    pub(super) fn replace(&mut self, key: u64, turn: Option<Turn>) -> Option<Turn> {
+        let before = self.recent.remove(&key).or_else(|| self.older.remove(&key));
+        if self.recent.len() >= GENERATION {
+            self.older = std::mem::take(&mut self.recent);
+        }
+        self.recent.extend(turn.map(|turn| (key, turn)));
+        before
+    }
+}

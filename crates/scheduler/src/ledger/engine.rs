@@ -1,0 +1,338 @@
+//! The load of one engine: the requests that were sent to it, corrected by its metrics.
+
+use std::time::Duration;
+
+use super::conversations::context_left;
+use super::places::{Bottleneck, Places};
+use super::prefills::Prefills;
+use super::recent_prompts::RecentPrompts;
+use crate::prefix::Prefix;
+use crate::reports::EngineReading;
+use crate::request::{Request, RequestId};
+
+/// The share of a KV cache that running requests can use. Their answers need the rest.
+const USABLE_CACHE: f64 = 0.92;
+/// Number of an engine's requests among which shared prefixes are found. Bounds the time of each change.
+const COMPARED_REQUESTS: usize = 512;
+/// Number of an engine's last adapters that count as loaded.
+const LOADED_ADAPTERS: usize = 4;
+/// A reading counts for this long, and other clients are expected for this long after they were seen.
+const READING_MEMORY: Duration = Duration::from_secs(10);
+/// The share of the running sequences that must be past their prefill, before a wait counts as one for a place.
+const DECODING_SHARE: f64 = 0.9;
+/// Weight of a new reading in the correction of the memory. A reading is older than the ledger, so single ones mislead.
+const CORRECTION_WEIGHT: f64 = 0.3;
+/// The time in which a failure loses half of its weight, and the weight below which it is forgotten.
+const FAULT_HALF_LIFE: Duration = Duration::from_secs(1);
+const MIN_FAULTS: f64 = 0.1;
+/// The most failures that count. An engine is then forgiven within seven seconds, whatever a caller has claimed.
+const MAX_FAULTS: f64 = 8.0;
+
+#[derive(Debug, Default)]
+pub(crate) struct Engine {
+    /// Counts the restarts, and the engines that had this number before.
+    pub(super) incarnation: u32,
+    pub(crate) cache_tokens: Option<u64>,
+    /// Tokens of the conversations that were last here, weighted by their age.
+    pub(crate) context: f64,
+    /// Recent failures. Without them, an engine that fails at once would look idle.
+    pub(crate) faults: f64,
+    /// Number of the engine's last reservation.
+    pub(crate) last_chosen: u64,
+    pub(crate) prefills: Prefills,
+    pub(crate) recent_prompts: RecentPrompts,
+    /// Oldest first.
+    pub(super) requests: Vec<RunningRequest>,
+    /// Sums over `requests`. `unique_tokens` has each shared block of their prompts once.
+    own_sequences: u32,
+    prompt_tokens: u64,
+    unique_tokens: u64,
+    output_tokens: u64,
+    /// The most own sequences at one time since the last reading.
+    peak_sequences: u32,
+    /// Reservations that the metrics do not show.
+    pub(super) discounted: Discounted,
+    pub(super) places: Places,
+    pub(super) measured: Measured,
+    /// Most recent first.
+    adapters: Vec<u64>,
+}
+
+#[derive(Debug)]
+pub(super) struct RunningRequest {
+    pub(super) id: RequestId,
+    prefix: Prefix,
+    tokens: u32,
+    /// Without those that the metrics have shown to be over.
+    pub(super) sequences: u32,
+    output_tokens: u32,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Discounted {
+    pub(super) requests: usize,
+    pub(super) sequences: u32,
+}
+
+/// What the engine's last readings add to the ledger.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Measured {
+    /// Sequences that the ledger does not know, and those of them that wait.
+    other_sequences: f64,
+    other_waiting: f64,
+    /// Tokens in the KV cache, less those that the ledger expects there.
+    memory_correction: f64,
+    has_queue: bool,
+    /// Own sequences that the last reading should have shown, and did not.
+    pub(super) missing_sequences: u32,
+    valid_until: Duration,
+    /// Until this time, other clients count as using the engine.
+    shared_until: Duration,
+}
+
+/// One rank's part of a reading.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RankReading {
+    pub(super) reading: EngineReading,
+    /// Its sequences that the ledger does not count.
+    pub(super) surplus: f64,
+    /// Whether discounted reservations are too few to explain the surplus.
+    pub(super) has_other_clients: bool,
+}
+
+/// What the estimate and the queue read.
+impl Engine {
+    pub(crate) fn request_count(&self) -> usize {
+        self.requests.len()
+    }
+
+    pub(crate) fn discounted_requests(&self) -> usize {
+        self.discounted.requests
+    }
+
+    /// Returns the sequences that it runs or has queued, those of other clients included.
+    pub(crate) fn sequences(&self) -> f64 {
+        f64::from(self.own_sequences) + self.measured.other_sequences
+    }
+
+    /// Returns the sequences that have a first token.
+    pub(crate) fn decoding(&self) -> f64 {
+        let before_first_token = f64::from(self.prefills.sequences) + self.measured.other_waiting;
+        (self.sequences() - before_first_token).max(0.0)
+    }
+
+    pub(crate) fn other_sequences(&self) -> f64 {
+        self.measured.other_sequences
+    }
+
+    pub(crate) fn other_waiting(&self) -> f64 {
+        self.measured.other_waiting
+    }
+
+    /// Returns true if other clients have used the engine recently.
+    pub(crate) fn is_shared(&self, now: Duration) -> bool {
+        now < self.measured.shared_until
+    }
+
+    /// Returns the tokens that each of its steps reads.
+    pub(crate) fn attended_tokens(&self) -> f64 {
+        (self.prompt_tokens + self.output_tokens) as f64 + self.measured.memory_correction.max(0.0)
+    }
+
+    pub(crate) fn place_limit(&self) -> Option<u32> {
+        self.places.limit()
+    }
+
+    /// Returns the number of sequences above which it lets some wait.
+    pub(crate) fn sequence_limit(&self) -> Option<u32> {
+        self.places.limit_by_memory().or(self.places.limit())
+    }
+
+    /// Returns the share of its usable KV cache that its requests need, with `more_tokens`; 0 if that is unknown.
+    pub(crate) fn memory_use(&self, more_tokens: f64) -> f64 {
+        let Some(capacity) = self.cache_tokens else {
+            return 0.0;
+        };
+        let expected = (self.unique_tokens + self.output_tokens) as f64;
+        let used = (expected + self.measured.memory_correction).max(0.0);
+        (used + more_tokens) / (USABLE_CACHE * capacity as f64)
+    }
+
+    /// Returns the share of its places in use, with `more_sequences`; 0 if that is unknown.
+    pub(crate) fn place_use(&self, more_sequences: f64) -> f64 {
+        let limit = self.sequence_limit();
+        limit.map_or(0.0, |limit| {
+            (self.sequences() + more_sequences) / f64::from(limit)
+        })
+    }
+
+    /// Above 1, requests wait for a place or for memory.
+    pub(crate) fn occupancy(&self) -> f64 {
+        self.place_use(0.0).max(self.memory_use(0.0))
+    }
+
+    /// Returns the tokens of a prompt that none of its requests has.
+    pub(crate) fn unshared_tokens(&self, tokens: u32, prefix: &Prefix) -> u32 {
+        if prefix.is_empty() {
+            return tokens;
+        }
+        let compared = self.requests.iter().rev().take(COMPARED_REQUESTS);
+        let shared = prefix.longest_common(compared.map(|request| &request.prefix), 0);
+        tokens.saturating_sub(shared)
+    }
+
+    pub(crate) fn has_adapter(&self, adapter: u64) -> bool {
+        self.adapters.contains(&adapter)
+    }
+
+    /// Returns true if a prompt may be waiting for something else than other prompts.
+    pub(super) fn has_queue(&self) -> bool {
+        self.measured.has_queue || self.occupancy() > 1.0
+    }
+}
+
+/// The steps of a request.
+impl Engine {
+    pub(super) fn add_request(&mut self, id: RequestId, request: &Request) {
+        self.unique_tokens += u64::from(self.unshared_tokens(request.tokens, &request.prefix));
+        self.prompt_tokens += u64::from(request.tokens);
+        self.own_sequences = self.own_sequences.saturating_add(request.sequences);
+        self.peak_sequences = self.peak_sequences.max(self.own_sequences);
+        self.requests.push(RunningRequest {
+            id,
+            prefix: request.prefix.clone(),
+            tokens: request.tokens,
+            sequences: request.sequences,
+            output_tokens: 0,
+        });
+        self.recent_prompts.add(id, request);
+        if let Some(adapter) = request.adapter {
+            self.adapters.retain(|other| *other != adapter);
+            self.adapters.insert(0, adapter);
+            self.adapters.truncate(LOADED_ADAPTERS);
+        }
+    }
+
+    pub(super) fn record_fault(&mut self) {
+        self.faults = MAX_FAULTS.min(self.faults + 1.0);
+    }
+
+    /// Sets the tokens that a request has generated. They never decrease.
+    pub(super) fn set_output(&mut self, id: RequestId, tokens: u32) {
+        if let Some(request) = self.requests.iter_mut().find(|request| request.id == id) {
+            self.output_tokens += u64::from(tokens.saturating_sub(request.output_tokens));
+            request.output_tokens = request.output_tokens.max(tokens);
+        }
+    }
+
+    /// Records that some of a request's sequences are over.
+    pub(super) fn end_sequences(&mut self, id: RequestId, count: u32) {
+        if let Some(request) = self.requests.iter_mut().find(|request| request.id == id) {
+            request.sequences -= count;
+            self.own_sequences = self.own_sequences.saturating_sub(count);
+        }
+    }
+
+    /// Removes a request. Its prompt is still expected to be cached.
+    pub(super) fn remove_request(&mut self, now: Duration, id: RequestId) {
+        let Some(position) = self.requests.iter().position(|request| request.id == id) else {
+            return;
+        };
+        let request = self.requests.remove(position);
+        self.prefills.remove(now, id);
+        self.recent_prompts.record_end(now, id);
+        self.own_sequences = self.own_sequences.saturating_sub(request.sequences);
+        self.prompt_tokens -= u64::from(request.tokens);
+        self.output_tokens -= u64::from(request.output_tokens);
+        let freed = self.unshared_tokens(request.tokens, &request.prefix);
+        // Beyond `COMPARED_REQUESTS`, the sum can be off.
+        let unique_tokens = self.unique_tokens.saturating_sub(freed.into());
+        self.unique_tokens = unique_tokens.min(self.prompt_tokens);
+    }
+}
+
+/// Metrics and time.
+impl Engine {
+    /// Returns the most own sequences at one time since the last call.
+    pub(super) fn take_peak_sequences(&mut self) -> u32 {
+        std::mem::replace(&mut self.peak_sequences, self.own_sequences)
+    }
+
+    pub(super) fn record_reading(&mut self, now: Duration, rank: RankReading) {
+        let reading = rank.reading;
+        let shown = f64::from(reading.running) + f64::from(reading.waiting);
+        self.measured.other_sequences = rank.surplus;
+        self.measured.other_waiting = rank.surplus * f64::from(reading.waiting) / shown.max(1.0);
+        self.measured.has_queue = reading.waiting > 0;
+        self.measured.valid_until = now + READING_MEMORY;
+        if rank.has_other_clients {
+            self.measured.shared_until = now + READING_MEMORY;
+        }
+        self.correct_memory(reading);
+        let bottleneck = self.bottleneck(reading);
+        self.places.record(reading.running, bottleneck);
+        if bottleneck != Bottleneck::None || rank.has_other_clients {
+            self.prefills.discard_sample();
+        }
+    }
+
+    /// The ledger does not see other clients, answers without streaming, or the sharing of unmatched prompts.
+    fn correct_memory(&mut self, reading: EngineReading) {
+        let (Some(usage), Some(capacity)) = (reading.kv_usage, self.cache_tokens) else {
+            return;
+        };
+        let computed =
+            (self.unique_tokens + self.output_tokens).saturating_sub(self.prefills.tokens_left);
+        let difference = usage * capacity as f64 - computed as f64;
+        let correction = &mut self.measured.memory_correction;
+        // Waiting requests are not in the cache yet, but need it all the same.
+        if reading.waiting > 0 && difference < *correction {
+            return;
+        }
+        *correction += CORRECTION_WEIGHT * (difference - *correction);
+    }
+
+    fn bottleneck(&self, reading: EngineReading) -> Bottleneck {
+        if reading.waiting == 0 {
+            return Bottleneck::None;
+        }
+        let is_cache_full = reading.kv_usage.is_some_and(|usage| usage >= USABLE_CACHE);
+        match self.cache_tokens {
+            // The ledger counts this engine's memory in tokens, which is more exact than a number of sequences.
+            Some(_) if is_cache_full || self.memory_use(0.0) >= 1.0 => Bottleneck::None,
+            None if is_cache_full => Bottleneck::Memory,
+            _ if self.decoding() >= DECODING_SHARE * f64::from(reading.running) => {
+                Bottleneck::Places
+            }
+            _ => Bottleneck::None,
+        }
+    }
+
+    /// Forgets all that an engine loses when it restarts. Its requests stay until their callers end them.
+    pub(super) fn restart(&mut self, now: Duration) {
+        self.incarnation = self.incarnation.wrapping_add(1);
+        self.context = 0.0;
+        self.places = Places::default();
+        self.measured = Measured {
+            valid_until: now,
+            ..Measured::default()
+        };
+        self.recent_prompts = RecentPrompts::default();
+        self.adapters.clear();
+        self.prefills.discard_sample();
+    }
+
+    /// Lets `elapsed` pass.
+    pub(super) fn age(&mut self, now: Duration, elapsed: Duration) {
+        self.context *= context_left(elapsed);
+        if self.faults >= MIN_FAULTS {
+            self.faults *= 0.5_f64.powf(elapsed.div_duration_f64(FAULT_HALF_LIFE));
+        } else {
+            self.faults = 0.0;
+        }
+        if now >= self.measured.valid_until {
+            self.measured = Measured::default();
+            self.places.forget_reading();
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! A request in flight.
+
+use std::time::Duration;
+
+use super::conversations::Turn;
+use crate::assignment::Placement;
+use crate::engine_set::EngineId;
+use crate::request::Request;
+
+/// How a request came into the ledger.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Origin {
+    /// This scheduler has placed it.
+    Scheduled {
+        arrived: Duration,
+        /// The tokens that were charged to its flow.
+        charge: u64,
+    },
+    /// A caller says that it has placed it. It counts as load, but nothing is learnt from it.
+    Announced,
+}
+
+#[derive(Debug)]
+pub(crate) struct Flight {
+    pub(crate) request: Request,
+    pub(crate) placement: Placement,
+    pub(crate) origin: Origin,
+    pub(crate) reserved_at: Duration,
+    /// When its prompt was seen to be computed.
+    pub(crate) prefilled_at: Option<Duration>,
+    /// When the index last showed more of its prompt, which proves that the engine has it.
+    pub(super) confirmed_at: Option<Duration>,
+    /// The last report of its generated tokens.
+    pub(crate) output: Option<Output>,
+    /// The engine whose metrics do not show it. It then counts nowhere.
+    pub(crate) discounted_by: Option<EngineId>,
+    /// What it has added to its engine's context, and the turn that it has replaced.
+    pub(super) turn: Turn,
+    pub(super) previous_turn: Option<Turn>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Output {
+    pub(crate) tokens: u32,
+    pub(crate) at: Duration,
+}
+
+impl Flight {
+    /// Returns its arrival, if the estimate may learn from it: this scheduler has placed it, and its engine has it.
+    pub(crate) fn arrival(&self) -> Option<Duration> {
+        match (self.origin, self.discounted_by) {
+            (Origin::Scheduled { arrived, .. }, None) => Some(arrived),
+            _ => None,
+        }
+    }
+
+    /// Returns the time from which `engine` should have the request. The decode engine of a pair gets it last.
+    pub(super) fn expected_since(&self, engine: EngineId) -> Option<Duration> {
+        if engine == self.placement.prefill {
+            Some(self.reserved_at)
+        } else {
+            self.prefilled_at
+        }
+    }
+}

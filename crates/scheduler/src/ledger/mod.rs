@@ -1,0 +1,398 @@
+//! The ledger: what is in flight at each engine, and where each conversation was last.
+//!
+//! Callers' reports fill it, the index shows the progress of prefills, and the engines' metrics correct it
+//! (`readings.rs`). It counts tokens and sequences; the estimate turns them into seconds.
+
+mod conversations;
+mod engine;
+mod flight;
+mod places;
+mod prefills;
+mod readings;
+mod recent_prompts;
+
+use foldhash::HashMap;
+use std::collections::VecDeque;
+use std::time::Duration;
+
+use crate::assignment::Placement;
+use crate::engine_set::{EngineId, EngineSet};
+use crate::reports::Ending;
+use crate::request::{Request, RequestId};
+use crate::work::Work;
+use conversations::Conversations;
+pub(crate) use conversations::Turn;
+pub(crate) use engine::Engine;
+pub(crate) use flight::{Flight, Origin, Output};
+use prefills::PrefillProgress;
+pub(crate) use prefills::PrefillSample;
+
+/// The number of a removed engine stays unused for this long, because waiting requests may still name it.
+const REUSE_DELAY: Duration = Duration::from_secs(600);
+
+#[derive(Debug, Default)]
+pub(crate) struct Ledger {
+    /// By number. Removed engines stay until their number is used again.
+    engines: Vec<Engine>,
+    present: EngineSet,
+    /// The present engines that take new requests.
+    available: EngineSet,
+    /// Oldest first, each with the time of its removal.
+    removed: VecDeque<(EngineId, Duration)>,
+    /// The engines that have changed since `take_changed`.
+    changed: EngineSet,
+    flights: HashMap<RequestId, Flight>,
+    conversations: Conversations,
+    reservations: u64,
+    /// The time that contexts refer to.
+    aged_at: Duration,
+    pub(crate) stalled_prefills: u64,
+}
+
+/// What the index has shown of a prompt.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct IndexProgress {
+    pub(crate) is_complete: bool,
+    /// Whether the index will show more.
+    pub(crate) expects_more: bool,
+}
+
+/// Engines.
+impl Ledger {
+    pub(crate) fn add_engine(&mut self, now: Duration) -> EngineId {
+        let id = self.reuse_number(now).unwrap_or_else(|| {
+            self.engines.push(Engine::default());
+            EngineId(self.engines.len() as u32 - 1)
+        });
+        self.present.insert(id);
+        self.set_available(id, true);
+        id
+    }
+
+    fn reuse_number(&mut self, now: Duration) -> Option<EngineId> {
+        let (id, removed_at) = *self.removed.front()?;
+        if now < removed_at + REUSE_DELAY {
+            return None;
+        }
+        self.removed.pop_front();
+        let engine = self.engine(id);
+        if engine.request_count() + engine.discounted_requests() > 0 {
+            self.removed.push_back((id, now));
+            return None;
+        }
+        let engine = self.engine_mut(id);
+        engine.restart(now);
+        engine.cache_tokens = None;
+        engine.faults = 0.0;
+        Some(id)
+    }
+
+    pub(crate) fn remove_engine(&mut self, now: Duration, id: EngineId) {
+        if self.present.contains(id) {
+            self.set_available(id, false);
+            self.restart_engine(now, id);
+            self.present.remove(id);
+            self.removed.push_back((id, now));
+        }
+    }
+
+    pub(crate) fn set_available(&mut self, id: EngineId, is_available: bool) {
+        if !self.present.contains(id) || self.available.contains(id) == is_available {
+            return;
+        }
+        if is_available {
+            self.available.insert(id);
+        } else {
+            self.available.remove(id);
+        }
+        self.changed.insert(id);
+    }
+
+    pub(crate) fn set_cache_tokens(&mut self, id: EngineId, tokens: Option<u64>) {
+        let tokens = tokens.filter(|tokens| *tokens > 0);
+        if self.exists(id) && self.engine(id).cache_tokens != tokens {
+            self.engine_mut(id).cache_tokens = tokens;
+        }
+    }
+
+    pub(crate) fn restart_engine(&mut self, now: Duration, id: EngineId) {
+        if self.exists(id) {
+            self.engine_mut(id).restart(now);
+        }
+    }
+
+    /// Returns true if the number was ever given to an engine. Other methods panic for any other number.
+    pub(crate) fn exists(&self, id: EngineId) -> bool {
+        id.index() < self.engines.len()
+    }
+
+    pub(crate) fn engine(&self, id: EngineId) -> &Engine {
+        &self.engines[id.index()]
+    }
+
+    fn engine_mut(&mut self, id: EngineId) -> &mut Engine {
+        self.changed.insert(id);
+        &mut self.engines[id.index()]
+    }
+
+    pub(crate) fn available(&self) -> &EngineSet {
+        &self.available
+    }
+
+    /// Returns the engines that have changed since the last call.
+    pub(crate) fn take_changed(&mut self) -> EngineSet {
+        std::mem::take(&mut self.changed)
+    }
+}
+
+/// Conversations.
+impl Ledger {
+    /// Returns the request's previous turn, unless its engine has lost it.
+    pub(crate) fn last_turn(&self, request: &Request) -> Option<Turn> {
+        let turn = self.conversations.get(request.conversation?)?;
+        self.is_current(turn).then_some(turn)
+    }
+
+    /// Returns a turn's part of its engine's context.
+    pub(crate) fn context_of(&self, turn: Turn) -> f64 {
+        turn.context(self.aged_at)
+    }
+
+    fn is_current(&self, turn: Turn) -> bool {
+        self.engine(turn.engine).incarnation == turn.incarnation
+    }
+
+    /// Takes one turn out of its engine's context, and puts another into its own.
+    fn replace_context(&mut self, old: Option<Turn>, new: Option<Turn>) {
+        if let Some(turn) = old.filter(|turn| self.is_current(*turn)) {
+            let tokens = self.context_of(turn);
+            let engine = self.engine_mut(turn.engine);
+            engine.context = (engine.context - tokens).max(0.0);
+        }
+        if let Some(turn) = new.filter(|turn| self.is_current(*turn)) {
+            let tokens = self.context_of(turn);
+            self.engine_mut(turn.engine).context += tokens;
+        }
+    }
+}
+
+/// Requests.
+impl Ledger {
+    pub(crate) fn flight(&self, id: RequestId) -> Option<&Flight> {
+        self.flights.get(&id)
+    }
+
+    pub(crate) fn reserve(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        request: Request,
+        placement: Placement,
+        origin: Origin,
+    ) {
+        self.reservations += 1;
+        let number = self.reservations;
+        for engine in placement.engines() {
+            let engine = self.engine_mut(engine);
+            engine.add_request(id, &request);
+            engine.last_chosen = number;
+        }
+        let engine = self.engine_mut(placement.prefill);
+        engine.prefills.begin(now, id, &request, placement);
+        if origin == Origin::Announced || engine.occupancy() > 1.0 || engine.is_shared(now) {
+            engine.prefills.discard_sample();
+        }
+        let context_tokens = match (origin, request.conversation) {
+            (Origin::Announced, _) => 0,
+            (Origin::Scheduled { .. }, Some(_)) => request.tokens,
+            // Without a key, the cached part stands for the previous turn.
+            (Origin::Scheduled { .. }, None) => request.tokens.saturating_sub(placement.cached.all),
+        };
+        let capacity = engine.cache_tokens.unwrap_or(u64::MAX);
+        let context_tokens = u64::from(context_tokens).min(capacity) as u32;
+        let turn = Turn {
+            engine: placement.prefill,
+            incarnation: engine.incarnation,
+            tokens: request.tokens,
+            context_tokens,
+            at: self.aged_at,
+        };
+        let key = request.conversation;
+        let previous_turn = key.and_then(|key| self.conversations.replace(key, Some(turn)));
+        self.replace_context(previous_turn, Some(turn));
+        let flight = Flight {
+            request,
+            placement,
+            origin,
+            reserved_at: now,
+            prefilled_at: None,
+            confirmed_at: None,
+            output: None,
+            discounted_by: None,
+            turn,
+            previous_turn,
+        };
+        self.flights.insert(id, flight);
+    }
+
+    /// Records the tokens of a prompt that the index shows on an engine's device.
+    pub(crate) fn record_cached(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        engine_id: EngineId,
+        tokens: u32,
+    ) -> IndexProgress {
+        let Some(engine) = self.engines.get_mut(engine_id.index()) else {
+            return IndexProgress::default();
+        };
+        let backlog = engine.prefills.left;
+        let is_unconfirmed = engine.recent_prompts.record_cached(now, id, tokens);
+        let progress = engine.prefills.record_cached(now, id, tokens);
+        let expects_more = is_unconfirmed || engine.prefills.expects_more(id, tokens);
+        if engine.prefills.left != backlog {
+            self.changed.insert(engine_id);
+        }
+        if progress != PrefillProgress::Unchanged
+            && let Some(flight) = self.flights.get_mut(&id)
+        {
+            flight.confirmed_at = Some(now);
+        }
+        IndexProgress {
+            is_complete: progress == PrefillProgress::Complete,
+            expects_more,
+        }
+    }
+
+    /// Records that a prompt has just been computed. Returns a sample of its engine's speed, at most `max_period` apart.
+    pub(crate) fn end_prefill(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        max_period: Duration,
+    ) -> Option<(EngineId, PrefillSample)> {
+        let flight = self.flights.get_mut(&id)?;
+        flight.prefilled_at.get_or_insert(now);
+        let placement = flight.placement;
+        let engine = self.engine_mut(placement.prefill);
+        let sample = engine.prefills.end(now, id, max_period);
+        if engine.occupancy() > 1.0 || engine.is_shared(now) {
+            engine.prefills.discard_sample();
+        }
+        engine.recent_prompts.record_end(now, id);
+        if placement.decode.is_some() {
+            engine.remove_request(now, id);
+        }
+        Some((placement.prefill, sample?))
+    }
+
+    pub(crate) fn record_output(&mut self, id: RequestId, output: Output) {
+        let Some(flight) = self.flights.get_mut(&id) else {
+            return;
+        };
+        flight.output = Some(output);
+        let engine = flight.placement.responder();
+        self.engine_mut(engine).set_output(id, output.tokens);
+    }
+
+    /// Ends a request, and returns it.
+    pub(crate) fn release(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        ending: Ending,
+    ) -> Option<Flight> {
+        let flight = self.flights.remove(&id)?;
+        if let Some(engine) = flight.discounted_by {
+            let discounted = &mut self.engine_mut(engine).discounted;
+            discounted.requests -= 1;
+            discounted.sequences = discounted
+                .sequences
+                .saturating_sub(flight.request.sequences);
+            return Some(flight);
+        }
+        self.unload(now, id, &flight);
+        if matches!(ending, Ending::Cancelled | Ending::Failed) {
+            self.forget_prompt(id, &flight);
+        }
+        if ending == Ending::Failed {
+            for engine in flight.placement.engines() {
+                self.engine_mut(engine).record_fault();
+            }
+        }
+        Some(flight)
+    }
+
+    /// Takes a request out of its engines' load.
+    fn unload(&mut self, now: Duration, id: RequestId, flight: &Flight) {
+        for engine in flight.placement.engines() {
+            self.engine_mut(engine).remove_request(now, id);
+        }
+    }
+
+    /// Undoes the assumption that a request's engines cache its prompt.
+    fn forget_prompt(&mut self, id: RequestId, flight: &Flight) {
+        for engine in flight.placement.engines() {
+            self.engine_mut(engine).recent_prompts.remove(id);
+        }
+        if let Some(key) = flight.request.conversation {
+            if self.conversations.get(key) != Some(flight.turn) {
+                return;
+            }
+            self.conversations.replace(key, flight.previous_turn);
+        }
+        self.replace_context(Some(flight.turn), flight.previous_turn);
+    }
+}
+
+/// Time.
+impl Ledger {
+    /// Drops the prefills that should have ended. `expected` and `longest` give the time for some work at an engine.
+    pub(crate) fn expire_prefills(
+        &mut self,
+        now: Duration,
+        expected: impl Fn(EngineId, Work) -> Duration,
+        longest: impl Fn(EngineId, Work) -> Duration,
+    ) {
+        for (engine, id) in self.engines.iter_mut().zip((0..).map(EngineId)) {
+            if engine.prefills.is_empty() {
+                continue;
+            }
+            if engine.has_queue() && engine.decoding() > 0.0 {
+                engine.prefills.postpone_stall(now);
+            }
+            while let Some(request) = engine
+                .prefills
+                .pop_estimated(now, |work| expected(id, work))
+            {
+                engine.recent_prompts.record_end(now, request);
+                self.changed.insert(id);
+            }
+            if let Some(request) = engine.prefills.pop_stalled(now, |work| longest(id, work)) {
+                engine.recent_prompts.record_end(now, request);
+                engine.record_fault();
+                self.stalled_prefills += 1;
+                self.changed.insert(id);
+            }
+        }
+    }
+
+    /// Ages contexts, faults and readings. No waiting request was matched before `oldest_match`. O(engines).
+    pub(crate) fn age(&mut self, now: Duration, oldest_match: Duration) {
+        let elapsed = now.saturating_sub(self.aged_at);
+        self.aged_at = now;
+        let mut limits = Vec::from_iter(
+            self.engines
+                .iter()
+                .filter_map(|engine| engine.places.learnt()),
+        );
+        limits.sort_unstable();
+        limits.dedup();
+        for engine in &mut self.engines {
+            engine.age(now, elapsed);
+            engine.places.borrow(&limits);
+            engine.recent_prompts.forget_indexed(oldest_match);
+        }
+        self.changed = self.changed.union(&self.present);
+    }
+}

@@ -1,0 +1,73 @@
+//! Learns how many sequences an engine runs at once. Engines have such a limit, but do not publish it.
+//!
+//! For example, an engine's metrics show 32 running and 5 waiting sequences twice, it has never run more, and neither
+//! memory nor prefills explain the wait. Then it has 32 places, until a reading shows 33.
+
+/// Number of readings that establish a limit.
+const SIGHTINGS: u32 = 2;
+
+/// Why sequences wait in an engine's own queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Bottleneck {
+    /// None waits, or the engine is computing other prompts first.
+    None,
+    /// The KV cache is full.
+    Memory,
+    /// Nothing else explains it.
+    Places,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Places {
+    /// The most running sequences so far, and the number of readings in which others waited beside that many.
+    peak: u32,
+    sightings: u32,
+    /// The limit of another engine. Engines of one model usually have equal settings.
+    borrowed: Option<u32>,
+    /// The running sequences that filled the KV cache in the last reading.
+    by_memory: Option<u32>,
+}
+
+impl Places {
+    pub(super) fn record(&mut self, running: u32, bottleneck: Bottleneck) {
+        if running > self.peak {
+            self.peak = running;
+            self.sightings = 0;
+            self.borrowed = self.borrowed.filter(|limit| *limit >= running);
+        }
+        self.by_memory = None;
+        match bottleneck {
+            _ if running == 0 => {}
+            Bottleneck::Places if running == self.peak => {
+                self.sightings = SIGHTINGS.min(self.sightings + 1)
+            }
+            Bottleneck::Memory => self.by_memory = Some(running),
+            Bottleneck::None | Bottleneck::Places => {}
+        }
+    }
+
+    /// Returns the limit that this engine has shown itself.
+    pub(super) fn learnt(&self) -> Option<u32> {
+        (self.sightings >= SIGHTINGS).then_some(self.peak)
+    }
+
+    /// Takes the lowest of the fleet's ascending `limits` that the engine has not exceeded.
+    pub(super) fn borrow(&mut self, limits: &[u32]) {
+        let position = limits.partition_point(|limit| *limit < self.peak);
+        self.borrowed = limits.get(position).copied();
+    }
+
+    pub(super) fn limit(&self) -> Option<u32> {
+        self.learnt().or(self.borrowed)
+    }
+
+    /// Returns the number of sequences that filled the KV cache, if others wait for memory.
+    pub(super) fn limit_by_memory(&self) -> Option<u32> {
+        self.by_memory
+    }
+
+    /// Forgets what only holds while readings arrive.
+    pub(super) fn forget_reading(&mut self) {
+        self.by_memory = None;
+    }
+}

@@ -1,0 +1,298 @@
+//! The prompts that one engine has yet to compute.
+
+use std::time::Duration;
+
+use crate::assignment::Placement;
+use crate::matches::Cached;
+use crate::request::{Request, RequestId};
+use crate::work::Work;
+
+/// Number of prefills that count in an engine's backlog. Bounds the time of each change.
+const MAX_PREFILLS: usize = 1024;
+/// A prefill expires when its engine has shown no progress for this long, plus `STALL_FACTOR` times the backlog.
+const STALL_TIME: Duration = Duration::from_secs(2);
+const STALL_FACTOR: u32 = 3;
+
+/// A time in which an engine has computed prompts without a pause, and their work.
+///
+/// Single prompts cannot be timed, because they share the engine's steps.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PrefillSample {
+    pub(crate) work: Work,
+    pub(crate) time: Duration,
+}
+
+/// What a match in the index says about a prefill.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PrefillProgress {
+    Unchanged,
+    Advanced,
+    Complete,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Prefills {
+    /// Oldest first.
+    list: Vec<Prefill>,
+    /// The work that is left of all, of those whose end will be seen, and of the longest of those.
+    pub(crate) left: Work,
+    pub(crate) observed: Work,
+    pub(crate) longest: Work,
+    pub(crate) tokens_left: u64,
+    pub(crate) sequences: u32,
+    /// When the engine began the first prompt, or last showed progress.
+    advanced_at: Duration,
+    /// `None` if the time since the last pause includes anything but the computing of known prompts.
+    period: Option<BusyPeriod>,
+}
+
+#[derive(Debug)]
+struct Prefill {
+    id: RequestId,
+    tokens: u32,
+    sequences: u32,
+    /// The match, which grows as the index receives blocks.
+    cached: Cached,
+    /// Length of the match that shows the prefill's end.
+    complete_at: u32,
+    /// Length of the longest match that the index can show.
+    visible_tokens: u32,
+    total: Work,
+    end: EndSignal,
+}
+
+/// How the end of a prefill becomes known.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EndSignal {
+    /// The caller reports the first token, unless the index shows the last block earlier.
+    FirstToken,
+    /// The index shows the last block.
+    Index,
+    /// The prefill counts as ended after its expected time.
+    Estimate,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct BusyPeriod {
+    began: Duration,
+    /// Of the prompts that have ended.
+    work: Work,
+}
+
+impl BusyPeriod {
+    fn new(began: Duration) -> Self {
+        Self {
+            began,
+            work: Work::default(),
+        }
+    }
+}
+
+impl Prefill {
+    fn left(&self) -> Work {
+        Work::of_prompt(self.tokens, self.cached)
+    }
+}
+
+impl Prefills {
+    pub(crate) fn len(&self) -> usize {
+        self.list.len()
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.list.is_empty()
+    }
+
+    pub(super) fn begin(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        request: &Request,
+        placement: Placement,
+    ) {
+        if self.list.is_empty() {
+            self.advanced_at = now;
+            self.period = Some(BusyPeriod::new(now));
+        }
+        if self.list.len() >= MAX_PREFILLS {
+            self.discard_sample();
+            return;
+        }
+        let cached = placement.cached;
+        let complete_at = request.prefix.whole_blocks(request.tokens);
+        let end = if request.is_streamed {
+            EndSignal::FirstToken
+        } else if !request.prefix.is_empty() && request.known_tokens >= complete_at {
+            EndSignal::Index
+        } else {
+            EndSignal::Estimate
+        };
+        if end == EndSignal::Estimate || cached.all > cached.device {
+            self.discard_sample();
+        }
+        self.list.push(Prefill {
+            id,
+            tokens: request.tokens,
+            sequences: request.sequences,
+            cached,
+            complete_at,
+            visible_tokens: request.prefix.whole_blocks(request.known_tokens),
+            total: Work::of_prompt(request.tokens, cached),
+            end,
+        });
+        self.add_up();
+    }
+
+    /// Records the tokens of a prompt that the index shows on the device.
+    pub(super) fn record_cached(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        tokens: u32,
+    ) -> PrefillProgress {
+        let Some(position) = self.position(id) else {
+            return PrefillProgress::Unchanged;
+        };
+        let prefill = &mut self.list[position];
+        let has_advanced = tokens > prefill.cached.device;
+        let is_complete = tokens >= prefill.complete_at;
+        if !has_advanced {
+            if is_complete && prefill.end != EndSignal::FirstToken {
+                // It was cached from the start, so the index will show nothing of it.
+                self.list.remove(position);
+                self.add_up();
+            }
+            return PrefillProgress::Unchanged;
+        }
+        prefill.cached = prefill.cached.map(|before| before.max(tokens));
+        self.advanced_at = now;
+        self.add_up();
+        if is_complete {
+            PrefillProgress::Complete
+        } else {
+            PrefillProgress::Advanced
+        }
+    }
+
+    /// Returns true if the index can show more of a prompt than `tokens`.
+    pub(super) fn expects_more(&self, id: RequestId, tokens: u32) -> bool {
+        let position = self.position(id);
+        position.is_some_and(|position| tokens < self.list[position].visible_tokens)
+    }
+
+    /// Ends a prefill that has just been computed. Returns a sample if the engine now pauses, or has been busy for
+    /// `max_period`.
+    pub(super) fn end(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        max_period: Duration,
+    ) -> Option<PrefillSample> {
+        let prefill = self.list.remove(self.position(id)?);
+        self.advanced_at = now;
+        self.add_up();
+        let Some(period) = &mut self.period else {
+            self.restart_sample(now);
+            return None;
+        };
+        period.work = period.work + prefill.total;
+        let sample = PrefillSample {
+            work: period.work,
+            time: now.saturating_sub(period.began),
+        };
+        if !self.list.is_empty() && sample.time < max_period {
+            return None;
+        }
+        self.restart_sample(now);
+        Some(sample)
+    }
+
+    /// Removes a prefill whose end was not seen.
+    pub(super) fn remove(&mut self, now: Duration, id: RequestId) {
+        let Some(position) = self.position(id) else {
+            return;
+        };
+        if position == 0 {
+            self.advanced_at = now;
+        }
+        self.list.remove(position);
+        self.discard_sample();
+        self.add_up();
+    }
+
+    /// Keeps the present busy period from becoming a sample.
+    pub(super) fn discard_sample(&mut self) {
+        self.period = None;
+    }
+
+    fn restart_sample(&mut self, now: Duration) {
+        let is_known = |prefill: &Prefill| prefill.end != EndSignal::Estimate;
+        self.period = self.list.iter().all(is_known).then(|| BusyPeriod::new(now));
+    }
+
+    /// Removes the first prefill if its end will not be seen, and its expected time is over.
+    pub(super) fn pop_estimated(
+        &mut self,
+        now: Duration,
+        time_of: impl Fn(Work) -> Duration,
+    ) -> Option<RequestId> {
+        let first = self.list.first()?;
+        let ended_at = self.advanced_at + time_of(first.left());
+        if first.end != EndSignal::Estimate || now < ended_at {
+            return None;
+        }
+        let id = first.id;
+        self.remove(ended_at, id);
+        Some(id)
+    }
+
+    /// Removes the first prefill if its end should have been seen long ago.
+    pub(super) fn pop_stalled(
+        &mut self,
+        now: Duration,
+        time_of: impl Fn(Work) -> Duration,
+    ) -> Option<RequestId> {
+        let first = self.list.first()?;
+        // A short prompt may share its step with a long one, so the whole backlog counts.
+        let limit = STALL_TIME + STALL_FACTOR * time_of(self.left);
+        if first.end == EndSignal::Estimate || now < self.advanced_at + limit {
+            return None;
+        }
+        let id = first.id;
+        self.remove(now, id);
+        Some(id)
+    }
+
+    /// Records that the engine has a reason not to advance.
+    pub(super) fn postpone_stall(&mut self, now: Duration) {
+        let first = self.list.first();
+        if first.is_some_and(|first| first.end != EndSignal::Estimate) {
+            self.advanced_at = now;
+        }
+    }
+
+    fn position(&self, id: RequestId) -> Option<usize> {
+        self.list.iter().position(|prefill| prefill.id == id)
+    }
+
+    fn add_up(&mut self) {
+        self.left = Work::default();
+        self.observed = Work::default();
+        self.longest = Work::default();
+        self.tokens_left = 0;
+        self.sequences = 0;
+        for prefill in &self.list {
+            let left = prefill.left();
+            self.left = self.left + left;
+            self.tokens_left += u64::from(prefill.tokens.saturating_sub(prefill.cached.all));
+            self.sequences += prefill.sequences;
+            if prefill.end == EndSignal::Estimate {
+                continue;
+            }
+            self.observed = self.observed + left;
+            if left.tokens > self.longest.tokens {
+                self.longest = left;
+            }
+        }
+    }
+}

@@ -1,0 +1,147 @@
+//! Compares an engine's metrics with the ledger. Measurements outrank claims.
+//!
+//! If the engine shows more sequences than the ledger, other clients use it, and they count as load. If it shows fewer,
+//! a caller has invented or abandoned a reservation. The metrics do not tell which one, so the largest are *discounted*:
+//! they stay reserved until their callers end them, but count nowhere. If that hits a real request, the engine's
+//! metrics still count it.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use super::Ledger;
+use super::engine::RankReading;
+use crate::engine_set::{EngineId, EngineSet};
+use crate::reports::EngineReading;
+use crate::request::RequestId;
+
+/// The time that a request may need to appear in its engine's metrics: it is sent and tokenized first.
+const TRANSIT_TIME: Duration = Duration::from_secs(1);
+/// For this long after the index has shown progress, a request is at its engine, whatever the metrics say.
+const PROOF_TIME: Duration = Duration::from_secs(3);
+/// More sequences than any engine has. Keeps sums from overflowing.
+const MAX_SEQUENCES: u32 = 1_000_000;
+
+/// A request that a reading should show.
+struct ExpectedRequest {
+    id: RequestId,
+    engine: EngineId,
+    tokens: u32,
+    sequences: u32,
+    is_proven: bool,
+}
+
+impl Ledger {
+    /// O(requests of these ranks).
+    pub(crate) fn record_reading(
+        &mut self,
+        now: Duration,
+        ranks: &[EngineId],
+        reading: EngineReading,
+    ) {
+        let known = EngineSet::from_iter(ranks.iter().copied().filter(|rank| self.exists(*rank)));
+        let ranks = Vec::from_iter(known.iter());
+        if ranks.is_empty() {
+            return;
+        }
+        let running = reading.running.min(MAX_SEQUENCES);
+        let waiting = reading.waiting.min(MAX_SEQUENCES);
+        let shown = running + waiting;
+        self.discount_missing(now, &ranks, shown);
+
+        // The peak, because the metrics may be older than the end of a request.
+        let mut own = 0_u32;
+        let mut discounted = 0_u32;
+        for rank in &ranks {
+            let engine = self.engine_mut(*rank);
+            own = own.saturating_add(engine.take_peak_sequences());
+            discounted = discounted.saturating_add(engine.discounted.sequences);
+        }
+        let surplus = shown.saturating_sub(own);
+        let rank_count = ranks.len() as u32;
+        let usage = reading.kv_usage.filter(|usage| (0.0..=1.0).contains(usage));
+        let part = RankReading {
+            reading: EngineReading {
+                running: running.div_ceil(rank_count),
+                waiting: waiting.div_ceil(rank_count),
+                kv_usage: usage,
+            },
+            surplus: f64::from(surplus) / f64::from(rank_count),
+            has_other_clients: surplus > discounted,
+        };
+        for rank in ranks {
+            self.engine_mut(rank).record_reading(now, part);
+        }
+    }
+
+    /// Discounts as many sequences as this reading and the one before have both lacked.
+    fn discount_missing(&mut self, now: Duration, ranks: &[EngineId], shown: u32) {
+        let mut expected = self.expected_requests(now, ranks);
+        let sequences = expected.iter().map(|request| request.sequences);
+        let missing = sequences.fold(0, u32::saturating_add).saturating_sub(shown);
+        let certain = missing.min(self.engine(ranks[0]).measured.missing_sequences);
+        let mut unexplained = certain;
+        if unexplained > 0 {
+            // The answers of one request end at different times, and no caller reports that.
+            expected.sort_by_key(|request| Reverse(request.sequences));
+            for request in &expected {
+                let ended = unexplained.min(request.sequences - 1);
+                if ended == 0 {
+                    break;
+                }
+                self.engine_mut(request.engine)
+                    .end_sequences(request.id, ended);
+                unexplained -= ended;
+            }
+            expected.retain(|request| !request.is_proven);
+            expected.sort_by_key(|request| Reverse(request.tokens));
+            for request in expected.iter().take(unexplained as usize) {
+                self.discount(now, request.id, request.engine);
+                unexplained -= 1;
+            }
+        }
+        self.engine_mut(ranks[0]).measured.missing_sequences = missing - certain + unexplained;
+    }
+
+    fn expected_requests(&self, now: Duration, ranks: &[EngineId]) -> Vec<ExpectedRequest> {
+        let mut expected = Vec::new();
+        for &engine in ranks {
+            for running in &self.engine(engine).requests {
+                let flight = &self.flights[&running.id];
+                let since = flight.expected_since(engine);
+                if since.is_some_and(|since| since + TRANSIT_TIME <= now) {
+                    expected.push(ExpectedRequest {
+                        id: running.id,
+                        engine,
+                        tokens: flight.request.tokens,
+                        sequences: running.sequences,
+                        is_proven: flight.confirmed_at.is_some_and(|at| now < at + PROOF_TIME),
+                    });
+                }
+            }
+        }
+        expected
+    }
+
+    fn discount(&mut self, now: Duration, id: RequestId, engine: EngineId) {
+        let Some(mut flight) = self.flights.remove(&id) else {
+            return;
+        };
+        if flight.placement.decode.is_some() && flight.prefilled_at.is_none() {
+            // The prefill of a pair may have ended unseen. The decode engine's metrics will tell.
+            flight.prefilled_at = Some(now);
+            self.engine_mut(engine).remove_request(now, id);
+        } else if flight.discounted_by.is_none() {
+            self.unload(now, id, &flight);
+            if flight.confirmed_at.is_none() {
+                self.forget_prompt(id, &flight);
+            }
+            flight.discounted_by = Some(engine);
+            let discounted = &mut self.engine_mut(engine).discounted;
+            discounted.requests += 1;
+            discounted.sequences = discounted
+                .sequences
+                .saturating_add(flight.request.sequences);
+        }
+        self.flights.insert(id, flight);
+    }
+}

@@ -1,0 +1,81 @@
+//! Decides whether an engine takes a request now, or the request waits in the queue.
+//!
+//! A request in the queue can still go to any engine, and others can pass it. In an engine's own queue it can do
+//! neither. So an engine gets only as much as keeps it busy:
+//!
+//! - It computes one long prompt at a time.
+//! - While it is full, it gets no request that has a *rival*: a higher priority or another flow, which may need the place.
+
+use std::time::Duration;
+
+use crate::engine_set::EngineId;
+use crate::estimate::Speeds;
+use crate::ledger::Engine;
+
+/// A prompt with more seconds of work left is long. The rest of one is enough to keep an engine busy until the next
+/// arrives.
+const LONG_SECONDS: f64 = 0.15;
+/// An engine is full of prompts if this many seconds of work wait behind its longest one.
+const FULL_BACKLOG_SECONDS: f64 = 0.3;
+/// An engine is full of requests if this many wait in its own queue. They take each place as soon as it is free, and
+/// they show if the engine has more places than the ledger assumes.
+const SPARE_SEQUENCES: u32 = 2;
+
+/// What keeps an engine from taking requests.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Admission {
+    has_long_prompt: bool,
+    is_full: bool,
+}
+
+/// What decides whether a request waits.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Patience {
+    /// It goes to its best engine at once.
+    None,
+    /// It waits if it is long, and its engine has a long prompt.
+    BehindLongPrompts,
+    /// It has a rival, so it also waits if its engine is full.
+    UntilPlaceIsFree,
+}
+
+impl Admission {
+    pub(crate) fn of(now: Duration, id: EngineId, engine: &Engine, speeds: &Speeds) -> Self {
+        // Other clients would take the place that a waiting request leaves free.
+        if engine.is_shared(now) {
+            return Self::default();
+        }
+        let prefills = &engine.prefills;
+        let is_full_of_prompts = prefills.sequences > SPARE_SEQUENCES
+            && speeds.seconds(id, prefills.observed - prefills.longest) > FULL_BACKLOG_SECONDS;
+        let is_full_of_requests = engine
+            .sequence_limit()
+            .is_some_and(|limit| engine.sequences() >= f64::from(limit + SPARE_SEQUENCES));
+        let is_full_of_kv = prefills.sequences >= SPARE_SEQUENCES && engine.memory_use(0.0) > 1.0;
+        Self {
+            has_long_prompt: speeds.seconds(id, prefills.longest) > LONG_SECONDS,
+            is_full: is_full_of_prompts || is_full_of_requests || is_full_of_kv,
+        }
+    }
+
+    /// Returns true if a prompt with this many seconds of work waits for the engine.
+    pub(crate) fn delays_prompt(self, patience: Patience, work_seconds: f64) -> bool {
+        let is_behind_long_prompt = self.has_long_prompt && work_seconds > LONG_SECONDS;
+        self.delays_answer(patience) || (is_behind_long_prompt && patience != Patience::None)
+    }
+
+    /// Returns true if a request waits for a place at the engine.
+    pub(crate) fn delays_answer(self, patience: Patience) -> bool {
+        self.is_full && patience == Patience::UntilPlaceIsFree
+    }
+
+    /// Returns true if some requests wait for the engine.
+    pub(crate) fn is_closed(self) -> bool {
+        self.has_long_prompt || self.is_full
+    }
+
+    /// Returns true if the engine takes a request that it did not take `before`.
+    pub(super) fn has_opened_since(self, before: Self) -> bool {
+        (before.has_long_prompt && !self.has_long_prompt) || (before.is_full && !self.is_full)
+    }
+}

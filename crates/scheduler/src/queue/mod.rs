@@ -1,0 +1,266 @@
+//! The queue: which requests wait (`admission.rs`), in which order (`order.rs`), and for which engines (`plans.rs`).
+
+mod admission;
+mod order;
+mod plans;
+
+use foldhash::HashMap;
+use std::cmp::Reverse;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::candidates::Offer;
+use crate::engine_set::{EngineId, EngineSet};
+use crate::policy::Policy;
+use crate::reports::QueueLoad;
+use crate::request::{Precedence, Request, RequestId};
+pub(crate) use admission::{Admission, Patience};
+use order::{Order, Ticket};
+pub(crate) use plans::{Plan, PlannedLoad, Plans};
+
+/// Memory for the waiting requests: about 7,000 prompts of 100,000 tokens. Further requests do not wait.
+const MAX_BYTES: usize = 32 << 20;
+/// Estimated bytes of a waiting request in the queue's tables.
+const TABLE_BYTES: usize = 256;
+/// The longest wait that a caller can ask for. It is shorter than the time after which an engine's number is reused.
+const MAX_TIMEOUT: Duration = Duration::from_secs(300);
+/// A sheddable request is refused if it would wait longer than this, or has done so. Users notice such a wait.
+pub(crate) const SHEDDING_WAIT: Duration = Duration::from_secs(2);
+/// If engines have changed but none has opened, the waiting requests are priced again after this time.
+const REPRICING_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A request that has no engine yet.
+#[derive(Debug)]
+pub(crate) struct Pending {
+    pub(crate) id: RequestId,
+    pub(crate) request: Request,
+    pub(crate) offer: Offer,
+    /// Also the time of its matches.
+    pub(crate) arrived: Duration,
+}
+
+impl Pending {
+    fn deadline(&self) -> Duration {
+        let limit = if self.request.precedence.is_sheddable {
+            SHEDDING_WAIT
+        } else {
+            MAX_TIMEOUT
+        };
+        self.arrived + self.request.queue_timeout.min(limit)
+    }
+
+    fn bytes(&self) -> usize {
+        let Offer {
+            candidates,
+            excluded,
+            matches,
+        } = &self.offer;
+        let is_shared = Arc::strong_count(candidates) > 1;
+        let candidate_bytes = if is_shared {
+            0
+        } else {
+            candidates.heap_bytes()
+        };
+        let offer_bytes = candidate_bytes + excluded.heap_bytes() + matches.heap_bytes();
+        size_of::<Entry>() + TABLE_BYTES + self.request.prefix.heap_bytes() + offer_bytes
+    }
+}
+
+/// The size of a request, as the order sees it.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct RequestSize {
+    /// Its prefill time at the engine with the best match.
+    pub(crate) prefill_time: Duration,
+    /// The tokens that it will probably be charged.
+    pub(crate) tokens: u64,
+}
+
+#[derive(Debug)]
+struct Entry {
+    pending: Pending,
+    ticket: Ticket,
+    plan: Plan,
+    bytes: usize,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Queue {
+    entries: HashMap<RequestId, Entry>,
+    order: Order,
+    deadlines: BTreeSet<(Duration, RequestId)>,
+    plans: Plans,
+    bytes: usize,
+    overflows: u64,
+    /// By engine: its state when it last changed.
+    admissions: Vec<Admission>,
+    /// The engines that have begun to take more requests since the last pass.
+    opened: EngineSet,
+    has_changes: bool,
+    passed_at: Duration,
+}
+
+/// Why the waiting requests are priced again.
+#[derive(Debug)]
+pub(crate) enum PassCause {
+    /// These engines take requests again. The pass ends when they no longer do.
+    Opened(EngineSet),
+    /// Engines have changed, so requests may prefer others.
+    Changed,
+}
+
+/// Requests.
+impl Queue {
+    pub(crate) fn record_arrival(&mut self, now: Duration, precedence: Precedence) {
+        self.order.record_arrival(now, precedence);
+    }
+
+    /// Returns what a request would wait for.
+    pub(crate) fn patience(&self, now: Duration, pending: &Pending) -> Patience {
+        if pending.request.policy != Policy::Cost || pending.request.queue_timeout.is_zero() {
+            Patience::None
+        } else if self.order.has_rival(now, pending.request.precedence) {
+            Patience::UntilPlaceIsFree
+        } else {
+            Patience::BehindLongPrompts
+        }
+    }
+
+    /// Returns true if the queue has memory for a request. Counts an overflow otherwise.
+    pub(crate) fn check_memory(&mut self, pending: &Pending) -> bool {
+        let fits = self.bytes + pending.bytes() <= MAX_BYTES;
+        self.overflows += u64::from(!fits);
+        fits
+    }
+
+    pub(crate) fn insert(&mut self, pending: Pending, size: RequestSize, plan: Plan) {
+        let precedence = pending.request.precedence;
+        let ticket = Ticket {
+            request_priority: Reverse(precedence.request_priority),
+            due: pending.arrived + size.prefill_time,
+            id: pending.id,
+        };
+        let bytes = pending.bytes();
+        self.order.insert(precedence, ticket, size.tokens);
+        self.deadlines.insert((pending.deadline(), pending.id));
+        self.plans.add(plan);
+        self.bytes += bytes;
+        let entry = Entry {
+            pending,
+            ticket,
+            plan,
+            bytes,
+        };
+        self.entries.insert(ticket.id, entry);
+    }
+
+    pub(crate) fn remove(&mut self, id: RequestId) -> Option<Pending> {
+        let entry = self.entries.remove(&id)?;
+        self.order
+            .remove(entry.pending.request.precedence, entry.ticket);
+        self.deadlines.remove(&(entry.pending.deadline(), id));
+        self.plans.remove(entry.plan);
+        self.bytes -= entry.bytes;
+        Some(entry.pending)
+    }
+
+    pub(crate) fn get(&self, id: RequestId) -> Option<&Pending> {
+        Some(&self.entries.get(&id)?.pending)
+    }
+
+    /// Returns the prompt tokens that a waiting request has to compute at its best engine.
+    pub(crate) fn planned_tokens(&self, id: RequestId) -> u64 {
+        self.entries
+            .get(&id)
+            .map_or(0, |entry| entry.plan.load.tokens)
+    }
+
+    pub(crate) fn set_plan(&mut self, id: RequestId, plan: Plan) {
+        if let Some(entry) = self.entries.get_mut(&id) {
+            self.plans.remove(std::mem::replace(&mut entry.plan, plan));
+            self.plans.add(plan);
+        }
+    }
+
+    pub(crate) fn plans(&self) -> &Plans {
+        &self.plans
+    }
+
+    /// Returns the first `count` requests.
+    pub(crate) fn front(&self, count: usize) -> Vec<RequestId> {
+        self.order.front(count)
+    }
+
+    /// Returns a request whose time is over.
+    pub(crate) fn overdue(&self, now: Duration) -> Option<RequestId> {
+        let (deadline, id) = self.deadlines.first()?;
+        (*deadline <= now).then_some(*id)
+    }
+
+    /// Charges a flow for a request that goes to an engine. Call it while the request is still in the queue.
+    pub(crate) fn charge(&mut self, precedence: Precedence, tokens: u64) {
+        self.order.charge(precedence, tokens);
+    }
+
+    /// Replaces a charge by the tokens that were really computed.
+    pub(crate) fn settle(&mut self, precedence: Precedence, charged: u64, computed: u64) {
+        self.order.settle(precedence, charged, computed);
+    }
+
+    pub(crate) fn load(&self) -> QueueLoad {
+        QueueLoad {
+            requests: self.entries.len(),
+            tokens: self.plans.tokens,
+            bytes: self.bytes,
+            overflows: self.overflows,
+        }
+    }
+}
+
+/// Engines and time.
+impl Queue {
+    /// Returns an engine's state when it last changed.
+    pub(crate) fn admission(&self, engine: EngineId) -> Admission {
+        self.admissions
+            .get(engine.index())
+            .copied()
+            .unwrap_or_default()
+    }
+
+    /// Records that an engine has changed.
+    pub(crate) fn record_change(&mut self, engine: EngineId, admission: Admission) {
+        let count = self.admissions.len().max(engine.index() + 1);
+        self.admissions.resize(count, Admission::default());
+        let before = std::mem::replace(&mut self.admissions[engine.index()], admission);
+        if self.entries.is_empty() {
+            return;
+        }
+        self.has_changes = true;
+        if admission.has_opened_since(before) {
+            self.opened.insert(engine);
+        }
+    }
+
+    /// Returns the cause of a pass over the waiting requests, if one is due.
+    pub(crate) fn begin_pass(&mut self, now: Duration) -> Option<PassCause> {
+        let opened = std::mem::take(&mut self.opened);
+        if self.entries.is_empty() {
+            return None;
+        }
+        if self.has_changes && now >= self.passed_at + REPRICING_INTERVAL {
+            self.has_changes = false;
+            self.passed_at = now;
+            return Some(PassCause::Changed);
+        }
+        (!opened.is_empty()).then_some(PassCause::Opened(opened))
+    }
+
+    /// Forgets idle flows, and returns the arrival of the oldest request. O(flows + requests).
+    pub(crate) fn age(&mut self, now: Duration) -> Option<Duration> {
+        self.order.forget_idle(now);
+        self.entries
+            .values()
+            .map(|entry| entry.pending.arrived)
+            .min()
+    }
+}

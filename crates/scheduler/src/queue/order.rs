@@ -1,0 +1,229 @@
+//! The order of the waiting requests: priority first, then the flow's share, then size and age.
+//!
+//! Shares follow start-time fair queueing (Goyal, Vin and Cheng, 1996), with tokens for bytes. Each flow counts the
+//! tokens that were computed for it, and the flow with the lowest count goes next. A flow that had nothing waiting
+//! starts at the level's *clock*, so it can neither save up a share nor be punished for using an idle fleet.
+//!
+//! For example, flow A has 30 prompts of 5,000 tokens waiting, and its count and the clock are at 100,000. Flow B
+//! arrives with one prompt, and starts at 100,000. At most one prompt of A goes before it.
+
+use foldhash::HashMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
+use std::ops::Bound;
+use std::time::Duration;
+
+use crate::request::{FlowId, Precedence, RequestId};
+
+/// A flow or a priority counts as active for this long after its last request.
+const ACTIVE_TIME: Duration = Duration::from_secs(10);
+
+/// A request's place among those of its flow. Lower goes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Ticket {
+    pub(super) request_priority: Reverse<i64>,
+    /// Its arrival plus its prefill time. So only requests that arrive within its prefill time can pass it.
+    pub(super) due: Duration,
+    pub(super) id: RequestId,
+}
+
+/// The priority that applies across flows. Lower goes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct LevelKey(Reverse<(i32, i64)>);
+
+impl LevelKey {
+    fn of(precedence: Precedence) -> Self {
+        let across_flows = if precedence.crosses_flows {
+            precedence.request_priority
+        } else {
+            0
+        };
+        Self(Reverse((precedence.priority, across_flows)))
+    }
+}
+
+/// The active flows by priority.
+#[derive(Debug, Default)]
+pub(super) struct Order {
+    levels: BTreeMap<LevelKey, Level>,
+}
+
+/// The flows of one priority.
+#[derive(Debug, Default)]
+struct Level {
+    /// The tokens that a flow would have got if it had always had a waiting request.
+    clock: u64,
+    flows: HashMap<FlowId, Flow>,
+    /// The next request of each flow that has one.
+    heads: BTreeSet<Position>,
+}
+
+#[derive(Debug, Default)]
+struct Flow {
+    served_tokens: u64,
+    /// With the tokens that each will be charged.
+    waiting: BTreeMap<Ticket, u64>,
+    active_until: Duration,
+    /// The highest request priority that is active, and the time at which that ends.
+    top_priority: i64,
+    top_until: Duration,
+}
+
+/// A request's place in its level. Lower goes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Position {
+    /// Its flow's count when its turn comes.
+    served_tokens: u64,
+    due: Duration,
+    flow: FlowId,
+    ticket: Ticket,
+}
+
+impl Position {
+    fn new(flow: FlowId, served_tokens: u64, ticket: Ticket) -> Self {
+        Self {
+            served_tokens,
+            due: ticket.due,
+            flow,
+            ticket,
+        }
+    }
+}
+
+impl Flow {
+    fn head(&self, id: FlowId) -> Option<Position> {
+        let (ticket, _) = self.waiting.first_key_value()?;
+        Some(Position::new(id, self.served_tokens, *ticket))
+    }
+}
+
+impl Level {
+    /// Changes a flow, and keeps `heads` in step.
+    fn change(&mut self, id: FlowId, change: impl FnOnce(&mut Flow)) {
+        let flow = self.flows.entry(id).or_default();
+        match flow.head(id) {
+            Some(head) => drop(self.heads.remove(&head)),
+            None => flow.served_tokens = flow.served_tokens.max(self.clock),
+        }
+        change(flow);
+        self.heads.extend(flow.head(id));
+    }
+
+    /// Appends the first requests, in the order in which they would go, until `front` has `count`.
+    fn extend_front(&self, front: &mut Vec<RequestId>, count: usize) {
+        let heads = self.heads.iter().take(count - front.len());
+        let mut next = BinaryHeap::from_iter(heads.copied().map(Reverse));
+        while front.len() < count
+            && let Some(Reverse(position)) = next.pop()
+        {
+            front.push(position.ticket.id);
+            let waiting = &self.flows[&position.flow].waiting;
+            let served_tokens = position.served_tokens + waiting[&position.ticket];
+            let mut behind = waiting.range((Bound::Excluded(position.ticket), Bound::Unbounded));
+            if let Some((ticket, _)) = behind.next() {
+                next.push(Reverse(Position::new(
+                    position.flow,
+                    served_tokens,
+                    *ticket,
+                )));
+            }
+        }
+    }
+}
+
+impl Order {
+    fn level(&mut self, precedence: Precedence) -> &mut Level {
+        self.levels.entry(LevelKey::of(precedence)).or_default()
+    }
+
+    pub(super) fn record_arrival(&mut self, now: Duration, precedence: Precedence) {
+        let flow = self
+            .level(precedence)
+            .flows
+            .entry(precedence.flow)
+            .or_default();
+        flow.active_until = now + ACTIVE_TIME;
+        if precedence.request_priority >= flow.top_priority || now >= flow.top_until {
+            flow.top_priority = precedence.request_priority;
+            flow.top_until = now + ACTIVE_TIME;
+        }
+    }
+
+    /// Returns true if a higher priority, or another flow of the same one, is active.
+    pub(super) fn has_rival(&self, now: Duration, precedence: Precedence) -> bool {
+        let Some((key, level)) = self.levels.first_key_value() else {
+            return false;
+        };
+        let is_outranked =
+            |flow: &Flow| now < flow.top_until && flow.top_priority > precedence.request_priority;
+        *key != LevelKey::of(precedence)
+            || level.flows.len() > 1
+            || level.flows.get(&precedence.flow).is_some_and(is_outranked)
+    }
+
+    pub(super) fn insert(&mut self, precedence: Precedence, ticket: Ticket, tokens: u64) {
+        self.level(precedence).change(precedence.flow, |flow| {
+            flow.waiting.insert(ticket, tokens);
+        });
+    }
+
+    pub(super) fn remove(&mut self, precedence: Precedence, ticket: Ticket) {
+        self.level(precedence).change(precedence.flow, |flow| {
+            flow.waiting.remove(&ticket);
+        });
+    }
+
+    /// Charges a flow for a request that goes to an engine. If it has waited, call this before `remove`.
+    pub(super) fn charge(&mut self, precedence: Precedence, tokens: u64) {
+        let level = self.level(precedence);
+        let mut has_waiting = false;
+        level.change(precedence.flow, |flow| {
+            has_waiting = !flow.waiting.is_empty();
+            flow.served_tokens += tokens;
+        });
+        // A request that passes the queue must not move the clock away from the flows that wait.
+        if has_waiting || level.heads.is_empty() {
+            level.clock += tokens / level.heads.len().max(1) as u64;
+        }
+    }
+
+    /// Replaces a charge by the tokens that were really computed.
+    pub(super) fn settle(&mut self, precedence: Precedence, charged: u64, computed: u64) {
+        let Some(level) = self.levels.get_mut(&LevelKey::of(precedence)) else {
+            return;
+        };
+        // The count of a flow that does not wait says nothing about shares.
+        let flow = level.flows.get(&precedence.flow);
+        if flow.is_some_and(|flow| !flow.waiting.is_empty()) {
+            let corrected = |tokens: u64, flows: u64| {
+                (tokens + computed / flows).saturating_sub(charged / flows)
+            };
+            level.change(precedence.flow, |flow| {
+                flow.served_tokens = corrected(flow.served_tokens, 1)
+            });
+            level.clock = corrected(level.clock, level.heads.len() as u64);
+        }
+    }
+
+    /// Returns the first `count` requests. O(count × log requests + priorities).
+    pub(super) fn front(&self, count: usize) -> Vec<RequestId> {
+        let mut front = Vec::new();
+        for level in self.levels.values() {
+            if front.len() == count {
+                break;
+            }
+            level.extend_front(&mut front, count);
+        }
+        front
+    }
+
+    /// Forgets the flows and priorities that are no longer active. O(flows).
+    pub(super) fn forget_idle(&mut self, now: Duration) {
+        self.levels.retain(|_, level| {
+            level
+                .flows
+                .retain(|_, flow| now < flow.active_until || !flow.waiting.is_empty());
+            !level.flows.is_empty()
+        });
+    }
+}

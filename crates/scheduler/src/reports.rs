@@ -1,0 +1,66 @@
+//! What a scheduler is told about requests and engines, and what it tells about them.
+
+use serde::{Deserialize, Serialize};
+use std::time::Duration;
+
+/// How a request has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Ending {
+    /// The engine has accepted the prompt.
+    Served,
+    /// The caller has stopped reporting. The request was probably served, but nothing is learnt from its time.
+    Expired,
+    /// The request was not sent, or was refused for its own fault. Nothing of it is remembered.
+    Cancelled,
+    /// Like `Cancelled`, but the engine is to blame. It is avoided for a few seconds.
+    Failed,
+}
+
+/// The load in one page of an engine's metrics.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct EngineReading {
+    /// Sequences that the engine is computing.
+    pub running: u32,
+    /// Sequences in the engine's own queue.
+    pub waiting: u32,
+    /// The share of the KV cache that running sequences use, from 0 to 1. With several ranks, their mean.
+    pub kv_usage: Option<f64>,
+}
+
+/// The state of an engine, for people and autoscalers.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub struct EngineLoad {
+    /// Requests in flight.
+    pub requests: usize,
+    /// Requests in the queue whose best engine this is.
+    pub waiting_requests: usize,
+    /// Reserved requests that do not count, because the engine's metrics do not show them.
+    pub discounted_requests: usize,
+    /// Requests of other clients, by its metrics.
+    pub other_requests: u64,
+    /// Prompt tokens that were sent and are not computed yet, with an estimate for other clients.
+    pub backlog_tokens: u64,
+    /// The time that it needs for them.
+    pub backlog: Duration,
+    /// Tokens of its recent conversations.
+    pub context_tokens: u64,
+    /// The most sequences that it runs at once; `None` until that is learnt.
+    pub places: Option<u32>,
+    /// The share of its places or of its KV cache that is in use, whichever is larger. Above 1, requests wait there.
+    pub occupancy: f64,
+    /// How many times longer it takes for a prompt than the usual engine.
+    pub slowness: f64,
+}
+
+/// The state of the queue.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct QueueLoad {
+    /// Requests that wait.
+    pub requests: usize,
+    /// Prompt tokens that they have to compute.
+    pub tokens: u64,
+    /// Their memory.
+    pub bytes: usize,
+    /// Number of requests so far that could not wait, because the queue's memory was used up.
+    pub overflows: u64,
+}

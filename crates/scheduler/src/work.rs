@@ -1,0 +1,69 @@
+//! The size of a prefill. The estimate turns it into seconds.
+
+use std::iter::Sum;
+use std::ops::{Add, Sub};
+
+use crate::matches::Cached;
+
+/// Loading a token from the host's memory, or from another engine, as a share of computing it.
+pub(crate) const TRANSFER_SHARE: f64 = 0.1;
+/// The same for a disk or a shared pool.
+const STORAGE_SHARE: f64 = 0.3;
+
+/// What an engine has to do before a first token.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+pub(crate) struct Work {
+    /// Tokens to compute. A token that is loaded counts as a share of one.
+    pub(crate) tokens: f64,
+    /// Pairs of tokens in attention: each computed token attends to all before it.
+    pub(crate) pairs: f64,
+}
+
+impl Work {
+    /// Returns the work for a prompt: loading its cached part, and computing the rest.
+    pub(crate) fn of_prompt(tokens: u32, cached: Cached) -> Self {
+        let Cached { device, host, all } = cached.map(|length| length.min(tokens));
+        let from_host = TRANSFER_SHARE * f64::from(host.saturating_sub(device));
+        let from_storage = STORAGE_SHARE * f64::from(all.saturating_sub(host));
+        let start = f64::from(all);
+        let end = f64::from(tokens);
+        Self {
+            tokens: end - start + from_host + from_storage,
+            pairs: (end * end - start * start) / 2.0,
+        }
+    }
+
+    /// Returns the work for tokens that need no attention, such as transferred ones.
+    pub(crate) fn of_tokens(tokens: f64) -> Self {
+        Self { tokens, pairs: 0.0 }
+    }
+}
+
+impl Add for Work {
+    type Output = Self;
+
+    fn add(self, other: Self) -> Self {
+        Self {
+            tokens: self.tokens + other.tokens,
+            pairs: self.pairs + other.pairs,
+        }
+    }
+}
+
+/// Never below zero.
+impl Sub for Work {
+    type Output = Self;
+
+    fn sub(self, other: Self) -> Self {
+        Self {
+            tokens: (self.tokens - other.tokens).max(0.0),
+            pairs: (self.pairs - other.pairs).max(0.0),
+        }
+    }
+}
+
+impl Sum for Work {
+    fn sum<I: Iterator<Item = Self>>(parts: I) -> Self {
+        parts.fold(Self::default(), Add::add)
+    }
+}
