@@ -8,6 +8,7 @@ use http::StatusCode;
 use kvindex_core::EngineKind;
 use kvindex_core::engine::UnsupportedEngine;
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_NAME_BYTES};
+use kvindex_scheduler::Role;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use std::collections::BTreeMap;
@@ -43,8 +44,8 @@ pub struct EngineDescription {
     pub block_size: Option<u32>,
     /// Capacity of one rank's device cache in tokens.
     pub cache_tokens: Option<u64>,
-    /// `prefill` or `decode`. Only SGLang tells it.
-    pub role: Option<&'static str>,
+    /// The role of a prefill or a decode engine. Only SGLang tells it.
+    pub role: Option<Role>,
     /// Whether prefix caching is on.
     pub caches_prefixes: Option<bool>,
     /// Whether `/metrics` has the number of waiting or running requests.
@@ -347,9 +348,8 @@ impl EngineDescription {
         self.version = info.version;
         self.machines = info.nnodes;
         self.cache_tokens = info.max_total_num_tokens;
-        self.role = ["prefill", "decode"]
-            .into_iter()
-            .find(|role| info.disaggregation_mode.as_deref() == Some(role));
+        let role = Role::parse(info.disaggregation_mode.as_deref());
+        self.role = role.filter(|role| *role != Role::Aggregate);
         self.caches_prefixes = info.disable_radix_cache.map(|is_off| !is_off);
         self.has_metrics = info.enable_metrics;
         self.reports_cached_tokens = info.enable_cache_report;

@@ -1,6 +1,7 @@
 //! Converts a pod into a worker definition, or gives the reason why the pod is not an engine. Labels count first, then
 //! the engine's answer, then its command line. A follower takes its description and its address from its leader.
 
+use kvindex_scheduler::Role;
 use std::collections::BTreeMap;
 
 use kvindex_core::EngineKind;
@@ -250,10 +251,14 @@ fn describe(
         ),
     })?;
     let by_platform = roles::of_platforms(label, server, &context.prefills);
-    let role = roles::role(label(&keys.role).or(by_platform).or(facts.role.as_deref()));
-    if !roles::is_known(&role) {
-        notes.push(format!("{role} is an unknown role, passed on unchanged"));
-    }
+    let role_label = label(&keys.role).or(by_platform).or(facts.role.as_deref());
+    let role = if let Some(role) = Role::parse(role_label) {
+        role.name().to_owned()
+    } else {
+        let word = role_label.unwrap_or_default().trim().to_ascii_lowercase();
+        notes.push(format!("{word} is an unknown role, passed on unchanged"));
+        word
+    };
     let Pod { name, uid, .. } = pod.pod;
     Ok(RawWorker {
         model: model.to_owned(),

@@ -51,7 +51,7 @@ impl EngineFacts {
             kind: description.kind,
             version: description.version.clone(),
             model: description.models.first_name().map(str::to_owned),
-            role: description.role.map(str::to_owned),
+            role: description.role.map(|role| role.name().to_owned()),
             ranks,
         }
     }

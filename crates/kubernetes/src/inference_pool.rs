@@ -8,16 +8,21 @@ use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, reflector};
 use kube::{Api, Client, ResourceExt};
+use kvindex_scheduler::Role;
 use serde_json::Value;
 use std::net::IpAddr;
 
-/// Labels of llm-d and InferNex. Without them, a pod has the role and group of its worker in the index.
-const ROLE_LABELS: [&str; 2] = ["llm-d.ai/role", "openfuyao.com/pdRole"];
+use crate::roles::LLM_D_LABEL;
+
+/// Labels of llm-d and InferNex. They count only where a pod's worker has no role or group, or it has no worker.
+const ROLE_LABELS: [&str; 2] = [LLM_D_LABEL, "openfuyao.com/pdRole"];
+/// The role of llm-d's pods that only encode images. They serve no requests.
+const ENCODER_ROLE: &str = "encode";
 const GROUP_LABEL: &str = "openfuyao.com/pdGroupID";
 /// The pool's target ports that a pod serves, with commas. Without it, a pod serves all.
 const ACTIVE_PORTS: &str = "inference.networking.k8s.io/active-ports";
 
-/// A ready pod of an `InferencePool`.
+/// A ready pod of an `InferencePool` that serves requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PoolPod {
     /// Differs for pods that follow each other at one address.
@@ -27,7 +32,7 @@ pub struct PoolPod {
     /// The pool's target ports that the pod uses, in ascending order.
     pub ports: Vec<u16>,
     /// The role in its labels.
-    pub role: Option<String>,
+    pub role: Option<Role>,
     /// The prefill-decode group in its labels.
     pub group: Option<String>,
 }
@@ -158,6 +163,10 @@ fn ready_pod(pod: &Pod, ports: &[u16]) -> Option<PoolPod> {
         .iter()
         .find(|condition| condition.type_ == "Ready" && condition.status == "True")?;
     let label = |name: &str| pod.labels().get(name).cloned();
+    let role = ROLE_LABELS.into_iter().find_map(label);
+    if role.as_deref() == Some(ENCODER_ROLE) {
+        return None;
+    }
     let active = pod.annotations().get(ACTIVE_PORTS);
     let is_active = |port: &u16| {
         active.is_none_or(|list| list.split(',').any(|item| item.trim().parse() == Ok(*port)))
@@ -166,7 +175,7 @@ fn ready_pod(pod: &Pod, ports: &[u16]) -> Option<PoolPod> {
         uid: pod.uid()?,
         ip: status.pod_ip.as_ref()?.parse().ok()?,
         ports: ports.iter().copied().filter(is_active).collect(),
-        role: ROLE_LABELS.into_iter().find_map(label),
+        role: role.map(|word| Role::of_label(Some(&word))),
         group: label(GROUP_LABEL),
     })
 }

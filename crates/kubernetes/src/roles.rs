@@ -1,17 +1,11 @@
-//! Parses role and engine labels in the spellings that existing deployments use.
+//! Finds a pod's role and engine in the labels that existing deployments use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvindex_core::EngineKind;
+use kvindex_scheduler::Role;
 
 use super::engine_pod::EnginePod;
-
-/// Role of an engine that runs both prefill and decode.
-pub(crate) const AGGREGATE: &str = "aggregate";
-/// Role of an engine that only runs decode. Its prefix cache is off, so it reports no blocks.
-pub(crate) const DECODE: &str = "decode";
-/// Role of an engine that only runs prefill.
-pub(crate) const PREFILL: &str = "prefill";
 
 /// The role label of llm-d and KServe.
 pub(crate) const LLM_D_LABEL: &str = "llm-d.ai/role";
@@ -29,9 +23,12 @@ pub(super) fn of_platforms<'a>(
     server: &EnginePod<'_>,
     prefills: &Prefills<'_>,
 ) -> Option<&'a str> {
+    let counts =
+        |value: &&str| Role::of_label(Some(value)) != Role::Decode || prefills.has_one_for(server);
+    let is_one_stage = |value: &&str| Role::of_label(Some(value)) != Role::Aggregate;
     let mut free = FREE_LABELS.into_iter().filter_map(&label);
-    let llm_d = label(LLM_D_LABEL).filter(|value| *value != DECODE || prefills.has_one_for(server));
-    llm_d.or_else(|| free.find(|value| [PREFILL, DECODE].contains(value)))
+    let llm_d = label(LLM_D_LABEL).filter(counts);
+    llm_d.or_else(|| free.find(is_one_stage))
 }
 
 /// Namespace and model of the pods that llm-d labels as prefill pods. A model is `None` if its name is unknown.
@@ -41,7 +38,7 @@ pub(super) struct Prefills<'a>(BTreeMap<&'a str, BTreeSet<Option<&'a str>>>);
 impl<'a> Prefills<'a> {
     pub(super) fn new(pods: impl Iterator<Item = EnginePod<'a>>) -> Self {
         let mut models: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        for pod in pods.filter(|pod| role(pod.label(LLM_D_LABEL)) == PREFILL) {
+        for pod in pods.filter(|pod| Role::of_label(pod.label(LLM_D_LABEL)) == Role::Prefill) {
             models
                 .entry(pod.pod.name.namespace.as_str())
                 .or_default()
@@ -65,27 +62,6 @@ impl<'a> Prefills<'a> {
 
 fn model_by_flags<'a>(pod: &EnginePod<'a>) -> Option<&'a str> {
     pod.flags()?.names.first().map(String::as_str)
-}
-
-/// Returns the role for a label value. A missing label means `aggregate`, as do InferNex's and llm-d's words for it.
-pub(crate) fn role(label: Option<&str>) -> String {
-    let text = label.unwrap_or("").trim().to_ascii_lowercase();
-    match text.as_str() {
-        ""
-        | "aggregated"
-        | "aggregate"
-        | "aggreagted"
-        | "both"
-        | "prefill-decode"
-        | "encode-prefill-decode" => AGGREGATE.into(),
-        "encode-prefill" => PREFILL.into(),
-        _ => text,
-    }
-}
-
-/// Returns whether the role is one of the constants above.
-pub(crate) fn is_known(role: &str) -> bool {
-    matches!(role, AGGREGATE | DECODE | PREFILL)
 }
 
 /// Returns the engine for a label value; an empty one means vLLM.
@@ -116,13 +92,13 @@ mod tests {
             Some("aggreagted"),
             Some("Aggregated"),
         ] {
-            assert_eq!(role(label), AGGREGATE, "{label:?}");
+            assert_eq!(Role::parse(label), Some(Role::Aggregate), "{label:?}");
         }
         assert_eq!(
-            (role(Some("prefill")), role(Some("Decode"))),
-            ("prefill".into(), "decode".into())
+            (Role::parse(Some("prefill")), Role::parse(Some("Decode"))),
+            (Some(Role::Prefill), Some(Role::Decode))
         );
-        assert!(is_known(PREFILL) && !is_known(&role(Some("proxy"))));
+        assert_eq!(Role::parse(Some("proxy")), None);
         assert_eq!(engine("vLLM-Ascend"), Ok(EngineKind::Vllm));
         assert_eq!(
             (engine(""), engine("SGLang")),

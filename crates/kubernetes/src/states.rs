@@ -1,5 +1,6 @@
 //! Tracks whether each discovered engine is loading, sends events, or is ready but silent. Logs every change of state.
 
+use kvindex_scheduler::Role;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -7,7 +8,6 @@ use kvindex_core::WorkerId;
 
 use super::definition::FoundEngine;
 use super::probe::PortState;
-use super::roles::DECODE;
 
 /// Time after which a ready engine without events is logged. It may simply have had no requests yet.
 const SILENT_AFTER: Duration = Duration::from_secs(60);
@@ -94,7 +94,7 @@ impl EngineStates {
 }
 
 fn decodes(engine: &FoundEngine) -> bool {
-    engine.definition.spec.role.as_deref() == Some(DECODE)
+    Role::of_label(engine.definition.spec.role.as_deref()) == Role::Decode
 }
 
 fn state_with_events(engine: &FoundEngine) -> EngineState {

@@ -2,6 +2,20 @@
 
 use serde::{Deserialize, Serialize};
 
+const SPELLINGS: [(&str, Role); 10] = [
+    ("", Role::Aggregate),
+    ("aggregate", Role::Aggregate),
+    ("prefill", Role::Prefill),
+    ("decode", Role::Decode),
+    ("aggregated", Role::Aggregate),
+    // Old Helm charts of InferNex have this typo.
+    ("aggreagted", Role::Aggregate),
+    ("both", Role::Aggregate),
+    ("prefill-decode", Role::Aggregate),
+    ("encode-prefill-decode", Role::Aggregate),
+    ("encode-prefill", Role::Prefill),
+];
+
 /// The part of a request that an engine handles.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr,
@@ -18,19 +32,43 @@ pub enum Role {
 }
 
 impl Role {
-    /// Returns the role for a worker's or a pod's label. Unknown labels mean [`Role::Aggregate`].
+    /// Reads the role of a worker or the label of a pod, in the spellings of llm-d and InferNex and in any letter case.
+    /// No label means [`Role::Aggregate`]. Returns `None` for an unknown word, such as `encode`.
+    #[must_use]
+    pub fn parse(label: Option<&str>) -> Option<Self> {
+        let label = label.unwrap_or_default().trim();
+        let mut spellings = SPELLINGS.into_iter();
+        let (_, role) = spellings.find(|(spelling, _)| spelling.eq_ignore_ascii_case(label))?;
+        Some(role)
+    }
+
+    /// Like [`Role::parse`], but an unknown word means [`Role::Aggregate`].
     #[must_use]
     pub fn of_label(label: Option<&str>) -> Self {
-        match label {
-            Some("prefill" | "encode-prefill") => Self::Prefill,
-            Some("decode") => Self::Decode,
-            _ => Self::Aggregate,
-        }
+        Self::parse(label).unwrap_or_default()
     }
 
     /// Returns its label.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn labels_are_read_in_any_case_and_unknown_ones_are_told_apart() {
+        for role in [Role::Aggregate, Role::Prefill, Role::Decode] {
+            let padded = format!(" {} ", role.name().to_uppercase());
+            assert_eq!(Role::parse(Some(role.name())), Some(role));
+            assert_eq!(Role::parse(Some(&padded)), Some(role));
+        }
+        assert_eq!(Role::parse(None), Some(Role::Aggregate));
+        assert_eq!(Role::parse(Some("encode-prefill")), Some(Role::Prefill));
+        assert_eq!(Role::parse(Some("proxy")), None);
+        assert_eq!(Role::of_label(Some("proxy")), Role::Aggregate);
     }
 }

@@ -24,6 +24,8 @@ pub struct Backend {
     pub address: EngineAddress,
     pub(crate) model: EngineModel,
     pub(crate) role: Role,
+    /// Whether the worker's definition has a role. A pod's label counts only otherwise.
+    has_defined_role: bool,
     pub(crate) group: Option<Arc<str>>,
     /// The data-parallel ranks behind the address. Empty if the index knows none yet.
     pub(crate) ranks: Vec<EngineRank>,
@@ -87,6 +89,7 @@ impl Backend {
                 served: worker.served.as_ref().map(names),
             },
             role: Role::of_label(worker.role.as_deref()),
+            has_defined_role: worker.role.is_some(),
             group: worker.pd_group.as_deref().map(Arc::from),
             ranks: Vec::new(),
             block_size: worker.served.as_ref().map_or(0, |served| served.block_size),
@@ -214,10 +217,7 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Backend]) -> Vec<Backend> 
     }
     let find = |key: &String| by_address_or_pod.get(key.as_str());
     let mut engines = Vec::new();
-    for pod in pods
-        .iter()
-        .filter(|pod| pod.role.as_deref() != Some("encode"))
-    {
+    for pod in pods {
         let addresses = Vec::from_iter(
             pod.ports
                 .iter()
@@ -244,11 +244,12 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Backend]) -> Vec<Backend> 
                 _ => Backend::new(&v1::Worker::default(), String::new()),
             };
             engine.address.authority.clone_from(authority);
-            engine.role = pod
-                .role
-                .as_deref()
-                .map_or(engine.role, |label| Role::of_label(Some(label)));
-            engine.group = pod.group.as_deref().map(Arc::from).or(engine.group);
+            if !engine.has_defined_role {
+                engine.role = pod.role.unwrap_or_default();
+            }
+            if engine.group.is_none() {
+                engine.group = pod.group.as_deref().map(Arc::from);
+            }
             engines.push(engine);
         }
     }
@@ -313,6 +314,35 @@ mod tests {
             engine.address.authority.replace("10.0.0.1:", "") + "=" + &ranks.join("+")
         };
         Vec::from_iter(engines.iter().map(describe)).join(" ")
+    }
+
+    #[tokio::test]
+    async fn labels_of_a_pod_count_only_where_its_worker_is_silent() {
+        let address = "10.0.0.1:1";
+        let table = AddressTable::default()
+            .updated(vec![address.into()], AddressForm::HostPort)
+            .await;
+        let pods = [PoolPod {
+            uid: "a".into(),
+            ip: [10, 0, 0, 1].into(),
+            ports: vec![1],
+            role: Some(Role::Decode),
+            group: Some("of pod".into()),
+        }];
+        let defined = v1::Worker {
+            role: Some("aggregate".into()),
+            pd_group: Some("of worker".into()),
+            ..worker("a", address, &[])
+        };
+        for (workers, role, group) in [
+            (vec![defined], Role::Aggregate, "of worker"),
+            (vec![worker("a", address, &[])], Role::Decode, "of pod"),
+            (vec![], Role::Decode, "of pod"),
+        ] {
+            let engines = of_pods(&pods, &of_workers(workers.iter(), &table));
+            assert_eq!(engines[0].role, role);
+            assert_eq!(engines[0].group.as_deref(), Some(group));
+        }
     }
 
     #[tokio::test]

@@ -5,6 +5,7 @@ use kvindex_core::engine::parse_version;
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 use kvindex_core::mirror::HashProfile;
 use kvindex_core::worker::DEFAULT_TENANT;
+use kvindex_scheduler::Role;
 use serde::Deserialize;
 use std::time::Duration;
 
@@ -203,7 +204,7 @@ impl RawPool {
             "model",
             "already has a pool; the limit is one per tenant and model",
         )?;
-        let is_role = |role: &String| ["prefill", "decode", "aggregate"].contains(&role.as_str());
+        let is_role = |role: &String| Role::of_label(Some(role)).name() == role.as_str();
         require(
             roles.iter().all(is_role),
             "roles",

@@ -3,6 +3,7 @@
 use kvindex_core::EngineKind;
 use kvindex_core::engine::parse_version;
 use kvindex_engines::{EngineDescription, EventSource, MetricsError};
+use kvindex_scheduler::Role;
 
 use crate::node::EngineProblem;
 use kvindex_engines::workers::{EngineField, WorkerDefinition, events_flag};
@@ -58,7 +59,8 @@ pub(super) fn of_metrics_page(error: &MetricsError) -> EngineProblem {
 
 /// Decode workers often have neither a prefix cache nor events, because they get no prompts to compute.
 fn is_decode(worker: &WorkerDefinition, told: &EngineDescription) -> bool {
-    told.role.or(worker.spec.role.as_deref()) == Some("decode")
+    let defined = Role::of_label(worker.spec.role.as_deref());
+    told.role.unwrap_or(defined) == Role::Decode
 }
 
 fn missing_flags(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<EngineProblem> {
@@ -126,7 +128,10 @@ fn differences(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<Engin
             format!("the worker is defined with version {defined}, but the engine has {version}");
         problems.push(EngineProblem::warning(message, REGISTER_AGAIN));
     }
-    if let Some(role) = told.role.filter(|role| spec.role.as_deref() != Some(role)) {
+    if let Some(role) = told.role
+        && role != Role::of_label(spec.role.as_deref())
+    {
+        let role = role.name();
         let message = format!("the engine has the role {role}, but the worker does not");
         problems.push(EngineProblem::warning(message, REGISTER_AGAIN));
     }

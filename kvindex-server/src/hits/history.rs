@@ -10,6 +10,7 @@ use kvindex_core::hash::HashScheme;
 use kvindex_core::ids::{Group, StreamRef};
 use kvindex_core::state::ChangeEvent;
 use kvindex_core::{DpRank, SequenceHash, Tier, WorkerId, WorkerSpec};
+use kvindex_scheduler::Role;
 use smallvec::SmallVec;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
@@ -62,12 +63,9 @@ pub(super) fn name_hash(name: Option<&str>) -> u64 {
     name.map_or(0, |name| xxh3_64(name.as_bytes()))
 }
 
-/// The role of workers that only decode.
-pub(super) const DECODE_ROLE: &str = "decode";
-
 /// Returns true if the worker receives the blocks of prompts from prefill workers.
 pub(super) fn is_decoder(worker: &WorkerSpec) -> bool {
-    worker.role.as_deref() == Some(DECODE_ROLE)
+    Role::of_label(worker.role.as_deref()) == Role::Decode
 }
 
 fn tier_number(tier: &Tier) -> usize {

@@ -3,8 +3,9 @@
 use foldhash::HashSet;
 use kvindex_core::ids::StreamRef;
 use kvindex_core::{Filter, KvIndex, Query, QueryError, StreamId};
+use kvindex_scheduler::Role;
 
-use super::history::{DECODE_ROLE, StreamKey, stream_key};
+use super::history::{StreamKey, stream_key};
 
 /// The match of every stream, also of those that the query's filter leaves out: the bins compare the chosen worker with
 /// all others.
@@ -35,7 +36,7 @@ impl FleetMatches {
             })
         };
         let only_decoders = Filter {
-            role: Some(DECODE_ROLE),
+            role: Some(Role::Decode.name()),
             ..Filter::default()
         };
         let no_prompt = Query::tokens(query.model, &[])

@@ -7,6 +7,7 @@ use kvindex_core::ids::StreamRef;
 use kvindex_core::query::HeldPrefix;
 use kvindex_core::{DpRank, Filter, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
 use kvindex_engines::{EngineAddress, PromptCounters};
+use kvindex_scheduler::Role;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -396,7 +397,8 @@ impl ModelHits {
             );
         }
         // A prefill worker releases the blocks long before the response ends.
-        let clock = match earlier.filter(|_| worker.role.as_deref() == Some("prefill")) {
+        let is_prefill = Role::of_label(worker.role.as_deref()) == Role::Prefill;
+        let clock = match earlier.filter(|_| is_prefill) {
             Some(route) => route.clock,
             None => state
                 .history

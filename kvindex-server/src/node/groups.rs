@@ -1,5 +1,6 @@
 //! The best workers of each prefill-decode group, so that a router can select a pair with one call.
 
+use kvindex_scheduler::Role;
 use std::collections::BTreeMap;
 
 use super::TrustedMatch;
@@ -30,13 +31,13 @@ pub(super) fn best_of_groups(workers: &[TrustedMatch]) -> Vec<GroupBest> {
             decode: None,
         };
         let group = groups.entry(name).or_insert_with(empty);
-        let role = spec.role.as_deref().unwrap_or("aggregate");
-        // Old Helm charts have this typo in the labels of the workers.
-        let both = matches!(role, "aggregate" | "aggregated" | "aggreagted");
-        if group.prefill.is_none() && (both || role == "prefill") {
+        let Some(role) = Role::parse(spec.role.as_deref()) else {
+            continue;
+        };
+        if group.prefill.is_none() && role != Role::Decode {
             group.prefill = Some(worker.clone());
         }
-        if group.decode.is_none() && (both || role == "decode") {
+        if group.decode.is_none() && role != Role::Prefill {
             group.decode = Some(worker.clone());
         }
     }

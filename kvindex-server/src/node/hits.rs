@@ -3,6 +3,7 @@
 use kvindex_core::sharded::PreparedQuery;
 use kvindex_core::{Query, WorkerId, WorkerSpec};
 use kvindex_engines::{EngineAddress, PromptCounters};
+use kvindex_scheduler::Role;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -162,7 +163,7 @@ impl NodeHits<'_> {
             ..
         } in self.node.workers_of_model(tenant, model)
         {
-            if !drained && definition.spec.role.as_deref() != Some("decode") {
+            if !drained && Role::of_label(definition.spec.role.as_deref()) != Role::Decode {
                 let streams = index
                     .worker_streams(&definition.spec.id)
                     .map(|it| it.streams)

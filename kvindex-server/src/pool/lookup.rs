@@ -2,6 +2,7 @@
 
 use kvindex_core::mirror::{Digest, HashProfile};
 use kvindex_core::{Query, WorkerMatch};
+use kvindex_scheduler::Role;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -90,8 +91,8 @@ impl PoolAnswer {
     }
 }
 
-fn role_of(worker: &WorkerMatch) -> &str {
-    worker.worker.role.as_deref().unwrap_or("aggregate")
+fn role_of(worker: &WorkerMatch) -> &'static str {
+    Role::of_label(worker.worker.role.as_deref()).name()
 }
 
 impl PoolLookup {

@@ -5,6 +5,7 @@
 
 use crate::{EngineAddress, EngineDescription, EventSource};
 use kvindex_core::EngineKind;
+use kvindex_scheduler::Role;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -130,10 +131,10 @@ impl WorkerDefinition {
                 }
                 EngineField::Engine => spec.engine = told.kind.unwrap_or_default(),
                 EngineField::EngineVersion => spec.engine_version.clone_from(&told.version),
-                EngineField::Role => spec.role = told.role.map(str::to_owned),
+                EngineField::Role => spec.role = told.role.map(|role| role.name().to_owned()),
                 // A decode worker is useful without events. Its role is known here, because the fields are sorted.
                 EngineField::Streams
-                    if spec.role.as_deref() == Some("decode")
+                    if Role::of_label(spec.role.as_deref()) == Role::Decode
                         && told.events.as_ref().is_some_and(Vec::is_empty) =>
                 {
                     completed.streams.clear();
