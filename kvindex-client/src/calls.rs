@@ -61,6 +61,13 @@ impl QuerySize {
     }
 }
 
+/// How long a routing call may take, and what its time says about the node.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct CallLimits {
+    pub(crate) size: QuerySize,
+    pub(crate) timeout: Duration,
+}
+
 /// Time that a change of members gets in addition to the admin timeout. The node answers after about 20 s at the latest.
 const MEMBER_CHANGE_TIME: Duration = Duration::from_secs(30);
 
@@ -99,6 +106,23 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        let limits = CallLimits {
+            size,
+            timeout: self.config.routing_timeout,
+        };
+        self.routing_call_within(limits, call, age).await
+    }
+
+    /// Like [`Client::routing_call`], with another timeout.
+    pub(crate) async fn routing_call_within<T, F>(
+        &self,
+        limits: CallLimits,
+        call: impl Fn(CallChannel) -> F,
+        age: impl Fn(&T) -> Option<Duration>,
+    ) -> Result<T, CallError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
         let balancer = self.balancer();
         balancer
             .counts
@@ -106,7 +130,7 @@ impl Client {
             .fetch_add(1, Ordering::Relaxed);
         balancer.retries.earn();
         balancer.hedges.earn();
-        let answered = self.attempts(size, call, age).await;
+        let answered = self.attempts(limits, call, age).await;
         if answered.is_err() {
             balancer.counts.unknown.fetch_add(1, Ordering::Relaxed);
         }
@@ -115,7 +139,7 @@ impl Client {
 
     async fn attempts<T, F>(
         &self,
-        size: QuerySize,
+        limits: CallLimits,
         call: impl Fn(CallChannel) -> F,
         age: impl Fn(&T) -> Option<Duration>,
     ) -> Result<T, CallError>
@@ -124,15 +148,15 @@ impl Client {
     {
         let balancer = self.balancer();
         let began = Instant::now();
-        let deadline = began + self.config.routing_timeout;
+        let deadline = began + limits.timeout;
         let first = balancer
             .first()
             .ok_or_else(|| balancer.no_usable_endpoint())?;
         let mut tried = vec![Arc::clone(&first)];
         let mut in_flight = FuturesUnordered::new();
-        in_flight.push(self.attempt(first, size, &call, &age, deadline));
+        in_flight.push(self.attempt(first, limits, &call, &age, deadline));
         let mut hedge = pin!(sleep_until(self.hedge_at(began, deadline)));
-        let mut may_hedge = self.config.hedge != Hedge::Off && size == QuerySize::Ordinary;
+        let mut may_hedge = self.config.hedge != Hedge::Off && limits.size == QuerySize::Ordinary;
         let mut hedged: Option<Arc<Endpoint>> = None;
         let mut stale = None;
         loop {
@@ -145,7 +169,7 @@ impl Client {
                     if let Some(other) = other {
                         hedged = Some(Arc::clone(&other));
                         tried.push(Arc::clone(&other));
-                        in_flight.push(self.attempt(other, size, &call, &age, deadline));
+                        in_flight.push(self.attempt(other, limits, &call, &age, deadline));
                     }
                     continue;
                 }
@@ -200,7 +224,7 @@ impl Client {
                     .ok_or_else(|| failed.unwrap_or_else(|| balancer.no_usable_endpoint()));
             };
             tried.push(Arc::clone(&other));
-            in_flight.push(self.attempt(other, size, &call, &age, deadline));
+            in_flight.push(self.attempt(other, limits, &call, &age, deadline));
         }
     }
 
@@ -208,7 +232,7 @@ impl Client {
     async fn attempt<T, F>(
         &self,
         endpoint: Arc<Endpoint>,
-        size: QuerySize,
+        limits: CallLimits,
         call: impl Fn(CallChannel) -> F,
         age: impl Fn(&T) -> Option<Duration>,
         deadline: Instant,
@@ -219,6 +243,7 @@ impl Client {
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
+        let size = limits.size;
         let attempt = endpoint.begin(match size {
             QuerySize::Ordinary => Timing::Measured,
             QuerySize::Large => Timing::Ignored,
@@ -244,13 +269,14 @@ impl Client {
             Err((error, verdict)) => {
                 if size == QuerySize::Large && matches!(error, CallError::TimedOut { .. }) {
                     attempt.end(&Verdict::cancelled());
+                    endpoint.request_probe();
                 } else {
                     attempt.end(&verdict);
                 }
-                // Report the configured timeout, not what was left of it.
+                // Report the whole timeout, not what was left of it.
                 let error = match error {
                     CallError::TimedOut { .. } => CallError::TimedOut {
-                        after: self.config.routing_timeout,
+                        after: limits.timeout,
                     },
                     other => other,
                 };

@@ -153,6 +153,7 @@ impl ClientConfig {
     }
 
     /// Sets the timeout of routing calls. After it, the answer is [`Answer::Unknown`](crate::Answer::Unknown).
+    /// [`Client::schedule`](crate::Client::schedule) allows a long prompt more time.
     #[must_use]
     pub fn routing_timeout(mut self, timeout: Duration) -> Self {
         self.routing_timeout = timeout.min(MAX_DURATION);

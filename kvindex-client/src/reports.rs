@@ -4,6 +4,7 @@
 use kvindex_proto::v1;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
 use std::collections::{HashMap, HashSet};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -21,6 +22,8 @@ const PAUSE: Duration = Duration::from_millis(5);
 const BATCH: usize = 512;
 /// Number of nodes that a batch is offered to. If none takes it, the next renewal or the lease's end does its work.
 const ATTEMPTS: usize = 2;
+/// Number of cancellations that are kept until a node answers. A frozen node has only a few hundred unread calls.
+const MAX_UNANSWERED_CANCELLATIONS: usize = BATCH;
 
 /// When the state of an open request is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,11 +43,30 @@ pub(crate) struct Reports {
 
 #[derive(Debug, Default)]
 struct ReportTable {
-    open: HashMap<u64, v1::Progress>,
+    open: HashMap<u64, OpenReport>,
     changed: HashSet<u64>,
     ended: Vec<v1::Progress>,
+    /// Repeated with each renewal. A frozen node may still reserve an engine for them when it continues.
+    unanswered_cancellations: Vec<v1::Progress>,
     /// Stands for `changed` and `ended`; `None` while both are empty.
     delivery: Option<Delivery>,
+}
+
+/// The state of an open request.
+#[derive(Debug)]
+pub(crate) struct OpenReport {
+    pub(crate) progress: v1::Progress,
+    /// Changes with each chunk of the response, so it is read only when a report is sent.
+    pub(crate) output_tokens: Arc<AtomicU64>,
+}
+
+impl OpenReport {
+    pub(crate) fn message(&self) -> v1::Progress {
+        v1::Progress {
+            output_tokens: self.output_tokens.load(Ordering::Relaxed),
+            ..self.progress.clone()
+        }
+    }
 }
 
 /// The messages that are sent together, in one or more batches.
@@ -64,9 +86,9 @@ impl Reports {
     }
 
     /// Sets the state of an open request.
-    pub(crate) fn set(&self, id: u64, progress: v1::Progress, urgency: Urgency) {
+    pub(crate) fn set(&self, id: u64, report: OpenReport, urgency: Urgency) {
         let mut table = self.table();
-        table.open.insert(id, progress);
+        table.open.insert(id, report);
         if urgency == Urgency::Now {
             table.changed.insert(id);
             self.request_round(&mut table);
@@ -96,7 +118,8 @@ impl Reports {
         let mut table = self.table();
         let mut messages = std::mem::take(&mut table.ended);
         let changed = std::mem::take(&mut table.changed);
-        messages.extend(changed.iter().filter_map(|id| table.open.get(id).cloned()));
+        let reports = changed.iter().filter_map(|id| table.open.get(id));
+        messages.extend(reports.map(OpenReport::message));
         Round {
             messages,
             delivery: table.delivery.take(),
@@ -108,10 +131,22 @@ impl Reports {
         let mut table = self.table();
         let mut messages = std::mem::take(&mut table.ended);
         table.changed.clear();
-        messages.extend(table.open.values().cloned());
+        messages.extend(table.open.values().map(OpenReport::message));
+        messages.append(&mut table.unanswered_cancellations);
         Round {
             messages,
             delivery: table.delivery.take(),
+        }
+    }
+
+    /// Keeps the cancellations among messages that no node has answered.
+    fn keep_cancellations(&self, unanswered: &[v1::Progress]) {
+        let kept = &mut self.table().unanswered_cancellations;
+        for message in unanswered {
+            let is_cancellation = message.state() == v1::ProgressState::Cancelled;
+            if is_cancellation && kept.len() < MAX_UNANSWERED_CANCELLATIONS {
+                kept.push(message.clone());
+            }
         }
     }
 
@@ -154,11 +189,16 @@ async fn send_all(
     timeout: Duration,
 ) -> Result<(), CallError> {
     let mut outcome = Ok(());
-    for batch in messages.chunks(BATCH) {
+    for (number, batch) in messages.chunks(BATCH).enumerate() {
         match send(balancer, batch, timeout).await {
             Ok(()) => {}
             Err(BatchError::Rejected(error)) => outcome = Err(error),
-            Err(BatchError::Unanswered(error)) => return Err(error),
+            Err(BatchError::Unanswered(error)) => {
+                balancer
+                    .reports
+                    .keep_cancellations(&messages[number * BATCH..]);
+                return Err(error);
+            }
         }
     }
     outcome

@@ -2,28 +2,38 @@
 
 use kvindex_proto::v1;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 
-use crate::balancer::{CallChannel, Health};
-use crate::calls::{QuerySize, Retry};
-use crate::error::{CallError, with_timeout};
+use crate::balancer::CallChannel;
+use crate::calls::{CallLimits, QuerySize, Retry};
+use crate::error::CallError;
+use crate::prefill_speeds::MAX_SCHEDULE_TIMEOUT;
 use crate::prompt::{PromptHashes, PromptTokens};
-use crate::reports::{LEASE_MS, Urgency};
+use crate::reports::{LEASE_MS, OpenReport, Urgency};
 use crate::routing::{Client, age_of_freshness};
+use crate::waiting::{WaitEnd, poll_timeout, random_id};
 
-/// A node answers for a held request at this interval.
-const HEARTBEAT_MS: u32 = 250;
 /// The protocol's default.
-const DEFAULT_MAX_HOLD_MS: u32 = 30_000;
+const DEFAULT_QUEUE_TIMEOUT_MS: u32 = 30_000;
+/// A request that nodes have lost this often waits no longer, so that its prompt is sent a bounded number of times.
+const MAX_LOSSES: u32 = 3;
 
-/// Returns the time without a heartbeat after which a node counts as frozen. A heartbeat may be late by one interval, or
-/// by as much as any routing call.
-fn heartbeat_timeout(routing_timeout: Duration) -> Duration {
-    let interval = Duration::from_millis(HEARTBEAT_MS.into());
-    interval + interval.max(routing_timeout)
+/// Why [`Client::schedule`] has returned no engine.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum ScheduleError {
+    /// The request is `sheddable`, and would have to wait long. Do not send it; answer its client with status 429.
+    #[error("all engines are busy; try again in {} ms", retry_after.as_millis())]
+    Shed {
+        /// The time after which a new attempt may succeed.
+        retry_after: Duration,
+    },
+    /// No node has decided. Choose an engine yourself, and [announce](Client::announce) it.
+    #[error(transparent)]
+    Call(#[from] CallError),
 }
 
 impl From<&PromptTokens> for v1::ScheduleRequest {
@@ -52,19 +62,22 @@ pub struct Reservation {
     record: v1::Reservation,
     /// Without the record.
     progress: v1::Progress,
+    output_tokens: Arc<AtomicU64>,
     arrived: Instant,
     /// The state to report on drop.
     ending: v1::ProgressState,
 }
 
 impl Client {
-    /// Returns the engines for a request, and reserves them. Waits while the request is held; dropping the future gives
-    /// up its place. The response always has an `engine`.
+    /// Returns the engines for a request, and reserves them. The response always has an `engine`.
+    ///
+    /// The node may take a quarter of the prompt's prefill time to answer, but at most 500 ms and at least the routing
+    /// timeout. The request may then wait in the queue for its `queue_timeout_ms`. Dropping the future gives up its place.
     ///
     /// ```no_run
-    /// # use kvindex_client::{CallError, Client, PromptTokens};
+    /// # use kvindex_client::{Client, PromptTokens, ScheduleError};
     /// # async fn send(_: Option<kvindex_client::v1::ScheduledEngine>) {}
-    /// # async fn route(client: Client) -> Result<(), CallError> {
+    /// # async fn route(client: Client) -> Result<(), ScheduleError> {
     /// let (choice, mut reservation) = client.schedule(&PromptTokens::new("llama", &[101, 102, 103])).await?;
     /// send(choice.engine).await;
     /// reservation.first_token(); // Keep it until the response ends.
@@ -73,18 +86,17 @@ impl Client {
     /// ```
     ///
     /// # Errors
-    /// Returns an error if no node answers within the routing timeout, a held request gets no heartbeat for 500 ms
-    /// (longer with a routing timeout above 250 ms), or the request is refused. Choose an engine yourself then, and
-    /// [announce](Self::announce) it.
+    /// Returns [`ScheduleError::Shed`] if a sheddable request is refused. Returns [`ScheduleError::Call`] if no node
+    /// answers in time, all nodes are silent for 2 s while the request waits, or a node rejects the call.
     pub async fn schedule(
         &self,
         request: impl Into<v1::ScheduleRequest>,
-    ) -> Result<(v1::ScheduleResponse, Reservation), CallError> {
+    ) -> Result<(v1::ScheduleResponse, Reservation), ScheduleError> {
         self.schedule_with_headers(request.into(), HeaderMap::new())
             .await
     }
 
-    /// Like [`schedule`](Self::schedule), with further headers on the first call, such as a trace's `traceparent`.
+    /// Like [`schedule`](Self::schedule), with further headers on the call, such as a trace's `traceparent`.
     ///
     /// # Errors
     /// The same as for `schedule`.
@@ -92,11 +104,11 @@ impl Client {
         &self,
         request: v1::ScheduleRequest,
         headers: HeaderMap,
-    ) -> Result<(v1::ScheduleResponse, Reservation), CallError> {
+    ) -> Result<(v1::ScheduleResponse, Reservation), ScheduleError> {
         let (model, tenant) = request
             .prompt
             .as_ref()
-            .map(|it| (it.model.clone(), it.tenant.clone()))
+            .map(|prompt| (prompt.model.clone(), prompt.tenant.clone()))
             .unwrap_or_default();
         let mut reservation = Reservation::new(
             self,
@@ -106,11 +118,95 @@ impl Client {
                 ..v1::Reservation::default()
             },
         );
+        let request_id = reservation.record.request_id;
         let request = v1::ScheduleRequest {
-            request_id: reservation.record.request_id,
+            request_id,
+            client_id: self.balancer().wait_lists.client_id,
             lease_ms: LEASE_MS,
             wait_ms: Some(0),
             ..request
+        };
+        // After an error, dropping the reservation cancels whatever a node still reserves for the request.
+        let response = self.decision(request, &headers).await?;
+        if let Some(retry_after_ms) = response.retry_after_ms {
+            let retry_after = Duration::from_millis(retry_after_ms.into());
+            return Err(ScheduleError::Shed { retry_after });
+        }
+        reservation.record = v1::Reservation {
+            request_id,
+            ..response.reservation.clone().unwrap_or_default()
+        };
+        reservation.open(Urgency::WithNextRenewal);
+        Ok((response, reservation))
+    }
+
+    /// Returns the decision about a request. Submits the request again if the nodes lose it while it waits.
+    async fn decision(
+        &self,
+        mut request: v1::ScheduleRequest,
+        headers: &HeaderMap,
+    ) -> Result<v1::ScheduleResponse, CallError> {
+        let balancer = self.balancer();
+        let routing_timeout = self.config.routing_timeout;
+        let arrived = tokio::time::Instant::now();
+        let queue_timeout_ms = request.queue_timeout_ms.unwrap_or(DEFAULT_QUEUE_TIMEOUT_MS);
+        let queue_timeout = Duration::from_millis(queue_timeout_ms.into());
+
+        let mut expected = balancer
+            .wait_lists
+            .expect_decision(request.request_id, arrived);
+        let timeout = balancer.prefill_speeds.timeout(&request, routing_timeout);
+        let mut response = self.submit(&request, headers, timeout).await?;
+        if is_decided(&response) {
+            return Ok(response);
+        }
+
+        let time_limit = queue_timeout + arrived.elapsed() + poll_timeout(routing_timeout);
+        let wait = async move {
+            let mut losses = 0;
+            while !is_decided(&response) {
+                match expected.wait(response).await {
+                    WaitEnd::Decided(decided) => return Ok(*decided),
+                    WaitEnd::Failed(error) => return Err(error),
+                    WaitEnd::Lost => losses += 1,
+                }
+                // The semaphore is never closed.
+                let _permit = balancer.wait_lists.resubmissions.acquire().await;
+                let left = if losses < MAX_LOSSES {
+                    queue_timeout.saturating_sub(arrived.elapsed())
+                } else {
+                    Duration::ZERO
+                };
+                request.queue_timeout_ms = Some(left.as_millis() as u32);
+                request.skip_hits = true;
+                expected = balancer
+                    .wait_lists
+                    .expect_decision(request.request_id, arrived);
+                let timeout = MAX_SCHEDULE_TIMEOUT.max(routing_timeout);
+                response = self.submit(&request, headers, timeout).await?;
+            }
+            Ok(response)
+        };
+        // Boxed, because few requests wait.
+        let decided = tokio::time::timeout_at(arrived + time_limit, Box::pin(wait)).await;
+        decided.unwrap_or(Err(CallError::TimedOut { after: time_limit }))
+    }
+
+    /// Calls `Schedule`. While all nodes are known to be down, the call is a trial and gets only the routing timeout.
+    async fn submit(
+        &self,
+        request: &v1::ScheduleRequest,
+        headers: &HeaderMap,
+        timeout: Duration,
+    ) -> Result<v1::ScheduleResponse, CallError> {
+        let balancer = self.balancer();
+        let limits = CallLimits {
+            size: QuerySize::of_prompts(&request.prompt),
+            timeout: if balancer.are_all_down() {
+                self.config.routing_timeout
+            } else {
+                timeout
+            },
         };
         let is_repeated = AtomicBool::new(request.skip_hits);
         let call = |channel| {
@@ -125,50 +221,9 @@ impl Client {
             async move { service.schedule(request).await }
         };
         let age = |response: &v1::ScheduleResponse| age_of_freshness(response.freshness.as_ref());
-        let mut response = self
-            .routing_call(QuerySize::of_prompts(&request.prompt), call, age)
-            .await?;
-        while response.engine.is_none() {
-            response = self
-                .await_heartbeat(&request, reservation.arrived.elapsed())
-                .await?;
-        }
-        reservation.record = v1::Reservation {
-            request_id: request.request_id,
-            ..response.reservation.clone().unwrap_or_default()
-        };
-        reservation.open(Urgency::WithNextRenewal);
-        Ok((response, reservation))
-    }
-
-    /// Repeats the call of a held request, at another node if one has gone.
-    async fn await_heartbeat(
-        &self,
-        request: &v1::ScheduleRequest,
-        held: Duration,
-    ) -> Result<v1::ScheduleResponse, CallError> {
-        let max_hold =
-            Duration::from_millis(request.max_hold_ms.unwrap_or(DEFAULT_MAX_HOLD_MS).into());
-        let timeout = heartbeat_timeout(self.config.routing_timeout);
-        if held > max_hold + timeout {
-            return Err(CallError::TimedOut { after: held });
-        }
-        let max_hold_ms = Some(max_hold.saturating_sub(held).as_millis() as u32);
-        let mut tried = Vec::new();
-        while let Some(endpoint) = self.balancer().pick(Health::HalfOpen, &tried) {
-            let request = v1::ScheduleRequest {
-                wait_ms: Some(HEARTBEAT_MS),
-                max_hold_ms,
-                skip_hits: true,
-                ..request.clone()
-            };
-            let mut service = self.schedule_service(endpoint.call_channel(Some(timeout)));
-            match with_timeout(timeout, service.schedule(request)).await {
-                Err((CallError::Unreachable { .. }, _)) => tried.push(endpoint),
-                answered => return answered.map_err(|(error, _)| error),
-            }
-        }
-        Err(self.balancer().no_usable_endpoint())
+        let response = self.routing_call_within(limits, call, age).await?;
+        balancer.prefill_speeds.record(request, &response);
+        Ok(response)
     }
 
     /// Tells the scheduler about a request whose engine the caller has chosen. The record needs the model, the worker and
@@ -200,15 +255,16 @@ impl Client {
     }
 }
 
+fn is_decided(response: &v1::ScheduleResponse) -> bool {
+    response.engine.is_some() || response.retry_after_ms.is_some()
+}
+
 impl Reservation {
     fn new(client: &Client, record: v1::Reservation) -> Self {
-        // Not `fastrand`, whose seed two processes that start together may share.
-        let request_id =
-            std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ()).max(1);
         Self {
             client: client.clone(),
             record: v1::Reservation {
-                request_id,
+                request_id: random_id(),
                 lease_ms: LEASE_MS,
                 ..record
             },
@@ -216,6 +272,7 @@ impl Reservation {
                 state: v1::ProgressState::Sent.into(),
                 ..v1::Progress::default()
             },
+            output_tokens: Arc::default(),
             arrived: Instant::now(),
             ending: v1::ProgressState::Cancelled,
         }
@@ -226,10 +283,13 @@ impl Reservation {
         self.publish(urgency);
     }
 
-    fn message(&self) -> v1::Progress {
-        v1::Progress {
-            reservation: Some(self.record.clone()),
-            ..self.progress.clone()
+    fn report(&self) -> OpenReport {
+        OpenReport {
+            progress: v1::Progress {
+                reservation: Some(self.record.clone()),
+                ..self.progress.clone()
+            },
+            output_tokens: Arc::clone(&self.output_tokens),
         }
     }
 
@@ -237,7 +297,7 @@ impl Reservation {
         self.client
             .balancer()
             .reports
-            .set(self.record.request_id, self.message(), urgency);
+            .set(self.record.request_id, self.report(), urgency);
     }
 
     /// Counts the time to first token from this moment, not from the call.
@@ -259,6 +319,12 @@ impl Reservation {
         self.publish(Urgency::Now);
     }
 
+    /// Sets the number of tokens that the request has generated so far, in all its answers. It is one atomic store, so
+    /// call it for each chunk of a stream. The number is reported once a second.
+    pub fn set_output_tokens(&self, tokens: u64) {
+        self.output_tokens.store(tokens, Ordering::Relaxed);
+    }
+
     /// Changes the record, for example because the request went to a fallback.
     pub fn update(&mut self, change: impl FnOnce(&mut v1::Reservation)) {
         let request_id = self.record.request_id;
@@ -273,6 +339,8 @@ impl Reservation {
         self.progress.token_ms = first_token_ms
             .map(|first| (self.elapsed_ms() - first).max(0.0) / (output_tokens - 1) as f64);
         self.progress.cached_tokens = cached_tokens;
+        self.output_tokens
+            .fetch_max(output_tokens, Ordering::Relaxed);
     }
 
     /// Ends a request that was not sent, or that the engine refused for the request's own fault.
@@ -296,19 +364,6 @@ impl Drop for Reservation {
         self.client
             .balancer()
             .reports
-            .end(self.record.request_id, self.message());
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn frozen_node_is_noticed_after_500_ms_by_default() {
-        assert_eq!(
-            heartbeat_timeout(crate::DEFAULT_ROUTING_TIMEOUT),
-            Duration::from_millis(500)
-        );
+            .end(self.record.request_id, self.report().message());
     }
 }

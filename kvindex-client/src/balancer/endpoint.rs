@@ -71,6 +71,8 @@ struct EndpointInner {
     /// Why the endpoint is not ready, according to its last probe.
     not_ready: Option<String>,
     failed_probes: u32,
+    /// Whether a large call has timed out since the last answered probe.
+    needs_probe: bool,
     /// Successful probes in a row while the breaker waits for a trial.
     good_probes: u32,
     behind_until: Option<Instant>,
@@ -96,6 +98,7 @@ impl Endpoint {
             mean: PeakEwma::default(),
             not_ready: None,
             failed_probes: 0,
+            needs_probe: false,
             good_probes: 0,
             behind_until: None,
             last_failure: String::new(),
@@ -204,6 +207,7 @@ impl Endpoint {
             state.breaker.allow_trial(now);
         }
         state.failed_probes = 0;
+        state.needs_probe = false;
         state.good_probes = if readiness.is_ok() && state.breaker.is_due(now) {
             state.good_probes + 1
         } else {
@@ -237,10 +241,15 @@ impl Endpoint {
         }
     }
 
-    /// Returns true if the endpoint must be probed to find out when it recovers.
+    /// Has the endpoint probed, because a call has timed out that may be slow at a healthy node too.
+    pub(crate) fn request_probe(&self) {
+        self.state().needs_probe = true;
+    }
+
+    /// Returns true if the endpoint must be probed to find out whether it works.
     pub(crate) fn is_failing(&self) -> bool {
         let state = self.state();
-        !state.breaker.is_closed() || state.not_ready.is_some()
+        !state.breaker.is_closed() || state.not_ready.is_some() || state.needs_probe
     }
 
     pub(crate) fn stats(&self) -> EndpointStats {

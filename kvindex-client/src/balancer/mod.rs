@@ -23,8 +23,10 @@ use latency::LatencyWindow;
 use crate::config::{ClientConfig, ConnectError};
 use crate::error::CallError;
 use crate::flush::Deliveries;
+use crate::prefill_speeds::PrefillSpeeds;
 use crate::reports::{self, Reports};
 use crate::stats::ClientStats;
+use crate::waiting::{self, WaitLists};
 
 /// Retries per hundred calls, as in gRPC and Finagle clients.
 const RETRY_PERCENT: u64 = 10;
@@ -43,6 +45,8 @@ pub(crate) struct Balancer {
     pub(crate) hedges: Budget,
     pub(crate) counts: Counts,
     pub(crate) reports: Reports,
+    pub(crate) wait_lists: WaitLists,
+    pub(crate) prefill_speeds: PrefillSpeeds,
     pub(crate) deliveries: Deliveries,
     /// Whether the client's user reports routes, so that nodes can expect that.
     pub(crate) has_routes: AtomicBool,
@@ -90,6 +94,8 @@ impl BalancerHandle {
             hedges: Budget::percent(HEDGE_PERCENT),
             counts: Counts::default(),
             reports: Reports::new(deliveries.clone()),
+            wait_lists: WaitLists::new(),
+            prefill_speeds: PrefillSpeeds::default(),
             deliveries,
             has_routes: false.into(),
             recent: Mutex::default(),
@@ -102,6 +108,10 @@ impl BalancerHandle {
         tasks.spawn(
             "progress reports",
             reports::run(Arc::clone(&balancer), config.progress_timeout),
+        );
+        tasks.spawn(
+            "polls of waiting requests",
+            waiting::run(Arc::clone(&balancer), config.clone()),
         );
         if config.every_address {
             tasks.spawn(
@@ -164,6 +174,15 @@ impl Balancer {
         } else {
             one
         }))
+    }
+
+    /// Returns true if every endpoint is excluded, or has failed its probes.
+    pub(crate) fn are_all_down(&self) -> bool {
+        let now = Instant::now();
+        let is_down = |endpoint: &Arc<Endpoint>| {
+            matches!(endpoint.health(now), Health::NotReady | Health::Open)
+        };
+        self.endpoints.load().iter().all(is_down)
     }
 
     /// Returns true if `endpoint` is not usable and another one is healthier.

@@ -1,0 +1,379 @@
+//! Fetches the decisions about requests that wait in a node's queue.
+//!
+//! A node puts the waiting requests of one client and model into a *wait list*. The client keeps one `PollDecisions`
+//! call open for each list, whatever the number of its requests. That call also tells the node that the client is alive.
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use kvindex_proto::v1;
+use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::time::{Instant, sleep_until};
+use tonic::Code;
+
+use crate::balancer::{Balancer, Endpoint, Health};
+use crate::config::ClientConfig;
+use crate::error::{CallError, with_timeout};
+
+/// A node answers a poll after this time at the latest.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// A node whose polls have failed for this long counts as frozen. Busy machines pause for up to about a second.
+const MAX_SILENCE: Duration = Duration::from_secs(2);
+/// Number of lost requests that are submitted at the same time. A whole queue at once would overload the next node.
+const CONCURRENT_RESUBMISSIONS: usize = 16;
+
+/// Returns the timeout of a poll. Its answer may be late by one interval, or by as much as any routing call.
+pub(crate) fn poll_timeout(routing_timeout: Duration) -> Duration {
+    POLL_INTERVAL + POLL_INTERVAL.max(routing_timeout)
+}
+
+/// Returns a random number other than 0.
+pub(crate) fn random_id() -> u64 {
+    // Not `fastrand`, whose seed two processes that start together may share.
+    std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ()).max(1)
+}
+
+/// How the wait of a request ends.
+#[derive(Debug, Clone)]
+pub(crate) enum WaitEnd {
+    /// The response has an engine, or a time to retry.
+    Decided(Box<v1::ScheduleResponse>),
+    /// No node has the request any more, but a node can take it again.
+    Lost,
+    Failed(CallError),
+}
+
+/// The requests of a client that have no decision yet.
+#[derive(Debug)]
+pub(crate) struct WaitLists {
+    pub(crate) client_id: u64,
+    pub(crate) resubmissions: Semaphore,
+    table: Mutex<WaitTable>,
+    has_new_lists: Notify,
+}
+
+#[derive(Debug, Default)]
+struct WaitTable {
+    requests: HashMap<u64, UndecidedRequest>,
+    /// The requests of each list that is polled, by arrival and id.
+    lists: HashMap<u64, BTreeSet<(Instant, u64)>>,
+    /// The first polls of the lists whose poller has not started.
+    new_lists: Vec<v1::PollDecisionsRequest>,
+}
+
+#[derive(Debug)]
+struct UndecidedRequest {
+    arrived: Instant,
+    /// `None` until `Schedule` has answered.
+    list_id: Option<u64>,
+    end: oneshot::Sender<WaitEnd>,
+}
+
+/// Receives the decision about one request. It exists before the call to `Schedule`, because a poll may return the
+/// decision before that call has returned.
+#[derive(Debug)]
+pub(crate) struct ExpectedDecision<'a> {
+    lists: &'a WaitLists,
+    request_id: u64,
+    end: oneshot::Receiver<WaitEnd>,
+}
+
+impl WaitLists {
+    pub(crate) fn new() -> Self {
+        Self {
+            client_id: random_id(),
+            resubmissions: Semaphore::new(CONCURRENT_RESUBMISSIONS),
+            table: Mutex::default(),
+            has_new_lists: Notify::new(),
+        }
+    }
+
+    /// Begins to listen for the decision about a request.
+    pub(crate) fn expect_decision(
+        &self,
+        request_id: u64,
+        arrived: Instant,
+    ) -> ExpectedDecision<'_> {
+        let (sender, receiver) = oneshot::channel();
+        let request = UndecidedRequest {
+            arrived,
+            list_id: None,
+            end: sender,
+        };
+        self.table().requests.insert(request_id, request);
+        ExpectedDecision {
+            lists: self,
+            request_id,
+            end: receiver,
+        }
+    }
+
+    /// Adds a request to the list that the response to `Schedule` names, and has that list polled.
+    fn join(&self, request_id: u64, response: v1::ScheduleResponse) {
+        let table = &mut *self.table();
+        let Some(request) = table.requests.get_mut(&request_id) else {
+            return;
+        };
+        request.list_id = Some(response.wait_list_id);
+        let members = match table.lists.entry(response.wait_list_id) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => {
+                let record = response.reservation.unwrap_or_default();
+                table.new_lists.push(v1::PollDecisionsRequest {
+                    model: record.model,
+                    tenant: record.tenant,
+                    client_id: self.client_id,
+                    wait_list_id: response.wait_list_id,
+                    acknowledged: 0,
+                });
+                self.has_new_lists.notify_one();
+                unknown.insert(BTreeSet::new())
+            }
+        };
+        members.insert((request.arrived, request_id));
+    }
+
+    fn deliver(&self, decisions: Vec<v1::WaitDecision>) {
+        let mut table = self.table();
+        for decision in decisions {
+            let end = match decision.response {
+                Some(response) => WaitEnd::Decided(Box::new(response)),
+                None => WaitEnd::Failed(CallError::Refused {
+                    code: Code::FailedPrecondition,
+                    message: "candidates: all have gone while the request waited".into(),
+                }),
+            };
+            table.end_wait(decision.request_id, end);
+        }
+    }
+
+    /// Forgets a list if no request waits in it. Returns true if it did.
+    fn close_if_empty(&self, list_id: u64) -> bool {
+        let mut table = self.table();
+        let is_empty = table.lists.get(&list_id).is_none_or(BTreeSet::is_empty);
+        if is_empty {
+            table.lists.remove(&list_id);
+        }
+        is_empty
+    }
+
+    /// Ends the wait of all requests of a list, oldest first.
+    fn close(&self, list_id: u64, end: &WaitEnd) {
+        let mut table = self.table();
+        for (_, request_id) in table.lists.remove(&list_id).unwrap_or_default() {
+            table.end_wait(request_id, end.clone());
+        }
+    }
+
+    fn table(&self) -> MutexGuard<'_, WaitTable> {
+        // No code panics while holding the lock.
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl WaitTable {
+    fn remove(&mut self, request_id: u64) -> Option<UndecidedRequest> {
+        let request = self.requests.remove(&request_id)?;
+        if let Some(list_id) = request.list_id
+            && let Some(members) = self.lists.get_mut(&list_id)
+        {
+            members.remove(&(request.arrived, request_id));
+        }
+        Some(request)
+    }
+
+    fn end_wait(&mut self, request_id: u64, end: WaitEnd) {
+        if let Some(request) = self.remove(request_id) {
+            // An error means that the caller has left. Its reservation reports that.
+            let _ = request.end.send(end);
+        }
+    }
+}
+
+impl ExpectedDecision<'_> {
+    /// Waits for the decision. `response` is that of `Schedule`, which has put the request into a wait list.
+    pub(crate) async fn wait(mut self, response: v1::ScheduleResponse) -> WaitEnd {
+        self.lists.join(self.request_id, response);
+        (&mut self.end).await.unwrap_or(WaitEnd::Lost)
+    }
+}
+
+impl Drop for ExpectedDecision<'_> {
+    fn drop(&mut self) {
+        self.lists.table().remove(self.request_id);
+    }
+}
+
+/// Polls all wait lists of a client. Never returns.
+pub(crate) async fn run(balancer: Arc<Balancer>, config: ClientConfig) {
+    let mut pollers = FuturesUnordered::new();
+    loop {
+        let new_lists = std::mem::take(&mut balancer.wait_lists.table().new_lists);
+        for request in new_lists {
+            let poller = Poller {
+                balancer: &balancer,
+                config: &config,
+                request,
+                last_endpoint: None,
+            };
+            pollers.push(poller.run());
+        }
+        tokio::select! {
+            () = balancer.wait_lists.has_new_lists.notified() => {}
+            Some(()) = pollers.next() => {}
+        }
+    }
+}
+
+/// Polls one wait list. A failed poll does not count against its node: only routing calls and probes exclude nodes.
+struct Poller<'a> {
+    balancer: &'a Balancer,
+    config: &'a ClientConfig,
+    request: v1::PollDecisionsRequest,
+    /// The endpoint that has answered the last poll.
+    last_endpoint: Option<Arc<Endpoint>>,
+}
+
+impl Poller<'_> {
+    /// Returns when the list is empty or lost.
+    async fn run(mut self) {
+        let lists = &self.balancer.wait_lists;
+        let list_id = self.request.wait_list_id;
+        loop {
+            let decisions = match self.next_decisions().await {
+                Ok(decisions) => decisions,
+                Err(end) => return lists.close(list_id, &end),
+            };
+            if let Some(last) = decisions.last() {
+                // The next poll acknowledges them, even if no request is left.
+                self.request.acknowledged = last.number;
+                lists.deliver(decisions);
+            } else if lists.close_if_empty(list_id) {
+                return;
+            }
+        }
+    }
+
+    /// Polls until a node answers. The error is the end of all requests of the list.
+    async fn next_decisions(&mut self) -> Result<Vec<v1::WaitDecision>, WaitEnd> {
+        let balancer = self.balancer;
+        let timeout = poll_timeout(self.config.routing_timeout);
+        // Counts timeouts instead of reading the clock, so that a pause of this process is not blamed on the node.
+        let mut silence = Duration::ZERO;
+        let mut silent = Vec::new();
+        let mut down = Vec::new();
+        loop {
+            let endpoint = self.last_endpoint.take();
+            let endpoint = endpoint.or_else(|| balancer.pick(Health::Open, &silent));
+            let endpoint = endpoint.or_else(|| balancer.pick(Health::Open, &down));
+            let endpoint =
+                endpoint.ok_or_else(|| WaitEnd::Failed(balancer.no_usable_endpoint()))?;
+            let began = Instant::now();
+            let mut service = ScheduleServiceClient::new(endpoint.call_channel(Some(timeout)))
+                .max_decoding_message_size(self.config.max_answer_bytes);
+            let call = service.poll_decisions(self.request.clone());
+            let (error, verdict) = match with_timeout(timeout, call).await {
+                Ok(response) if response.lost => return Err(WaitEnd::Lost),
+                Ok(response) => {
+                    self.last_endpoint = Some(endpoint);
+                    return Ok(response.decisions);
+                }
+                Err(failure) => failure,
+            };
+            tracing::debug!(server = endpoint.server, %error, "decisions not polled");
+            if !verdict.is_endpoint_failure() {
+                return Err(WaitEnd::Failed(error));
+            }
+            match error {
+                CallError::TimedOut { after } => {
+                    silence += after;
+                    silent.push(endpoint);
+                }
+                CallError::Unreachable { .. } if verdict.unsent => {
+                    silent.push(Arc::clone(&endpoint));
+                    down.push(endpoint);
+                }
+                CallError::Unreachable { .. } => {
+                    silence += 2 * POLL_INTERVAL;
+                    silent.push(endpoint);
+                }
+                // The node is overloaded, or does not reach the model's node.
+                CallError::Refused { .. } => {
+                    silence += 2 * POLL_INTERVAL;
+                    sleep_until(began + POLL_INTERVAL).await;
+                }
+            }
+            if silence >= MAX_SILENCE || balancer.pick(Health::Open, &down).is_none() {
+                let has_other_node = balancer.pick(Health::Open, &silent).is_some();
+                return Err(if has_other_node {
+                    WaitEnd::Lost
+                } else {
+                    WaitEnd::Failed(error)
+                });
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use futures_util::FutureExt;
+
+    fn waiting_in(wait_list_id: u64) -> v1::ScheduleResponse {
+        v1::ScheduleResponse {
+            wait_list_id,
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn poll_of_a_frozen_node_ends_after_500_ms_by_default() {
+        assert_eq!(
+            poll_timeout(crate::DEFAULT_ROUTING_TIMEOUT),
+            Duration::from_millis(500)
+        );
+    }
+
+    #[test]
+    fn decision_may_arrive_before_the_response_to_schedule() {
+        let lists = WaitLists::new();
+        let expected = lists.expect_decision(1, Instant::now());
+        lists.deliver(vec![v1::WaitDecision {
+            number: 1,
+            request_id: 1,
+            response: Some(v1::ScheduleResponse::default()),
+        }]);
+        let end = expected.wait(waiting_in(7)).now_or_never().unwrap();
+        assert!(matches!(end, WaitEnd::Decided(_)), "{end:?}");
+        assert!(lists.table().new_lists.is_empty());
+    }
+
+    #[test]
+    fn lost_list_ends_only_its_own_requests() {
+        let lists = WaitLists::new();
+        let wait = |request_id, list_id| {
+            let expected = lists.expect_decision(request_id, Instant::now());
+            let mut wait = Box::pin(expected.wait(waiting_in(list_id)));
+            assert!(wait.as_mut().now_or_never().is_none());
+            wait
+        };
+        let lost = [wait(1, 7), wait(2, 7)];
+        let mut other = wait(3, 8);
+        assert_eq!(lists.table().new_lists.len(), 2);
+        lists.close(7, &WaitEnd::Lost);
+        for wait in lost {
+            assert!(matches!(wait.now_or_never(), Some(WaitEnd::Lost)));
+        }
+        assert!(other.as_mut().now_or_never().is_none());
+        assert!(!lists.close_if_empty(8));
+        drop(other);
+        assert!(lists.close_if_empty(8));
+        assert!(lists.table().requests.is_empty());
+    }
+}
