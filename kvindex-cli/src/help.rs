@@ -128,11 +128,11 @@ const EXAMPLES: [(&[&str], &str); 41] = [
     (&["dump"], "kvindex dump --data-dir data --totals"),
     (
         &["token"],
-        "kvindex token new --name router --tenants acme --rights read",
+        "kvindex token new --name router --tenants acme --rights read,schedule",
     ),
     (
         &["token", "new"],
-        "kvindex token new --name router --tenants acme --rights read",
+        "kvindex token new --name router --tenants acme --rights read,schedule",
     ),
     (
         &["completions"],

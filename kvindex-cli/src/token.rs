@@ -27,7 +27,7 @@ struct NewArgs {
     /// Name of the token, shown in metrics and error messages
     #[arg(long, value_name = "NAME")]
     name: String,
-    /// Rights of the token: read, publish, admin, metrics
+    /// Rights of the token: read, schedule, publish, admin, metrics; a router needs read and schedule
     #[arg(
         long,
         value_name = "LIST",

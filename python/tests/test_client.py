@@ -567,7 +567,7 @@ class WithTokens(unittest.TestCase):
             access = Path(folder, "access.toml")
             file = Path(folder, "token")
             access.write_text(
-                f'[[tokens]]\nname = "router"\nsha256 = "{ABC}"\nrights = ["read"]\ntenants = ["*"]\n'
+                f'[[tokens]]\nname = "router"\nsha256 = "{ABC}"\nrights = ["read", "schedule"]\ntenants = ["*"]\n'
             )
             config = Path(folder, "kvindex.toml")
             config.write_text(f'access.file = "{access}"\n')

@@ -51,7 +51,7 @@ picker:
   drainSeconds: 600         # maximum time for open responses when a picker stops
   tlsSecretName: ""         # tls.crt and tls.key for gateways; default: self-signed
   # For calls to the index. If it uses TLS, its secret must also contain ca.crt.
-  tokenSecretName: ""       # key: token
+  tokenSecretName: ""       # key: token, with the rights read and schedule
   clientCertSecretName: ""  # tls.crt and tls.key
   extraArgs: []             # flags of `kvindex picker serve`
   resources:

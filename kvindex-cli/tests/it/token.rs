@@ -76,7 +76,7 @@ fn token_new_prints_the_entry_and_rejects_invalid_options() {
     for (arguments, field) in [
         (
             ["--tenants", "a", "--rights", "write"],
-            "--rights: \"write\" is not one of read, publish, admin",
+            "--rights: \"write\" is not one of read, schedule, publish, admin",
         ),
         (["--tenants", "a/b", "--rights", "read"], "--tenants"),
         (["--tenants", "a", "--expires", "soon"], "--expires"),

@@ -57,7 +57,7 @@ fn errors_name_the_invalid_field() {
         (token("rights = []"), "tokens[0].rights: is required"),
         (
             token("rights = [\"write\"]"),
-            "tokens[0].rights: \"write\" is not one of read, publish, admin",
+            "tokens[0].rights: \"write\" is not one of read, schedule, publish, admin",
         ),
         (token("tenants = []"), "tokens[0].tenants: is required"),
         (

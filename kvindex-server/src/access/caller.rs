@@ -1,5 +1,6 @@
 //! The caller of a request, with the rights, tenants and limits of its token.
 
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
@@ -7,18 +8,21 @@ use kvindex_core::worker::DEFAULT_TENANT;
 use tokio::sync::OwnedMutexGuard;
 
 use super::capacity::{Account, CallBudget, Capacity};
+use super::claimant::Claimant;
 use super::engines;
 use super::file::{Tenant, Token};
 use super::quota::{Bucket, RateLimited};
 use crate::config::Config;
 use kvindex_net::Host;
 
-/// A right. No right includes another.
+/// A right. `Admin` includes `Schedule`; no other right includes another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::EnumString, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum Right {
     /// Query, list workers, and watch changes.
     Read,
+    /// Reserve engines for requests, and report their progress. That influences the choices for other callers.
+    Schedule,
     /// Publish events of registered workers.
     Publish,
     /// Register and unregister workers. With every tenant also the cluster calls.
@@ -31,6 +35,11 @@ impl Right {
     /// Returns the right's name in the access file.
     pub(crate) fn name(self) -> &'static str {
         self.into()
+    }
+
+    /// Returns whether a token with this right may do what needs `needed`.
+    pub(super) fn includes(self, needed: Self) -> bool {
+        self == needed || (self == Self::Admin && needed == Self::Schedule)
     }
 }
 
@@ -52,7 +61,7 @@ pub(crate) enum AuthError {
 /// The caller is authenticated, but not allowed to make the call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Denied {
-    #[error("token {token:?} lacks the right {right} (rights)")]
+    #[error("token {token:?} lacks the right {right}; add it to the token's rights in the access file")]
     Right { token: String, right: &'static str },
     #[error("token {token:?} has no access to tenant {tenant:?} (tenants)")]
     Tenant { token: String, tenant: String },
@@ -99,21 +108,25 @@ pub(crate) enum Denied {
 pub(crate) struct Caller {
     /// `None` if the node has no access file.
     token: Option<Arc<Token>>,
+    /// The address that the call comes from.
+    client: IpAddr,
     budget: Arc<CallBudget>,
 }
 
 impl Caller {
-    pub(super) fn new(token: Arc<Token>, capacity: &Arc<Capacity>) -> Self {
+    pub(super) fn new(token: Arc<Token>, client: IpAddr, capacity: &Arc<Capacity>) -> Self {
         let budget = Arc::new(CallBudget::new(capacity, token.account.clone()));
         Self {
             token: Some(token),
+            client,
             budget,
         }
     }
 
-    pub(super) fn anonymous(account: Account, capacity: &Arc<Capacity>) -> Self {
+    pub(super) fn anonymous(account: Account, client: IpAddr, capacity: &Arc<Capacity>) -> Self {
         Self {
             token: None,
+            client,
             budget: Arc::new(CallBudget::new(capacity, account)),
         }
     }
@@ -122,13 +135,14 @@ impl Caller {
     pub(crate) fn unrestricted() -> Self {
         static CAPACITY: LazyLock<Arc<Capacity>> =
             LazyLock::new(|| Capacity::new(&Config::defaults(), Default::default()));
-        Self::anonymous(Account::Anonymous, &CAPACITY)
+        Self::anonymous(Account::Anonymous, Ipv4Addr::LOCALHOST.into(), &CAPACITY)
     }
 
     /// Returns the caller of the same call with a newer version of its token.
     pub(super) fn with_token(&self, token: Arc<Token>) -> Self {
         Self {
             token: Some(token),
+            client: self.client,
             budget: Arc::clone(&self.budget),
         }
     }
@@ -145,6 +159,14 @@ impl Caller {
     /// Returns the name of the caller's token.
     pub(crate) fn name(&self) -> Option<&str> {
         self.token().map(|token| token.name.as_str())
+    }
+
+    /// Returns the party that answers for this call's claims to a scheduler.
+    pub(crate) fn claimant(&self) -> Claimant {
+        Claimant {
+            token: self.name().map(str::to_owned),
+            address: self.client,
+        }
     }
 
     /// Returns the caller's tenants; `None` if it may access all.
@@ -170,7 +192,7 @@ impl Caller {
     /// Returns an error if the caller lacks the right.
     pub(crate) fn require(&self, right: Right) -> Result<(), Denied> {
         match self.token() {
-            Some(token) if !token.rights.contains(&right) => Err(Denied::Right {
+            Some(token) if !token.has_right(right) => Err(Denied::Right {
                 token: token.name.clone(),
                 right: right.name(),
             }),

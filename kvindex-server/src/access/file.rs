@@ -150,7 +150,21 @@ pub fn check_access(text: &str) -> Result<(), AccessError> {
     AccessTable::parse(text, None).map(|_| ())
 }
 
+/// Validates the content of an access file, and returns the number of tokens that may schedule.
+///
+/// # Errors
+/// Returns the first error found, with its location.
+pub(crate) fn count_scheduling_tokens(text: &str) -> Result<usize, AccessError> {
+    let mut tokens = AccessTable::parse(text, None)?.tokens;
+    tokens.retain(|token| token.has_right(Right::Schedule));
+    Ok(tokens.len())
+}
+
 impl Token {
+    pub(super) fn has_right(&self, needed: Right) -> bool {
+        self.rights.iter().any(|right| right.includes(needed))
+    }
+
     pub(super) fn has_expired(&self) -> bool {
         self.expires.is_some_and(|at| at <= SystemTime::now())
     }
@@ -432,7 +446,7 @@ fn rights(words: &[String]) -> Result<Vec<Right>, InvalidField> {
         word.parse::<Right>().map_err(|_| {
             InvalidField::new(
                 "rights",
-                format!("{word:?} is not one of read, publish, admin, metrics"),
+                format!("{word:?} is not one of read, schedule, publish, admin, metrics"),
             )
         })
     };
@@ -440,7 +454,7 @@ fn rights(words: &[String]) -> Result<Vec<Right>, InvalidField> {
     if rights.is_empty() {
         return Err(InvalidField::new(
             "rights",
-            "is required: one or more of read, publish, admin, metrics",
+            "is required: one or more of read, schedule, publish, admin, metrics",
         ));
     }
     Ok(rights)

@@ -2,11 +2,12 @@
 //! admission queue, which limits the queries running at the same time.
 //!
 //! With an access file, callers are identified by their token, which has a name, rights, tenants and limits. Without
-//! one, every caller may query, and callers on this machine may make changes.
+//! one, every caller may query and schedule, and callers on this machine may make changes.
 
 mod admission;
 mod caller;
 mod capacity;
+mod claimant;
 mod engines;
 mod file;
 mod metrics;
@@ -25,6 +26,8 @@ use tokio::sync::watch;
 pub(crate) use admission::{AdmissionQueue, NotAdmitted, QuerySlot, RETRY_AFTER, WaitLimit, units};
 pub(crate) use caller::{AuthError, Caller, Denied, Right, TenantStreamGuard};
 pub(crate) use capacity::{CallBudget, LONG_WORK, Resource, ShareExceeded};
+pub(crate) use claimant::Claimant;
+pub(crate) use file::count_scheduling_tokens;
 pub use file::{AccessError, check_access};
 pub(crate) use metrics::{AccessMetrics, TokenOutcome};
 pub(crate) use quota::RateLimited;
@@ -101,7 +104,7 @@ impl Access {
         } else {
             Account::Anonymous
         };
-        Caller::anonymous(account, &self.capacity)
+        Caller::anonymous(account, client, &self.capacity)
     }
 
     /// Checks where a request comes from, see [`origin`].
@@ -156,7 +159,7 @@ impl Access {
         if token.has_expired() {
             return Err(AuthError::Expired);
         }
-        Ok(Caller::new(token, &self.capacity))
+        Ok(Caller::new(token, client, &self.capacity))
     }
 
     /// Returns the caller with its current rights, for calls that outlive a change of the access file.

@@ -21,6 +21,10 @@ pub(crate) enum CallKind {
     Watch,
     /// Feedback of a router.
     Report,
+    /// A query that also reserves engines.
+    Schedule,
+    /// Concerns requests that were charged when they were scheduled, so it is not charged as a query.
+    Progress,
     Publish,
     /// Changes workers or the cluster.
     Change,
@@ -35,13 +39,14 @@ impl CallKind {
             Self::Probe | Self::Page | Self::Description => None,
             Self::Metrics => Some(Right::Metrics),
             Self::Query | Self::Batch | Self::Watch | Self::Report => Some(Right::Read),
+            Self::Schedule | Self::Progress => Some(Right::Schedule),
             Self::Publish => Some(Right::Publish),
             Self::Change | Self::Inspect => Some(Right::Admin),
         }
     }
 
     pub(super) fn is_query(self) -> bool {
-        matches!(self, Self::Query | Self::Batch)
+        matches!(self, Self::Query | Self::Batch | Self::Schedule)
     }
 
     pub(super) fn is_change(self) -> bool {

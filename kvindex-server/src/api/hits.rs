@@ -90,12 +90,12 @@ impl Api {
         self.node_id() << 32 | u64::from(sample)
     }
 
+    /// The guard has checked the right: `read` for `ReportRoute`, or `schedule` for a scheduled request.
     pub(super) async fn report_route(
         &self,
         caller: &Caller,
         request: v1::ReportRouteRequest,
     ) -> Result<v1::ReportRouteResponse, ApiError> {
-        caller.require(Right::Read)?;
         let unmatched = unmatched_request(&request)?;
         let v1::ReportRouteRequest {
             sample_id,

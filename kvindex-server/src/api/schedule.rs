@@ -43,7 +43,7 @@ struct ScheduleCall<'a> {
 
 impl Api {
     fn model_key(&self, caller: &Caller, tenant: &str, name: &str) -> Result<ModelKey, ApiError> {
-        let tenant = caller.tenant(Right::Read, tenant)?;
+        let tenant = caller.tenant(Right::Schedule, tenant)?;
         let first_name = self.node.model_of_second_name(tenant, name);
         Ok(ModelKey {
             tenant: tenant.into(),
@@ -90,7 +90,6 @@ impl Api {
         caller: &Caller,
         message: &v1::ReportProgressRequest,
     ) -> Result<v1::ReportProgressResponse, ApiError> {
-        caller.require(Right::Read)?;
         if message.requests.len() > MAX_REPORTS {
             return Err(ApiError::over_limit(
                 "requests",

@@ -4,7 +4,7 @@
 use std::sync::LazyLock;
 
 use super::call::CallKind::{
-    Batch, Change, Description, Inspect, Metrics, Probe, Publish, Query, Report, Watch,
+    Batch, Change, Description, Inspect, Metrics, Probe, Progress, Publish, Query, Report, Schedule, Watch,
 };
 use super::endpoint::{NativeCall, call};
 use super::message_limits as shapes;
@@ -83,14 +83,14 @@ fn queries() -> Vec<NativeCall> {
 
 fn schedule() -> Vec<NativeCall> {
     vec![
-        call("schedule", Query)
+        call("schedule", Schedule)
             .rpc("/kvindex.v1.ScheduleService/Schedule")
             .route("POST", "/v1/schedule")
             .large(&shapes::SCHEDULE)
             .both_counted_as(call_name, |cx, request| async move {
                 cx.api.schedule(&cx.caller, &request, cx.arrived).await
             }),
-        call("report_progress", Report)
+        call("report_progress", Progress)
             .rpc("/kvindex.v1.ScheduleService/ReportProgress")
             .route("POST", "/v1/report_progress")
             .small(&shapes::PROGRESS)

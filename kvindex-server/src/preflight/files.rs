@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use super::finding::Finding;
-use crate::access::check_access;
+use crate::access::count_scheduling_tokens;
 use crate::app::unprotected;
 use crate::config::Config;
 
@@ -86,9 +86,16 @@ fn access(config: &Config, findings: &mut Vec<Finding>) {
     };
     let read = std::fs::read_to_string(path)
         .map_err(|error| format!("cannot read {}: {error}", path.display()));
-    let checked = read.and_then(|text| check_access(&text).map_err(|error| error.to_string()));
+    let checked = read.and_then(|text| count_scheduling_tokens(&text).map_err(|error| error.to_string()));
     findings.push(match checked {
-        Ok(()) => Finding::ok("access", format!("{} is valid", path.display())),
+        Ok(0) => Finding::ok(
+            "access",
+            format!(
+                "{} is valid, but no token has the right `schedule`, which pickers and routers need",
+                path.display()
+            ),
+        ),
+        Ok(_) => Finding::ok("access", format!("{} is valid", path.display())),
         Err(reason) => {
             let next =
                 "correct it; a running node keeps its current rules, and a new one does not start";

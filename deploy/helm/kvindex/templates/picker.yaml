@@ -7,7 +7,7 @@
 {{- $labels := $metadata.labels }}
 {{- $tls := include "kvindex.publicSecret" . }}
 {{- if and .Values.access.secretName (not $picker.tokenSecretName) }}
-  {{- fail "access.secretName needs picker.tokenSecretName: a Secret whose key `token` has the right `read`" }}
+  {{- fail "access.secretName needs picker.tokenSecretName: a Secret whose key `token` has the rights `read` and `schedule`" }}
 {{- end }}
 {{- if and .Values.tls.public.clientCASecretName (eq .Values.tls.public.clientAuth "require") (not $picker.clientCertSecretName) }}
   {{- fail "tls.public.clientAuth = require needs picker.clientCertSecretName: the picker is a client of the index" }}

@@ -61,7 +61,7 @@ impl<'a> ValidatedQuery<'a> {
     ) -> Result<Self, ApiError> {
         let prompt = request.prompt.as_ref();
         let mut validated =
-            Self::new(prompt, &request.candidates, &request.labels, limits, caller)?;
+            Self::new(prompt, &request.candidates, &request.labels, limits, caller, Right::Read)?;
         validated.role = checked_name("role", request.role.as_deref())?;
         validated.pd_group = checked_name("pd_group", request.pd_group.as_deref())?;
         validated.tier = checked_name("tier", request.tier.as_deref())?;
@@ -79,7 +79,7 @@ impl<'a> ValidatedQuery<'a> {
     ) -> Result<Self, ApiError> {
         let prompt = request.prompt.as_ref();
         let mut validated =
-            Self::new(prompt, &request.candidates, &request.labels, limits, caller)?;
+            Self::new(prompt, &request.candidates, &request.labels, limits, caller, Right::Read)?;
         validated.role = checked_name("role", request.role.as_deref())?;
         validated.pd_group = checked_name("pd_group", request.pd_group.as_deref())?;
         validated.tier = checked_name("tier", request.tier.as_deref())?;
@@ -87,7 +87,7 @@ impl<'a> ValidatedQuery<'a> {
         Ok(validated)
     }
 
-    /// Returns a query about all workers.
+    /// Returns the query of a `Schedule` call, which is about all workers.
     pub(crate) fn from_prompt(
         prompt: &'a v1::Prompt,
         limits: &ApiLimits,
@@ -99,6 +99,7 @@ impl<'a> ValidatedQuery<'a> {
             const { &BTreeMap::new() },
             limits,
             caller,
+            Right::Schedule,
         )
     }
 
@@ -108,9 +109,10 @@ impl<'a> ValidatedQuery<'a> {
         labels: &'a BTreeMap<String, String>,
         limits: &ApiLimits,
         caller: &'a Caller,
+        right: Right,
     ) -> Result<Self, ApiError> {
         let prompt = prompt.ok_or_else(|| ApiError::invalid("prompt", "is required"))?;
-        let tenant = caller.tenant(Right::Read, &prompt.tenant)?;
+        let tenant = caller.tenant(right, &prompt.tenant)?;
         if candidates.len() > limits.candidates {
             let found = candidates.len();
             let limit = limits.candidates;

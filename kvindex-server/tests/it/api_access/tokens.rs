@@ -9,6 +9,7 @@ fn tokens() -> String {
     [
         token("root", ALL, "*", ""),
         token("reader", "read", "*", ""),
+        token("scheduler", "schedule", "*", ""),
         token("publisher", "publish", "*", ""),
         token("admin", "admin", "*", ""),
         token("scraper", "metrics", "*", ""),
@@ -65,19 +66,20 @@ async fn each_call_needs_its_own_right() {
         for (call, request) in every_call() {
             let needs = match call {
                 "match" | "match_batch" | "explain" | "list_workers" | "hot_prefixes" | "hits"
-                | "report_route" | "schedule" | "report_progress" | "schedule_status" => "reader",
+                | "report_route" | "schedule_status" => "reader",
+                "schedule" | "poll_decisions" | "report_progress" => "scheduler",
                 "publish" => "publisher",
                 _ => "admin",
             };
-            for name in ["reader", "publisher", "admin"] {
+            for name in ["reader", "scheduler", "publisher", "admin"] {
                 let answer = node.call(way, name, call, request.clone()).await;
                 let what = format!("{way:?} {call} by {name}: {answer:?}");
-                if name == needs {
+                if name == needs || (name == "admin" && needs == "scheduler") {
                     assert_ne!(code(&answer), "permission_denied", "{what}");
                 } else {
                     let refused = answer.unwrap_err();
                     assert_eq!(refused.code, "permission_denied", "{what}");
-                    let right = ["read", "publish", "admin"]
+                    let right = ["read", "schedule", "publish", "admin"]
                         .into_iter()
                         .find(|right| needs.starts_with(right));
                     assert!(
