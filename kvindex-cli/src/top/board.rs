@@ -16,6 +16,7 @@ pub(super) struct Dashboard {
     pub(super) hot: Vec<HotRow>,
     /// The engines that are being scheduled, longest backlog first.
     pub(super) schedule: Vec<ScheduleRow>,
+    pub(super) queues: QueueTotals,
     /// Data that is missing, and why.
     pub(super) notes: Vec<String>,
     /// Nodes that are down, and what one more loss would mean.
@@ -109,6 +110,25 @@ pub(super) struct ScheduleRow {
     pub(super) last_reason: Option<String>,
 }
 
+/// The sums over the queues of all models. The counts are since their schedulers have started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize)]
+pub(super) struct QueueTotals {
+    pub(super) bytes: u64,
+    /// Requests that could not wait, because a queue's memory was used up.
+    pub(super) overflows: u64,
+    pub(super) shed_requests: u64,
+}
+
+fn queue_totals(now: &Sample) -> QueueTotals {
+    let mut totals = QueueTotals::default();
+    for model in &now.schedule {
+        totals.bytes += model.queue_bytes;
+        totals.overflows += model.queue_overflows;
+        totals.shed_requests += model.shed_requests;
+    }
+    totals
+}
+
 fn schedule_rows(now: &Sample) -> Vec<ScheduleRow> {
     let mut rows = Vec::new();
     for model in &now.schedule {
@@ -172,6 +192,7 @@ impl Dashboard {
             shards,
             hot: hot_rows(now),
             schedule: schedule_rows(now),
+            queues: queue_totals(now),
             notes,
             warning,
         }

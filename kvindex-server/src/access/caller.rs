@@ -61,7 +61,9 @@ pub(crate) enum AuthError {
 /// The caller is authenticated, but not allowed to make the call.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum Denied {
-    #[error("token {token:?} lacks the right {right}; add it to the token's rights in the access file")]
+    #[error(
+        "token {token:?} lacks the right {right}; add it to the token's rights in the access file"
+    )]
     Right { token: String, right: &'static str },
     #[error("token {token:?} has no access to tenant {tenant:?} (tenants)")]
     Tenant { token: String, tenant: String },

@@ -4,7 +4,8 @@
 use std::sync::LazyLock;
 
 use super::call::CallKind::{
-    Batch, Change, Description, Inspect, Metrics, Probe, Progress, Publish, Query, Report, Schedule, Watch,
+    Batch, Change, Description, Inspect, Metrics, Probe, Progress, Publish, Query, Report,
+    Schedule, Watch,
 };
 use super::endpoint::{NativeCall, call};
 use super::message_limits as shapes;

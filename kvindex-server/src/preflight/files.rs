@@ -86,7 +86,8 @@ fn access(config: &Config, findings: &mut Vec<Finding>) {
     };
     let read = std::fs::read_to_string(path)
         .map_err(|error| format!("cannot read {}: {error}", path.display()));
-    let checked = read.and_then(|text| count_scheduling_tokens(&text).map_err(|error| error.to_string()));
+    let checked =
+        read.and_then(|text| count_scheduling_tokens(&text).map_err(|error| error.to_string()));
     findings.push(match checked {
         Ok(0) => Finding::ok(
             "access",

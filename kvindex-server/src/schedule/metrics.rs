@@ -25,36 +25,34 @@ struct Metric<T, V> {
     read: fn(&T) -> V,
 }
 
-const OF_MODEL: [Metric<v1::ModelSchedule, u64>; 2] = [
+const OF_MODEL: [Metric<v1::ModelSchedule, u64>; 3] = [
     Metric {
-        name: "held_requests",
+        name: "waiting_requests",
         help: "Requests that wait for an engine",
-        read: |model| model.held_requests,
+        read: |model| model.waiting_requests,
     },
     Metric {
         name: "waiting_tokens",
-        help: "Prompt tokens to compute: those of held requests and of all backlogs",
-        read: |model| {
-            model.held_tokens
-                + model
-                    .engines
-                    .iter()
-                    .map(|engine| engine.backlog_tokens)
-                    .sum::<u64>()
-        },
+        help: "Prompt tokens to compute, in the queue and at busy engines; at most 131,072 for each busy engine",
+        read: |model| model.demand_tokens,
+    },
+    Metric {
+        name: "queue_bytes",
+        help: "Memory of the waiting requests",
+        read: |model| model.queue_bytes,
     },
 ];
 
-const OF_ENGINE: [Metric<v1::EngineSchedule, Option<f64>>; 6] = [
+const OF_ENGINE: [Metric<v1::EngineSchedule, Option<f64>>; 10] = [
     Metric {
         name: "engine_requests",
         help: "Scheduled requests in flight",
         read: |engine| Some(engine.requests as f64),
     },
     Metric {
-        name: "engine_held_requests",
-        help: "Held requests whose best engine this is",
-        read: |engine| Some(engine.held_requests as f64),
+        name: "engine_waiting_requests",
+        help: "Waiting requests whose best engine this is",
+        read: |engine| Some(engine.waiting_requests as f64),
     },
     Metric {
         name: "engine_backlog_tokens",
@@ -62,8 +60,28 @@ const OF_ENGINE: [Metric<v1::EngineSchedule, Option<f64>>; 6] = [
         read: |engine| Some(engine.backlog_tokens as f64),
     },
     Metric {
+        name: "engine_backlog_seconds",
+        help: "Time that the engine needs for its backlog",
+        read: |engine| Some(engine.backlog_ms / 1e3),
+    },
+    Metric {
+        name: "engine_places",
+        help: "The most sequences that the engine runs at once, if that is learnt",
+        read: |engine| engine.places.map(f64::from),
+    },
+    Metric {
+        name: "engine_occupancy",
+        help: "Share of the places or of the KV cache in use; above 1, requests wait at the engine",
+        read: |engine| Some(engine.occupancy),
+    },
+    Metric {
+        name: "engine_discounted_requests",
+        help: "Reserved requests that do not count, because the engine's metrics do not show them",
+        read: |engine| Some(engine.discounted_requests as f64),
+    },
+    Metric {
         name: "engine_other_requests",
-        help: "Requests of other clients, which turn holding off",
+        help: "Requests of other clients; no request waits for an engine that has some",
         read: |engine| Some(engine.other_requests as f64),
     },
     Metric {
@@ -81,7 +99,7 @@ const OF_ENGINE: [Metric<v1::EngineSchedule, Option<f64>>; 6] = [
 const HISTOGRAMS: [Metric<ScheduleStatistics, Histogram>; 3] = [
     Metric {
         name: "first_token_seconds",
-        help: "Time to first token of streamed requests, with holding",
+        help: "Time to first token of streamed requests, with their time in the queue",
         read: |statistics| statistics.first_token.clone(),
     },
     Metric {
@@ -90,9 +108,9 @@ const HISTOGRAMS: [Metric<ScheduleStatistics, Histogram>; 3] = [
         read: |statistics| statistics.per_token.clone(),
     },
     Metric {
-        name: "hold_seconds",
-        help: "Time for which requests were held",
-        read: |statistics| statistics.held.clone(),
+        name: "queue_seconds",
+        help: "Time for which requests have waited in the queue",
+        read: |statistics| statistics.waited.clone(),
     },
 ];
 
@@ -165,6 +183,8 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
     let requests = Family::<Labels, Counter>::default();
     let expired = Family::<Labels, Counter>::default();
     let unforwarded = Family::<Labels, Counter>::default();
+    let shed = Family::<Labels, Counter>::default();
+    let overflows = Family::<Labels, Counter>::default();
     for model in models {
         let labels = labels_of(model);
         let (all, _) = model.lock();
@@ -181,6 +201,10 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
         unforwarded
             .get_or_create(&labels)
             .inc_by(all.statistics.unforwarded);
+        shed.get_or_create(&labels).inc_by(all.statistics.shed);
+        overflows
+            .get_or_create(&labels)
+            .inc_by(all.scheduler.queue_load().overflows);
     }
     registry.register(
         "requests",
@@ -196,5 +220,15 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
         "unforwarded",
         "Requests scheduled here because the model's node did not answer",
         unforwarded,
+    );
+    registry.register(
+        "shed",
+        "Sheddable requests that were refused because they would have waited long",
+        shed,
+    );
+    registry.register(
+        "queue_overflows",
+        "Requests that could not wait because the queue's memory was used up",
+        overflows,
     );
 }

@@ -2,32 +2,49 @@
 
 use hashbrown::HashMap;
 use kvindex_proto::v1;
-use kvindex_scheduler::{Assignment, EngineId, Reason, Scheduler};
+use kvindex_scheduler::{Assignment, EngineId, EngineReading, Reason, Scheduler};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use std::collections::VecDeque;
 use std::time::Duration;
 use strum::VariantArray;
 
 use super::fleet::{FleetEngine, ModelFleet};
+use super::messages::ModelKey;
 
 const LAST_DECISIONS: usize = 20;
 /// Weight of a request in its engine's mean time to first token.
 const MEAN_WEIGHT: f64 = 0.05;
+/// The autoscaling signal is at most this many tokens for each busy engine. That is about ten seconds of prefill, and
+/// already makes an autoscaler add engines as fast as it can.
+const MAX_DEMAND_PER_ENGINE: u64 = 131_072;
+/// An engine counts as idle for this long after its metrics have said so. They are read about once a second.
+const IDLE_READING_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Histograms are in seconds.
 #[derive(Debug)]
 pub(super) struct ScheduleStatistics {
     pub(super) first_token: Histogram,
     pub(super) per_token: Histogram,
-    pub(super) held: Histogram,
+    pub(super) waited: Histogram,
     pub(super) by_reason: [u64; Reason::VARIANTS.len()],
     /// Reservations whose lease has ended.
     pub(super) expired: u64,
     /// Calls that this node has handled because it did not reach the model's node.
     pub(super) unforwarded: u64,
+    /// Sheddable requests that were refused.
+    pub(super) shed: u64,
     first_token_ms: HashMap<EngineId, f64>,
-    /// With their time and their prompt's tokens, newest first.
-    decisions: VecDeque<(f64, u32, Assignment)>,
+    /// The time of each engine's last reading, if that showed no request.
+    read_idle_at: HashMap<EngineId, Duration>,
+    /// Newest first.
+    decisions: VecDeque<PastDecision>,
+}
+
+#[derive(Debug)]
+struct PastDecision {
+    at: Duration,
+    prompt_tokens: u32,
+    assignment: Assignment,
 }
 
 impl Default for ScheduleStatistics {
@@ -35,21 +52,27 @@ impl Default for ScheduleStatistics {
         Self {
             first_token: Histogram::new(exponential_buckets(1.0 / 64.0, 2.0, 14)),
             per_token: Histogram::new(exponential_buckets(0.0025, 2.0, 10)),
-            held: Histogram::new(exponential_buckets(1.0 / 64.0, 4.0, 7)),
+            waited: Histogram::new(exponential_buckets(1.0 / 64.0, 4.0, 7)),
             by_reason: Default::default(),
             expired: 0,
             unforwarded: 0,
+            shed: 0,
             first_token_ms: HashMap::new(),
+            read_idle_at: HashMap::new(),
             decisions: VecDeque::new(),
         }
     }
 }
 
 impl ScheduleStatistics {
-    pub(super) fn record_decision(&mut self, now: f64, tokens: u32, assignment: Assignment) {
-        self.held.observe(assignment.held);
+    pub(super) fn record_decision(&mut self, now: Duration, tokens: u32, assignment: Assignment) {
+        self.waited.observe(assignment.waited.as_secs_f64());
         self.by_reason[assignment.reason as usize] += 1;
-        self.decisions.push_front((now, tokens, assignment));
+        self.decisions.push_front(PastDecision {
+            at: now,
+            prompt_tokens: tokens,
+            assignment,
+        });
         self.decisions.truncate(LAST_DECISIONS);
     }
 
@@ -62,54 +85,131 @@ impl ScheduleStatistics {
             .or_insert(ms);
     }
 
+    pub(super) fn record_token_time(&mut self, time: Duration) {
+        self.per_token.observe(time.as_secs_f64());
+    }
+
+    /// Records the metrics of an engine with these ranks.
+    pub(super) fn record_reading(
+        &mut self,
+        now: Duration,
+        ranks: &[EngineId],
+        reading: EngineReading,
+    ) {
+        for rank in ranks {
+            if reading.running == 0 && reading.waiting == 0 {
+                self.read_idle_at.insert(*rank, now);
+            } else {
+                self.read_idle_at.remove(rank);
+            }
+        }
+    }
+
     pub(super) fn keep_engines_of(&mut self, fleet: &ModelFleet) {
         self.first_token_ms
             .retain(|engine, _| fleet.get(*engine).is_some());
+        self.read_idle_at
+            .retain(|engine, _| fleet.get(*engine).is_some());
     }
 
-    pub(super) fn describe_engine(
+    /// Describes a model's scheduler. Leaves the node's id 0. O(engines).
+    pub(super) fn status(
         &self,
+        now: Duration,
+        key: &ModelKey,
         scheduler: &Scheduler,
-        engine: &FleetEngine,
-    ) -> v1::EngineSchedule {
-        let load = scheduler.load(engine.candidate.engine);
+        fleet: &ModelFleet,
+    ) -> v1::ModelSchedule {
+        let queue = scheduler.queue_load();
+        let engines = fleet.engines().iter();
+        let backlogs = engines
+            .clone()
+            .map(|engine| (engine.id, scheduler.load(engine.id).backlog_tokens));
+        v1::ModelSchedule {
+            tenant: key.tenant.clone(),
+            model: key.model.clone(),
+            node_id: 0,
+            waiting_requests: queue.requests as u64,
+            waiting_tokens: queue.tokens,
+            demand_tokens: self.demand_tokens(now, queue.tokens, backlogs),
+            queue_bytes: queue.bytes as u64,
+            queue_overflows: queue.overflows,
+            shed_requests: self.shed,
+            engines: engines
+                .map(|engine| self.describe_engine(scheduler, engine))
+                .collect(),
+            decisions: self
+                .decisions
+                .iter()
+                .map(|decision| decision.describe(now, fleet))
+                .collect(),
+        }
+    }
+
+    /// Returns the autoscaling signal: the tokens of the queue and of the engines' backlogs. Both are claims of callers,
+    /// so they count only as far as the engines' metrics make them plausible.
+    fn demand_tokens(
+        &self,
+        now: Duration,
+        queue_tokens: u64,
+        backlogs: impl Iterator<Item = (EngineId, u64)>,
+    ) -> u64 {
+        let mut claimed = queue_tokens;
+        let mut plausible = 0;
+        for (engine, backlog_tokens) in backlogs {
+            if !self.is_idle(now, engine) {
+                claimed = claimed.saturating_add(backlog_tokens);
+                plausible += MAX_DEMAND_PER_ENGINE;
+            }
+        }
+        claimed.min(plausible)
+    }
+
+    fn is_idle(&self, now: Duration, engine: EngineId) -> bool {
+        self.read_idle_at
+            .get(&engine)
+            .is_some_and(|read_at| now < *read_at + IDLE_READING_LIFETIME)
+    }
+
+    fn describe_engine(&self, scheduler: &Scheduler, engine: &FleetEngine) -> v1::EngineSchedule {
+        let load = scheduler.load(engine.id);
         v1::EngineSchedule {
             worker_id: engine.stream.worker.to_string(),
             dp_rank: engine.stream.dp_rank.0,
             requests: load.requests as u64,
-            held_requests: load.held_requests as u64,
-            backlog_tokens: load.backlog_tokens,
-            context_tokens: load.context_tokens,
+            waiting_requests: load.waiting_requests as u64,
+            discounted_requests: load.discounted_requests as u64,
             other_requests: load.other_requests,
+            backlog_tokens: load.backlog_tokens,
+            backlog_ms: load.backlog.as_secs_f64() * 1e3,
+            context_tokens: load.context_tokens,
+            places: load.places,
+            occupancy: load.occupancy,
             slowness: load.slowness,
-            first_token_ms: self.first_token_ms.get(&engine.candidate.engine).copied(),
+            first_token_ms: self.first_token_ms.get(&engine.id).copied(),
         }
     }
+}
 
-    pub(super) fn describe_decisions(
-        &self,
-        now: f64,
-        fleet: &ModelFleet,
-    ) -> Vec<v1::ScheduleDecision> {
-        let describe = |(at, tokens, assignment): &(f64, u32, Assignment)| {
-            let stream = fleet
-                .get(assignment.prefill.engine)
-                .map(|engine| &engine.stream);
-            v1::ScheduleDecision {
-                age_ms: ((now - at) * 1e3) as u64,
-                worker_id: stream
-                    .map(|stream| stream.worker.to_string())
-                    .unwrap_or_default(),
-                dp_rank: stream.map_or(0, |stream| stream.dp_rank.0),
-                reason: schedule_reason(assignment.reason).into(),
-                prompt_tokens: (*tokens).into(),
-                cached_tokens: assignment.prefill.cached.all.into(),
-                best_match_tokens: assignment.best_match.into(),
-                backlog_tokens: assignment.prefill.backlog_tokens,
-                held_ms: (assignment.held * 1e3) as u32,
-            }
-        };
-        self.decisions.iter().map(describe).collect()
+impl PastDecision {
+    fn describe(&self, now: Duration, fleet: &ModelFleet) -> v1::ScheduleDecision {
+        let assignment = &self.assignment;
+        let stream = fleet
+            .get(assignment.prefill.engine)
+            .map(|engine| &engine.stream);
+        v1::ScheduleDecision {
+            age_ms: now.saturating_sub(self.at).as_millis() as u64,
+            worker_id: stream
+                .map(|stream| stream.worker.to_string())
+                .unwrap_or_default(),
+            dp_rank: stream.map_or(0, |stream| stream.dp_rank.0),
+            reason: schedule_reason(assignment.reason).into(),
+            prompt_tokens: self.prompt_tokens.into(),
+            cached_tokens: assignment.prefill.cached.all.into(),
+            best_match_tokens: assignment.best_match.into(),
+            backlog_tokens: assignment.prefill.backlog_tokens,
+            waited_ms: assignment.waited.as_millis() as u32,
+        }
     }
 }
 
@@ -121,8 +221,38 @@ pub(crate) fn schedule_reason(reason: Reason) -> v1::ScheduleReason {
         Reason::SameConversation => v1::ScheduleReason::SameConversation,
         Reason::LeastLoaded => v1::ScheduleReason::LeastLoaded,
         Reason::Random => v1::ScheduleReason::Random,
+        Reason::RoundRobin => v1::ScheduleReason::RoundRobin,
         Reason::LengthBucket => v1::ScheduleReason::LengthBucket,
         // Only a gateway's own scheduler gives this reason.
         Reason::ConversationHash => v1::ScheduleReason::Unspecified,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn demand_counts_only_what_the_engines_metrics_make_plausible() {
+        let mut scheduler = Scheduler::default();
+        let [first, second] = [(); 2].map(|()| scheduler.add_engine(Duration::ZERO));
+        let idle = EngineReading::default();
+        let busy = EngineReading { running: 1, ..idle };
+        let demand = |statistics: &ScheduleStatistics, now, tokens| {
+            let backlogs = [(first, tokens), (second, tokens)];
+            statistics.demand_tokens(now, tokens, backlogs.into_iter())
+        };
+        let now = Duration::ZERO;
+        let statistics = &mut ScheduleStatistics::default();
+        assert_eq!(demand(statistics, now, 1000), 3000);
+        assert_eq!(demand(statistics, now, u64::MAX), 2 * MAX_DEMAND_PER_ENGINE);
+
+        statistics.record_reading(now, &[first, second], idle);
+        assert_eq!(demand(statistics, now, u64::MAX), 0);
+        assert_eq!(demand(statistics, IDLE_READING_LIFETIME, 1000), 3000);
+
+        statistics.record_reading(now, &[first], busy);
+        assert_eq!(demand(statistics, now, 1000), 2000);
+        assert_eq!(demand(statistics, now, u64::MAX), MAX_DEMAND_PER_ENGINE);
     }
 }

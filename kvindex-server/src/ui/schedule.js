@@ -1,6 +1,6 @@
 // Shows the schedulers: the load of each engine, and why the last requests went where they did.
 
-import { byId, compact, row, setText, time, updateChildren } from "./draw.js";
+import { byId, compact, percent, row, setText, time, updateChildren } from "./draw.js";
 
 const MAX_ENGINES = 32;
 const MAX_DECISIONS = 10;
@@ -14,19 +14,31 @@ export function drawSchedule(schedule) {
   const shown = engines.slice(0, MAX_ENGINES).map((engine) => ({ key: nameOf(engine), ...engine }));
   updateChildren(byId("schedule-engines"), shown.sort((a, b) => a.key.localeCompare(b.key)), engineRow);
   const decisions = models.flatMap((model) => model.decisions).sort((a, b) => a.age_ms - b.age_ms);
-  updateChildren(byId("schedule-decisions"), decisions.slice(0, MAX_DECISIONS).map((it, i) => ({ key: `${i}`, ...it })), decisionRow);
-  const notes = models.map((it) => `${it.model}: scheduled by node ${it.node_id}, ${it.held_requests} held.`);
+  updateChildren(byId("schedule-decisions"), decisions.slice(0, MAX_DECISIONS).map((decision, i) => ({ key: `${i}`, ...decision })), decisionRow);
+  const notes = models.map(modelNote);
   if (engines.length > MAX_ENGINES) notes.push(`These are the busiest of ${engines.length} engines.`);
   setText("schedule-note", notes.join(" "));
+}
+
+function modelNote(model) {
+  const sentences = [`${model.model}: scheduled by node ${model.node_id}, ${model.waiting_requests} waiting.`];
+  if (model.waiting_requests > 0) sentences.push(`The queue takes ${compact(Math.ceil(model.queue_bytes / 1024))} KiB.`);
+  if (model.queue_overflows > 0) sentences.push(`${compact(model.queue_overflows)} could not wait, because the queue was full.`);
+  if (model.shed_requests > 0) sentences.push(`${compact(model.shed_requests)} sheddable requests were refused.`);
+  return sentences.join(" ");
 }
 
 const engineRow = (engine) =>
   row(
     ["engine", "", nameOf(engine)],
     ["in flight", ".num", `${engine.requests}`],
-    ["held", ".num", `${engine.held_requests}`],
+    ["places", ".num", `${engine.places ?? "-"}`],
+    ["occupancy", ".num", percent(engine.occupancy)],
+    ["waiting", ".num", `${engine.waiting_requests}`],
+    ["discounted", ".num", `${engine.discounted_requests}`],
     ["of other clients", ".num", `${engine.other_requests}`],
     ["backlog tokens", ".num", compact(engine.backlog_tokens)],
+    ["backlog time", ".num", time(Math.round(engine.backlog_ms))],
     ["context tokens", ".num", compact(engine.context_tokens)],
     ["slowness", ".num", engine.slowness.toFixed(1)],
     ["first token", ".num", engine.first_token_ms === null ? "-" : time(Math.round(engine.first_token_ms))]);
@@ -40,4 +52,4 @@ const decisionRow = (decision) =>
     ["cached", ".num", compact(decision.cached_tokens)],
     ["best match", ".num", compact(decision.best_match_tokens)],
     ["backlog", ".num", compact(decision.backlog_tokens)],
-    ["held", ".num", time(decision.held_ms)]);
+    ["waited", ".num", time(decision.waited_ms)]);

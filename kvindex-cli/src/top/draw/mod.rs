@@ -1,6 +1,6 @@
 //! Draws the screen, for a terminal and as text.
 
-use kvindex_client::v1::TrustState;
+use kvindex_client::v1::{EngineSchedule, TrustState};
 use ratatui::backend::TestBackend;
 use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
@@ -8,7 +8,7 @@ use ratatui::text::{Line, Span, Text};
 use ratatui::widgets::{Block, Borders, Cell, Clear, Paragraph, Row, Table};
 use ratatui::{Frame, Terminal};
 
-use super::board::{Dashboard, HotRow, NodeLine, ScheduleRow, ShardRow, WorkerRow};
+use super::board::{Dashboard, HotRow, NodeLine, QueueTotals, ScheduleRow, ShardRow, WorkerRow};
 use super::format::{bytes, count, milliseconds, rate};
 use super::keys;
 use super::view::View;
@@ -85,7 +85,7 @@ pub(super) fn screen(
         }
     }
     if schedule > 0 {
-        schedule_table(frame, loads, &board.schedule);
+        schedule_table(frame, loads, board);
     }
     if shards > 0 {
         shard_table(frame, below, &board.shards);
@@ -268,41 +268,99 @@ fn workers(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View
     frame.render_stateful_widget(table, area, &mut view.cursor);
 }
 
-fn schedule_table(frame: &mut Frame<'_>, area: Rect, rows: &[ScheduleRow]) {
-    let names = [
-        "worker",
-        "rank",
-        "in flight",
-        "held",
-        "backlog",
-        "first token",
-        "last request",
-    ];
-    let widths = [Constraint::Fill(1)]
-        .into_iter()
-        .chain([4, 9, 5, 9, 11, 17].map(Constraint::Length));
-    let row = |ScheduleRow {
-                   engine,
-                   last_reason,
-               }: &ScheduleRow| {
-        Row::new([
-            Cell::from(printable::name(&engine.worker_id).into_owned()),
-            right(engine.dp_rank.to_string()),
-            right(count(engine.requests)),
-            right(count(engine.held_requests)),
-            right(count(engine.backlog_tokens)),
-            right(milliseconds(engine.first_token_ms)),
-            Cell::from(printable::name(last_reason.as_deref().unwrap_or("-")).replace('_', " ")),
-        ])
+/// A column of the scheduler's table that has a number.
+struct ScheduleColumn {
+    name: &'static str,
+    /// Whether it is shown only on a wide terminal.
+    is_detail: bool,
+    text: fn(&EngineSchedule) -> String,
+}
+
+const SCHEDULE_COLUMNS: [ScheduleColumn; 9] = [
+    ScheduleColumn {
+        name: "rank",
+        is_detail: false,
+        text: |engine| engine.dp_rank.to_string(),
+    },
+    ScheduleColumn {
+        name: "in flight",
+        is_detail: false,
+        text: |engine| count(engine.requests),
+    },
+    ScheduleColumn {
+        name: "places",
+        is_detail: true,
+        text: |engine| {
+            let places = engine.places.map(u64::from);
+            places.map_or_else(|| "-".into(), count)
+        },
+    },
+    ScheduleColumn {
+        name: "in use",
+        is_detail: true,
+        text: |engine| format!("{:.0}%", engine.occupancy * 100.0),
+    },
+    ScheduleColumn {
+        name: "discounted",
+        is_detail: true,
+        text: |engine| count(engine.discounted_requests),
+    },
+    ScheduleColumn {
+        name: "waiting",
+        is_detail: false,
+        text: |engine| count(engine.waiting_requests),
+    },
+    ScheduleColumn {
+        name: "  backlog",
+        is_detail: false,
+        text: |engine| count(engine.backlog_tokens),
+    },
+    ScheduleColumn {
+        name: "its time",
+        is_detail: true,
+        text: |engine| milliseconds(Some(engine.backlog_ms)),
+    },
+    ScheduleColumn {
+        name: "first token",
+        is_detail: false,
+        text: |engine| milliseconds(engine.first_token_ms),
+    },
+];
+
+fn schedule_table(frame: &mut Frame<'_>, area: Rect, board: &Dashboard) {
+    let mut columns = Vec::from_iter(&SCHEDULE_COLUMNS);
+    columns.retain(|column| !column.is_detail || area.width >= WIDE);
+    let mut names = vec!["worker"];
+    let mut widths = vec![Constraint::Fill(1)];
+    for column in &columns {
+        names.push(column.name);
+        widths.push(Constraint::Length(column.name.len() as u16));
+    }
+    names.push("last request");
+    widths.push(Constraint::Length(17));
+    let row = |row: &ScheduleRow| {
+        let worker = printable::name(&row.engine.worker_id).into_owned();
+        let reason = printable::name(row.last_reason.as_deref().unwrap_or("-"));
+        let mut cells = vec![Cell::from(worker)];
+        for column in &columns {
+            cells.push(right((column.text)(&row.engine)));
+        }
+        cells.push(Cell::from(reason.replace('_', " ")));
+        Row::new(cells)
     };
-    let table = Table::new(rows.iter().take(SECTION_ROWS).map(row), widths)
-        .header(heading(&names, &["worker", "last request"]));
-    frame.render_widget(
-        table.block(section(
-            " scheduler: longest backlog first, in tokens ".into(),
-        )),
-        area,
-    );
+    let table = Table::new(board.schedule.iter().take(SECTION_ROWS).map(row), widths)
+        .header(heading(&names, &["worker", "last request"]))
+        .block(section(schedule_title(board.queues)));
+    frame.render_widget(table, area);
+}
+
+fn schedule_title(queues: QueueTotals) -> String {
+    format!(
+        " scheduler: backlogs in tokens; queue {}, {} overflows, {} shed ",
+        bytes(queues.bytes),
+        count(queues.overflows),
+        count(queues.shed_requests)
+    )
 }
 
 /// The columns of the workers' table that depend on the terminal's width.

@@ -50,6 +50,7 @@ fn board(workers: usize) -> Dashboard {
     };
     Dashboard {
         schedule: Vec::new(),
+        queues: QueueTotals::default(),
         warning: None,
         node,
         workers: (0..workers).map(row).collect(),

@@ -60,8 +60,14 @@ impl<'a> ValidatedQuery<'a> {
         caller: &'a Caller,
     ) -> Result<Self, ApiError> {
         let prompt = request.prompt.as_ref();
-        let mut validated =
-            Self::new(prompt, &request.candidates, &request.labels, limits, caller, Right::Read)?;
+        let mut validated = Self::new(
+            prompt,
+            &request.candidates,
+            &request.labels,
+            limits,
+            caller,
+            Right::Read,
+        )?;
         validated.role = checked_name("role", request.role.as_deref())?;
         validated.pd_group = checked_name("pd_group", request.pd_group.as_deref())?;
         validated.tier = checked_name("tier", request.tier.as_deref())?;
@@ -78,8 +84,14 @@ impl<'a> ValidatedQuery<'a> {
         caller: &'a Caller,
     ) -> Result<Self, ApiError> {
         let prompt = request.prompt.as_ref();
-        let mut validated =
-            Self::new(prompt, &request.candidates, &request.labels, limits, caller, Right::Read)?;
+        let mut validated = Self::new(
+            prompt,
+            &request.candidates,
+            &request.labels,
+            limits,
+            caller,
+            Right::Read,
+        )?;
         validated.role = checked_name("role", request.role.as_deref())?;
         validated.pd_group = checked_name("pd_group", request.pd_group.as_deref())?;
         validated.tier = checked_name("tier", request.tier.as_deref())?;
