@@ -4,7 +4,7 @@ use smallvec::SmallVec;
 use std::borrow::Cow;
 
 use super::prompt::{BlockHashing, Prompt, PromptItem, Query, QueryError};
-use crate::hash::{HashScheme, SequenceHash};
+use crate::hash::SequenceHash;
 use crate::index::Index;
 use crate::limits::MAX_HASHINGS_PER_QUERY;
 use crate::tree::run::NamespaceId;
@@ -27,6 +27,8 @@ pub struct QueryCost {
 #[derive(Debug)]
 pub(crate) struct HashedQuery<'q> {
     pub(crate) query: &'q Query<'q>,
+    /// Length of the prompt. A query that was made from hashes has no tokens to count.
+    pub(super) prompt_tokens: usize,
     prompts: SmallVec<[HashedPrompt<'q>; 1]>,
 }
 
@@ -43,6 +45,7 @@ impl<'q> HashedQuery<'q> {
     pub(crate) fn new(query: &'q Query<'q>) -> Self {
         Self {
             query,
+            prompt_tokens: query.prompt_tokens(),
             prompts: SmallVec::new(),
         }
     }
@@ -130,28 +133,23 @@ impl<'q> HashedQuery<'q> {
             .unwrap_or_default()
     }
 
-    /// See [`PreparedQuery::into_hashes`](crate::sharded::PreparedQuery::into_hashes).
-    pub(crate) fn into_hashes(self, block_size: u32) -> (u32, Vec<SequenceHash>) {
-        let block_size = self.query.block_size.unwrap_or(block_size);
-        let assumed = BlockHashing {
-            block_size,
-            scheme: HashScheme {
-                salt: true,
-                ..HashScheme::default()
-            },
-            without_extras: false,
-        };
-        let (hashing, hashes) = self
-            .prompts
-            .into_iter()
-            .next()
-            .map_or((assumed, None), |first| (first.hashing, first.hashes));
-        (
-            hashing.block_size,
-            hashes
-                .unwrap_or_else(|| self.query.sequence_hashes(hashing))
-                .into_owned(),
-        )
+    /// Returns true if a hashing is selected.
+    pub(super) fn has_hashing(&self) -> bool {
+        !self.prompts.is_empty()
+    }
+
+    /// Selects a hashing whose hashes are known already.
+    pub(super) fn set_hashes(&mut self, hashing: BlockHashing, hashes: &'q [SequenceHash]) {
+        self.add(hashing).hashes = Some(Cow::Borrowed(hashes));
+    }
+
+    /// Hashes the prompt, and returns the hashes of each selected hashing.
+    pub(super) fn into_hashes(mut self) -> impl Iterator<Item = (BlockHashing, Vec<SequenceHash>)> {
+        self.hash();
+        self.prompts.into_iter().map(|prompt| {
+            let hashes = prompt.hashes.unwrap_or_default();
+            (prompt.hashing, hashes.into_owned())
+        })
     }
 
     /// Returns the hashes of block `at` in the prompt's own namespaces, including removed ones.

@@ -5,7 +5,7 @@ use super::hashed::HashedQuery;
 use super::hybrid::{
     HeldSource, Hit, PromptScale, ScaledPath, StreamGroups, StreamOwner, longest_hit,
 };
-use super::prompt::{Prompt, Query};
+use super::prompt::Prompt;
 use super::search::Search;
 use crate::engine::gcd;
 use crate::hash::HashScheme;
@@ -59,7 +59,7 @@ pub(super) fn match_stream(
         drafters: drafters.fold(0, |all, (group, _)| all | 1 << group),
     };
     let Prompt::EngineHashes(hashes) = query.prompt else {
-        return match_in_namespaces(index, query, searches, groups, &owners, miss);
+        return match_in_namespaces(index, hashed, searches, groups, &owners, miss);
     };
     let block_size = query.block_size.unwrap_or(0);
     let path = &searches[0].path;
@@ -71,7 +71,7 @@ pub(super) fn match_stream(
     }
     let scale = PromptScale {
         hash_block_size: block_size,
-        prompt_tokens: query.prompt_tokens(),
+        prompt_tokens: hashed.prompt_tokens,
     };
     let is_on_path = owners.iter().all(|owner| {
         !index
@@ -123,7 +123,7 @@ fn may_match(
 /// Returns the longest hit in the namespaces of any one hash scheme, or `best` if there is none.
 fn match_in_namespaces(
     index: &Index,
-    query: &Query<'_>,
+    hashed: &HashedQuery<'_>,
     searches: &[Search],
     groups: StreamGroups<'_>,
     owners: &[StreamOwner<'_>],
@@ -155,7 +155,7 @@ fn match_in_namespaces(
         let paths: Vec<ScaledPath<'_>> = paths.collect();
         let scale = PromptScale {
             hash_block_size: block_size,
-            prompt_tokens: query.prompt_tokens(),
+            prompt_tokens: hashed.prompt_tokens,
         };
         let hit = longest_hit(
             &index.blocks,

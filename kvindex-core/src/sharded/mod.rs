@@ -23,7 +23,7 @@ use crate::index::usage::{self, IndexStats, TenantUsage, Usage};
 use crate::index::workers::stream::{Stream, StreamStamp};
 use crate::index::{HeldBlock, Index, WorkerStreams, digest};
 use crate::limits::IndexLimits;
-use crate::query::{Explanation, Matches, Query, QueryError};
+use crate::query::{Explanation, Lengths, Matches, PromptKeys, Query, QueryError, StreamNumbering, steps};
 use crate::worker::{Namespace, WorkerSpec};
 use shard::IndexShard;
 
@@ -221,6 +221,31 @@ impl KvIndex {
     #[must_use]
     pub fn worker_streams(&self, worker: &WorkerId) -> Option<WorkerStreams> {
         self.shard(worker).read().worker_streams(worker)
+    }
+
+    /// Returns the lengths of all streams of a tenant's model, for a prompt that was hashed before. They equal those of
+    /// [`find`](Self::find), unless the workers have begun to use another block size or hash scheme since.
+    ///
+    /// # Errors
+    /// Returns an error if the prompt is invalid, see [`QueryError`].
+    pub fn lengths(
+        &self,
+        tenant: &str,
+        model: &str,
+        lora: Option<&str>,
+        prompt: &PromptKeys,
+    ) -> Result<Lengths, QueryError> {
+        let query = prompt.query(model).with_tenant(tenant).with_lora(lora);
+        query.check()?;
+        let shards = self.shards.iter().map(IndexShard::read);
+        let found = steps::find(shards, &mut prompt.hashed(&query));
+        Ok(found.lengths)
+    }
+
+    /// Returns the current numbers of each shard's streams, as in [`Lengths::grouped`].
+    pub fn stream_numberings(&self) -> impl Iterator<Item = StreamNumbering> {
+        let of_shard = |shard: &IndexShard| Arc::clone(shard.read().workers.ids());
+        self.shards.iter().map(of_shard).map(StreamNumbering)
     }
 
     /// Returns all registered workers, ordered by id. O(workers × log workers + owners).

@@ -8,7 +8,7 @@ use crate::query::explain::select_hashings;
 use crate::query::hashed::HashedQuery;
 use crate::query::no_match::Preconditions;
 use crate::query::{
-    Explanation, HeldPrefix, Matches, NoMatch, Prompt, Query, QueryCost, QueryError, steps,
+    Explanation, HeldPrefix, Matches, NoMatch, Prompt, PromptKeys, Query, QueryCost, QueryError, steps,
 };
 use crate::tree::owner_set::TIERS_PER_STREAM;
 
@@ -102,11 +102,11 @@ impl<'q> PreparedQuery<'q> {
         steps::held_prefix(index.shards.iter().map(IndexShard::read), &mut self.0)
     }
 
-    /// Returns the tokens per block and the prompt's sequence hashes; none for engine hashes. If the model's workers hash
-    /// in several ways, it is one of them. If they have no block yet, blocks have `block_size` tokens.
+    /// Hashes the prompt for [`KvIndex::lengths`]. If the model's workers have no block yet, and the query has no block
+    /// size, `usual_block_size` gives the tokens per block, which must not be 0.
     #[must_use]
-    pub fn into_hashes(self, block_size: u32) -> (u32, Vec<SequenceHash>) {
-        self.0.into_hashes(block_size)
+    pub fn into_keys(self, usual_block_size: impl FnOnce() -> u32) -> PromptKeys {
+        PromptKeys::new(self.0, usual_block_size)
     }
 
     /// Returns why the query cannot match whatever its prompt contains, or `None` if it can.

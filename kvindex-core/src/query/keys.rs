@@ -1,0 +1,122 @@
+//! A hashed prompt that one replica of an index can send to another.
+
+use serde::{Deserialize, Serialize};
+
+use super::hashed::HashedQuery;
+use super::prompt::{BlockHashing, Prompt, Query, Tokens};
+use crate::hash::{EngineBlockHash, HashScheme, SequenceHash};
+
+/// All that a lookup needs of a prompt, without its tokens: eight bytes for each block.
+///
+/// [`PreparedQuery::into_keys`](crate::sharded::PreparedQuery::into_keys) hashes the prompt, and
+/// [`KvIndex::lengths`](crate::KvIndex::lengths) looks it up, in the same index or in a replica.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PromptKeys {
+    tokens: usize,
+    /// As in the query.
+    block_size: Option<u32>,
+    form: KeyForm,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+enum KeyForm {
+    /// One entry for each way in which the model's workers hash.
+    Tokens(Vec<HashedBlocks>),
+    Sequence(Vec<SequenceHash>),
+    Engine(Vec<EngineBlockHash>),
+}
+
+/// The hashes of a prompt for one block size and scheme.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct HashedBlocks {
+    block_size: u32,
+    scheme: HashScheme,
+    hashes: Vec<SequenceHash>,
+}
+
+impl PromptKeys {
+    pub(crate) fn new(mut hashed: HashedQuery<'_>, usual_block_size: impl FnOnce() -> u32) -> Self {
+        let query = hashed.query;
+        let form = match query.prompt {
+            Prompt::SequenceHashes(hashes) => KeyForm::Sequence(hashes.to_vec()),
+            Prompt::EngineHashes(hashes) => KeyForm::Engine(hashes.to_vec()),
+            Prompt::Tokens { .. } => {
+                if !hashed.has_hashing() {
+                    hashed.add_own(BlockHashing {
+                        block_size: query.block_size.unwrap_or_else(usual_block_size),
+                        scheme: HashScheme {
+                            salt: true,
+                            ..HashScheme::default()
+                        },
+                        without_extras: false,
+                    });
+                }
+                let blocks = hashed.into_hashes().map(|(hashing, hashes)| HashedBlocks {
+                    block_size: hashing.block_size,
+                    scheme: hashing.scheme,
+                    hashes,
+                });
+                KeyForm::Tokens(blocks.collect())
+            }
+        };
+        Self {
+            tokens: query.prompt_tokens(),
+            block_size: query.block_size,
+            form,
+        }
+    }
+
+    /// Returns the number of tokens in the prompt; with hashes, blocks times block size.
+    #[must_use]
+    pub fn prompt_tokens(&self) -> usize {
+        self.tokens
+    }
+
+    /// Returns the tokens per block and the prompt's sequence hashes; none for engine hashes. If the model's workers hash
+    /// in several ways, it is one of them.
+    #[must_use]
+    pub fn into_hashes(self) -> (u32, Vec<SequenceHash>) {
+        let block_size = self.block_size.unwrap_or(0);
+        match self.form {
+            KeyForm::Sequence(hashes) => (block_size, hashes),
+            KeyForm::Engine(_) => (block_size, Vec::new()),
+            KeyForm::Tokens(all) => match all.into_iter().next() {
+                Some(first) => (first.block_size, first.hashes),
+                None => (block_size, Vec::new()),
+            },
+        }
+    }
+
+    /// Returns a query that describes no stream. If the prompt had tokens, only [`hashed`](Self::hashed) has its content.
+    pub(crate) fn query<'a>(&'a self, model: &'a str) -> Query<'a> {
+        let prompt = match &self.form {
+            KeyForm::Sequence(hashes) => Prompt::SequenceHashes(hashes),
+            KeyForm::Engine(hashes) => Prompt::EngineHashes(hashes),
+            KeyForm::Tokens(_) => Prompt::Tokens {
+                tokens: Tokens::Ids(&[]),
+                salt: None,
+                items: &[],
+            },
+        };
+        Query::new(model, prompt)
+            .with_block_size(self.block_size)
+            .with_top_k(Some(0))
+    }
+
+    /// Adds the hashes to the result of [`query`](Self::query).
+    pub(crate) fn hashed<'q>(&'q self, query: &'q Query<'q>) -> HashedQuery<'q> {
+        let mut hashed = HashedQuery::new(query);
+        hashed.prompt_tokens = self.tokens;
+        if let KeyForm::Tokens(all) = &self.form {
+            for blocks in all {
+                let hashing = BlockHashing {
+                    block_size: blocks.block_size,
+                    scheme: blocks.scheme,
+                    without_extras: false,
+                };
+                hashed.set_hashes(hashing, &blocks.hashes);
+            }
+        }
+        hashed
+    }
+}

@@ -1,0 +1,126 @@
+//! The lengths of an answer by stream number, for a caller that must not handle each stream's id in each query.
+
+use std::sync::Arc;
+
+use super::answer::Length;
+use crate::ids::StreamId;
+use crate::index::workers::models::StreamIds;
+use crate::tree::owner_set::{FIRST_TIER, TIERS_PER_STREAM, Word};
+
+/// The numbers of one shard's streams, at one time. They mean nothing to another replica.
+///
+/// Two values are equal if they are of the same shard, and no stream was added to it or removed between them. Comparing
+/// and cloning are O(1).
+#[derive(Debug, Clone)]
+pub struct StreamNumbering(pub(crate) Arc<StreamIds>);
+
+impl StreamNumbering {
+    /// Returns the stream that has each number.
+    #[must_use]
+    pub fn ids(&self) -> &[Option<StreamId>] {
+        &self.0
+    }
+}
+
+impl PartialEq for StreamNumbering {
+    fn eq(&self, other: &Self) -> bool {
+        Arc::ptr_eq(&self.0, &other.0)
+    }
+}
+
+/// Lengths of a prefix in tokens. Each includes the faster tiers.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash)]
+pub struct TierLengths {
+    /// On the device.
+    pub device: u32,
+    /// With the host's memory.
+    pub host: u32,
+    /// With disks.
+    pub disk: u32,
+    /// With external stores.
+    pub all: u32,
+    /// Tokens per block; 0 without a match.
+    pub block_size: u32,
+}
+
+/// Up to sixteen streams of one shard, whose matches are equal on all tiers.
+#[derive(Debug, Clone, Copy)]
+pub struct LengthGroup {
+    /// The match of each of them.
+    pub lengths: TierLengths,
+    /// Has the bit of each stream's first tier.
+    streams: Word,
+}
+
+impl LengthGroup {
+    /// Returns the streams, as positions in [`StreamNumbering::ids`].
+    #[inline]
+    pub fn numbers(&self) -> impl Iterator<Item = usize> + use<> {
+        let numbers = self.streams.stream_numbers(FIRST_TIER);
+        numbers.map(|number| number.0 as usize)
+    }
+
+    /// `tiers` has the length of each tier, fastest first.
+    fn new(streams: Word, tiers: [&Length; TIERS_PER_STREAM as usize]) -> Self {
+        let [device, host, disk, all] = tiers;
+        let lengths = TierLengths {
+            device: device.tokens,
+            host: host.tokens,
+            disk: disk.tokens,
+            all: all.tokens,
+            block_size: all.tokens.checked_div(all.blocks).unwrap_or(0),
+        };
+        Self { lengths, streams }
+    }
+}
+
+/// Groups the streams of one shard that have a match. `lengths` has every tier of every stream once.
+pub(super) fn group(lengths: &[Length]) -> Vec<LengthGroup> {
+    let mut groups = Vec::with_capacity(lengths.len());
+    // The lengths of the streams whose tiers differ.
+    let mut tiered = Vec::new();
+    for length in lengths {
+        let bits = length.tiers.bits;
+        let with_all_tiers = bits & (bits >> 1) & (bits >> 2) & (bits >> 3) & FIRST_TIER;
+        if with_all_tiers != 0 && length.tokens > 0 {
+            let streams = Word {
+                bits: with_all_tiers,
+                ..length.tiers
+            };
+            groups.push(LengthGroup::new(streams, [length; 4]));
+        }
+        let mut rest = *length;
+        rest.tiers.bits &= !(with_all_tiers * 0xf);
+        if rest.tiers.bits != 0 {
+            tiered.push(rest);
+        }
+    }
+    tiered.sort_unstable_by_key(|length| length.tiers.index);
+    for of_word in tiered.chunk_by(|one, next| one.tiers.index == next.tiers.index) {
+        group_word(of_word, &mut groups);
+    }
+    groups
+}
+
+/// Takes a stream, finds the length of each of its tiers, and adds all streams that share these four as one group.
+fn group_word(lengths: &[Length], groups: &mut Vec<LengthGroup>) {
+    let all_bits = lengths.iter().fold(0, |bits, length| bits | length.tiers.bits);
+    let mut left = all_bits & FIRST_TIER;
+    while left != 0 {
+        let first: u64 = 1 << left.trailing_zeros();
+        let mut equal = left;
+        let tiers = std::array::from_fn(|tier| {
+            let has_tier = |length: &&Length| length.tiers.bits & (first << tier) != 0;
+            let length = lengths.iter().find(has_tier);
+            let length = length.expect("a measured stream lacks a tier");
+            equal &= length.tiers.bits >> tier;
+            length
+        });
+        let streams = Word {
+            bits: equal,
+            ..lengths[0].tiers
+        };
+        groups.push(LengthGroup::new(streams, tiers));
+        left &= !equal;
+    }
+}
