@@ -39,6 +39,7 @@ mod balancer;
 mod calls;
 mod cluster;
 mod config;
+mod engine_list;
 mod error;
 mod flush;
 mod hits;
@@ -61,6 +62,7 @@ pub use config::{
     ClientConfig, ConnectError, DEFAULT_ADMIN_TIMEOUT, DEFAULT_PROBE_INTERVAL,
     DEFAULT_ROUTING_TIMEOUT, Hedge,
 };
+pub use engine_list::{EngineList, EngineSelection, ListedEngine};
 pub use error::CallError;
 pub use flush::FlushError;
 pub use kvindex_proto::v1;

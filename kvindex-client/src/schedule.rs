@@ -10,6 +10,7 @@ use tonic::metadata::MetadataMap;
 
 use crate::balancer::CallChannel;
 use crate::calls::{CallLimits, QuerySize, Retry};
+use crate::engine_list::{EngineSelection, send_schedule};
 use crate::error::CallError;
 use crate::prefill_speeds::MAX_SCHEDULE_TIMEOUT;
 use crate::prompt::{PromptHashes, PromptTokens};

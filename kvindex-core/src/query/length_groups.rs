@@ -104,7 +104,9 @@ pub(super) fn group(lengths: &[Length]) -> Vec<LengthGroup> {
 
 /// Takes a stream, finds the length of each of its tiers, and adds all streams that share these four as one group.
 fn group_word(lengths: &[Length], groups: &mut Vec<LengthGroup>) {
-    let all_bits = lengths.iter().fold(0, |bits, length| bits | length.tiers.bits);
+    let all_bits = lengths
+        .iter()
+        .fold(0, |bits, length| bits | length.tiers.bits);
     let mut left = all_bits & FIRST_TIER;
     while left != 0 {
         let first: u64 = 1 << left.trailing_zeros();

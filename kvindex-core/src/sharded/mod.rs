@@ -23,7 +23,9 @@ use crate::index::usage::{self, IndexStats, TenantUsage, Usage};
 use crate::index::workers::stream::{Stream, StreamStamp};
 use crate::index::{HeldBlock, Index, WorkerStreams, digest};
 use crate::limits::IndexLimits;
-use crate::query::{Explanation, Lengths, Matches, PromptKeys, Query, QueryError, StreamNumbering, steps};
+use crate::query::{
+    Explanation, Lengths, Matches, PromptKeys, Query, QueryError, StreamNumbering, steps,
+};
 use crate::worker::{Namespace, WorkerSpec};
 use shard::IndexShard;
 

@@ -8,7 +8,8 @@ use crate::query::explain::select_hashings;
 use crate::query::hashed::HashedQuery;
 use crate::query::no_match::Preconditions;
 use crate::query::{
-    Explanation, HeldPrefix, Matches, NoMatch, Prompt, PromptKeys, Query, QueryCost, QueryError, steps,
+    Explanation, HeldPrefix, Matches, NoMatch, Prompt, PromptKeys, Query, QueryCost, QueryError,
+    steps,
 };
 use crate::tree::owner_set::TIERS_PER_STREAM;
 

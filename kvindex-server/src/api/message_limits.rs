@@ -90,6 +90,7 @@ pub(super) static SCHEDULE: MessageShape = MessageShape {
     fields: &[
         singular(1, "prompt", &PROMPT),
         repeated::<v1::CandidateSet>(2, "candidates", Limit::Candidates, &CANDIDATE_SET),
+        packed(26, "excluded"),
     ],
 };
 
