@@ -65,7 +65,10 @@ def main(node):
 
     def schedule(tokens, candidates=()):
         reservation = client.schedule(
-            prompt(tokens), candidates, conversation=str(next(numbers)), max_hold_ms=0
+            prompt(tokens),
+            candidates,
+            conversation=str(next(numbers)),
+            queue_timeout_ms=0,
         )
         reservation.first_token()
         in_flight.append(reservation)

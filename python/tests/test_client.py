@@ -14,6 +14,7 @@ import threading
 import time
 import unittest
 from array import array
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -24,9 +25,11 @@ from kvindex import (
     AsyncClient,
     CallError,
     Client,
+    EngineList,
     Known,
     Settings,
     Unknown,
+    _calls,
     prompt_of_tokens,
     question,
     v1,
@@ -134,23 +137,23 @@ class WithANode(unittest.TestCase):
             self.client.hits(model="llama").models[0].prompt_tokens, 16 * BLOCK
         )
 
-    def test_schedule_holds_a_long_prompt_until_the_first_token_of_another(
+    def test_long_prompt_waits_until_the_first_token_of_another(
         self,
     ) -> None:
-        long = {"total_tokens": 500_000, "streamed": True, "max_hold_ms": 300_000}
+        long = {"total_tokens": 500_000, "streamed": True, "queue_timeout_ms": 300_000}
 
         async def follow(first: Any) -> None:
             async with AsyncClient(self.client.settings) as client:
-                held = asyncio.ensure_future(
+                waiting = asyncio.ensure_future(
                     client.schedule(
                         prompt_of_tokens("llama", [7] * BLOCK), ["b"], **long
                     )
                 )
                 # Longer than a lease, so the first request must have been renewed.
-                await asyncio.wait([held], timeout=4)
-                self.assertFalse(held.done())
+                await asyncio.wait([waiting], timeout=4)
+                self.assertFalse(waiting.done())
                 first.first_token()
-                with await held as second:
+                with await waiting as second:
                     self.assertEqual(
                         (second.engine.worker_id, second.engine.backlog_tokens),
                         ("b", 0),
@@ -164,12 +167,114 @@ class WithANode(unittest.TestCase):
             )
             asyncio.run(asyncio.wait_for(follow(first), 60))
 
+    def status(self) -> v1.ModelSchedule:
+        with self.client.settings.channel() as channel:
+            call = channel.unary_unary(
+                "/kvindex.v1.ScheduleService/ScheduleStatus",
+                v1.ScheduleStatusRequest.SerializeToString,
+                v1.ScheduleStatusResponse.FromString,
+            )
+            return call(v1.ScheduleStatusRequest(), timeout=SOON).models[0]
+
+    def until_waiting(self, requests: int) -> None:
+        deadline = time.monotonic() + SOON
+        while self.status().waiting_requests != requests:
+            self.assertLess(time.monotonic(), deadline)
+            time.sleep(0.01)
+
+    def schedule_long(self, token: int, **more: Any) -> Any:
+        return self.client.schedule(
+            prompt_of_tokens("llama", [token] * BLOCK),
+            ["b"],
+            total_tokens=500_000,
+            streamed=True,
+            queue_timeout_ms=300_000,
+            **more,
+        )
+
+    def test_waiting_requests_go_by_priority_and_send_their_prompts_once(self) -> None:
+        with (
+            ThreadPoolExecutor() as pool,
+            mock.patch.object(self.client, "_call", wraps=self.client._call) as calls,
+        ):
+            first = self.schedule_long(1)
+            low = pool.submit(self.schedule_long, 2, priority=-1)
+            self.until_waiting(1)
+            high = pool.submit(self.schedule_long, 3, priority=1)
+            self.until_waiting(2)
+            first.end()
+            with high.result(SOON) as second:
+                self.assertTrue(second)
+                self.assertFalse(low.done())
+            self.assertTrue(low.result(SOON))
+        self.assertEqual(
+            [call.args[0] for call in calls.call_args_list], [_calls.SCHEDULE] * 3
+        )
+
+    def test_sheddable_request_is_refused_with_a_time_to_retry(self) -> None:
+        with self.schedule_long(1):
+            refused = self.schedule_long(2, sheddable=True)
+        self.assertFalse(refused)
+        self.assertIsNone(refused.unknown)
+        self.assertGreater(refused.retry_after, 0)
+        self.assertEqual(self.status().shed_requests, 1)
+
+    def test_waiting_request_ends_without_an_engine_if_its_node_or_client_ends(
+        self,
+    ) -> None:
+        for end, code in (
+            (lambda: self.client.close(), "cancelled"),
+            (lambda: self.node.stop(), "unavailable"),
+        ):
+            with self.subTest(code), ThreadPoolExecutor() as pool:
+                self.setUp()
+                with self.schedule_long(1):
+                    waiting = pool.submit(self.schedule_long, 2)
+                    self.until_waiting(1)
+                    end()
+                    self.assertEqual(waiting.result(SOON).unknown.code, code)
+
+    def test_engine_list_is_sent_again_only_to_a_node_that_lacks_it(self) -> None:
+        engines = EngineList(["a", "b"])
+        prompt = prompt_of_tokens("llama", range(4 * BLOCK))
+
+        def choose(candidates: EngineList) -> tuple[str, list[bool]]:
+            """Returns the engine, and for each call whether it had names."""
+            has_names = []
+            send = self.client._call
+
+            def record(call: Any, request: Any, timeout: float) -> Any:
+                has_names.append(bool(request.candidates))
+                return send(call, request, timeout)
+
+            with mock.patch.object(self.client, "_call", record):
+                with self.client.schedule(prompt, candidates) as reservation:
+                    return reservation.engine.worker_id, has_names
+
+        self.assertEqual(choose(engines.without("a")), ("b", [True]))
+        self.assertEqual(choose(engines.without("b", "other")), ("a", [False]))
+        self.setUp()
+        self.assertEqual(choose(engines.without("b")), ("a", [False, True]))
+
+    def test_output_tokens_are_reported_with_renewals_and_the_end(self) -> None:
+        reporter = self.client._scheduling.reporter
+        with mock.patch.object(reporter, "report") as report:
+            prompt = prompt_of_tokens("llama", [1])
+            with self.client.schedule(prompt, sequences=2) as reservation:
+                reservation.first_token()
+                reservation.set_output_tokens(8)
+                renewal = report.call_args.args[0]
+            end = report.call_args.args[0]
+        self.assertEqual((renewal.output_tokens, end.output_tokens), (8, 8))
+        self.assertEqual(end.reservation.sequences, 2)
+        self.assertTrue(end.HasField("token_ms"))
+
     def test_announced_request_counts_as_backlog(self) -> None:
         deadline = time.monotonic() + 60
         with self.client.announce("llama", "a", 500_000):
             while (
                 self.client.schedule(
-                    prompt_of_tokens("llama", [1]), ["a"], max_hold_ms=0
+                    prompt_of_tokens("llama", [1]), ["a"], queue_timeout_ms=0
                 ).engine.backlog_tokens
                 < 1e5
             ):

@@ -16,6 +16,7 @@ from . import v1
 from ._aio import AsyncClient
 from ._answer import Answer, CallError, Known, Unknown
 from ._client import Client
+from ._engine_list import EngineList
 from ._question import prompt_of_hashes, prompt_of_tokens, question
 from ._schedule import Reservation
 from ._settings import Settings
@@ -26,6 +27,7 @@ __all__ = [
     "AsyncClient",
     "CallError",
     "Client",
+    "EngineList",
     "Known",
     "Reservation",
     "Settings",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
+from concurrent import futures
 from types import TracebackType
 from typing import Any, AsyncIterator, Iterable, Optional, Sequence, Union
 
@@ -24,7 +25,7 @@ from ._answer import (
 from ._question import Tokens, best_and_lengths, prompt_of_hashes, prompt_of_tokens
 from ._reports import RouteReports
 from ._retries import Retries
-from ._schedule import Candidates, Reporter, Reservation, ScheduleCall, announce
+from ._schedule import Candidates, Reservation, ScheduleCall, Scheduling, announce
 from ._settings import Settings, Token
 from ._words import word
 from .v1 import cluster_pb2, ingest_pb2, query_pb2
@@ -48,7 +49,7 @@ class AsyncClient(RouteReports):
         self._token = Token(self.settings)
         self._closed = False
         self._retries = Retries()
-        self._reporter = Reporter(self.settings, self._token)
+        self._scheduling = Scheduling(self.settings, self._token)
         target = self.settings.target()
         options = self.settings.options()
         credentials = self.settings.credentials()
@@ -60,14 +61,16 @@ class AsyncClient(RouteReports):
     async def schedule(
         self, prompt: query_pb2.Prompt, candidates: Candidates = (), **more: Any
     ) -> Reservation:
-        """Chooses and reserves an engine. Waits while the request is held, and never raises. `more`: fields of
-        `ScheduleRequest`, such as `conversation` and `streamed`."""
-        with ScheduleCall(self._reporter, self.settings.routing_timeout) as call:
+        """Chooses and reserves an engine. Waits while the request is in the queue, and never raises. `more`: fields of
+        `ScheduleRequest`, such as `conversation`, `streamed`, `priority`, `flow`, `sheddable` and `sequences`."""
+        with ScheduleCall(self._scheduling) as call:
             call.begin(prompt, candidates, more)
-            while not call.receive(
-                await self._call(_calls.SCHEDULE, call.request, call.timeout)
-            ):
-                pass
+            while not call.is_done:
+                request = call.prepare()
+                call.receive(await self._call(_calls.SCHEDULE, request, call.timeout))
+                if call.waits:
+                    await _wait(call.decision, call.time_left())
+                    call.end_wait()
         return call.reservation
 
     def announce(
@@ -76,7 +79,7 @@ class AsyncClient(RouteReports):
         """Tells the scheduler about a request whose engine the caller has chosen. Does not wait. `more`: fields of
         the message `Reservation`."""
         return announce(
-            self._reporter,
+            self._scheduling.reporter,
             model=model,
             worker_id=worker_id,
             prompt_tokens=prompt_tokens,
@@ -225,7 +228,7 @@ class AsyncClient(RouteReports):
     async def close(self) -> None:
         """Closes the connections. Running and later calls fail; routing calls return `Unknown`."""
         self._closed = True
-        self._reporter.close()
+        self._scheduling.close()
         await self._channel.close(None)
 
     async def __aenter__(self) -> AsyncClient:
@@ -278,6 +281,17 @@ class AsyncClient(RouteReports):
             raise
         except Exception as error:  # admin calls only raise CallError
             raise call_error(error) from error
+
+
+async def _wait(future: futures.Future[Any], timeout: float) -> None:
+    """Waits until another thread has ended a future, or the time is over."""
+    wrapped = asyncio.wrap_future(future)
+    try:
+        await asyncio.wait([wrapped], timeout=timeout)
+    finally:
+        # The caller reads the original. Otherwise asyncio would log an exception of this one as never retrieved.
+        if not wrapped.cancel():
+            wrapped.exception()
 
 
 def _is_cancelled() -> bool:

@@ -71,7 +71,7 @@ class Known:
             "short_prompt",
             "unknown_adapter",
         ):
-            _warn("query to kvindex cannot match: %s", self.response.no_match.message)
+            warn("query to kvindex cannot match: %s", self.response.no_match.message)
 
     def __bool__(self) -> bool:
         return True
@@ -109,7 +109,7 @@ class Unknown:
         """Always None."""
 
     def __post_init__(self) -> None:
-        _warn("no answer from kvindex; routing without it: %s", self.reason)
+        warn("no answer from kvindex; routing without it: %s", self.reason)
 
     def __bool__(self) -> bool:
         return False
@@ -164,7 +164,7 @@ def of_result(result: query_pb2.MatchResult) -> Answer:
     return Unknown(result.error.code or "unknown", result.error.message)
 
 
-def _warn(text: str, reason: str) -> None:
+def warn(text: str, reason: str) -> None:
     """Logs the first event of a kind as a warning, later ones at most once a minute."""
     now = time.monotonic()
     is_due = now - _last_warnings.get(text, -math.inf) >= _WARNING_INTERVAL_S

@@ -106,3 +106,8 @@ REPORT_PROGRESS = Call(
     schedule_pb2.ReportProgressRequest.SerializeToString,
     schedule_pb2.ReportProgressResponse.FromString,
 )
+POLL_DECISIONS = Call(
+    _SCHEDULE + "PollDecisions",
+    schedule_pb2.PollDecisionsRequest.SerializeToString,
+    schedule_pb2.PollDecisionsResponse.FromString,
+)

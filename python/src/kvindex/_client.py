@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from concurrent import futures
 from types import TracebackType
 from typing import Any, Iterable, Iterator, Optional, Sequence, Union
 
@@ -22,7 +23,7 @@ from ._answer import (
 from ._question import Tokens, best_and_lengths, prompt_of_hashes, prompt_of_tokens
 from ._reports import RouteReports
 from ._retries import Retries
-from ._schedule import Candidates, Reporter, Reservation, ScheduleCall, announce
+from ._schedule import Candidates, Reservation, ScheduleCall, Scheduling, announce
 from ._settings import Settings, Token
 from ._words import word
 from .v1 import cluster_pb2, ingest_pb2, query_pb2
@@ -46,20 +47,22 @@ class Client(RouteReports):
         self._token = Token(self.settings)
         self._closed = False
         self._retries = Retries()
-        self._reporter = Reporter(self.settings, self._token)
+        self._scheduling = Scheduling(self.settings, self._token)
         self._channel = self.settings.channel()
 
     def schedule(
         self, prompt: query_pb2.Prompt, candidates: Candidates = (), **more: Any
     ) -> Reservation:
-        """Chooses and reserves an engine. Waits while the request is held, and never raises. `more`: fields of
-        `ScheduleRequest`, such as `conversation` and `streamed`."""
-        with ScheduleCall(self._reporter, self.settings.routing_timeout) as call:
+        """Chooses and reserves an engine. Waits while the request is in the queue, and never raises. `more`: fields of
+        `ScheduleRequest`, such as `conversation`, `streamed`, `priority`, `flow`, `sheddable` and `sequences`."""
+        with ScheduleCall(self._scheduling) as call:
             call.begin(prompt, candidates, more)
-            while not call.receive(
-                self._call(_calls.SCHEDULE, call.request, call.timeout)
-            ):
-                pass
+            while not call.is_done:
+                request = call.prepare()
+                call.receive(self._call(_calls.SCHEDULE, request, call.timeout))
+                if call.waits:
+                    futures.wait([call.decision], call.time_left())
+                    call.end_wait()
         return call.reservation
 
     def announce(
@@ -68,7 +71,7 @@ class Client(RouteReports):
         """Tells the scheduler about a request whose engine the caller has chosen. Does not wait. `more`: fields of
         the message `Reservation`."""
         return announce(
-            self._reporter,
+            self._scheduling.reporter,
             model=model,
             worker_id=worker_id,
             prompt_tokens=prompt_tokens,
@@ -204,7 +207,7 @@ class Client(RouteReports):
     def close(self) -> None:
         """Closes the connections. Running and later calls fail; routing calls return `Unknown`."""
         self._closed = True
-        self._reporter.close()
+        self._scheduling.close()
         self._channel.close()
 
     def __enter__(self) -> Client:

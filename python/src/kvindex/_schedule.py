@@ -2,26 +2,34 @@
 
 from __future__ import annotations
 
-import contextlib
 import secrets
 import threading
 import time
-from typing import Any, Iterable, Optional, Union
+from typing import Any, Optional, Union
 
 import grpc
 
 from . import _calls
-from ._answer import CallError, Unknown, unknown
+from ._answer import CallError, Unknown, call_error, unknown, warn
+from ._engine_list import EngineList, Names, candidate_sets
 from ._settings import Settings, Token
+from ._waiting import ListName, WaitLists
 from .v1 import query_pb2, schedule_pb2
 
-#: Worker ids, addresses, or sets of them with a rank or a role.
-Candidates = Iterable[Union[str, schedule_pb2.CandidateSet]]
+#: The engines that a request may go to; empty means the model's workers.
+Candidates = Union[Names, EngineList]
 
-#: A node answers for a held request at this interval. Without an answer within the timeout, it counts as frozen.
-_HEARTBEAT_MS = 250
+#: A node that has not answered within this time counts as frozen.
 _TIMEOUT_S = 0.5
-_DEFAULT_MAX_HOLD_MS = 30_000
+_DEFAULT_QUEUE_TIMEOUT_MS = 30_000
+#: A `Schedule` call may take this share of the time that an engine needs for the whole prompt.
+_PREFILL_SHARE = 0.25
+#: Applies until a node has told the model's speed. It is that of a small model, so it gives short timeouts.
+_ASSUMED_PREFILL_TOKENS_PER_S = 20_000
+#: Number of nodes that a batch of reports is offered to.
+_ATTEMPTS = 2
+#: Answers to a batch of reports that another node would give too.
+_REFUSALS = ("resource_exhausted", "permission_denied", "invalid_argument")
 #: Open requests are reported again at this interval. That renews their leases, and informs a node that takes over.
 _RENEW_S = 1.0
 _LEASE_MS = 3000
@@ -82,32 +90,33 @@ class Reporter:
                     due = list(self._changed.values())
                     self._changed = {}
                     is_last = self._closed
-                # After an error, the next renewal or the end of the lease does the work.
-                with contextlib.suppress(grpc.RpcError):
-                    for start in range(0, len(due), _BATCH):
-                        batch = schedule_pb2.ReportProgressRequest(
-                            requests=due[start : start + _BATCH]
-                        )
-                        try:
-                            send(
-                                batch,
-                                timeout=_TIMEOUT_S,
-                                metadata=self._token.metadata(),
-                            )
-                        except grpc.RpcError:
-                            # The channel takes the next node.
-                            send(
-                                batch,
-                                timeout=_TIMEOUT_S,
-                                metadata=self._token.metadata(),
-                            )
+                for start in range(0, len(due), _BATCH):
+                    # If no node answers, the next renewal or the end of the lease does the work.
+                    if not self._send(send, due[start : start + _BATCH]):
+                        break
                 time.sleep(_PAUSE_S)
+
+    def _send(self, send: Any, reports: list[schedule_pb2.Progress]) -> bool:
+        """Returns whether a node has answered. A node that refuses one batch may accept the next."""
+        batch = schedule_pb2.ReportProgressRequest(requests=reports)
+        # The channel takes another node for each attempt.
+        for _ in range(_ATTEMPTS):
+            try:
+                send(batch, timeout=_TIMEOUT_S, metadata=self._token.metadata())
+                return True
+            except grpc.RpcError as error:
+                failure = call_error(error)
+            if failure.code in _REFUSALS:
+                warn("kvindex has refused reports about requests: %s", failure.message)
+                return True
+        return False
 
 
 class Reservation:
     """A scheduled request. It counts as load until the end of its `with` block, or until `end`, `cancel` or `fail`.
 
-    False if no node has chosen an engine: choose one yourself then, and `announce` it. No method waits.
+    False if no node has chosen an engine: choose one yourself then, and `announce` it. But if `retry_after` is
+    set, refuse the request. No method waits.
     """
 
     def __init__(self, reporter: Reporter) -> None:
@@ -115,7 +124,12 @@ class Reservation:
         self.choice = schedule_pb2.ScheduleResponse()
         #: Why no node has chosen.
         self.unknown: Optional[Unknown] = None
+        #: Set if a `sheddable` request is refused: the seconds after which a new attempt may succeed.
+        self.retry_after: Optional[float] = None
         self._reporter = reporter
+        self._output_tokens = 0
+        #: The last report, which the reporter repeats while the request is open.
+        self._progress = schedule_pb2.Progress()
         self._began = time.monotonic()
         self._record: Optional[schedule_pb2.Reservation] = None
         self._first_token_ms: Optional[float] = None
@@ -135,11 +149,21 @@ class Reservation:
         """Reports that the prefill engine of a pair has just answered."""
         self._report("prefilled", is_open=True)
 
+    def set_output_tokens(self, tokens: int) -> None:
+        """Records the tokens generated so far, in all answers. Cheap enough for each chunk: the next renewal sends it."""
+        self._output_tokens = tokens
+        self._progress.output_tokens = tokens
+
     def end(self, cached_tokens: Optional[int] = None, output_tokens: int = 0) -> None:
         """Ends the request, with its response's `cached_tokens` for `hits` and its number of generated tokens."""
+        if self._record is None:
+            return
+        self._output_tokens = output_tokens or self._output_tokens
+        # The answers of a request are generated side by side.
+        steps = self._output_tokens // max(self._record.sequences, 1)
         token_ms = None
-        if self._first_token_ms is not None and output_tokens > 1:
-            token_ms = (self._elapsed_ms() - self._first_token_ms) / (output_tokens - 1)
+        if self._first_token_ms is not None and steps > 1:
+            token_ms = (self._elapsed_ms() - self._first_token_ms) / (steps - 1)
         self._report("ended", cached_tokens=cached_tokens, token_ms=token_ms)
 
     def cancel(self) -> None:
@@ -157,7 +181,10 @@ class Reservation:
         return self
 
     def __exit__(self, error_type: object, *_: object) -> None:
-        self._report("ended" if error_type is None else "cancelled")
+        if error_type is None:
+            self.end()
+        else:
+            self.cancel()
 
     def __del__(self) -> None:
         # A forgotten request must not be renewed for ever.
@@ -172,23 +199,20 @@ class Reservation:
         if record is not None:
             self._record = record if is_open else None
             name = f"PROGRESS_STATE_{state.upper()}"
-            progress = schedule_pb2.Progress(
-                reservation=record, state=name, first_token_ms=first_token_ms, **more
+            self._progress = schedule_pb2.Progress(
+                reservation=record,
+                state=name,
+                first_token_ms=first_token_ms,
+                output_tokens=self._output_tokens,
+                **more,
             )
             self._reporter.report(
-                progress, is_open=is_open, is_news=state != "sent" or not self
+                self._progress, is_open=is_open, is_news=state != "sent" or not self
             )
 
 
 def _new_lease() -> dict[str, Any]:
     return {"request_id": secrets.randbits(64) or 1, "lease_ms": _LEASE_MS}
-
-
-def _candidate_sets(candidates: Candidates) -> list[schedule_pb2.CandidateSet]:
-    given = list(candidates)
-    names = [it for it in given if isinstance(it, str)]
-    sets = [it for it in given if not isinstance(it, str)]
-    return [*sets, schedule_pb2.CandidateSet(names=names)] if names else sets
 
 
 def announce(reporter: Reporter, **fields: Any) -> Reservation:
@@ -198,54 +222,142 @@ def announce(reporter: Reporter, **fields: Any) -> Reservation:
     return reservation
 
 
-class ScheduleCall:
-    """The calls for one request. A client sends `request` until `receive` returns true, within a `with` block."""
+class Scheduling:
+    """What the scheduled requests of a client share."""
 
-    def __init__(self, reporter: Reporter, timeout: float) -> None:
-        self.reservation = Reservation(reporter)
-        self.timeout = timeout
-        # A heartbeat may be as late as any routing call.
-        self._heartbeat_timeout = max(_TIMEOUT_S, _HEARTBEAT_MS / 1000 + timeout)
+    def __init__(self, settings: Settings, token: Token) -> None:
+        self.reporter = Reporter(settings, token)
+        self.wait_lists = WaitLists(settings, token)
+        self._routing_timeout = settings.routing_timeout
+        self._prefill_tokens_per_s: dict[tuple[str, str], int] = {}
+
+    def timeout(self, request: schedule_pb2.ScheduleRequest) -> float:
+        """Returns the timeout of a call. It grows with the prefill time that a good choice can save."""
+        prompt = request.prompt
+        tokens = max(
+            request.total_tokens,
+            len(prompt.token_ids) + len(prompt.token_ids_le) // 4,
+            len(prompt.sequence_hashes) * prompt.block_size,
+        )
+        speed = self._prefill_tokens_per_s.get(
+            (prompt.tenant, prompt.model), _ASSUMED_PREFILL_TOKENS_PER_S
+        )
+        worth_waiting = min(_PREFILL_SHARE * tokens / speed, _TIMEOUT_S)
+        return max(worth_waiting, self._routing_timeout)
+
+    def learn_speed(self, prompt: query_pb2.Prompt, tokens_per_s: int) -> None:
+        if tokens_per_s:
+            self._prefill_tokens_per_s[prompt.tenant, prompt.model] = tokens_per_s
+
+    def close(self) -> None:
+        self.wait_lists.close()
+        self.reporter.close()
+
+
+class ScheduleCall:
+    """The calls for one request, without their I/O. Within a `with` block, and until `is_done`, a client
+
+    1. sends `prepare()` and passes the response to `receive`;
+    2. if `waits`, waits up to `time_left()` for the future `decision`, and calls `end_wait`.
+    """
+
+    def __init__(self, scheduling: Scheduling) -> None:
+        self.reservation = Reservation(scheduling.reporter)
+        self.is_done = False
+        self.waits = False
+        self._scheduling = scheduling
+        self._lease = _new_lease()
+        self._engines: Optional[EngineList] = None
+        self._is_repeated = False
 
     def begin(
         self, prompt: query_pb2.Prompt, candidates: Candidates, more: dict[str, Any]
     ) -> None:
-        named = _candidate_sets(candidates)
-        own = _new_lease()
-        self._max_hold_ms = more.setdefault("max_hold_ms", _DEFAULT_MAX_HOLD_MS)
-        self.request = schedule_pb2.ScheduleRequest(
-            prompt=prompt, candidates=named, wait_ms=0, **own, **more
+        more.setdefault("queue_timeout_ms", _DEFAULT_QUEUE_TIMEOUT_MS)
+        self._request = schedule_pb2.ScheduleRequest(
+            prompt=prompt,
+            client_id=self._scheduling.wait_lists.client_id,
+            wait_ms=0,
+            **self._lease,
+            **more,
         )
+        if isinstance(candidates, EngineList):
+            self._engines = candidates
+            candidates._refer(self._request)
+        else:
+            self._request.candidates.extend(candidate_sets(candidates))
+        self._queue_timeout_ms = self._request.queue_timeout_ms
+        self.timeout = self._scheduling.timeout(self._request)
         self.reservation._record = schedule_pb2.Reservation(
-            model=prompt.model, tenant=prompt.tenant, **own
+            model=prompt.model, tenant=prompt.tenant, **self._lease
         )
 
-    def receive(self, response: schedule_pb2.ScheduleResponse) -> bool:
+    def prepare(self) -> schedule_pb2.ScheduleRequest:
+        """Returns the message of the next `Schedule` call."""
+        if self._is_repeated:
+            if self.time_left() <= 0:
+                raise _too_late()
+            left_ms = self._queue_timeout_ms - self.reservation._elapsed_ms()
+            self._request.queue_timeout_ms = max(int(left_ms), 0)
+            self._request.skip_hits = True
+        self._is_repeated = True
+        self.decision = self._scheduling.wait_lists.expect(self._request.request_id)
+        return self._request
+
+    def receive(self, response: schedule_pb2.ScheduleResponse) -> None:
+        prompt = self._request.prompt
+        self._scheduling.learn_speed(prompt, response.prefill_tokens_per_s)
+        if self._engines is not None:
+            self._engines._learn_id(response)
         if response.HasField("engine"):
             self.reservation.choice = response
             self.reservation._record = response.reservation
             self.reservation._report("sent", is_open=True)
-            return True
-        left_ms = int(self._max_hold_ms - self.reservation._elapsed_ms())
-        if left_ms < -1000 * self._heartbeat_timeout:
-            raise CallError(
-                "deadline_exceeded",
-                "the node holds the request for longer than max_hold_ms",
-                retryable=False,
-            )
-        self.request.wait_ms = _HEARTBEAT_MS
-        self.request.max_hold_ms = max(left_ms, 0)
-        self.request.skip_hits = True
-        self.timeout = self._heartbeat_timeout
-        return False
+            self.is_done = True
+        elif response.HasField("retry_after_ms"):
+            self.reservation.retry_after = response.retry_after_ms / 1000
+            self.reservation._record = None
+            self.is_done = True
+        elif response.wait_list_id:
+            name = ListName(prompt.tenant, prompt.model, response.wait_list_id)
+            self._scheduling.wait_lists.join(self._request.request_id, name)
+            self.waits = True
+        elif self._engines is not None and self._request.candidates_id:
+            # The node has answered `unknown_candidates`.
+            self._engines._spell_out(self._request)
+        else:
+            message = "the node has neither chosen an engine nor queued the request"
+            raise CallError("internal", message, retryable=False)
+
+    def time_left(self) -> float:
+        """Returns the seconds until the decision is overdue."""
+        left_ms = self._queue_timeout_ms - self.reservation._elapsed_ms()
+        return left_ms / 1000 + _TIMEOUT_S + self.timeout
+
+    def end_wait(self) -> None:
+        self.waits = False
+        if not self.decision.done():
+            raise _too_late()
+        response = self.decision.result()
+        if response is not None:
+            self.receive(response)
+        else:
+            # All requests of the lost list are submitted again at once, so the node may need longer for each.
+            self.timeout = max(self.timeout, _TIMEOUT_S)
 
     def __enter__(self) -> ScheduleCall:
         return self
 
     def __exit__(self, _: object, error: Optional[BaseException], *__: object) -> bool:
         """Gives up the request's place after an error or a cancellation. Only the cancellation is raised."""
+        self._scheduling.wait_lists.leave(self._lease["request_id"])
         if error is not None:
             self.reservation.cancel()
         if isinstance(error, Exception):
             self.reservation.unknown = unknown(error)
         return isinstance(error, Exception)
+
+
+def _too_late() -> CallError:
+    message = "the node has not chosen an engine within queue_timeout_ms"
+    return CallError("deadline_exceeded", message, retryable=False)

@@ -13,6 +13,7 @@ class SchedulePolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SCHEDULE_POLICY_COST: _ClassVar[SchedulePolicy]
     SCHEDULE_POLICY_RANDOM: _ClassVar[SchedulePolicy]
     SCHEDULE_POLICY_LENGTH_BUCKETS: _ClassVar[SchedulePolicy]
+    SCHEDULE_POLICY_ROUND_ROBIN: _ClassVar[SchedulePolicy]
 
 class ScheduleReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -23,6 +24,7 @@ class ScheduleReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SCHEDULE_REASON_LEAST_LOADED: _ClassVar[ScheduleReason]
     SCHEDULE_REASON_RANDOM: _ClassVar[ScheduleReason]
     SCHEDULE_REASON_LENGTH_BUCKET: _ClassVar[ScheduleReason]
+    SCHEDULE_REASON_ROUND_ROBIN: _ClassVar[ScheduleReason]
 
 class BlindReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -42,6 +44,7 @@ SCHEDULE_POLICY_UNSPECIFIED: SchedulePolicy
 SCHEDULE_POLICY_COST: SchedulePolicy
 SCHEDULE_POLICY_RANDOM: SchedulePolicy
 SCHEDULE_POLICY_LENGTH_BUCKETS: SchedulePolicy
+SCHEDULE_POLICY_ROUND_ROBIN: SchedulePolicy
 SCHEDULE_REASON_UNSPECIFIED: ScheduleReason
 SCHEDULE_REASON_BEST_MATCH: ScheduleReason
 SCHEDULE_REASON_BEST_MATCH_BUSY: ScheduleReason
@@ -49,6 +52,7 @@ SCHEDULE_REASON_SAME_CONVERSATION: ScheduleReason
 SCHEDULE_REASON_LEAST_LOADED: ScheduleReason
 SCHEDULE_REASON_RANDOM: ScheduleReason
 SCHEDULE_REASON_LENGTH_BUCKET: ScheduleReason
+SCHEDULE_REASON_ROUND_ROBIN: ScheduleReason
 BLIND_REASON_UNSPECIFIED: BlindReason
 BLIND_REASON_NOT_INDEXED: BlindReason
 BLIND_REASON_SUSPECT: BlindReason
@@ -60,14 +64,14 @@ PROGRESS_STATE_CANCELLED: ProgressState
 PROGRESS_STATE_FAILED: ProgressState
 
 class ScheduleRequest(_message.Message):
-    __slots__ = ("prompt", "candidates", "total_tokens", "conversation", "streamed", "request_id", "max_hold_ms", "wait_ms", "lease_ms", "policy", "fallbacks", "always_split", "scope", "previous", "unmatched", "skip_hits")
+    __slots__ = ("prompt", "candidates", "total_tokens", "conversation", "streamed", "request_id", "queue_timeout_ms", "wait_ms", "lease_ms", "policy", "fallbacks", "always_split", "scope", "previous", "unmatched", "skip_hits", "priority", "flow", "request_priority", "request_priority_crosses_flows", "sheddable", "sequences", "max_output_tokens", "keep_candidates", "candidates_id", "excluded", "client_id")
     PROMPT_FIELD_NUMBER: _ClassVar[int]
     CANDIDATES_FIELD_NUMBER: _ClassVar[int]
     TOTAL_TOKENS_FIELD_NUMBER: _ClassVar[int]
     CONVERSATION_FIELD_NUMBER: _ClassVar[int]
     STREAMED_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
-    MAX_HOLD_MS_FIELD_NUMBER: _ClassVar[int]
+    QUEUE_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     POLICY_FIELD_NUMBER: _ClassVar[int]
@@ -77,13 +81,24 @@ class ScheduleRequest(_message.Message):
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     UNMATCHED_FIELD_NUMBER: _ClassVar[int]
     SKIP_HITS_FIELD_NUMBER: _ClassVar[int]
+    PRIORITY_FIELD_NUMBER: _ClassVar[int]
+    FLOW_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_PRIORITY_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_PRIORITY_CROSSES_FLOWS_FIELD_NUMBER: _ClassVar[int]
+    SHEDDABLE_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCES_FIELD_NUMBER: _ClassVar[int]
+    MAX_OUTPUT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    KEEP_CANDIDATES_FIELD_NUMBER: _ClassVar[int]
+    CANDIDATES_ID_FIELD_NUMBER: _ClassVar[int]
+    EXCLUDED_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     prompt: _query_pb2.Prompt
     candidates: _containers.RepeatedCompositeFieldContainer[CandidateSet]
     total_tokens: int
     conversation: str
     streamed: bool
     request_id: int
-    max_hold_ms: int
+    queue_timeout_ms: int
     wait_ms: int
     lease_ms: int
     policy: SchedulePolicy
@@ -93,7 +108,18 @@ class ScheduleRequest(_message.Message):
     previous: PreviousTurn
     unmatched: str
     skip_hits: bool
-    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., max_hold_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., skip_hits: bool = ...) -> None: ...
+    priority: int
+    flow: str
+    request_priority: int
+    request_priority_crosses_flows: bool
+    sheddable: bool
+    sequences: int
+    max_output_tokens: int
+    keep_candidates: bool
+    candidates_id: str
+    excluded: _containers.RepeatedScalarFieldContainer[int]
+    client_id: int
+    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., queue_timeout_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., skip_hits: bool = ..., priority: _Optional[int] = ..., flow: _Optional[str] = ..., request_priority: _Optional[int] = ..., request_priority_crosses_flows: bool = ..., sheddable: bool = ..., sequences: _Optional[int] = ..., max_output_tokens: _Optional[int] = ..., keep_candidates: bool = ..., candidates_id: _Optional[str] = ..., excluded: _Optional[_Iterable[int]] = ..., client_id: _Optional[int] = ...) -> None: ...
 
 class CandidateSet(_message.Message):
     __slots__ = ("names", "dp_rank", "role", "pd_group")
@@ -118,26 +144,68 @@ class PreviousTurn(_message.Message):
     def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., tokens: _Optional[int] = ...) -> None: ...
 
 class ScheduleResponse(_message.Message):
-    __slots__ = ("engine", "decode", "fallbacks", "reason", "best_match_tokens", "held_ms", "blind", "reservation", "freshness")
+    __slots__ = ("engine", "decode", "fallbacks", "reason", "best_match_tokens", "waited_ms", "blind", "reservation", "freshness", "retry_after_ms", "candidates_id", "unknown_candidates", "wait_list_id", "prefill_tokens_per_s")
     ENGINE_FIELD_NUMBER: _ClassVar[int]
     DECODE_FIELD_NUMBER: _ClassVar[int]
     FALLBACKS_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     BEST_MATCH_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    HELD_MS_FIELD_NUMBER: _ClassVar[int]
+    WAITED_MS_FIELD_NUMBER: _ClassVar[int]
     BLIND_FIELD_NUMBER: _ClassVar[int]
     RESERVATION_FIELD_NUMBER: _ClassVar[int]
     FRESHNESS_FIELD_NUMBER: _ClassVar[int]
+    RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
+    CANDIDATES_ID_FIELD_NUMBER: _ClassVar[int]
+    UNKNOWN_CANDIDATES_FIELD_NUMBER: _ClassVar[int]
+    WAIT_LIST_ID_FIELD_NUMBER: _ClassVar[int]
+    PREFILL_TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
     engine: ScheduledEngine
     decode: ScheduledEngine
     fallbacks: _containers.RepeatedCompositeFieldContainer[ScheduledEngine]
     reason: ScheduleReason
     best_match_tokens: int
-    held_ms: int
+    waited_ms: int
     blind: BlindReason
     reservation: Reservation
     freshness: _query_pb2.Freshness
-    def __init__(self, engine: _Optional[_Union[ScheduledEngine, _Mapping]] = ..., decode: _Optional[_Union[ScheduledEngine, _Mapping]] = ..., fallbacks: _Optional[_Iterable[_Union[ScheduledEngine, _Mapping]]] = ..., reason: _Optional[_Union[ScheduleReason, str]] = ..., best_match_tokens: _Optional[int] = ..., held_ms: _Optional[int] = ..., blind: _Optional[_Union[BlindReason, str]] = ..., reservation: _Optional[_Union[Reservation, _Mapping]] = ..., freshness: _Optional[_Union[_query_pb2.Freshness, _Mapping]] = ...) -> None: ...
+    retry_after_ms: int
+    candidates_id: str
+    unknown_candidates: bool
+    wait_list_id: int
+    prefill_tokens_per_s: int
+    def __init__(self, engine: _Optional[_Union[ScheduledEngine, _Mapping]] = ..., decode: _Optional[_Union[ScheduledEngine, _Mapping]] = ..., fallbacks: _Optional[_Iterable[_Union[ScheduledEngine, _Mapping]]] = ..., reason: _Optional[_Union[ScheduleReason, str]] = ..., best_match_tokens: _Optional[int] = ..., waited_ms: _Optional[int] = ..., blind: _Optional[_Union[BlindReason, str]] = ..., reservation: _Optional[_Union[Reservation, _Mapping]] = ..., freshness: _Optional[_Union[_query_pb2.Freshness, _Mapping]] = ..., retry_after_ms: _Optional[int] = ..., candidates_id: _Optional[str] = ..., unknown_candidates: bool = ..., wait_list_id: _Optional[int] = ..., prefill_tokens_per_s: _Optional[int] = ...) -> None: ...
+
+class PollDecisionsRequest(_message.Message):
+    __slots__ = ("model", "tenant", "client_id", "wait_list_id", "acknowledged")
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    WAIT_LIST_ID_FIELD_NUMBER: _ClassVar[int]
+    ACKNOWLEDGED_FIELD_NUMBER: _ClassVar[int]
+    model: str
+    tenant: str
+    client_id: int
+    wait_list_id: int
+    acknowledged: int
+    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., client_id: _Optional[int] = ..., wait_list_id: _Optional[int] = ..., acknowledged: _Optional[int] = ...) -> None: ...
+
+class PollDecisionsResponse(_message.Message):
+    __slots__ = ("decisions", "lost")
+    DECISIONS_FIELD_NUMBER: _ClassVar[int]
+    LOST_FIELD_NUMBER: _ClassVar[int]
+    decisions: _containers.RepeatedCompositeFieldContainer[WaitDecision]
+    lost: bool
+    def __init__(self, decisions: _Optional[_Iterable[_Union[WaitDecision, _Mapping]]] = ..., lost: bool = ...) -> None: ...
+
+class WaitDecision(_message.Message):
+    __slots__ = ("number", "request_id", "response")
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
+    RESPONSE_FIELD_NUMBER: _ClassVar[int]
+    number: int
+    request_id: int
+    response: ScheduleResponse
+    def __init__(self, number: _Optional[int] = ..., request_id: _Optional[int] = ..., response: _Optional[_Union[ScheduleResponse, _Mapping]] = ...) -> None: ...
 
 class ScheduledEngine(_message.Message):
     __slots__ = ("worker_id", "dp_rank", "address", "cached_tokens", "backlog_tokens", "device_tokens", "block_size", "state")
@@ -160,7 +228,7 @@ class ScheduledEngine(_message.Message):
     def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., address: _Optional[str] = ..., cached_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[_Union[_query_pb2.TrustState, str]] = ...) -> None: ...
 
 class Reservation(_message.Message):
-    __slots__ = ("request_id", "model", "tenant", "worker_id", "dp_rank", "decode_worker_id", "decode_dp_rank", "prompt_tokens", "cached_tokens", "conversation", "lease_ms", "sample_id", "unmatched")
+    __slots__ = ("request_id", "model", "tenant", "worker_id", "dp_rank", "decode_worker_id", "decode_dp_rank", "prompt_tokens", "cached_tokens", "conversation", "lease_ms", "sample_id", "unmatched", "sequences")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
@@ -174,6 +242,7 @@ class Reservation(_message.Message):
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     SAMPLE_ID_FIELD_NUMBER: _ClassVar[int]
     UNMATCHED_FIELD_NUMBER: _ClassVar[int]
+    SEQUENCES_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     model: str
     tenant: str
@@ -187,7 +256,8 @@ class Reservation(_message.Message):
     lease_ms: int
     sample_id: int
     unmatched: str
-    def __init__(self, request_id: _Optional[int] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., decode_worker_id: _Optional[str] = ..., decode_dp_rank: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., conversation: _Optional[int] = ..., lease_ms: _Optional[int] = ..., sample_id: _Optional[int] = ..., unmatched: _Optional[str] = ...) -> None: ...
+    sequences: int
+    def __init__(self, request_id: _Optional[int] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., decode_worker_id: _Optional[str] = ..., decode_dp_rank: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., conversation: _Optional[int] = ..., lease_ms: _Optional[int] = ..., sample_id: _Optional[int] = ..., unmatched: _Optional[str] = ..., sequences: _Optional[int] = ...) -> None: ...
 
 class ReportProgressRequest(_message.Message):
     __slots__ = ("requests",)
@@ -196,18 +266,20 @@ class ReportProgressRequest(_message.Message):
     def __init__(self, requests: _Optional[_Iterable[_Union[Progress, _Mapping]]] = ...) -> None: ...
 
 class Progress(_message.Message):
-    __slots__ = ("reservation", "state", "first_token_ms", "token_ms", "cached_tokens")
+    __slots__ = ("reservation", "state", "first_token_ms", "token_ms", "cached_tokens", "output_tokens")
     RESERVATION_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     FIRST_TOKEN_MS_FIELD_NUMBER: _ClassVar[int]
     TOKEN_MS_FIELD_NUMBER: _ClassVar[int]
     CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    OUTPUT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     reservation: Reservation
     state: ProgressState
     first_token_ms: float
     token_ms: float
     cached_tokens: int
-    def __init__(self, reservation: _Optional[_Union[Reservation, _Mapping]] = ..., state: _Optional[_Union[ProgressState, str]] = ..., first_token_ms: _Optional[float] = ..., token_ms: _Optional[float] = ..., cached_tokens: _Optional[int] = ...) -> None: ...
+    output_tokens: int
+    def __init__(self, reservation: _Optional[_Union[Reservation, _Mapping]] = ..., state: _Optional[_Union[ProgressState, str]] = ..., first_token_ms: _Optional[float] = ..., token_ms: _Optional[float] = ..., cached_tokens: _Optional[int] = ..., output_tokens: _Optional[int] = ...) -> None: ...
 
 class ReportProgressResponse(_message.Message):
     __slots__ = ()
@@ -228,47 +300,63 @@ class ScheduleStatusResponse(_message.Message):
     def __init__(self, models: _Optional[_Iterable[_Union[ModelSchedule, _Mapping]]] = ...) -> None: ...
 
 class ModelSchedule(_message.Message):
-    __slots__ = ("tenant", "model", "node_id", "held_requests", "held_tokens", "engines", "decisions")
+    __slots__ = ("tenant", "model", "node_id", "waiting_requests", "waiting_tokens", "engines", "decisions", "queue_bytes", "queue_overflows", "shed_requests", "demand_tokens")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
-    HELD_REQUESTS_FIELD_NUMBER: _ClassVar[int]
-    HELD_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    WAITING_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    WAITING_TOKENS_FIELD_NUMBER: _ClassVar[int]
     ENGINES_FIELD_NUMBER: _ClassVar[int]
     DECISIONS_FIELD_NUMBER: _ClassVar[int]
+    QUEUE_BYTES_FIELD_NUMBER: _ClassVar[int]
+    QUEUE_OVERFLOWS_FIELD_NUMBER: _ClassVar[int]
+    SHED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    DEMAND_TOKENS_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     model: str
     node_id: int
-    held_requests: int
-    held_tokens: int
+    waiting_requests: int
+    waiting_tokens: int
     engines: _containers.RepeatedCompositeFieldContainer[EngineSchedule]
     decisions: _containers.RepeatedCompositeFieldContainer[ScheduleDecision]
-    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., node_id: _Optional[int] = ..., held_requests: _Optional[int] = ..., held_tokens: _Optional[int] = ..., engines: _Optional[_Iterable[_Union[EngineSchedule, _Mapping]]] = ..., decisions: _Optional[_Iterable[_Union[ScheduleDecision, _Mapping]]] = ...) -> None: ...
+    queue_bytes: int
+    queue_overflows: int
+    shed_requests: int
+    demand_tokens: int
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., node_id: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., waiting_tokens: _Optional[int] = ..., engines: _Optional[_Iterable[_Union[EngineSchedule, _Mapping]]] = ..., decisions: _Optional[_Iterable[_Union[ScheduleDecision, _Mapping]]] = ..., queue_bytes: _Optional[int] = ..., queue_overflows: _Optional[int] = ..., shed_requests: _Optional[int] = ..., demand_tokens: _Optional[int] = ...) -> None: ...
 
 class EngineSchedule(_message.Message):
-    __slots__ = ("worker_id", "dp_rank", "requests", "held_requests", "backlog_tokens", "context_tokens", "other_requests", "slowness", "first_token_ms")
+    __slots__ = ("worker_id", "dp_rank", "requests", "waiting_requests", "backlog_tokens", "context_tokens", "other_requests", "slowness", "first_token_ms", "backlog_ms", "places", "occupancy", "discounted_requests")
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
-    HELD_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    WAITING_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_TOKENS_FIELD_NUMBER: _ClassVar[int]
     CONTEXT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     OTHER_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     SLOWNESS_FIELD_NUMBER: _ClassVar[int]
     FIRST_TOKEN_MS_FIELD_NUMBER: _ClassVar[int]
+    BACKLOG_MS_FIELD_NUMBER: _ClassVar[int]
+    PLACES_FIELD_NUMBER: _ClassVar[int]
+    OCCUPANCY_FIELD_NUMBER: _ClassVar[int]
+    DISCOUNTED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     dp_rank: int
     requests: int
-    held_requests: int
+    waiting_requests: int
     backlog_tokens: int
     context_tokens: int
     other_requests: int
     slowness: float
     first_token_ms: float
-    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., requests: _Optional[int] = ..., held_requests: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., context_tokens: _Optional[int] = ..., other_requests: _Optional[int] = ..., slowness: _Optional[float] = ..., first_token_ms: _Optional[float] = ...) -> None: ...
+    backlog_ms: float
+    places: int
+    occupancy: float
+    discounted_requests: int
+    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., requests: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., context_tokens: _Optional[int] = ..., other_requests: _Optional[int] = ..., slowness: _Optional[float] = ..., first_token_ms: _Optional[float] = ..., backlog_ms: _Optional[float] = ..., places: _Optional[int] = ..., occupancy: _Optional[float] = ..., discounted_requests: _Optional[int] = ...) -> None: ...
 
 class ScheduleDecision(_message.Message):
-    __slots__ = ("age_ms", "worker_id", "dp_rank", "reason", "prompt_tokens", "cached_tokens", "best_match_tokens", "backlog_tokens", "held_ms")
+    __slots__ = ("age_ms", "worker_id", "dp_rank", "reason", "prompt_tokens", "cached_tokens", "best_match_tokens", "backlog_tokens", "waited_ms")
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
@@ -277,7 +365,7 @@ class ScheduleDecision(_message.Message):
     CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     BEST_MATCH_TOKENS_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    HELD_MS_FIELD_NUMBER: _ClassVar[int]
+    WAITED_MS_FIELD_NUMBER: _ClassVar[int]
     age_ms: int
     worker_id: str
     dp_rank: int
@@ -286,5 +374,5 @@ class ScheduleDecision(_message.Message):
     cached_tokens: int
     best_match_tokens: int
     backlog_tokens: int
-    held_ms: int
-    def __init__(self, age_ms: _Optional[int] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., reason: _Optional[_Union[ScheduleReason, str]] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., best_match_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., held_ms: _Optional[int] = ...) -> None: ...
+    waited_ms: int
+    def __init__(self, age_ms: _Optional[int] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., reason: _Optional[_Union[ScheduleReason, str]] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., best_match_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., waited_ms: _Optional[int] = ...) -> None: ...
