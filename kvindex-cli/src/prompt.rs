@@ -227,6 +227,7 @@ impl PromptArgs {
         let request = v1::ListWorkersRequest {
             model: None,
             tenant: Some(self.tenant.clone().unwrap_or_default()),
+            with_engine_states: false,
         };
         let listed = client
             .list_workers(request)

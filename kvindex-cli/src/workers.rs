@@ -103,6 +103,7 @@ pub(crate) fn list(args: WorkersArgs, format: Output) -> anyhow::Result<ExitCode
     let request = v1::ListWorkersRequest {
         model: args.model,
         tenant: args.tenant,
+        with_engine_states: false,
     };
     let (response, outage) = with_client(&args.server, async |client| {
         let listed = client

@@ -4,26 +4,35 @@
 //! A page is read as it arrives, and only the few lines that kvindex uses are kept.
 
 use kvindex_net::{MetricSample, metric_samples};
+use kvindex_scheduler::EngineReading;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::client::EngineError;
+use crate::load::{PageLoad, RankLoad};
 use crate::meter::ReadMeter;
 
-const WAITING: [&str; 5] = [
+const WAITING: [&str; 6] = [
     "vllm:num_requests_waiting",
     "sglang:num_queue_reqs",
     // Requests that wait in SGLang's prefill-decode mode: for their peer, and for memory.
     "sglang:num_prefill_bootstrap_queue_reqs",
+    "sglang:num_prefill_prealloc_queue_reqs",
     "sglang:num_decode_prealloc_queue_reqs",
     "trtllm_num_requests_waiting",
 ];
-const RUNNING: [&str; 3] = [
+const RUNNING: [&str; 5] = [
     "vllm:num_requests_running",
     "sglang:num_running_reqs",
+    // Requests whose KV is being transferred in that mode. They are in no batch, but have their memory.
+    "sglang:num_prefill_inflight_queue_reqs",
+    "sglang:num_decode_transfer_queue_reqs",
     "trtllm_num_requests_running",
 ];
+/// The share of the cache that running requests use. Both are also in [`PROGRESS`].
+const KV_USAGE: [&str; 2] = ["vllm:kv_cache_usage_perc", "sglang:token_usage"];
 /// One of these changes with every step of an engine, also within a long prefill.
 const PROGRESS: [&str; 5] = [
     "vllm:iteration_tokens_total_count",
@@ -181,7 +190,7 @@ fn is_wanted(name: &[u8]) -> bool {
 }
 
 /// Prompt tokens since an engine's start, as in the `usage` of its responses.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromptCounters {
     /// All prompt tokens.
     pub tokens: u64,
@@ -190,12 +199,16 @@ pub struct PromptCounters {
 }
 
 /// The state of an engine with all its data-parallel ranks. A value is `None` if the engine does not report it.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct EngineMetrics {
     /// Requests that have not started.
     pub waiting: Option<u64>,
     /// Requests in prefill or decode.
     pub running: Option<u64>,
+    /// The same rank by rank, as far as it may correct a scheduler.
+    pub load: PageLoad,
+    /// Whether the gauges may keep their values after the last request has ended. SGLang's do, for up to 30 s.
+    pub has_lazy_gauges: bool,
     /// Whether the engine sleeps. It then accepts requests, and holds them until it wakes up.
     pub is_asleep: bool,
     /// A value that differs between two pages if the engine has computed anything in between.
@@ -216,20 +229,46 @@ impl EngineMetrics {
                 .iter()
                 .filter(move |sample| names.contains(&sample.name))
         };
-        let requests =
-            |names| sum_of_ranks(named(names)).map(|sum| sum.clamp(0.0, MAX_REQUESTS) as u64);
+        let waiting = by_rank(named(&WAITING));
+        let running = by_rank(named(&RUNNING));
+        let kv_usage = by_rank(named(&KV_USAGE));
+        let total = |ranks: &BTreeMap<RankLabel<'_>, f64>| {
+            let sum = ranks.values().copied().reduce(|sum, value| sum + value)?;
+            Some(u64::from(requests(sum)))
+        };
+        let load = running.iter().filter_map(|(label, running)| {
+            let reading = EngineReading {
+                running: requests(*running),
+                waiting: requests(*waiting.get(label)?),
+                kv_usage: kv_usage.get(label).map(|usage| usage.min(1.0)),
+            };
+            let rank = label.and_then(|number| number.parse().ok());
+            Some(RankLoad { rank, reading })
+        });
         let sleeps = |sample: &MetricSample<'_>| {
-            sample.label("sleep_state") == Some("awake") && value_of(sample) == 0.0
+            sample.label("sleep_state") == Some("awake") && sample.value() == Some(0.0)
         };
         // A sum, because the order of the lines may change.
         let progress = named(&PROGRESS)
             .map(|sample| xxh3_64_with_seed(sample.name.as_bytes(), value_of(sample).to_bits()));
         Self {
-            waiting: requests(&WAITING),
-            running: requests(&RUNNING),
+            waiting: total(&waiting),
+            running: total(&running),
+            load: load.collect(),
+            has_lazy_gauges: named(&RUNNING).any(|sample| sample.name.starts_with("sglang:")),
             is_asleep: named(&[SLEEP_STATE]).any(sleeps),
             progress: progress.reduce(u64::wrapping_add),
             prompts: prompt_counters(&samples),
+        }
+    }
+
+    /// Forgets the load if the gauges show requests, but the engine has computed nothing since the `previous` page.
+    /// Lazy gauges then describe the past.
+    pub fn drop_outdated_load(&mut self, previous: &Self) {
+        let shows_requests = self.running > Some(0) || self.waiting > Some(0);
+        let has_stopped = self.progress.is_some() && self.progress == previous.progress;
+        if self.has_lazy_gauges && shows_requests && has_stopped {
+            self.load = PageLoad::default();
         }
     }
 }
@@ -299,16 +338,30 @@ fn prompt_counters(samples: &[MetricSample<'_>]) -> Option<PromptCounters> {
     Some(PromptCounters { tokens, cached })
 }
 
-/// Adds up the data-parallel ranks. The other series of a rank repeat its value, as tensor-parallel ranks do, or are
-/// parts of it, as priorities are. So the largest one counts.
-fn sum_of_ranks<'a>(samples: impl Iterator<Item = &'a MetricSample<'a>>) -> Option<f64> {
-    let mut ranks = BTreeMap::new();
+/// The label that tells the data-parallel ranks of a page apart.
+type RankLabel<'a> = Option<&'a str>;
+
+/// Adds up the gauges of each data-parallel rank. The other series of a gauge repeat its value, as tensor-parallel
+/// ranks do, or are parts of it, as priorities are. So the largest one counts.
+fn by_rank<'a>(samples: impl Iterator<Item = &'a MetricSample<'a>>) -> BTreeMap<RankLabel<'a>, f64> {
+    let mut gauges = BTreeMap::new();
     for sample in samples {
-        let rank = (sample.name, sample.label("engine"), sample.label("dp_rank"));
-        let largest: &mut f64 = ranks.entry(rank).or_default();
-        *largest = largest.max(value_of(sample));
+        let Some(value) = sample.value() else {
+            continue;
+        };
+        let rank = sample.label("dp_rank").or_else(|| sample.label("engine"));
+        let largest: &mut f64 = gauges.entry((rank, sample.name)).or_default();
+        *largest = largest.max(value);
     }
-    ranks.into_values().reduce(|sum, value| sum + value)
+    let mut ranks: BTreeMap<RankLabel<'a>, f64> = BTreeMap::new();
+    for ((rank, _), value) in gauges {
+        *ranks.entry(rank).or_default() += value;
+    }
+    ranks
+}
+
+fn requests(gauge: f64) -> u32 {
+    gauge.clamp(0.0, MAX_REQUESTS) as u32
 }
 
 /// Returns the value of a sample; 0 if it is no finite number.
@@ -392,6 +445,56 @@ mod tests {
             assert_eq!(read_page(page).waiting, Some(3), "{page}");
         }
         assert_eq!(read_page("<html>"), EngineMetrics::default());
+    }
+
+    #[test]
+    fn load_needs_both_gauges_and_is_read_rank_by_rank() {
+        for page in [
+            "",
+            "vllm:num_requests_running 0",
+            "vllm:num_requests_waiting 0\nvllm:kv_cache_usage_perc 0",
+            "vllm:num_requests_running NaN\nvllm:num_requests_waiting 0",
+        ] {
+            assert_eq!(read_page(page).load, PageLoad::default(), "{page}");
+        }
+        let load = |rank, running, kv_usage| RankLoad {
+            rank: Some(rank),
+            reading: EngineReading {
+                running,
+                waiting: 1,
+                kv_usage,
+            },
+        };
+        let expected = [load(2, 3, None), load(10, 0, Some(0.5))];
+        for page in [
+            r#"vllm:num_requests_running{engine="10"} 0
+vllm:num_requests_running{engine="2"} 3
+vllm:num_requests_waiting{engine="10"} 1
+vllm:num_requests_waiting{engine="2"} 1
+vllm:kv_cache_usage_perc{engine="10"} 0.5"#,
+            r#"sglang:num_running_reqs{dp_rank="10"} 0
+sglang:num_running_reqs{dp_rank="2",tp_rank="0"} 2
+sglang:num_running_reqs{dp_rank="2",tp_rank="1"} 2
+sglang:num_decode_transfer_queue_reqs{dp_rank="2"} 1
+sglang:num_queue_reqs{dp_rank="10"} 1
+sglang:num_queue_reqs{dp_rank="2"} 1
+sglang:token_usage{dp_rank="10"} 0.5"#,
+        ] {
+            assert_eq!(read_page(page).load.ranks(), expected, "{page}");
+        }
+    }
+
+    #[test]
+    fn requests_that_an_idle_sglang_still_shows_are_no_load() {
+        let page = |running: u32, steps: u32| {
+            read_page(&format!(
+                "sglang:num_running_reqs {running}\nsglang:num_queue_reqs 0\nsglang:realtime_tokens_total {steps}"
+            ))
+        };
+        for (mut metrics, ranks) in [(page(24, 8), 1), (page(24, 7), 0), (page(0, 7), 1)] {
+            metrics.drop_outdated_load(&page(24, 7));
+            assert_eq!(metrics.load.ranks().len(), ranks, "{metrics:?}");
+        }
     }
 
     #[test]

@@ -305,7 +305,13 @@ impl Api {
         let namespaces = self.node.base_namespaces().into_iter();
         let namespaces =
             namespaces.filter(|namespace| is_listed(&namespace.tenant, &namespace.model));
+        let mut readings = Vec::new();
+        if request.with_engine_states {
+            let all = self.node.readings();
+            readings = all.list(|page| is_listed(&page.tenant, &page.model));
+        }
         Ok(v1::ListWorkersResponse {
+            engine_states: readings.iter().map(convert::engine_state).collect(),
             hashings: namespaces
                 .map(|namespace| convert::block_hashing(&namespace))
                 .collect(),

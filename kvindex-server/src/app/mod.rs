@@ -15,7 +15,7 @@ use crate::api::Api;
 use crate::cluster::{Cluster, JoinError};
 use crate::compat;
 use crate::config::{Config, LiveConfig};
-use crate::engines::{EngineKeyError, Engines, Poller, read_loads};
+use crate::engines::{EngineKeyError, Engines, MetricsReader, Poller};
 use crate::node::{Metrics, Node, TenantStreamLimits};
 use crate::workers::{StaticWorkers, discovery};
 use cluster::ClusterRuntime;
@@ -179,12 +179,13 @@ impl App {
             .run(),
         );
         tasks.spawn(
-            "engine loads",
-            read_loads(
+            "engine metrics",
+            MetricsReader::new(
                 Arc::clone(&engines),
                 Arc::clone(&node),
                 Arc::clone(&cluster),
-            ),
+            )
+            .run(),
         );
         let scheduling = Arc::clone(&cluster);
         tasks.spawn(

@@ -13,7 +13,7 @@ use super::eviction::EvictionRequest;
 use super::leader_choice::Candidacy;
 use super::member_commands::CommandProgress;
 use crate::hits::{ModelTimeline, RouteReport};
-use crate::node::{StreamClaim, StreamLimitError, WorkerChange};
+use crate::node::{AgedReading, StreamClaim, StreamLimitError, WorkerChange};
 use crate::schedule::{ModelKey, SchedulerCall, SchedulerReply};
 
 /// A node's identity and the cluster that it belongs to or wants to found. Nodes of any version must be able to read it,
@@ -110,6 +110,8 @@ pub(crate) enum MemberRequest {
     ClaimStreams(StreamClaim),
     /// Tells the node that has granted a claim that its change has ended.
     ReleaseStreams { ticket: u64 },
+    /// Asks for the readings of engines that the receiver has taken after the one with this id.
+    Readings { last_id: Option<u64> },
 }
 
 /// Reply to a [`NodeRequest`] or a [`MemberRequest`].
@@ -147,6 +149,7 @@ pub(crate) enum NodeResponse {
     DiskFault(String),
     /// The ticket of a granted claim.
     StreamsClaimed(Result<u64, StreamLimitError>),
+    Readings(Vec<AgedReading>),
 }
 
 impl NodeResponse {

@@ -92,6 +92,9 @@ async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest)
         MemberRequest::Schedule(model, call) => {
             NodeResponse::Schedule(cluster.schedulers.call(&model, call).await)
         }
+        MemberRequest::Readings { last_id } => {
+            NodeResponse::Readings(cluster.node.readings().own_after(last_id))
+        }
         MemberRequest::Hits { models, window_ms } => {
             NodeResponse::Hits(cluster.node.hits().timelines(&models, window_ms))
         }

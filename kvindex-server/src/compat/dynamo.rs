@@ -462,6 +462,7 @@ pub(super) async fn workers(
     let request = v1::ListWorkersRequest {
         model: params.model_name,
         tenant: params.routing_group,
+        with_engine_states: false,
     };
     let mut listed: BTreeMap<(u64, String, String), ListedInstance> = BTreeMap::new();
     for worker in ctx.workers(request).await? {

@@ -1,9 +1,9 @@
 //! The node's HTTP calls to engines: it completes definitions that have only an address, and keeps up to date what
-//! each engine serves.
+//! each engine serves, and its metrics.
 
-mod load;
 mod poller;
 mod problems;
+mod readings;
 mod turns;
 
 use arc_swap::ArcSwap;
@@ -20,8 +20,8 @@ use std::time::Duration;
 use crate::config::{Config, DescriptorBudget};
 use kvindex_engines::workers::{FieldError, WorkerDefinition};
 use kvindex_net::{ConnectionBudget, FileWatcher, NameOwner, Tasks};
-pub(crate) use load::read_loads;
 pub(crate) use poller::Poller;
+pub(crate) use readings::MetricsReader;
 use turns::{CallQueue, CallTurn, Turns};
 
 /// The file with the engines' API key cannot be used.

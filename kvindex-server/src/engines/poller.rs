@@ -3,24 +3,24 @@
 //!
 //! One task has a future for each worker. Names and adapters are asked often, with one request. All other facts change
 //! only with a restart, so they are asked after a sign of one, and otherwise rarely. The candidates of discovery are
-//! asked in the same way. The counters of prompt tokens are read for the hit statistics.
+//! asked in the same way.
 
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::Role;
-use kvindex_engines::{DESCRIBE_TIMEOUT, DescribeError, EngineAddress, MetricsError, ServedModels};
+use kvindex_engines::{DESCRIBE_TIMEOUT, DescribeError, EngineAddress, ServedModels};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use super::load::METRICS_TIMEOUT;
+use super::readings::{CHANGE_INTERVAL, READ_INTERVAL};
 use super::turns::{CallQueue, CallTurn};
 use super::{Engines, problems, remedy};
 use crate::cluster::Cluster;
-use crate::node::{EngineProblem, EngineReport, Node};
+use crate::node::{EngineProblem, EngineReport, Node, PageKey};
 use kvindex_engines::workers::WorkerDefinition;
 
 /// Mean time between two requests for an engine's names. Below the time for which an idle connection is reused.
@@ -29,8 +29,6 @@ const NAMES_INTERVAL: Duration = Duration::from_secs(3);
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(60);
 /// The same after a failure, and while a stream is not connected.
 const DESCRIBE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Least time between two readings of an engine's counters. Its page of metrics is large.
-const COUNTERS_INTERVAL: Duration = Duration::from_secs(8);
 /// Time for which changes of workers are collected, because each comparison reads all workers.
 const CHANGE_DELAY: Duration = Duration::from_millis(50);
 
@@ -122,13 +120,16 @@ impl Poller {
             // The worker was just updated. An engine that keeps changing its answer must not flood the log.
             sleep(NAMES_INTERVAL).await;
         }
+        if report.models.is_none() && self.node.is_registered(&worker.spec.id) {
+            let page = PageKey::new(&worker.spec, address.authority.clone());
+            self.until_first_reading(&page).await;
+        }
         let mut poll = WorkerPoll {
             poller: self,
             worker,
             address,
             report,
             described_at: None,
-            counted_at: None,
             is_unsettled: false,
         };
         let mut queue = CallQueue::Healthy;
@@ -152,6 +153,15 @@ impl Poller {
             };
             // Varied, so that workers which were registered together are not asked together.
             sleep(NAMES_INTERVAL.mul_f32(0.8 + 0.4 * fastrand::f32())).await;
+        }
+    }
+
+    /// Waits briefly for a page's first reading. The requests that routers send once they see the engine's names then
+    /// count in the hit statistics.
+    async fn until_first_reading(&self, page: &PageKey) {
+        let began = Instant::now();
+        while self.node.readings().get(page).is_none() && began.elapsed() < READ_INTERVAL {
+            sleep(CHANGE_INTERVAL).await;
         }
     }
 
@@ -196,8 +206,6 @@ struct WorkerPoll<'a> {
     described_at: Option<Instant>,
     /// Whether that attempt has failed, or has found that the definition must change.
     is_unsettled: bool,
-    /// Time of the last reading of the counters.
-    counted_at: Option<Instant>,
 }
 
 impl WorkerPoll<'_> {
@@ -222,13 +230,7 @@ impl WorkerPoll<'_> {
                 return false;
             }
         };
-        // Before the names are published, so that all requests which routers then send are after the first reading.
-        if self
-            .counted_at
-            .is_none_or(|at| at.elapsed() >= COUNTERS_INTERVAL)
-        {
-            self.read_counters(turn).await;
-        }
+        self.report.metrics_problem = self.metrics_problem();
         let is_due = self.needs_description(&models);
         self.report.models = Some(models);
         self.publish();
@@ -239,46 +241,17 @@ impl WorkerPoll<'_> {
         true
     }
 
-    /// Passes the engine's counters to the hit statistics, and reports a page that is too large or too slow.
-    /// After a failure, the next reading has the missed tokens.
-    async fn read_counters(&mut self, turn: &CallTurn) {
-        let Poller { engines, node, .. } = self.poller;
+    /// Returns the problem of the first of the worker's pages of metrics that has one.
+    fn metrics_problem(&self) -> Option<EngineProblem> {
         let worker = &self.worker;
-        self.counted_at = Some(Instant::now());
-        // A rank with a port of its own also has its own counters.
-        let of_ranks = worker
-            .streams
-            .iter()
-            .filter_map(|stream| worker.rank_address(stream.dp_rank));
-        let of_ranks = of_ranks.map(|authority| EngineAddress {
-            authority,
-            is_https: worker.https,
-        });
-        let addresses = Vec::from_iter(of_ranks.chain([self.address.clone()]));
-        let mut problem = None;
-        // Waiting for the meter does not count, or the last ranks would never be read.
-        let mut remaining = DESCRIBE_TIMEOUT;
-        for address in &addresses {
-            turn.meter().until_allowed().await;
-            let began = Instant::now();
-            let asked = engines.asked(worker, address, turn);
-            match timeout(remaining, engines.reader.metrics(asked, METRICS_TIMEOUT)).await {
-                Ok(Ok((_, metrics))) => {
-                    if let Some(counters) = metrics.prompts {
-                        node.hits()
-                            .record_prompt_counters(&worker.spec.id, address, counters);
-                    }
-                }
-                Ok(Err(MetricsError::Call(_))) => {}
-                Ok(Err(error)) => {
-                    problem = Some(problems::of_metrics_page(&error));
-                    break;
-                }
-                Err(_) => break,
-            }
-            remaining = remaining.saturating_sub(began.elapsed());
-        }
-        self.report.metrics_problem = problem;
+        let streams = worker.streams.iter();
+        let of_ranks = streams.filter_map(|stream| worker.rank_address(stream.dp_rank));
+        let mut addresses = of_ranks.chain([self.address.authority.clone()]);
+        addresses.find_map(|address| {
+            let page = PageKey::new(&worker.spec, address);
+            let reading = self.poller.node.readings().get(&page)?;
+            problems::of_metrics_page(&reading.outcome)
+        })
     }
 
     fn needs_description(&self, models: &ServedModels) -> bool {

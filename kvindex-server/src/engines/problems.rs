@@ -2,10 +2,10 @@
 
 use kvindex_core::EngineKind;
 use kvindex_core::engine::parse_version;
-use kvindex_engines::{EngineDescription, EventSource, MetricsError};
+use kvindex_engines::{EngineDescription, EventSource};
 use kvindex_scheduler::Role;
 
-use crate::node::EngineProblem;
+use crate::node::{EngineProblem, PageOutcome};
 use kvindex_engines::workers::{EngineField, WorkerDefinition, events_flag};
 
 const REGISTER_AGAIN: &str =
@@ -49,12 +49,22 @@ pub(super) fn find(
     problems
 }
 
-/// Returns the problem of an engine whose page of metrics exceeds a limit.
-pub(super) fn of_metrics_page(error: &MetricsError) -> EngineProblem {
-    EngineProblem::warning(
-        format!("the node does not read the engine's load from /metrics: {error}"),
-        "check that the address is that of an engine, and turn off metrics with many labels",
-    )
+/// Returns the problem of an engine whose page of metrics is refused or exceeds a limit. An engine that does not respond
+/// at all has another problem already.
+pub(super) fn of_metrics_page(outcome: &PageOutcome) -> Option<EngineProblem> {
+    let (cause, remedy) = match outcome {
+        PageOutcome::Read(_) | PageOutcome::NoResponse => return None,
+        PageOutcome::Refused(status) => (
+            format!("the response has status {status}"),
+            "let the nodes read /metrics; until then, each picker and router reads it",
+        ),
+        PageOutcome::OverLimit(cause) => (
+            cause.clone(),
+            "check that the address is that of an engine, and turn off metrics with many labels",
+        ),
+    };
+    let message = format!("the node does not read the engine's load from /metrics: {cause}");
+    Some(EngineProblem::warning(message, remedy))
 }
 
 /// Decode workers often have neither a prefix cache nor events, because they get no prompts to compute.

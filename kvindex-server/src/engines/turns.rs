@@ -4,12 +4,17 @@ use kvindex_engines::ReadMeter;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep_until};
 
 /// Engines of one tenant that are asked at the same time, in each queue.
 const MAX_TURNS: usize = 32;
 /// Number of variants of [`CallQueue`].
 const QUEUES: usize = 3;
+/// Least time between two readings of a tenant's metrics, because the meter counts answers but not calls. More than
+/// 1,000 engines are read less often than once a second.
+const PAGE_PAUSE: Duration = Duration::from_millis(1);
 
 /// The calls of a tenant that wait for each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,6 +38,8 @@ pub(super) struct Turns {
 struct TenantTurns {
     queues: [Arc<Semaphore>; QUEUES],
     meter: Arc<ReadMeter>,
+    /// The earliest start of the next reading of metrics.
+    next_page: Mutex<Instant>,
 }
 
 /// The right to call one engine, one request at a time.
@@ -70,6 +77,19 @@ impl Turns {
         }
     }
 
+    /// Like [`Self::take`], for a reading of metrics.
+    pub(super) async fn take_for_page(&self, tenant: &str, queue: CallQueue) -> CallTurn {
+        let turns = self.of_tenant(tenant);
+        let start = {
+            let mut next_page = turns.next_page.lock();
+            let start = Instant::now().max(*next_page);
+            *next_page = start + PAGE_PAUSE;
+            start
+        };
+        sleep_until(start).await;
+        self.take(tenant, queue).await
+    }
+
     fn of_tenant(&self, name: &str) -> Arc<TenantTurns> {
         let mut tenants = self.tenants.lock();
         if let Some(tenant) = tenants.get(name) {
@@ -79,6 +99,7 @@ impl Turns {
         let tenant = Arc::new(TenantTurns {
             queues: std::array::from_fn(|_| Arc::new(Semaphore::new(self.per_queue))),
             meter: Arc::default(),
+            next_page: Mutex::new(Instant::now()),
         });
         tenants.insert(name.to_owned(), Arc::clone(&tenant));
         tenant
@@ -89,6 +110,20 @@ impl Turns {
 mod tests {
     use super::*;
     use futures_util::FutureExt;
+
+    #[tokio::test(start_paused = true)]
+    async fn pages_of_a_tenant_are_spaced_and_delay_no_other_tenant() {
+        let turns = Turns::new(24);
+        let began = Instant::now();
+        let read = async |tenant: &str| {
+            drop(turns.take_for_page(tenant, CallQueue::Healthy).await);
+            began.elapsed().as_secs()
+        };
+        let of_large = futures_util::future::join_all((0..2_500).map(|_| read("a")));
+        let (of_large, of_other) = tokio::join!(of_large, read("b"));
+        assert_eq!(of_large.into_iter().max(), Some(2));
+        assert_eq!(of_other, 0);
+    }
 
     #[test]
     fn calls_that_hang_delay_only_their_own_queue() {

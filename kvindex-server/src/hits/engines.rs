@@ -3,7 +3,7 @@
 
 use foldhash::HashMap;
 use kvindex_core::WorkerId;
-use kvindex_engines::{EngineAddress, PromptCounters};
+use kvindex_engines::PromptCounters;
 use serde::{Deserialize, Serialize};
 
 use super::counts::ratio;
@@ -33,7 +33,7 @@ impl EngineTokens {
 /// The last reading of the counters at one address.
 #[derive(Debug)]
 struct CounterReading {
-    /// The pods of a multi-pod engine share an address. Only this worker's readings count.
+    /// One of the workers at the address. The pods of a multi-pod engine share one.
     worker: WorkerId,
     counters: PromptCounters,
     at_ms: u64,
@@ -44,7 +44,7 @@ struct CounterReading {
 pub(super) struct KnownEngines {
     /// The time from which each worker's events count.
     since_ms: HashMap<WorkerId, u64>,
-    readings: HashMap<EngineAddress, CounterReading>,
+    readings: HashMap<String, CounterReading>,
 }
 
 impl KnownEngines {
@@ -69,7 +69,7 @@ impl KnownEngines {
     pub(super) fn read(
         &mut self,
         worker: &WorkerId,
-        address: &EngineAddress,
+        address: &str,
         new: PromptCounters,
         now_ms: u64,
     ) -> Option<EngineTokens> {
@@ -86,12 +86,9 @@ impl KnownEngines {
             .filter(|last| is_recent(last))
         else {
             self.readings.retain(|_, reading| is_recent(reading));
-            self.readings.insert(address.clone(), reading);
+            self.readings.insert(address.to_owned(), reading);
             return None;
         };
-        if last.worker != *worker {
-            return None;
-        }
         let old = std::mem::replace(last, reading).counters;
         let has_restarted = new.tokens < old.tokens || new.cached < old.cached;
         let old = if has_restarted {

@@ -8,7 +8,7 @@ use kvindex_core::worker::Namespace;
 use kvindex_core::{
     BatchSeq, DpRank, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId, WorkerSpec,
 };
-use kvindex_engines::{EngineAddress, PromptCounters};
+use kvindex_engines::PromptCounters;
 use std::ops::Range;
 
 use super::*;
@@ -477,13 +477,13 @@ fn reasons_are_bounded_and_no_request_is_lost() {
 /// Returns statistics with readings of one engine's counters: time, tokens and cached tokens.
 fn with_readings(name: &str, readings: &[(u64, u64, u64)]) -> ModelHits {
     let hits = ModelHits::new("t", "m", 0);
-    let address = EngineAddress::parse("engine:8000").unwrap();
+    let address = "engine:8000";
     for &(now_ms, tokens, cached) in readings {
         // Two pods of the engine have the same address.
         for pod in [name, "follower"] {
             hits.read_counters(
                 &worker(pod),
-                &address,
+                address,
                 PromptCounters { tokens, cached },
                 now_ms,
             );

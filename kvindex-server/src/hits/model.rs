@@ -6,7 +6,7 @@ use kvindex_core::hash::HashScheme;
 use kvindex_core::ids::StreamRef;
 use kvindex_core::query::HeldPrefix;
 use kvindex_core::{DpRank, Filter, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
-use kvindex_engines::{EngineAddress, PromptCounters};
+use kvindex_engines::PromptCounters;
 use kvindex_scheduler::Role;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -259,11 +259,11 @@ impl ModelHits {
         self.state.lock().engines.remove(worker);
     }
 
-    /// Records a reading of an engine's counters. The readings of one worker must arrive in order.
+    /// Records a reading of an engine's counters. The readings of one address must arrive in order.
     pub(crate) fn read_counters(
         &self,
         worker: &WorkerSpec,
-        address: &EngineAddress,
+        address: &str,
         counters: PromptCounters,
         now_ms: u64,
     ) {

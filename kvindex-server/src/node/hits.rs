@@ -2,7 +2,7 @@
 
 use kvindex_core::sharded::PreparedQuery;
 use kvindex_core::{Query, WorkerId, WorkerSpec};
-use kvindex_engines::{EngineAddress, PromptCounters};
+use kvindex_engines::PromptCounters;
 use kvindex_scheduler::Role;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -73,7 +73,7 @@ impl NodeHits<'_> {
     pub(crate) fn record_prompt_counters(
         self,
         worker: &WorkerId,
-        address: &EngineAddress,
+        address: &str,
         counters: PromptCounters,
     ) {
         if let Some((worker, hits)) = self.hits_of(worker) {

@@ -16,6 +16,7 @@ mod pieces;
 mod publish;
 mod pushed_streams;
 mod query;
+mod readings;
 mod registry;
 mod served;
 mod stream_budget;
@@ -54,6 +55,7 @@ pub use publish::{PublishError, Published, PushedBatch, PushedContent};
 pub(crate) use pushed_streams::check_pushed_stream;
 pub(crate) use query::query_for_rollup;
 pub use query::{ExplainResult, FindOptions, FindResult, ListedStream, ListedWorker, TrustedMatch};
+pub(crate) use readings::{AgedReading, PageKey, PageOutcome, PageReading, PageReadings};
 pub use registry::{RegisterError, Registered, RegisteredWorker, WorkerOrigin};
 pub use served::{EngineProblem, EngineReport, EngineReports};
 pub use stream_budget::StreamLimitError;
@@ -78,6 +80,7 @@ pub struct Node {
     /// Notified after a change of the registry.
     registry_changed: Notify,
     reports: EngineReports,
+    readings: PageReadings,
     feed: Feed,
     metrics: Metrics,
     streams: Arc<StreamStatuses>,
@@ -105,6 +108,7 @@ impl Node {
             registry: RwLock::default(),
             registry_changed: Notify::new(),
             reports: EngineReports::default(),
+            readings: PageReadings::default(),
             feed: Feed::new(config.limits.watch_buffer),
             metrics,
             streams: Arc::default(),
@@ -136,6 +140,11 @@ impl Node {
             writer.finish();
         }
         total
+    }
+
+    /// Returns the last readings of the engines' metrics.
+    pub(crate) fn readings(&self) -> &PageReadings {
+        &self.readings
     }
 
     /// Returns the index, for reading. Changes must go through the cluster's log.

@@ -18,7 +18,7 @@ pub struct EngineReport {
     pub description: Option<Arc<EngineDescription>>,
     /// Missing engine flags, differences to the definition, or why the engine cannot be asked.
     pub problems: Vec<EngineProblem>,
-    /// Why the engine's page of metrics is not read, if it is too large or too slow.
+    /// Why the engine's page of metrics is not read, if it is refused, too large or too slow.
     pub metrics_problem: Option<EngineProblem>,
 }
 

@@ -6,6 +6,7 @@ mod descriptions;
 mod events;
 mod fields;
 mod query;
+mod readings;
 mod schedule;
 
 pub(crate) use answer::{
@@ -16,3 +17,4 @@ pub(crate) use descriptions::DescriptionCache;
 pub(crate) use events::publication;
 pub(crate) use query::{MAX_ITEMS, ValidatedQuery};
 pub(super) use schedule::{MAX_REPORTS, MatchedFleet, ValidatedSchedule, report};
+pub(crate) use readings::engine_state;

@@ -1,0 +1,157 @@
+//! The load in an engine's page of metrics, rank by rank, and the ranks of a scheduler that it belongs to.
+//!
+//! A reading corrects a scheduler's ledger, so a rank must never get the reading of another one. For example, behind
+//! an address with the ranks 4 and 5:
+//!
+//! | the page has | readings |
+//! |---|---|
+//! | the ranks 4 and 5, or 0 and 1 | one for each rank |
+//! | only rank 5 | one for rank 5; rank 4 is unknown |
+//! | no ranks, or more than two | one for both together |
+
+use kvindex_scheduler::{EngineId, EngineReading};
+use serde::{Deserialize, Serialize};
+
+/// The load of one data-parallel rank, or of a whole engine.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
+pub struct RankLoad {
+    /// The rank's number in the page; `None` for a whole engine.
+    pub rank: Option<u32>,
+    /// Its gauges.
+    pub reading: EngineReading,
+}
+
+/// A rank behind an engine's address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ScheduledRank {
+    /// The data-parallel rank.
+    pub dp_rank: u32,
+    /// Its number in a scheduler.
+    pub engine: EngineId,
+}
+
+/// The ranks for which a page has both the running and the waiting requests. It is empty if the load is unknown.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct PageLoad(Vec<RankLoad>);
+
+impl FromIterator<RankLoad> for PageLoad {
+    fn from_iter<I: IntoIterator<Item = RankLoad>>(ranks: I) -> Self {
+        let mut ranks = Vec::from_iter(ranks);
+        ranks.sort_by_key(|load| load.rank);
+        Self(ranks)
+    }
+}
+
+impl PageLoad {
+    /// Returns the ranks, by their numbers.
+    #[must_use]
+    pub fn ranks(&self) -> &[RankLoad] {
+        &self.0
+    }
+
+    /// Adds up the ranks if there are more than `registered`, so that an engine cannot choose the size of this value.
+    pub fn limit_to(&mut self, registered: usize) {
+        if self.0.len() > registered {
+            let reading = self.total();
+            self.0 = vec![RankLoad {
+                rank: None,
+                reading,
+            }];
+        }
+    }
+
+    /// Calls `record` with each reading and its engines. `ranks` are all ranks behind the page's address.
+    pub fn for_each_reading(
+        &self,
+        mut ranks: Vec<ScheduledRank>,
+        mut record: impl FnMut(&[EngineId], EngineReading),
+    ) {
+        if self.0.is_empty() || ranks.is_empty() {
+            return;
+        }
+        ranks.sort_unstable();
+        let has_numbers = self.0.iter().all(|load| load.rank.is_some());
+        if !has_numbers || self.0.len() > ranks.len() {
+            let engines = Vec::from_iter(ranks.iter().map(|rank| rank.engine));
+            record(&engines, self.total());
+        } else if self.0.len() == ranks.len() {
+            // An engine may count its own ranks from 0.
+            for (rank, load) in ranks.iter().zip(&self.0) {
+                record(&[rank.engine], load.reading);
+            }
+        } else {
+            for load in &self.0 {
+                let found = ranks.binary_search_by_key(&load.rank, |rank| Some(rank.dp_rank));
+                if let Ok(position) = found {
+                    record(&[ranks[position].engine], load.reading);
+                }
+            }
+        }
+    }
+
+    fn total(&self) -> EngineReading {
+        let readings = || self.0.iter().map(|load| load.reading);
+        let running = readings().map(|reading| reading.running);
+        let waiting = readings().map(|reading| reading.waiting);
+        let usage: Option<f64> = readings().map(|reading| reading.kv_usage).sum();
+        EngineReading {
+            running: running.fold(0, u32::saturating_add),
+            waiting: waiting.fold(0, u32::saturating_add),
+            kv_usage: usage.map(|sum| sum / self.0.len() as f64),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvindex_scheduler::Scheduler;
+    use std::time::Duration;
+
+    /// Each rank of the page runs as many requests as its number, and a whole engine 100.
+    fn page(ranks: &[Option<u32>]) -> PageLoad {
+        let load = |rank: &Option<u32>| RankLoad {
+            rank: *rank,
+            reading: EngineReading {
+                running: rank.unwrap_or(100),
+                ..EngineReading::default()
+            },
+        };
+        ranks.iter().map(load).collect()
+    }
+
+    /// Returns `ranks=running` for each reading of an address with the ranks 4 and 5.
+    fn readings(page: &PageLoad) -> String {
+        let mut scheduler = Scheduler::default();
+        let ranks = [5, 4].map(|dp_rank| ScheduledRank {
+            dp_rank,
+            engine: scheduler.add_engine(Duration::ZERO),
+        });
+        let mut seen = Vec::new();
+        page.for_each_reading(ranks.to_vec(), |engines, reading| {
+            let named = ranks.iter().filter(|rank| engines.contains(&rank.engine));
+            let names: String = named.map(|rank| rank.dp_rank.to_string()).collect();
+            seen.push(format!("{names}={}", reading.running));
+        });
+        seen.join(" ")
+    }
+
+    #[test]
+    fn no_rank_gets_the_reading_of_another_one() {
+        for (ranks, expected) in [
+            (&[Some(5), Some(4)][..], "4=4 5=5"),
+            (&[Some(0), Some(1)], "4=0 5=1"),
+            (&[Some(5)], "5=5"),
+            (&[Some(0)], ""),
+            (&[None], "54=100"),
+            (&[Some(3), Some(4), Some(5)], "54=12"),
+            (&[], ""),
+        ] {
+            let mut page = page(ranks);
+            assert_eq!(readings(&page), expected, "{ranks:?}");
+            page.limit_to(2);
+            assert!(page.ranks().len() <= 2);
+            assert_eq!(readings(&page), expected, "{ranks:?}, limited");
+        }
+    }
+}
