@@ -343,7 +343,9 @@ type RankLabel<'a> = Option<&'a str>;
 
 /// Adds up the gauges of each data-parallel rank. The other series of a gauge repeat its value, as tensor-parallel
 /// ranks do, or are parts of it, as priorities are. So the largest one counts.
-fn by_rank<'a>(samples: impl Iterator<Item = &'a MetricSample<'a>>) -> BTreeMap<RankLabel<'a>, f64> {
+fn by_rank<'a>(
+    samples: impl Iterator<Item = &'a MetricSample<'a>>,
+) -> BTreeMap<RankLabel<'a>, f64> {
     let mut gauges = BTreeMap::new();
     for sample in samples {
         let Some(value) = sample.value() else {

@@ -22,6 +22,8 @@ pub struct Backend {
     pub worker: String,
     /// Where the engine serves HTTP.
     pub address: EngineAddress,
+    /// The registered address at which a node reads the metrics of exactly these ranks; `None` if there is none.
+    pub(super) page_address: Option<String>,
     pub(crate) model: EngineModel,
     pub(crate) role: Role,
     /// Whether the worker's definition has a role. A pod's label counts only otherwise.
@@ -83,6 +85,7 @@ impl Backend {
                 authority,
                 is_https: worker.https,
             },
+            page_address: None,
             model: EngineModel {
                 indexed: Some(worker.model.clone()).filter(|model| !model.is_empty()),
                 kind,
@@ -194,6 +197,7 @@ pub(super) fn of_workers<'a>(
                     ..Backend::new(worker, address.to_string())
                 };
             }
+            engine.page_address = Some(registered.clone());
             // The engine may give a request to any of its ranks.
             engine.is_drained |= worker.drained;
             engine.ranks.extend(stream.map(|stream| EngineRank {
@@ -232,6 +236,11 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Backend]) -> Vec<Backend> 
                 // The pool has a port for each rank.
                 ([only], _) if only.ranks.len() == addresses.len() => Backend {
                     ranks: vec![only.ranks[i].clone()],
+                    page_address: if only.has_ranks() {
+                        None
+                    } else {
+                        only.page_address.clone()
+                    },
                     ..(*only).clone()
                 },
                 (_, Some(engine)) => (*engine).clone(),

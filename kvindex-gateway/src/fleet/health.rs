@@ -11,6 +11,9 @@
 //! | on trial | an error | ejected, with a pause before the next probe |
 //!
 //! Independently of that, an engine is out while it is unreachable, its metrics are stale, or they show that it sleeps.
+//!
+//! The metrics come from a node. What a node cannot read is no evidence against the engine: this process then reads
+//! them itself, which is a *scrape*. Only a scrape makes an engine unreachable or its metrics stale.
 
 use kvindex_engines::{EngineFault, EngineMetrics};
 use std::time::{Duration, Instant};
@@ -27,7 +30,12 @@ pub(super) const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// The pause before a probe doubles with each failed trial, up to this.
 const MAX_PROBE_PAUSE: Duration = Duration::from_secs(30);
 /// Age at which metrics are stale.
-pub(super) const STALE_TIME: Duration = Duration::from_secs(5);
+const STALE_TIME: Duration = Duration::from_secs(5);
+/// Age up to which a node's reading replaces scrapes. It is usually below 2.3 s: a second until the next reading, a
+/// quarter until another node has that, and a second until this process asks again.
+const MAX_READING_AGE: Duration = Duration::from_secs(3);
+/// Time limit of a scrape if the last page is older than that, so that waiting for a node does not hide a hanging engine.
+const LATE_SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Whether an engine can serve requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,14 +70,34 @@ impl Condition {
 }
 
 /// The result of a call for an engine's metrics.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone)]
 pub(super) enum Scrape {
     /// An engine without metrics answers with an empty page.
     Answered(EngineMetrics),
     Unreachable,
     Failed,
-    /// No answer within [`STALE_TIME`].
+    /// No answer within [`Health::scrape_timeout`].
     TimedOut,
+}
+
+/// A node's attempt to read an engine's metrics.
+#[derive(Debug, Clone)]
+pub(super) struct NodeReading {
+    pub(super) id: u64,
+    pub(super) taken_at: Instant,
+    /// `None` if the node could not read them.
+    pub(super) metrics: Option<EngineMetrics>,
+}
+
+/// What follows from a node's reading.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ReadingUse {
+    /// It has the newest metrics.
+    Newest,
+    /// It is known already, or older than what is known.
+    Outdated,
+    /// It is the first that has failed, so a scrape should begin at once.
+    ScrapeNow,
 }
 
 /// The result of a probe.
@@ -127,6 +155,8 @@ pub(super) struct Health {
     prefill_time: Duration,
     /// The last metrics, and their time.
     metrics: Option<(EngineMetrics, Instant)>,
+    /// The newest reading of a node.
+    node_reading: Option<NodeReading>,
     /// Whether the metrics have ever shown a step. If so, they show output that this process does not see.
     counts_steps: bool,
     stale_since: Option<Instant>,
@@ -137,7 +167,7 @@ impl Health {
     pub(super) fn condition(&self) -> Condition {
         match (self.standing, self.stale_since) {
             _ if self.is_unreachable => Condition::Unreachable,
-            _ if self.metrics.is_some_and(|(metrics, _)| metrics.is_asleep) => Condition::Asleep,
+            _ if self.metrics().is_some_and(|metrics| metrics.is_asleep) => Condition::Asleep,
             (Standing::Ejected { since, reason, .. }, _) => Condition::Failing { since, reason },
             (_, Some(since)) => Condition::Failing {
                 since,
@@ -178,35 +208,89 @@ impl Health {
         self.is_unreachable = true;
     }
 
+    /// Returns the last metrics, from a node or a scrape.
+    pub(super) fn metrics(&self) -> Option<&EngineMetrics> {
+        self.metrics.as_ref().map(|(metrics, _)| metrics)
+    }
+
+    /// Returns true unless a node's reading tells all that a scrape would.
+    pub(super) fn needs_scrape(&self, now: Instant) -> bool {
+        self.is_unreachable || !self.is_read_by_node(now)
+    }
+
+    /// Returns the time limit of a scrape that begins now.
+    pub(super) fn scrape_timeout(&self, now: Instant) -> Duration {
+        if self.stale_since.is_none() && self.has_metrics_older_than(MAX_READING_AGE, now) {
+            LATE_SCRAPE_TIMEOUT
+        } else {
+            STALE_TIME
+        }
+    }
+
+    pub(super) fn record_node_reading(&mut self, reading: NodeReading, now: Instant) -> ReadingUse {
+        let taken_at = reading.taken_at;
+        if let Some(known) = &self.node_reading
+            && (known.id == reading.id || known.taken_at > taken_at)
+        {
+            return ReadingUse::Outdated;
+        }
+        let was_read = self.is_read_by_node(now);
+        let metrics = reading.metrics.clone();
+        self.node_reading = Some(reading);
+        let has_newer_scrape = self.metrics.as_ref().is_some_and(|(_, at)| *at > taken_at);
+        match metrics {
+            Some(metrics) if !has_newer_scrape => {
+                self.record_metrics(metrics, taken_at, now);
+                ReadingUse::Newest
+            }
+            None if was_read => ReadingUse::ScrapeNow,
+            _ => ReadingUse::Outdated,
+        }
+    }
+
     pub(super) fn record_scrape(&mut self, scrape: Scrape, now: Instant) {
         self.is_unreachable = matches!(scrape, Scrape::Unreachable);
         // An engine that has never answered may speak another protocol.
-        let is_old = self.metrics.is_some_and(|(_, at)| now >= at + STALE_TIME);
+        let is_old = self.has_metrics_older_than(STALE_TIME, now);
         match scrape {
-            Scrape::Answered(metrics) => {
-                if self
-                    .metrics
-                    .is_some_and(|(last, _)| last.progress != metrics.progress)
-                {
-                    self.counts_steps = true;
-                    self.record_output(now);
-                }
-                self.metrics = Some((metrics, now));
-                self.stale_since = None;
-            }
+            Scrape::Answered(metrics) => self.record_metrics(metrics, now, now),
+            _ if self.is_read_by_node(now) => {}
             Scrape::TimedOut => self.stale_since = self.stale_since.or(Some(now)),
             Scrape::Failed if is_old => self.stale_since = self.stale_since.or(Some(now)),
             Scrape::Failed | Scrape::Unreachable => {}
         }
     }
 
+    fn record_metrics(&mut self, metrics: EngineMetrics, taken_at: Instant, now: Instant) {
+        if self
+            .metrics()
+            .is_some_and(|last| last.progress != metrics.progress)
+        {
+            self.counts_steps = true;
+            self.record_output(now);
+        }
+        self.metrics = Some((metrics, taken_at));
+        self.stale_since = None;
+    }
+
+    fn is_read_by_node(&self, now: Instant) -> bool {
+        let reading = self.node_reading.as_ref();
+        reading.is_some_and(|reading| {
+            reading.metrics.is_some() && now < reading.taken_at + MAX_READING_AGE
+        })
+    }
+
+    fn has_metrics_older_than(&self, age: Duration, now: Instant) -> bool {
+        self.metrics
+            .as_ref()
+            .is_some_and(|(_, at)| now >= *at + age)
+    }
+
     /// Returns true if silence is unusual for a request. One that is not streamed is silent while the engine decodes.
     pub(super) fn expects_output(&self, form: ResponseForm) -> bool {
         let has_no_requests =
-            |metrics: EngineMetrics| metrics.running == Some(0) && metrics.waiting < Some(1);
-        let is_idle = self
-            .metrics
-            .is_some_and(|(metrics, _)| has_no_requests(metrics));
+            |metrics: &EngineMetrics| metrics.running == Some(0) && metrics.waiting < Some(1);
+        let is_idle = self.metrics().is_some_and(has_no_requests);
         form == ResponseForm::Streamed || self.counts_steps || is_idle || self.stale_since.is_some()
     }
 
@@ -418,6 +502,89 @@ mod tests {
             let seen = (health.record_probe(probe, now), health.condition().name());
             assert_eq!(seen, (hangs, condition), "{probe:?}, {has_output}");
         }
+    }
+
+    /// Returns a reading that was taken at this second, which is also its progress.
+    fn reading(start: Instant, second: u32) -> NodeReading {
+        let metrics = EngineMetrics {
+            progress: Some(second.into()),
+            ..EngineMetrics::default()
+        };
+        NodeReading {
+            id: second.into(),
+            taken_at: start + second * SECOND,
+            metrics: Some(metrics),
+        }
+    }
+
+    #[test]
+    fn only_a_recent_and_successful_reading_replaces_scrapes() {
+        let mut health = Health::default();
+        let start = Instant::now();
+        assert!(health.needs_scrape(start));
+        health.record_node_reading(reading(start, 0), start);
+        assert!(!health.needs_scrape(start + 2 * SECOND));
+        assert!(health.needs_scrape(start + MAX_READING_AGE));
+
+        for (second, expected) in [(1, ReadingUse::ScrapeNow), (20, ReadingUse::Outdated)] {
+            let failed = NodeReading {
+                metrics: None,
+                ..reading(start, second)
+            };
+            let now = failed.taken_at;
+            assert_eq!(health.record_node_reading(failed, now), expected);
+            assert!(health.needs_scrape(now));
+            assert_eq!(health.condition(), Condition::Ready);
+        }
+    }
+
+    #[test]
+    fn node_does_not_bring_back_an_engine_that_this_process_cannot_reach() {
+        let mut health = Health::default();
+        let start = Instant::now();
+        health.record_unreachable();
+        health.record_node_reading(reading(start, 0), start);
+        assert_eq!(health.condition(), Condition::Unreachable);
+        assert!(health.needs_scrape(start));
+        health.record_scrape(page(0, None), start);
+        assert_eq!(health.condition(), Condition::Ready);
+        assert!(!health.needs_scrape(start));
+    }
+
+    #[test]
+    fn repeated_or_older_reading_is_no_sign_of_progress() {
+        let mut health = Health::default();
+        let start = Instant::now();
+        let now = start + 6 * SECOND;
+        let newest = health.record_node_reading(reading(start, 2), now);
+        assert_eq!(newest, ReadingUse::Newest);
+        let repeated = NodeReading {
+            taken_at: now,
+            ..reading(start, 2)
+        };
+        health.record_scrape(page(0, Some(2)), start + 5 * SECOND);
+        for outdated in [repeated, reading(start, 1), reading(start, 4)] {
+            let used = health.record_node_reading(outdated, now);
+            assert_eq!(used, ReadingUse::Outdated);
+            assert_eq!(health.last_output, None);
+        }
+        health.record_node_reading(reading(start, 6), now);
+        assert_eq!(health.last_output, Some(now));
+    }
+
+    #[test]
+    fn page_that_stops_coming_is_stale_as_soon_as_without_a_node() {
+        let mut health = Health::default();
+        let start = Instant::now();
+        health.record_node_reading(reading(start, 0), start);
+        let scrape_begins = start + MAX_READING_AGE;
+        let scrape_ends = scrape_begins + health.scrape_timeout(scrape_begins);
+        assert!(scrape_ends <= start + SECOND + STALE_TIME);
+        health.record_scrape(Scrape::TimedOut, scrape_ends);
+        assert_eq!(health.condition().name(), "stale_metrics");
+        assert_eq!(health.scrape_timeout(scrape_ends), STALE_TIME);
+        health.record_node_reading(reading(start, 7), start + 8 * SECOND);
+        assert_eq!(health.condition(), Condition::Ready);
     }
 
     #[test]

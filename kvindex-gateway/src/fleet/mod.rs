@@ -101,7 +101,7 @@ impl Fleet {
         }
     }
 
-    /// Reads the workers of the client's default tenant.
+    /// Reads the workers of the client's default tenant, and the states of their engines.
     ///
     /// # Errors
     /// If the index does not answer. The last list stays in use.
@@ -110,7 +110,9 @@ impl Fleet {
         let request = v1::ListWorkersRequest {
             tenant: Some(String::new()),
             model: None,
+            with_engine_states: true,
         };
+        let asked_at = std::time::Instant::now();
         let listed = self.client.list_workers(request).await?;
         let (known, registered) = {
             let state = self.state.read();
@@ -137,6 +139,8 @@ impl Fleet {
             }
         }
         state.update_backends();
+        drop(state);
+        self.record_engine_states(&listed.engine_states, asked_at);
         Ok(())
     }
 

@@ -1,20 +1,25 @@
-//! Watches the engines: reads their metrics, which include the requests of other replicas, and probes doubtful ones.
+//! Watches the engines, and probes doubtful ones. Their metrics, which include the requests of other replicas, come
+//! from a node with the list of workers. This process reads only those for which no node has a recent reading.
 
 use axum::http::{HeaderMap, StatusCode};
+use kvindex_client::v1;
 use kvindex_engines::{
-    AskedEngine, EngineCall, EngineError, EngineFault, MetricsError, ResponsePiece, ResponseReader,
+    AskedEngine, EngineCall, EngineError, EngineFault, EngineMetrics, MetricsError, RankLoad,
+    ResponsePiece, ResponseReader,
 };
+use kvindex_scheduler::EngineReading;
 use serde_json::json;
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep_until, timeout};
 
-use super::health::{Condition, PROBE_TIMEOUT, Probe, STALE_TIME, Scrape};
+use super::health::{Condition, NodeReading, PROBE_TIMEOUT, Probe, ReadingUse, Scrape};
 use super::{Backend, Fleet};
 
-/// Time between two scrapes of an engine.
-const SCRAPE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time between two checks of an engine.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of the response to a probe.
 const MAX_PROBE_BYTES: usize = 1 << 20;
 
@@ -34,23 +39,63 @@ impl Fleet {
             engines.sort_by(|one, other| one.address.authority.cmp(&other.address.authority));
             engines.dedup_by(|one, other| Arc::ptr_eq(&one.state, &other.state));
             // Spread over the interval, so that no burst delays a request.
-            let pause = SCRAPE_INTERVAL / engines.len().max(1) as u32;
+            let pause = CHECK_INTERVAL / engines.len().max(1) as u32;
             for (i, engine) in (0..).zip(engines) {
                 sleep_until(began + pause * i).await;
                 checks.spawn(Arc::clone(&self).check(engine));
             }
-            sleep_until(began + SCRAPE_INTERVAL).await;
+            sleep_until(began + CHECK_INTERVAL).await;
         }
     }
 
     async fn check(self: Arc<Self>, engine: Arc<Backend>) {
-        engine.state.tick(SCRAPE_INTERVAL);
+        engine.state.tick(CHECK_INTERVAL);
         self.log_change(&engine);
-        tokio::join!(self.scrape(&engine), self.probe_if_due(&engine));
+        tokio::join!(self.scrape_if_needed(&engine), self.probe_if_due(&engine));
+    }
+
+    /// Takes over the readings of a node, which was asked for them at `asked_at`.
+    pub(super) fn record_engine_states(&self, states: &[v1::EngineState], asked_at: Instant) {
+        let by_page: HashMap<_, _> = states
+            .iter()
+            .map(|state| ((state.model.as_str(), state.address.as_str()), state))
+            .collect();
+        let engines = self.all();
+        for engine in &engines {
+            let (Some(model), Some(address)) = (&engine.model.indexed, &engine.page_address) else {
+                continue;
+            };
+            let state = by_page.get(&(model.as_str(), address.as_str()));
+            let Some(reading) = state.and_then(|state| node_reading(state, asked_at)) else {
+                continue;
+            };
+            let load = reading.metrics.as_ref().map(|metrics| metrics.load.clone());
+            let used = engine
+                .state
+                .health
+                .lock()
+                .record_node_reading(reading, Instant::now());
+            match used {
+                ReadingUse::Newest => self
+                    .scheduler
+                    .record_load(engine, &load.unwrap_or_default()),
+                ReadingUse::ScrapeNow => engine.state.node_failed.notify_waiters(),
+                ReadingUse::Outdated => {}
+            }
+        }
+    }
+
+    /// Reads the engine's metrics if no node does, or if the node stops within one interval.
+    async fn scrape_if_needed(&self, engine: &Backend) {
+        let node_failed = engine.state.node_failed.notified();
+        let is_needed = engine.state.health.lock().needs_scrape(Instant::now());
+        if is_needed || timeout(CHECK_INTERVAL, node_failed).await.is_ok() {
+            self.scrape(engine).await;
+        }
     }
 
     /// Reads the engine's metrics, unless the last call is still open. Without them it keeps its last numbers.
-    async fn scrape(&self, engine: &Arc<Backend>) {
+    async fn scrape(&self, engine: &Backend) {
         let Ok(_scraping) = engine.state.scraping.try_lock() else {
             return;
         };
@@ -62,13 +107,13 @@ impl Fleet {
             owner: kvindex_net::NameOwner::Process,
             meter,
         };
-        let scrape = match self.reader.metrics(asked, STALE_TIME).await {
-            Ok((status, metrics)) if !status.is_server_error() => {
-                let waiting = metrics.waiting.unwrap_or(0);
-                let running = metrics.running.unwrap_or(0);
-                let ranks = Vec::from_iter(engine.rank_refs().map(|rank| rank.id()));
-                engine.state.set_waiting_requests(waiting);
-                self.scheduler.record_metrics(&ranks, waiting, running);
+        let time_limit = engine.state.health.lock().scrape_timeout(Instant::now());
+        let scrape = match self.reader.metrics(asked, time_limit).await {
+            Ok((status, mut metrics)) if !status.is_server_error() => {
+                if let Some(previous) = engine.state.health.lock().metrics() {
+                    metrics.drop_outdated_load(previous);
+                }
+                self.scheduler.record_load(engine, &metrics.load);
                 Scrape::Answered(metrics)
             }
             Err(MetricsError::Call(EngineError::Unreachable(_))) => Scrape::Unreachable,
@@ -146,6 +191,31 @@ impl Fleet {
             Condition::Ready => tracing::info!(endpoint, worker, "engine is back"),
         }
     }
+}
+
+/// Returns `None` if the reading is older than this machine's clock.
+fn node_reading(state: &v1::EngineState, asked_at: Instant) -> Option<NodeReading> {
+    let rank_load = |gauges: &v1::RankGauges| RankLoad {
+        rank: gauges.rank,
+        reading: EngineReading {
+            running: gauges.running,
+            waiting: gauges.waiting,
+            kv_usage: gauges.kv_usage,
+        },
+    };
+    let metrics = state.readable.then(|| EngineMetrics {
+        waiting: state.waiting,
+        running: state.running,
+        load: state.ranks.iter().map(rank_load).collect(),
+        is_asleep: state.asleep,
+        progress: state.progress,
+        ..EngineMetrics::default()
+    });
+    Some(NodeReading {
+        id: state.reading_id,
+        taken_at: asked_at.checked_sub(Duration::from_millis(state.age_ms))?,
+        metrics,
+    })
 }
 
 fn judge_probe(status: StatusCode, body: &[u8]) -> Probe {

@@ -17,6 +17,8 @@ pub(crate) struct LiveState {
     pub(super) health: Mutex<Health>,
     /// Notified each time that a probe shows the engine to hang.
     pub(super) hangs: Notify,
+    /// Notified when the node can no longer read the metrics.
+    pub(super) node_failed: Notify,
     /// Spaces the scrapes of an engine whose page is costly.
     pub(super) read_meter: Arc<ReadMeter>,
     /// Held during a scrape, and during a probe.
@@ -34,8 +36,6 @@ pub(crate) struct LiveState {
 struct Load {
     /// The requests that this process has sent.
     requests: BTreeMap<u64, OwnRequest>,
-    /// From the engine's metrics.
-    waiting: u64,
     last_chosen: Option<Instant>,
 }
 
@@ -87,7 +87,9 @@ impl LiveState {
 
     /// Returns the number of waiting requests in the engine's metrics.
     pub(crate) fn waiting_requests(&self) -> u64 {
-        self.load.lock().waiting
+        let health = self.health.lock();
+        let waiting = health.metrics().and_then(|metrics| metrics.waiting);
+        waiting.unwrap_or(0)
     }
 
     pub(super) fn last_chosen(&self) -> Option<Instant> {
@@ -128,10 +130,6 @@ impl LiveState {
 
     pub(crate) fn record_unreachable(&self) {
         self.health.lock().record_unreachable();
-    }
-
-    pub(super) fn set_waiting_requests(&self, waiting: u64) {
-        self.load.lock().waiting = waiting;
     }
 
     /// Lets `elapsed` pass, and checks for a stall.

@@ -10,12 +10,15 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::Cluster;
 use super::messages::{MemberRequest, NodeResponse};
+use crate::node::AgedReading;
 use crate::schedule::{ModelKey, ModelScheduler, SchedulerCall, SchedulerReply};
 
 /// Time limit of a forwarded call, besides its wait. With the longest wait, it is below a client's 500 ms.
 const FORWARD_TIMEOUT: Duration = Duration::from_millis(200);
 /// Time limit of a report to all nodes, of which one is probably gone.
 const BROADCAST_TIMEOUT: Duration = Duration::from_millis(50);
+/// Time limit of a call for readings. A later reply would be of little use, because each page is read once a second.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The node that schedules a model, as far as this node knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -51,6 +54,37 @@ pub(crate) fn scheduled_here(cluster: &Cluster) -> Vec<Arc<ModelScheduler>> {
         )
     });
     models
+}
+
+/// Returns the node that schedules a model; `None` if that is this one, or is not known.
+pub(crate) fn other_scheduling_node(cluster: &Cluster, key: &ModelKey) -> Option<NodeId> {
+    match scheduling_node(cluster, key) {
+        SchedulingNode::Other(node) => Some(node),
+        SchedulingNode::This | SchedulingNode::Unknown => None,
+    }
+}
+
+/// Returns the readings of engines that a node has taken after the one with `last_id`; none if it does not reply.
+pub(crate) async fn fetch_readings(
+    cluster: &Cluster,
+    node: NodeId,
+    last_id: Option<u64>,
+) -> Vec<AgedReading> {
+    let directory = cluster.directory();
+    let Some(known) = directory.get(node) else {
+        return Vec::new();
+    };
+    let request = MemberRequest::Readings { last_id };
+    let reply = cluster
+        .call_member(&known.address.peer, request, FETCH_TIMEOUT)
+        .await;
+    let error = match reply {
+        Ok(NodeResponse::Readings(readings)) => return readings,
+        Ok(other) => other.into_reason(),
+        Err(error) => error,
+    };
+    tracing::debug!(%node, error, "readings of engines not fetched; retrying");
+    Vec::new()
 }
 
 /// Returns the reply of the model's scheduler, and its node unless that is this one. Another node gets at most

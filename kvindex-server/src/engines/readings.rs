@@ -176,7 +176,10 @@ impl MetricsReader {
                 PageOutcome::OverLimit(_) => MAX_READ_INTERVAL.min(interval * 2),
                 _ => READ_INTERVAL,
             };
-            let reading = self.node.readings().store_own(page, &source.worker, outcome);
+            let reading = self
+                .node
+                .readings()
+                .store_own(page, &source.worker, outcome);
             self.apply(&reading);
             sleep_until(began + interval).await;
         }

@@ -16,5 +16,5 @@ pub(crate) use definition::raw_worker;
 pub(crate) use descriptions::DescriptionCache;
 pub(crate) use events::publication;
 pub(crate) use query::{MAX_ITEMS, ValidatedQuery};
-pub(super) use schedule::{MAX_REPORTS, MatchedFleet, ValidatedSchedule, report};
 pub(crate) use readings::engine_state;
+pub(super) use schedule::{MAX_REPORTS, MatchedFleet, ValidatedSchedule, report};
