@@ -54,9 +54,6 @@ struct PickerServeArgs {
     /// Further addresses in each pick; only for gateways that accept a list, such as Istio
     #[arg(long, value_name = "N", default_value_t = 0)]
     fallbacks: usize,
-    /// InferenceObjective whose requests get 429 while all engines are busy; repeatable
-    #[arg(long, value_name = "NAME")]
-    sheddable: Vec<String>,
     /// Support the headers of the Gateway API's conformance tests, which let clients choose engines
     #[arg(long)]
     test_headers: bool,
@@ -99,7 +96,6 @@ async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
         pool: args.inference_pool,
         tls,
         fallbacks: args.fallbacks,
-        sheddable: args.sheddable,
         test_headers: args.test_headers,
         drain_delay: args.drain_delay,
         gateway: args.gateway.options(),

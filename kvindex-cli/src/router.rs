@@ -6,9 +6,10 @@ use kvindex_client::{Client, v1};
 use kvindex_demo::engine::{Engine, EngineOptions, EventEndpoints};
 use kvindex_demo::testbed;
 use kvindex_engines::EngineAddress;
-use kvindex_gateway::{GatewayOptions, IDLE_TIMEOUT, Policy, Router, RouterOptions};
+use kvindex_gateway::{GatewayOptions, IDLE_TIMEOUT, Policy, QueueOptions, Router, RouterOptions};
 use kvindex_net::HostPort;
 use kvindex_server::config::{LogConfig, LogFormat};
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -28,12 +29,22 @@ const MAX_ANSWER_MS: u64 = IDLE_TIMEOUT.as_millis() as u64;
 /// Flags that picker and router share.
 #[derive(Debug, Args)]
 pub(crate) struct GatewayArgs {
-    /// How engines are chosen: cost, random, or length_buckets for prefill-decode groups
+    /// How engines are chosen: cost, random, round_robin, or length_buckets for prefill-decode groups
     #[arg(long, value_name = "NAME", default_value = "cost")]
     policy: Policy,
-    /// Time for which a long prompt may wait for a free engine; 0 turns holding off
+    /// Time for which a request may wait in the queue for a free engine; a stream waits at most 25s; with 0 none waits
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = units::duration::<0, 300_000>)]
-    hold_timeout: Duration,
+    queue_timeout: Duration,
+    /// Priority of the requests whose header x-gateway-inference-objective has this name; repeatable. Higher goes
+    /// first, and other requests have 0. With a negative one, a request gets 429 if it would have to wait long
+    #[arg(long, value_name = "NAME=PRIORITY", value_parser = parse_objective)]
+    objective: Vec<Objective>,
+    /// Short for --objective NAME=-1; repeatable
+    #[arg(long, value_name = "NAME")]
+    sheddable: Vec<String>,
+    /// Let the field `priority` of a request also pass the requests of other flows; only for clients that you trust
+    #[arg(long)]
+    trust_body_priority: bool,
     /// Send even short prompts through a prefill engine, for decode engines or proxies that need one
     #[arg(long)]
     always_split: bool,
@@ -60,7 +71,41 @@ pub(crate) struct GatewayArgs {
     server: ServerArgs,
 }
 
+/// The priority of `--sheddable`: the highest one that is sheddable.
+const SHEDDABLE_PRIORITY: i32 = -1;
+
+/// A value of `--objective`.
+#[derive(Debug, Clone)]
+struct Objective {
+    name: String,
+    priority: i32,
+}
+
+fn parse_objective(text: &str) -> Result<Objective, String> {
+    let expected = || "must be a name and a whole number, such as chat=10 or batch=-1".to_owned();
+    let (name, priority) = text.rsplit_once('=').ok_or_else(expected)?;
+    if name.is_empty() {
+        return Err(expected());
+    }
+    Ok(Objective {
+        name: name.to_owned(),
+        priority: priority.parse().map_err(|_| expected())?,
+    })
+}
+
 impl GatewayArgs {
+    fn objectives(&self) -> BTreeMap<String, i32> {
+        let mut priorities = BTreeMap::new();
+        for objective in &self.objective {
+            priorities.insert(objective.name.clone(), objective.priority);
+        }
+        for name in &self.sheddable {
+            let priority = priorities.entry(name.clone()).or_insert(SHEDDABLE_PRIORITY);
+            *priority = SHEDDABLE_PRIORITY.min(*priority);
+        }
+        priorities
+    }
+
     pub(crate) fn options(&self) -> GatewayOptions {
         GatewayOptions {
             tokenize_timeout: self.tokenize_timeout,
@@ -68,7 +113,11 @@ impl GatewayArgs {
             explain_headers: self.explain_headers,
             max_held_bytes: self.max_held,
             policy: self.policy,
-            max_hold: self.hold_timeout,
+            queue: QueueOptions {
+                timeout: self.queue_timeout,
+                objectives: self.objectives(),
+                trusts_body_priority: self.trust_body_priority,
+            },
             always_split: self.always_split,
         }
     }
@@ -135,6 +184,10 @@ struct RouterServeArgs {
     /// Maximum time until the first byte of an engine's answer; after it, one other engine is tried
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = units::duration::<1000, MAX_ANSWER_MS>)]
     answer_timeout: Duration,
+    /// Believe the headers x-gateway-inference-objective and x-gateway-inference-fairness-id; only behind a gateway that
+    /// sets them. Without it, a client can only lower its priority, and its flow is its credential
+    #[arg(long)]
+    trust_gateway_headers: bool,
     /// Maximum time to finish open responses after SIGTERM or Ctrl-C; a second signal stops the router immediately
     #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = units::wait)]
     drain: Duration,
@@ -218,6 +271,17 @@ impl ShutdownSignals {
 }
 
 async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
+    let raises_priority = args
+        .gateway
+        .objectives()
+        .values()
+        .any(|priority| *priority > 0);
+    if raises_priority && !args.trust_gateway_headers {
+        return Err(failure::usage(
+            "--objective: any client could claim a positive priority; put a gateway in front that sets the header, \
+             and add --trust-gateway-headers",
+        ));
+    }
     let _logs = args.gateway.start_logging("kvindex-router", format)?;
     let mut signals = ShutdownSignals::listen()?;
     let client = args.gateway.connect()?;
@@ -235,6 +299,7 @@ async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
     let options = RouterOptions {
         proxy: args.proxy,
         answer_timeout: args.answer_timeout,
+        trusts_gateway_headers: args.trust_gateway_headers,
         gateway: args.gateway.options(),
     };
     let (end, ended) = tokio::sync::oneshot::channel::<()>();
@@ -319,5 +384,21 @@ mod tests {
             format!("{options:?}"),
             format!("{:?}", GatewayOptions::default())
         );
+    }
+
+    #[test]
+    fn sheddable_objective_has_a_negative_priority() {
+        let flags =
+            "gateway --objective chat=10 --objective night=-5 --sheddable night --sheddable batch";
+        let command = GatewayArgs::augment_args(clap::Command::new("gateway"));
+        let matches = command.get_matches_from(flags.split(' '));
+        let options = GatewayArgs::from_arg_matches(&matches).unwrap().options();
+        assert_eq!(
+            format!("{:?}", options.queue.objectives),
+            r#"{"batch": -1, "chat": 10, "night": -5}"#
+        );
+        for invalid in ["chat", "=1", "chat=high"] {
+            assert!(parse_objective(invalid).is_err(), "{invalid}");
+        }
     }
 }

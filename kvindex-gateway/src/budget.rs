@@ -15,6 +15,8 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::time::Instant;
 
+use crate::refusal::RefusalReason;
+
 /// Default size of the budget for connections and requests: four bodies of the maximum size.
 pub const MAX_HELD_BYTES: usize = 256 << 20;
 /// Time for a client to send a whole request, or to read the next piece of a response.
@@ -52,21 +54,12 @@ pub(crate) enum LeaseEnd {
 }
 
 impl LeaseEnd {
-    /// Returns the HTTP status for the client.
-    pub(crate) fn status(self) -> u16 {
+    /// Returns the reason for the client, logs and metrics.
+    pub(crate) fn reason(self) -> RefusalReason {
         match self {
-            Self::Evicted => 429,
-            Self::SlowClient => 408,
-            Self::Idle => 504,
-        }
-    }
-
-    /// Returns one word for logs, headers and metrics.
-    pub(crate) fn reason(self) -> &'static str {
-        match self {
-            Self::Evicted => "memory_full",
-            Self::SlowClient => "slow_client",
-            Self::Idle => "idle",
+            Self::Evicted => RefusalReason::MemoryFull,
+            Self::SlowClient => RefusalReason::SlowClient,
+            Self::Idle => RefusalReason::Idle,
         }
     }
 

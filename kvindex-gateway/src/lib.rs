@@ -28,6 +28,6 @@ mod tests;
 
 pub use budget::{IDLE_TIMEOUT, MAX_HELD_BYTES};
 pub use fleet::{Backend, Fleet};
-pub use kvindex_scheduler::{DEFAULT_MAX_HOLD, Policy};
-pub use pipeline::{GatewayOptions, TOKENIZE_TIMEOUT};
+pub use kvindex_scheduler::Policy;
+pub use pipeline::{GatewayOptions, QueueOptions, TOKENIZE_TIMEOUT};
 pub use router::{Router, RouterOptions};

@@ -1,9 +1,11 @@
 //! The error responses that the gateway sends by itself.
 
 use axum::Json;
-use axum::http::StatusCode;
+use axum::http::{StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use kvindex_engines::{Api, UnknownModel};
 use serde_json::{Value, json};
+use std::time::Duration;
 
 use crate::budget::LeaseEnd;
 
@@ -13,53 +15,139 @@ pub(crate) const MAX_BODY: usize = 64 << 20;
 /// An error response for the client. Its text names no engine.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Refusal {
-    pub(crate) status: u16,
-    /// One word, for a header and a metric.
-    pub(crate) reason: &'static str,
-    pub(crate) message: String,
+    pub(crate) reason: RefusalReason,
+    message: String,
+    /// When a new attempt may succeed; zero if that is unknown.
+    retry_after: Duration,
+    /// The API whose format the body has; `None` for OpenAI's.
+    api: Option<Api>,
+}
+
+/// Why the gateway answers a request by itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum RefusalReason {
+    InvalidBody,
+    UnknownModel,
+    OtherRoute,
+    SlowClient,
+    BodyTooLarge,
+    CompressedBody,
+    /// The request is sheddable, and would have to wait long.
+    Saturated,
+    MemoryFull,
+    HeadersTooLarge,
+    GatewayMessage,
+    GatewayMode,
+    Upgrade,
+    NoEndpoints,
+    EmptySubset,
+    EngineFailed,
+    Idle,
+}
+
+impl RefusalReason {
+    /// Returns one word for logs, headers and metrics.
+    pub(crate) fn name(self) -> &'static str {
+        self.into()
+    }
+
+    fn status(self) -> StatusCode {
+        match self {
+            Self::InvalidBody => StatusCode::BAD_REQUEST,
+            Self::UnknownModel | Self::OtherRoute => StatusCode::NOT_FOUND,
+            Self::SlowClient => StatusCode::REQUEST_TIMEOUT,
+            Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            Self::CompressedBody => StatusCode::UNSUPPORTED_MEDIA_TYPE,
+            Self::Saturated | Self::MemoryFull => StatusCode::TOO_MANY_REQUESTS,
+            Self::HeadersTooLarge => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
+            Self::GatewayMessage | Self::GatewayMode => StatusCode::INTERNAL_SERVER_ERROR,
+            Self::Upgrade => StatusCode::NOT_IMPLEMENTED,
+            Self::NoEndpoints | Self::EmptySubset | Self::EngineFailed => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            Self::Idle => StatusCode::GATEWAY_TIMEOUT,
+        }
+    }
 }
 
 impl Refusal {
-    pub(crate) fn new(status: u16, reason: &'static str, message: impl Into<String>) -> Self {
+    pub(crate) fn new(reason: RefusalReason, message: impl Into<String>) -> Self {
         Self {
-            status,
             reason,
             message: message.into(),
+            retry_after: Duration::ZERO,
+            api: None,
         }
     }
 
     pub(crate) fn body_too_large() -> Self {
-        Self::new(
-            413,
-            "body_too_large",
-            format!("the body exceeds the limit of {MAX_BODY} bytes"),
-        )
+        let message = format!("the body exceeds the limit of {MAX_BODY} bytes");
+        Self::new(RefusalReason::BodyTooLarge, message)
     }
 
     pub(crate) fn no_endpoints(message: impl Into<String>) -> Self {
-        Self::new(503, "no_endpoints", message)
+        Self::new(RefusalReason::NoEndpoints, message)
     }
 
-    /// Returns the body, in OpenAI's format.
+    pub(crate) fn nothing_decodes() -> Self {
+        Self::no_endpoints("none of the engines for this request can decode")
+    }
+
+    /// Returns the refusal of a sheddable request.
+    pub(crate) fn saturated(retry_after: Duration, api: Option<Api>) -> Self {
+        let message = "all engines are busy, and this request has a low priority; retry later";
+        Self {
+            retry_after,
+            api,
+            ..Self::new(RefusalReason::Saturated, message)
+        }
+    }
+
+    pub(crate) fn status(&self) -> u16 {
+        self.reason.status().as_u16()
+    }
+
+    /// Returns the value of `retry-after` in seconds, if a later attempt may succeed.
+    pub(crate) fn retry_after_seconds(&self) -> Option<u64> {
+        let seconds = self.retry_after.as_secs_f64().ceil() as u64;
+        matches!(self.status(), 429 | 503).then_some(seconds.max(1))
+    }
+
+    /// Returns the body, in the format of OpenAI or of Anthropic.
     pub(crate) fn body(&self) -> Value {
-        let kind = if self.status < 500 {
-            "invalid_request_error"
-        } else {
-            "server_error"
+        let kind = match self.status() {
+            429 => "rate_limit_error",
+            ..500 => "invalid_request_error",
+            _ => "server_error",
         };
-        json!({"error": {"message": self.message, "type": kind, "code": self.status}})
+        if self.api == Some(Api::Messages) {
+            return json!({"type": "error", "error": {"type": kind, "message": self.message}});
+        }
+        json!({"error": {"message": self.message, "type": kind, "code": self.status()}})
     }
 }
 
 impl From<LeaseEnd> for Refusal {
     fn from(end: LeaseEnd) -> Self {
-        Self::new(end.status(), end.reason(), end.message())
+        Self::new(end.reason(), end.message())
+    }
+}
+
+impl From<UnknownModel> for Refusal {
+    fn from(error: UnknownModel) -> Self {
+        Self::new(RefusalReason::UnknownModel, error.to_string())
     }
 }
 
 impl IntoResponse for Refusal {
     fn into_response(self) -> Response {
-        let status = StatusCode::from_u16(self.status).unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
-        (status, Json(self.body())).into_response()
+        let mut response = (self.reason.status(), Json(self.body())).into_response();
+        if let Some(seconds) = self.retry_after_seconds() {
+            response
+                .headers_mut()
+                .insert(header::RETRY_AFTER, seconds.into());
+        }
+        response
     }
 }

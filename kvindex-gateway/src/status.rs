@@ -13,12 +13,13 @@ use prometheus_client::registry::Registry;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use strum::VariantArray;
 
 use crate::budget::Budget;
 use crate::fleet::{Backend, Condition};
 use crate::headers::HeaderList;
-use crate::pipeline::{ClientRequest, Outcome, Pipeline, PreparedPrompt, Route};
-use crate::refusal::Refusal;
+use crate::pipeline::{BlindReason, ClientRequest, Outcome, Pipeline, PreparedPrompt, Route};
+use crate::refusal::{Refusal, RefusalReason};
 use crate::server::Server;
 
 /// Number of picks on the page.
@@ -29,13 +30,25 @@ const ADMIN_BYTES: usize = 16 << 20;
 pub(crate) type CountsByLabel = Family<[(&'static str, &'static str); 1], Counter>;
 type CountsByOutcome = Family<[(&'static str, &'static str); 2], Counter>;
 
+/// The engine that has sent a response.
+#[derive(Debug, Clone, Copy, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum ServedBy {
+    Pick,
+    Fallback,
+    /// An engine that the picker has not named.
+    Other,
+    /// The gateway has not told.
+    Unreported,
+}
+
 /// One pick, as seen from the engine that computes the prompt. Lengths are in tokens.
 #[derive(Debug)]
 pub(crate) struct PickRecord {
     at: Instant,
-    /// Without the time for which the request was held.
+    /// Without the time in the queue.
     took: Duration,
-    held: Duration,
+    waited: Duration,
     endpoint: String,
     worker: String,
     decode: Option<String>,
@@ -51,8 +64,8 @@ impl PickRecord {
     pub(crate) fn new(request: &ClientRequest, prompt: &PreparedPrompt, route: &Route) -> Self {
         Self {
             at: Instant::now(),
-            took: request.arrived.elapsed().saturating_sub(route.held),
-            held: route.held,
+            took: request.arrived.elapsed().saturating_sub(route.waited),
+            waited: route.waited,
             endpoint: route.prefill.engine.address.authority.clone(),
             worker: route.prefill.engine.worker.clone(),
             decode: route
@@ -86,7 +99,7 @@ impl PickRecord {
             ("x-kvindex-prompt-tokens", self.tokens.to_string()),
             ("x-kvindex-matched-tokens", self.matched.to_string()),
             ("x-kvindex-queued-tokens", self.queued.to_string()),
-            ("x-kvindex-held-ms", self.held.as_millis().to_string()),
+            ("x-kvindex-waited-ms", self.waited.as_millis().to_string()),
         ];
         headers.retain(|(_, value)| !value.is_empty());
         headers
@@ -103,7 +116,7 @@ impl PickRecord {
             best_match,
             queued,
             took,
-            held,
+            waited,
             ..
         } = *self;
         let why = outcome.reason();
@@ -119,7 +132,7 @@ impl PickRecord {
             best_match,
             queued,
             ?took,
-            ?held,
+            ?waited,
             request_id,
             "picked"
         );
@@ -141,7 +154,7 @@ impl PickRecord {
             self.best_match.to_string(),
             self.queued.to_string(),
             format!("{:.1?}", self.took),
-            format!("{:.1?}", self.held),
+            format!("{:.1?}", self.waited),
         ]
     }
 }
@@ -159,6 +172,7 @@ pub(crate) struct GatewayStatus {
     refused: CountsByLabel,
     served: CountsByLabel,
     reports: Counter,
+    skipped_queue: Counter,
     duration: Histogram,
     pub(crate) open_streams: Gauge,
     last_picks: Mutex<VecDeque<PickRecord>>,
@@ -176,15 +190,22 @@ impl GatewayStatus {
             refused: Family::default(),
             served: Family::default(),
             reports: Counter::default(),
+            skipped_queue: Counter::default(),
             duration: Histogram::new(exponential_buckets(0.000_125, 2.0, 15)),
             open_streams: Gauge::default(),
             last_picks: Mutex::default(),
         };
         // Alerts on an increase need these series from the start.
-        for reason in Outcome::BLIND_REASONS {
-            status.blind.get_or_create(&[("reason", reason)]).inc_by(0);
+        for reason in BlindReason::VARIANTS {
+            status
+                .blind
+                .get_or_create(&[("reason", reason.into())])
+                .inc_by(0);
         }
-        status.served.get_or_create(&[("by", "other")]).inc_by(0);
+        status
+            .served
+            .get_or_create(&[("by", ServedBy::Other.into())])
+            .inc_by(0);
         for counts in [&status.requests, &status.prompt_tokens] {
             counts.get_or_create(&labels(Outcome::Matched)).inc_by(0);
         }
@@ -199,7 +220,7 @@ impl GatewayStatus {
             .inc_by(pick.tokens);
         self.picks.get_or_create(&[("reason", pick.reason)]).inc();
         match pick.outcome {
-            Outcome::Blind(reason) => self.blind.get_or_create(&[("reason", reason)]).inc(),
+            Outcome::Blind(reason) => self.blind.get_or_create(&[("reason", reason.into())]).inc(),
             _ => self.matched_tokens.inc_by(pick.matched),
         };
         self.duration.observe(pick.took.as_secs_f64());
@@ -209,21 +230,31 @@ impl GatewayStatus {
     }
 
     pub(crate) fn record_refusal(&self, refusal: &Refusal) {
-        tracing::info!(status = refusal.status, reason = refusal.reason, "refused");
+        tracing::info!(
+            status = refusal.status(),
+            reason = refusal.reason.name(),
+            "refused"
+        );
         self.count_refusal(refusal.reason);
     }
 
-    pub(crate) fn count_refusal(&self, reason: &'static str) {
-        self.refused.get_or_create(&[("reason", reason)]).inc();
+    pub(crate) fn count_refusal(&self, reason: RefusalReason) {
+        self.refused
+            .get_or_create(&[("reason", reason.name())])
+            .inc();
     }
 
     pub(crate) fn count_report(&self) {
         self.reports.inc();
     }
 
-    /// Counts a response of the `pick`, a `fallback`, an `other` or an `unreported` engine. Returns the new count.
-    pub(crate) fn count_served(&self, by: &'static str) -> u64 {
-        self.served.get_or_create(&[("by", by)]).inc() + 1
+    pub(crate) fn count_skipped_queue(&self) {
+        self.skipped_queue.inc();
+    }
+
+    /// Counts a response. Returns the new count.
+    pub(crate) fn count_served(&self, by: ServedBy) -> u64 {
+        self.served.get_or_create(&[("by", by.into())]).inc() + 1
     }
 
     fn registry(&self) -> Registry {
@@ -273,10 +304,15 @@ impl GatewayStatus {
                 "Requests that asked the engine to report its cache hit",
                 &self.reports,
             ),
+            (
+                "skipped_queue",
+                "Requests that could not wait in the queue, because half of --max-held was in use",
+                &self.skipped_queue,
+            ),
         ] {
             registry.register(name, help, count.clone());
         }
-        let help = "Time from the complete request to its pick, without holding";
+        let help = "Time from the complete request to its pick, without the time in the queue";
         registry.register("pick_duration_seconds", help, self.duration.clone());
         if self.front == "picker" {
             registry.register(
@@ -418,7 +454,7 @@ async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {
             "best match",
             "queued tokens",
             "took",
-            "held",
+            "waited",
         ],
         pipeline
             .status

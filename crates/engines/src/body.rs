@@ -13,7 +13,7 @@ pub const TRANSFER: &str = "kv_transfer_params";
 const EXTRA_ARGS: &str = "vllm_xargs";
 const REPORT_MODE: &str = "kv_cache_report_mode";
 /// The same options in vLLM's generate call: a field of the sampling parameters.
-const SAMPLING: &str = "sampling_params";
+pub(crate) const SAMPLING: &str = "sampling_params";
 const SAMPLING_EXTRA_ARGS: &str = "extra_args";
 /// SGLang's field for the data-parallel rank.
 const ROUTED_RANK: &str = "routed_dp_rank";

@@ -24,6 +24,7 @@
 mod api;
 mod body;
 mod client;
+mod demand;
 mod describe;
 mod event_sources;
 mod json;
@@ -43,6 +44,7 @@ pub mod workers;
 pub use api::Api;
 pub use body::{MAX_MODEL_BYTES, RequestBody, TRANSFER};
 pub use client::{EngineAddress, EngineCall, EngineClient, EngineError};
+pub use demand::{Demand, VLLM_PRIORITY_HEADER};
 pub use describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList};
 pub use event_sources::{EventSocket, EventSource};
 pub use load::{PageLoad, RankLoad, ScheduledRank};

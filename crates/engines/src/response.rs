@@ -156,6 +156,17 @@ impl ResponseReader {
         Some(id.into())
     }
 
+    /// Returns the number of generated tokens by the engine's own count, if a complete response has it.
+    #[must_use]
+    pub fn output_tokens(&self) -> Option<u64> {
+        if !self.usage()?.is_final {
+            return None;
+        }
+        let tail = String::from_utf8_lossy(&self.tail);
+        number_after(&tail, r#""completion_tokens":"#)
+            .or_else(|| number_after(&tail, r#""output_tokens":"#))
+    }
+
     /// Returns `None` if the engine has not served a prompt: a stream may have only an error, and a client may leave
     /// before the first token.
     #[must_use]

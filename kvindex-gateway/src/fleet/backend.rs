@@ -7,7 +7,7 @@ use kvindex_client::v1;
 use kvindex_core::EngineKind;
 use kvindex_engines::{EngineAddress, EngineModel, ServedModels};
 use kvindex_kubernetes::PoolPod;
-use kvindex_scheduler::{EngineId, Role};
+use kvindex_scheduler::Role;
 use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::address::AddressTable;
 use super::state::LiveState;
 
 /// An engine that can serve requests: one HTTP address.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, PartialEq)]
 pub struct Backend {
     /// The id of the engine's worker, or of the first of them; empty if the index does not know the engine.
     pub worker: String,
@@ -51,21 +51,14 @@ pub(crate) struct EngineRank {
     pub(crate) accepts_reports: bool,
 }
 
-/// What a scheduler chooses: one rank of an engine.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct RankRef<'a> {
-    pub(crate) engine: &'a Arc<Backend>,
+/// How schedulers and the engine know a rank.
+#[derive(Debug)]
+pub(crate) struct RankName {
     /// The rank's worker, or the address of an engine that the index does not know.
-    pub(crate) name: &'a str,
+    pub(crate) name: String,
     pub(crate) dp_rank: u32,
     /// The value of the rank header; `None` if the engine has one rank.
     pub(crate) header: Option<u32>,
-}
-
-impl RankRef<'_> {
-    pub(crate) fn id(&self) -> EngineId {
-        EngineId::new(self.name, self.dp_rank)
-    }
 }
 
 impl Backend {
@@ -116,26 +109,23 @@ impl Backend {
     }
 
     /// Returns its ranks. An engine without known ranks counts as one.
-    pub(crate) fn rank_refs(self: &Arc<Self>) -> impl Iterator<Item = RankRef<'_>> {
+    pub(super) fn rank_names(&self) -> impl Iterator<Item = RankName> {
         let name = if self.worker.is_empty() {
             &self.address.authority
         } else {
             &self.worker
         };
-        let whole = self.ranks.is_empty().then_some(RankRef {
-            engine: self,
-            name,
+        let whole = self.ranks.is_empty().then(|| RankName {
+            name: name.clone(),
             dp_rank: 0,
             header: None,
         });
-        whole
-            .into_iter()
-            .chain(self.ranks.iter().map(|rank| RankRef {
-                engine: self,
-                name: &rank.worker,
-                dp_rank: rank.dp_rank,
-                header: self.has_ranks().then_some(rank.header),
-            }))
+        let known = self.ranks.iter().map(|rank| RankName {
+            name: rank.worker.clone(),
+            dp_rank: rank.dp_rank,
+            header: self.has_ranks().then_some(rank.header),
+        });
+        whole.into_iter().chain(known)
     }
 
     /// Returns `drained`, or the name of the engine's condition.

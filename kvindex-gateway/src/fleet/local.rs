@@ -1,17 +1,31 @@
 //! This replica's own scheduler. It knows the requests of this replica and the engines' metrics, and chooses when no node
-//! does. It has no matches, so it never holds a request.
+//! does. No request waits in its queue, but it refuses sheddable ones.
 
 use kvindex_scheduler::{
-    Assignment, Candidate, Ending, EngineId, NoEngine, Placement, Request, RequestId, Scheduler,
+    Decision, Ending, EngineId, EngineReading, NoEngine, Offer, Placement, Request, RequestId,
+    Scheduler,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
+use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use super::Backend;
 
 #[derive(Debug)]
 pub(crate) struct LocalScheduler {
     scheduler: Mutex<Scheduler>,
+    /// The scheduler's number for each rank of the fleet. Locked before `scheduler`.
+    ids: Mutex<HashMap<RankKey, EngineId>>,
     started: Instant,
+}
+
+/// Identifies a rank from one list of the fleet to the next.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct RankKey {
+    address: String,
+    name: String,
+    dp_rank: u32,
 }
 
 /// A request in the local scheduler. Ends when dropped.
@@ -22,16 +36,53 @@ pub(crate) struct LocalReservation {
     pub(crate) ending: Ending,
 }
 
+fn keys_of(engine: &Backend) -> impl Iterator<Item = RankKey> {
+    engine.rank_names().map(|rank| RankKey {
+        address: engine.address.authority.clone(),
+        name: rank.name,
+        dp_rank: rank.dp_rank,
+    })
+}
+
 impl LocalScheduler {
     pub(super) fn new() -> Arc<Self> {
         Arc::new(Self {
             scheduler: Mutex::default(),
+            ids: Mutex::default(),
             started: Instant::now(),
         })
     }
 
-    fn lock(&self) -> (MutexGuard<'_, Scheduler>, f64) {
-        (self.scheduler.lock(), self.started.elapsed().as_secs_f64())
+    /// Calls `call` with the time. The clock is read under the lock, so that the scheduler's time never goes back.
+    fn with_scheduler<T>(&self, call: impl FnOnce(&mut Scheduler, Duration) -> T) -> T {
+        let mut scheduler = self.scheduler.lock();
+        call(&mut scheduler, self.started.elapsed())
+    }
+
+    /// Makes these the scheduler's engines. Returns the numbers of each engine's ranks; a known rank keeps its number.
+    pub(super) fn set_engines(&self, engines: &[Arc<Backend>]) -> Vec<Vec<EngineId>> {
+        let mut ids = self.ids.lock();
+        let mut former = std::mem::take(&mut *ids);
+        self.with_scheduler(|scheduler, now| {
+            let mut id_of = |key: RankKey| {
+                let known = former.remove(&key);
+                *ids.entry(key)
+                    .or_insert_with(|| known.unwrap_or_else(|| scheduler.add_engine(now)))
+            };
+            let numbered = engines
+                .iter()
+                .map(|engine| Vec::from_iter(keys_of(engine).map(&mut id_of)));
+            let numbered = Vec::from_iter(numbered);
+            for gone in former.into_values() {
+                scheduler.remove_engine(now, gone);
+            }
+            numbered
+        })
+    }
+
+    fn ids_of(&self, engine: &Backend) -> Vec<EngineId> {
+        let ids = self.ids.lock();
+        Vec::from_iter(keys_of(engine).filter_map(|key| ids.get(&key).copied()))
     }
 
     /// Returns a reservation that has no engine yet.
@@ -43,48 +94,65 @@ impl LocalScheduler {
         }
     }
 
-    pub(super) fn record_metrics(&self, ranks: &[EngineId], waiting: u64, running: u64) {
-        let (mut scheduler, now) = self.lock();
-        scheduler.record_metrics(now, ranks, waiting, running);
+    /// Records the load that an engine has published for all its ranks.
+    pub(super) fn record_reading(&self, engine: &Backend, reading: EngineReading) {
+        let ranks = self.ids_of(engine);
+        self.with_scheduler(|scheduler, now| scheduler.record_reading(now, &ranks, reading));
+    }
+
+    /// Sets the capacity of the KV cache of each of an engine's ranks.
+    pub(super) fn set_cache_tokens(&self, engine: &Backend, tokens: Option<u64>) {
+        for rank in self.ids_of(engine) {
+            self.scheduler.lock().set_cache_tokens(rank, tokens);
+        }
+    }
+
+    /// Forgets what was learnt about an engine.
+    pub(super) fn record_restart(&self, engine: &Backend) {
+        for rank in self.ids_of(engine) {
+            self.with_scheduler(|scheduler, now| scheduler.record_restart(now, rank));
+        }
     }
 
     pub(super) fn tick(&self) {
-        let (mut scheduler, now) = self.lock();
-        scheduler.tick(now);
+        self.with_scheduler(Scheduler::tick);
     }
 }
 
 impl LocalReservation {
-    /// Chooses the engines. `request` must not allow holding.
-    pub(crate) fn choose(
-        &self,
-        request: Request,
-        candidates: Vec<Candidate>,
-    ) -> Result<Assignment, NoEngine> {
-        let (mut scheduler, now) = self.local.lock();
-        scheduler.submit(now, self.id, request, candidates)?;
-        scheduler
-            .dispatch(now)
-            .pop()
-            .map(|(_, assignment)| assignment)
-            .ok_or(NoEngine)
+    /// Chooses the engines at once, or refuses a sheddable request.
+    pub(crate) fn choose(&self, request: Request, offer: Offer) -> Result<Decision, NoEngine> {
+        let request = Request {
+            queue_timeout: Duration::ZERO,
+            ..request
+        };
+        let submit =
+            |scheduler: &mut Scheduler, now| scheduler.submit(now, self.id, request, offer);
+        self.local.with_scheduler(submit)?.ok_or(NoEngine)
     }
 
     /// Records the engines that a node or a gateway has chosen. `request` is ignored if it had engines before.
     pub(crate) fn place(&self, request: Request, placement: Placement) {
-        let (mut scheduler, now) = self.local.lock();
-        scheduler.announce(now, self.id, request, placement);
+        self.local
+            .with_scheduler(|scheduler, now| scheduler.announce(now, self.id, request, placement));
     }
 
     pub(crate) fn end_prefill(&self) {
-        let (mut scheduler, now) = self.local.lock();
-        scheduler.end_prefill(now, self.id);
+        self.local
+            .with_scheduler(|scheduler, now| scheduler.end_prefill(now, self.id));
+    }
+
+    /// Records the tokens that the request has generated so far.
+    pub(crate) fn record_output(&self, tokens: u64) {
+        let tokens = u32::try_from(tokens).unwrap_or(u32::MAX);
+        self.local
+            .with_scheduler(|scheduler, now| scheduler.record_output(now, self.id, tokens));
     }
 }
 
 impl Drop for LocalReservation {
     fn drop(&mut self) {
-        let (mut scheduler, now) = self.local.lock();
-        scheduler.finish(now, self.id, self.ending);
+        self.local
+            .with_scheduler(|scheduler, now| scheduler.finish(now, self.id, self.ending));
     }
 }

@@ -6,6 +6,7 @@ mod backend;
 mod health;
 mod local;
 mod monitor;
+mod snapshot;
 mod state;
 mod workers;
 
@@ -24,9 +25,9 @@ use crate::status::CountsByLabel;
 pub(crate) use address::AddressForm;
 use address::AddressTable;
 pub use backend::Backend;
-pub(crate) use backend::RankRef;
 pub(crate) use health::{Condition, OpenRequest, ResponseForm};
 pub(crate) use local::{LocalReservation, LocalScheduler};
+pub(crate) use snapshot::{FleetSnapshot, NumberedEngine, Rank, Selection};
 pub(crate) use state::{LiveState, LoadGuard};
 use workers::{ListAge, WorkerList};
 
@@ -61,7 +62,7 @@ struct FleetState {
     addresses: Arc<AddressTable>,
     /// `None` if every worker with an address is an engine.
     pods: Option<Vec<PoolPod>>,
-    backends: Vec<Arc<Backend>>,
+    snapshot: Arc<FleetSnapshot>,
 }
 
 impl Fleet {
@@ -138,7 +139,7 @@ impl Fleet {
                 );
             }
         }
-        state.update_backends();
+        state.update_backends(&self.scheduler);
         drop(state);
         self.record_engine_states(&listed.engine_states, asked_at);
         Ok(())
@@ -173,22 +174,25 @@ impl Fleet {
         }
         let mut state = self.state.write();
         state.workers.record_check(&answering);
-        state.update_backends();
+        state.update_backends(&self.scheduler);
     }
 
     /// Limits the engines to the endpoints of these pods.
     pub(crate) fn set_pods(&self, pods: Vec<PoolPod>) {
         let mut state = self.state.write();
         state.pods = Some(pods);
-        state.update_backends();
+        state.update_backends(&self.scheduler);
     }
 
-    /// Returns all engines, least recently chosen first.
+    /// Returns all engines. O(engines).
     #[must_use]
     pub fn all(&self) -> Vec<Arc<Backend>> {
-        let mut engines = self.state.read().backends.clone();
-        engines.sort_by_cached_key(|engine| engine.state.last_chosen());
-        engines
+        self.snapshot().engines().cloned().collect()
+    }
+
+    /// Returns the engines as they are now. O(1).
+    pub(crate) fn snapshot(&self) -> Arc<FleetSnapshot> {
+        Arc::clone(&self.state.read().snapshot)
     }
 
     /// Returns how the index hashes a model's prompts; `None` if that differs between its engines. Before the first
@@ -222,14 +226,14 @@ impl Fleet {
 }
 
 impl FleetState {
-    fn update_backends(&mut self) {
+    fn update_backends(&mut self, scheduler: &LocalScheduler) {
         let mut engines = backend::of_workers(self.workers.all(), &self.addresses);
         if let Some(pods) = &self.pods {
             engines = backend::of_pods(pods, &engines);
         }
         let mut known: HashMap<_, _> = self
-            .backends
-            .iter()
+            .snapshot
+            .engines()
             .map(|engine| (engine.address.authority.clone(), Arc::clone(engine)))
             .collect();
         for engine in &mut engines {
@@ -242,6 +246,10 @@ impl FleetState {
                 engine.model.served.clone_from(&before.model.served);
             }
         }
-        self.backends = engines.into_iter().map(Arc::new).collect();
+        let is_unchanged = self.snapshot.engines().map(Arc::as_ref).eq(&engines);
+        if !is_unchanged {
+            let engines = engines.into_iter().map(Arc::new).collect();
+            self.snapshot = Arc::new(FleetSnapshot::new(engines, scheduler));
+        }
     }
 }

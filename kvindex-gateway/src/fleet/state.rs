@@ -62,6 +62,13 @@ pub(crate) struct LoadGuard {
     id: u64,
 }
 
+/// A state belongs to one engine, so it equals only itself.
+impl PartialEq for LiveState {
+    fn eq(&self, other: &Self) -> bool {
+        std::ptr::eq(self, other)
+    }
+}
+
 impl LiveState {
     /// Adds a request to the load. `watched` is `None` for a request that computes nothing, whose silence does not
     /// count toward a stall.
@@ -92,7 +99,7 @@ impl LiveState {
         waiting.unwrap_or(0)
     }
 
-    pub(super) fn last_chosen(&self) -> Option<Instant> {
+    pub(crate) fn last_chosen(&self) -> Option<Instant> {
         self.load.lock().last_chosen
     }
 

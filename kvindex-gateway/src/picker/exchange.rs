@@ -13,7 +13,7 @@ use super::wire::processing_request::Request as Incoming;
 use super::wire::processing_response::Response as Outgoing;
 use super::wire::{self, ProcessingRequest, ProcessingResponse};
 use crate::headers::{DESTINATION, HeaderList, is_reserved};
-use crate::refusal::{MAX_BODY, Refusal};
+use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
 
 /// Values of Envoy's `BodySendMode`.
 const NONE: i32 = 0;
@@ -291,15 +291,16 @@ impl Exchange {
 
     /// The gateway sends this response to the client and calls no engine.
     pub(super) fn refuse(&mut self, refusal: &Refusal) {
-        let reason = refusal.reason;
+        let reason = refusal.reason.name();
         let mut headers = vec![
             ("content-type", "application/json".into()),
             ("x-llm-d-request-dropped-reason", reason.into()),
         ];
-        headers.extend(matches!(refusal.status, 429 | 503).then(|| ("retry-after", "1".into())));
+        let retry_after = refusal.retry_after_seconds();
+        headers.extend(retry_after.map(|seconds| ("retry-after", seconds.to_string())));
         self.send(Outgoing::ImmediateResponse(wire::ImmediateResponse {
             status: Some(wire::HttpStatus {
-                code: refusal.status.into(),
+                code: refusal.status().into(),
             }),
             headers: Some(mutation(headers, Vec::new())),
             body: refusal.body().to_string().into(),
@@ -355,7 +356,7 @@ impl Exchange {
 fn wrong_mode(remedy: &str) -> ExchangeEvent {
     let message =
         format!("the endpoint picker does not support the gateway's processing_mode; {remedy}");
-    ExchangeEvent::Invalid(Refusal::new(500, "gateway_mode", message))
+    ExchangeEvent::Invalid(Refusal::new(RefusalReason::GatewayMode, message))
 }
 
 fn header_values<'a>(
@@ -555,7 +556,7 @@ mod tests {
     fn other_modes_and_endless_bodies_are_refused() {
         let status = |event| {
             if let Some(ExchangeEvent::Invalid(refusal)) = event {
-                Some(refusal.status)
+                Some(refusal.status())
             } else {
                 None
             }

@@ -10,7 +10,7 @@ use prost::Message;
 
 use super::wire::{BodyFields, ProcessingRequest, ProcessingResponse};
 use crate::block_buffer::BlockBuffer;
-use crate::refusal::{MAX_BODY, Refusal};
+use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
 
 /// A flag for compression, and the length of the message.
 const PREFIX_BYTES: usize = 5;
@@ -114,7 +114,7 @@ fn decode(encoded: &[u8]) -> Result<ProcessingRequest, Refusal> {
         if encoded.len() - request_body.len() - response_body.len() > MAX_STRUCTURE_BYTES {
             let message =
                 format!("headers and metadata exceed the limit of {MAX_STRUCTURE_BYTES} bytes");
-            return Err(Refusal::new(431, "headers_too_large", message));
+            return Err(Refusal::new(RefusalReason::HeadersTooLarge, message));
         }
     }
     ProcessingRequest::decode(encoded).map_err(invalid)
@@ -122,8 +122,7 @@ fn decode(encoded: &[u8]) -> Result<ProcessingRequest, Refusal> {
 
 fn invalid(cause: impl std::fmt::Display) -> Refusal {
     Refusal::new(
-        500,
-        "gateway_message",
+        RefusalReason::GatewayMessage,
         format!("the gateway sent an invalid ext_proc message: {cause}"),
     )
 }

@@ -57,8 +57,6 @@ pub struct PickerOptions {
     pub tls: Option<TlsIdentity>,
     /// Number of further addresses in a pick. Some gateways accept none.
     pub fallbacks: usize,
-    /// `InferenceObjective`s whose requests are refused while all engines are busy.
-    pub sheddable: Vec<String>,
     /// Whether to support the headers of the Gateway API's conformance tests. They let clients choose engines.
     pub test_headers: bool,
     /// Time that gateways need to notice that a picker is not ready.

@@ -1,7 +1,7 @@
 //! Picks the endpoint for one request with the pipeline, and tells the pipeline what the gateway then did.
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
-use kvindex_engines::{EngineFault, ModelSelection};
+use kvindex_engines::EngineFault;
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -10,20 +10,12 @@ use super::exchange::{Exchange, GatewayRequest};
 use crate::fleet::Backend;
 use crate::headers::{DECODE, HeaderList, LLMD_PREFILL, PREFILL, RANK};
 use crate::pipeline::{
-    CREDENTIAL_HEADERS, ClientRequest, InFlight, Pipeline, RankHeader, RequestHead, Route,
-    RouteOptions,
+    CREDENTIAL_HEADERS, ClientRequest, EligibleEngines, FAIRNESS_HEADERS, HeaderAuthor, InFlight,
+    OBJECTIVE_HEADERS, RankHeader, RequestHead, Route, RouteOptions,
 };
 use crate::refusal::Refusal;
-use crate::status::PickRecord;
-use kvindex_scheduler::Role;
+use crate::status::{PickRecord, ServedBy};
 
-/// An engine with this many waiting requests is busy, as in llm-d.
-const BUSY_QUEUE: u64 = 5;
-/// Headers that name a request's `InferenceObjective`.
-const OBJECTIVE: [&str; 2] = [
-    "x-llm-d-inference-objective",
-    "x-gateway-inference-objective",
-];
 /// Request header that asks for the reasons of the pick, if the options allow it.
 const EXPLAIN: &str = "x-kvindex-explain";
 /// Headers of the Gateway API's conformance tests.
@@ -48,26 +40,19 @@ impl Picker {
             method: sent.header(":method"),
             path: sent.header(":path"),
             headers: &headers_to_read(sent),
+            author: HeaderAuthor::Gateway,
             body_bytes: sent.body_bytes(),
             is_upgrade: sent.is_upgrade(),
         };
         let request = pipeline.read(head, || sent.body()).await?;
-        let selection = self.candidates(sent, &request)?;
-        if self.is_sheddable(sent) && are_busy(&selection.engines) {
-            return Err(Refusal::new(
-                429,
-                "saturated",
-                "all engines are busy; retry later",
-            ));
-        }
-        let mut matched = pipeline.prepare_prompt(&request, &selection).await;
-        let candidates = || Ok(self.candidates(sent, &request)?.engines);
+        let eligible = || self.eligible_engines(sent, &request);
+        let mut matched = pipeline.prepare_prompt(&request, &eligible()?).await;
         let options = RouteOptions {
             has_fallbacks: self.options.fallbacks > 0,
             is_retry: false,
         };
         let (route, reservations) = pipeline
-            .route(&request, &mut matched, candidates, options)
+            .route(&request, &mut matched, eligible, options)
             .await?;
         let destinations = self.destinations(&route);
         let record = PickRecord::new(&request, &matched, &route);
@@ -107,38 +92,26 @@ impl Picker {
     }
 
     /// Returns the engines that the gateway allows, and that can serve the request.
-    fn candidates(
+    fn eligible_engines(
         &self,
         sent: &GatewayRequest,
         request: &ClientRequest,
-    ) -> Result<ModelSelection<Arc<Backend>>, Refusal> {
-        let mut engines = self.pipeline.fleet.all();
-        let has_engines = !engines.is_empty();
+    ) -> Result<EligibleEngines, Refusal> {
+        let fleet = self.pipeline.fleet.snapshot();
+        let mut subsets: Vec<HashSet<&str>> = Vec::new();
         if let Some(subset) = &sent.subset {
-            retain_named(&mut engines, subset.iter().map(String::as_str));
+            subsets.push(subset.iter().map(String::as_str).collect());
         }
-        if let Some(list) = sent
-            .header(TEST_SELECTION)
-            .filter(|_| self.options.test_headers)
+        if self.options.test_headers
+            && let Some(list) = sent.header(TEST_SELECTION)
         {
-            retain_named(&mut engines, list.split(',').map(str::trim));
+            subsets.push(list.split(',').map(str::trim).collect());
         }
-        if has_engines && engines.is_empty() {
-            return Err(Refusal::new(
-                503,
-                "empty_subset",
-                "no engine of the gateway's subset is ready",
-            ));
+        if subsets.is_empty() {
+            return EligibleEngines::find(request, fleet);
         }
-        Pipeline::candidates(request, engines)
-    }
-
-    fn is_sheddable(&self, sent: &GatewayRequest) -> bool {
-        let objective = OBJECTIVE.iter().find_map(|name| sent.header(name));
-        self.options
-            .sheddable
-            .iter()
-            .any(|name| Some(name.as_str()) == objective)
+        let is_allowed = |engine: &Backend| subsets.iter().all(|names| is_named(engine, names));
+        EligibleEngines::find_in_subset(request, fleet, is_allowed)
     }
 
     /// Returns the engine that gets the request, followed by the next best ones. A pair has no fallbacks.
@@ -171,7 +144,7 @@ impl Picker {
         if let Some(served) = &served {
             self.compare_with_pick(pick, served);
         } else {
-            self.pipeline.status.count_served("unreported");
+            self.pipeline.status.count_served(ServedBy::Unreported);
         }
         if !pick
             .flight
@@ -193,10 +166,10 @@ impl Picker {
         let is_served = |engine: &Arc<Backend>| engine.address.authority == served;
         match pick.destinations.iter().position(is_served) {
             Some(0) => {
-                status.count_served("pick");
+                status.count_served(ServedBy::Pick);
             }
             Some(position) => {
-                status.count_served("fallback");
+                status.count_served(ServedBy::Fallback);
                 // The gateway tries the engines in order, and does not tell their status. One with a queue may be full.
                 for engine in &pick.destinations[..position] {
                     let has_queue = engine.state.waiting_requests() > 0;
@@ -209,7 +182,7 @@ impl Picker {
                 pick.flight.move_to(&pick.destinations[position]);
             }
             None => {
-                let count = status.count_served("other");
+                let count = status.count_served(ServedBy::Other);
                 let picked = &pick.destinations[0].address.authority;
                 if count.is_power_of_two() {
                     let message = "the gateway ignored the pick; check that its route uses this picker's pool";
@@ -224,18 +197,14 @@ impl Picker {
     }
 }
 
-/// Returns true if all engines that compute prompts are busy, or all that decode.
-fn are_busy(engines: &[Arc<Backend>]) -> bool {
-    [Role::Decode, Role::Prefill].into_iter().any(|other_role| {
-        let of_role = engines.iter().filter(|engine| engine.role != other_role);
-        of_role.map(|engine| engine.state.waiting_requests()).min() >= Some(BUSY_QUEUE)
-    })
-}
-
 /// Returns the headers that the pipeline reads.
 fn headers_to_read(request: &GatewayRequest) -> HeaderMap {
     let mut headers = HeaderMap::new();
-    for name in CREDENTIAL_HEADERS.into_iter().chain(RequestHead::HEADERS) {
+    let for_queue = OBJECTIVE_HEADERS.into_iter().chain(FAIRNESS_HEADERS);
+    for name in for_queue
+        .chain(CREDENTIAL_HEADERS)
+        .chain(RequestHead::HEADERS)
+    {
         for value in request
             .header_values(name)
             .filter_map(|value| HeaderValue::from_bytes(value).ok())
@@ -246,16 +215,13 @@ fn headers_to_read(request: &GatewayRequest) -> HeaderMap {
     headers
 }
 
-/// Keeps the engines whose address is among `names`, with or without its port.
-fn retain_named<'a>(engines: &mut Vec<Arc<Backend>>, names: impl Iterator<Item = &'a str>) {
-    let names = HashSet::<&str>::from_iter(names);
-    engines.retain(|engine| {
-        let address = engine.address.authority.as_str();
-        let host = address
-            .rsplit_once(':')
-            .map_or(address, |(host, _)| host.trim_matches(['[', ']']));
-        names.contains(address) || names.contains(host)
-    });
+/// Returns true if an engine's address is among `names`, with or without its port.
+fn is_named(engine: &Backend, names: &HashSet<&str>) -> bool {
+    let address = engine.address.authority.as_str();
+    let host = address
+        .rsplit_once(':')
+        .map_or(address, |(host, _)| host.trim_matches(['[', ']']));
+    names.contains(address) || names.contains(host)
 }
 
 /// Returns the headers that tell the engine, or the proxy in front of it, the rest of the choice.

@@ -9,7 +9,8 @@ use quick_cache::sync::Cache;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::caller::Caller;
-use crate::fleet::RankRef;
+use super::candidates::EligibleEngines;
+use crate::fleet::Rank;
 
 /// Number of remembered keys. A conversation has about three at a time.
 const REMEMBERED: usize = 1 << 18;
@@ -86,30 +87,28 @@ impl Affinity {
     }
 
     /// Returns where the longest remembered beginning went, and its tokens.
-    pub(super) fn last_rank<'a>(&self, ranks: &[RankRef<'a>]) -> Option<(RankRef<'a>, u64)> {
+    pub(super) fn last_rank<'a>(&self, engines: &'a EligibleEngines) -> Option<(&'a Rank, u64)> {
         let ((address, header), tokens) = self.last.as_ref()?;
         // A request without the header may have gone to any rank.
-        let is_last = |rank: &&RankRef<'_>| {
-            rank.engine.address.authority == *address
-                && (header.is_none() || *header == rank.header)
-        };
-        Some((*ranks.iter().find(is_last)?, *tokens))
+        let mut ranks = engines.ranks_at(address);
+        let last = ranks.find(|rank| header.is_none() || *header == rank.header)?;
+        Some((last, *tokens))
     }
 
     /// Returns the hint for this replica's own scheduler. The whole prompt has `tokens`.
-    pub(super) fn hint(&self, ranks: &[RankRef<'_>], tokens: u64) -> Option<Hint> {
-        if let Some((rank, tokens)) = self.last_rank(ranks) {
-            return Some(Hint::Sent(rank.id(), tokens as u32));
+    pub(super) fn hint(&self, engines: &EligibleEngines, tokens: u64) -> Option<Hint> {
+        if let Some((rank, tokens)) = self.last_rank(engines) {
+            return Some(Hint::Sent(rank.id, tokens as u32));
         }
-        let agreed = ranks
-            .iter()
+        let agreed = engines
+            .all_ranks()
             .max_by_key(|rank| {
                 (
                     rank.engine.role != Role::Decode,
                     score(rank, self.conversation),
                 )
             })?
-            .id();
+            .id;
         Some(if self.has_history {
             Hint::Sent(agreed, tokens as u32)
         } else {
@@ -118,7 +117,7 @@ impl Affinity {
     }
 }
 
-fn score(rank: &RankRef<'_>, conversation: u64) -> u64 {
+fn score(rank: &Rank, conversation: u64) -> u64 {
     let seed = conversation.wrapping_add(rank.header.unwrap_or(0).into());
     xxh3_64_with_seed(rank.engine.address.authority.as_bytes(), seed)
 }

@@ -9,6 +9,7 @@ use kvindex_engines::{Api, EngineFault, PromptUsage, RequestBody, ResponsePiece,
 use kvindex_scheduler::{Cached, Ending, Placement, Request};
 use quick_cache::sync::Cache;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use super::Pipeline;
 use super::affinity::{Affinity, Destination};
@@ -17,6 +18,9 @@ use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
 use super::route::{Reservations, Route, RouteTarget};
 use crate::fleet::{Backend, LoadGuard, OpenRequest, ResponseForm};
+
+/// Time between two reports of a stream's tokens to the local scheduler, whose lock all requests share.
+const OUTPUT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Whether the engines of a route get their rank header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +46,8 @@ pub(crate) struct InFlight {
     response: ResponseReader,
     /// Events of a stream, each of which has about one token.
     events: u64,
+    /// When the local scheduler was last told their number.
+    events_recorded: Instant,
     has_output: bool,
     /// What the engine that computes the prompt has to do.
     prompt: OpenRequest,
@@ -119,6 +125,7 @@ impl Pipeline {
                 || rank_header == RankHeader::Sent && prefill.rank.is_some(),
             response: ResponseReader::default(),
             events: 0,
+            events_recorded: Instant::now(),
             has_output: false,
             prompt,
             computes: request.computes,
@@ -228,7 +235,7 @@ impl InFlight {
         }
     }
 
-    /// Counts the events of a stream, and reports the first one.
+    /// Counts the events of a stream, and reports the first one and their number.
     fn count_events(&mut self, piece: &[u8]) {
         let Some(Reservations { local, shared, .. }) = self
             .reservations
@@ -242,6 +249,13 @@ impl InFlight {
             shared.iter_mut().for_each(Reservation::first_token);
         }
         self.events += piece.windows(2).filter(|pair| pair == b"\n\n").count() as u64;
+        if let Some(shared) = shared {
+            shared.set_output_tokens(self.events);
+        }
+        if self.events_recorded.elapsed() >= OUTPUT_INTERVAL {
+            local.record_output(self.events);
+            self.events_recorded = Instant::now();
+        }
     }
 
     /// Records that the engines have computed something for the request.
@@ -287,21 +301,24 @@ impl InFlight {
         let rank = self.stages.first().and_then(|stage| stage.rank);
         let stage = Stage::new(engine, rank, self.computes.then_some(self.prompt));
         self.is_rank_known = !engine.has_ranks();
-        let moved = engine.rank_refs().min_by_key(|it| it.header != rank);
+        let fleet = self.pipeline.fleet.snapshot();
+        let ranks = fleet.ranks_at(&engine.address.authority);
+        let moved =
+            ranks.min_by_key(|other| (other.engine.worker != engine.worker, other.header != rank));
         if let (Some(Reservations { local, shared, .. }), Some(moved)) =
             (&mut self.reservations, moved)
         {
             local.place(
                 Request::default(),
                 Placement {
-                    prefill: moved.id(),
+                    prefill: moved.id,
                     decode: None,
                     cached: Cached::default(),
                 },
             );
             if let Some(shared) = shared {
                 shared.update(|record| {
-                    record.worker_id = moved.name.into();
+                    record.worker_id.clone_from(&moved.name);
                     record.dp_rank = moved.dp_rank;
                     record.cached_tokens = 0;
                     record.decode_worker_id.clear();
@@ -339,16 +356,22 @@ impl InFlight {
             return;
         };
         local.ending = ending;
+        let output_tokens = self.response.output_tokens().unwrap_or(self.events);
+        if output_tokens > 0 {
+            local.record_output(output_tokens);
+        }
         match (shared, ending) {
             (None, _) => {}
-            (Some(shared), Ending::Served) => self.report_usage(shared),
+            (Some(shared), Ending::Served | Ending::Expired) => {
+                self.report_usage(shared, output_tokens);
+            }
             (Some(shared), Ending::Cancelled) => shared.cancel(),
             (Some(shared), Ending::Failed) => shared.fail(),
         }
     }
 
     /// Ends a served request, with what the hit statistics can learn from its response.
-    fn report_usage(&self, mut shared: Reservation) {
+    fn report_usage(&self, mut shared: Reservation, output_tokens: u64) {
         let usage = self.response.usage();
         let mut cached = None;
         shared.update(|record| {
@@ -363,7 +386,7 @@ impl InFlight {
                 cached = cached_tokens(usage, &record.worker_id, &self.pipeline.reporting_workers);
             }
         });
-        shared.end(cached, self.events);
+        shared.end(cached, output_tokens);
     }
 }
 

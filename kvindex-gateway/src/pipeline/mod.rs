@@ -3,7 +3,7 @@
 //! | step | function | file |
 //! | --- | --- | --- |
 //! | find the API, the model and the stored response that the request names | [`Pipeline::read`] | `request.rs` |
-//! | find the engines that can serve it | [`Pipeline::candidates`] | `candidates.rs` |
+//! | find the engines that can serve it | [`EligibleEngines::find`] | `candidates.rs` |
 //! | get its token ids or its known beginning | [`Pipeline::prepare_prompt`] | `prompt.rs` |
 //! | have a node, or else this replica, choose the engines | [`Pipeline::route`] | `route.rs` |
 //! | follow the request until its response has ended | [`Pipeline::dispatch`] | `flight.rs` |
@@ -12,7 +12,9 @@ mod affinity;
 mod caller;
 mod candidates;
 mod flight;
+mod outcome;
 mod prompt;
+mod queueing;
 mod rendering;
 mod request;
 mod route;
@@ -22,7 +24,7 @@ mod unknown_prefixes;
 use kvindex_client::Client;
 use kvindex_engines::EngineAddress;
 use kvindex_net::{LogThrottle, Tasks};
-use kvindex_scheduler::{DEFAULT_MAX_HOLD, Policy};
+use kvindex_scheduler::Policy;
 use quick_cache::sync::Cache;
 use std::sync::Arc;
 use std::time::Duration;
@@ -33,10 +35,14 @@ use crate::status::GatewayStatus;
 use affinity::LastRoutes;
 pub(crate) use caller::CREDENTIAL_HEADERS;
 use caller::Callers;
+pub(crate) use candidates::EligibleEngines;
 pub(crate) use flight::{InFlight, RankHeader};
+pub(crate) use outcome::{BlindReason, Outcome};
 #[cfg(test)]
 pub(crate) use prompt::MAX_QUERY_TOKENS;
-pub(crate) use prompt::{Outcome, PreparedPrompt};
+pub(crate) use prompt::PreparedPrompt;
+pub use queueing::QueueOptions;
+pub(crate) use queueing::{FAIRNESS_HEADERS, HeaderAuthor, MAX_SILENCE, OBJECTIVE_HEADERS};
 use rendering::Rendering;
 pub(crate) use request::{ClientRequest, RequestHead};
 pub(crate) use route::{Reservations, Route, RouteOptions, RouteTarget};
@@ -61,8 +67,8 @@ pub struct GatewayOptions {
     pub max_held_bytes: usize,
     /// How engines are chosen.
     pub policy: Policy,
-    /// Time for which a long prompt may wait for a free engine, up to 300 s. Zero turns holding off.
-    pub max_hold: Duration,
+    /// Priorities, and the time for which a request may wait.
+    pub queue: QueueOptions,
     /// Whether a decode engine gets even a short prompt from a prefill engine.
     pub always_split: bool,
 }
@@ -75,7 +81,7 @@ impl Default for GatewayOptions {
             explain_headers: false,
             max_held_bytes: MAX_HELD_BYTES,
             policy: Policy::Cost,
-            max_hold: Duration::from_secs_f64(DEFAULT_MAX_HOLD),
+            queue: QueueOptions::default(),
             always_split: false,
         }
     }
@@ -97,6 +103,7 @@ pub(crate) struct Pipeline {
     /// Workers that have returned `cached_tokens`.
     reporting_workers: Cache<String, ()>,
     refused_calls: LogThrottle,
+    skipped_queue: LogThrottle,
 }
 
 impl Pipeline {
@@ -120,6 +127,7 @@ impl Pipeline {
             unknown_prefixes: UnknownPrefixes::default(),
             reporting_workers: Cache::new(MAX_REPORTING_WORKERS),
             refused_calls: LogThrottle::default(),
+            skipped_queue: LogThrottle::default(),
             fleet,
         })
     }

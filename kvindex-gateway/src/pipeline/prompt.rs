@@ -2,16 +2,17 @@
 
 use bytes::Bytes;
 use kvindex_client::v1;
-use kvindex_engines::{BlockHashing, ModelSelection, PartialPrompt, PromptRequest, large_work};
+use kvindex_engines::{BlockHashing, PartialPrompt, PromptRequest, large_work};
 use prost::Message;
 use std::sync::Arc;
 
 use super::Pipeline;
 use super::affinity::Affinity;
 use super::caller::Caller;
+use super::candidates::EligibleEngines;
+use super::outcome::{BlindReason, MatchedPart, OtherRequest, Outcome};
 use super::rendering::{RenderJob, Rendered};
 use super::request::ClientRequest;
-use crate::fleet::Backend;
 
 /// A query has at most this many tokens of a prompt. Sending and hashing millions would delay the queries of others.
 pub(crate) const MAX_QUERY_TOKENS: usize = 1 << 18;
@@ -19,63 +20,6 @@ pub(crate) const MAX_QUERY_TOKENS: usize = 1 << 18;
 const MAX_PROMPT_TOKENS: u64 = 1 << 21;
 /// A request that is not understood counts as at most this many tokens. A large one is mostly sound or images.
 const MAX_OTHER_TOKENS: u64 = 32_768;
-
-/// How well the gateway knows where a request's prompt is cached. The texts are reasons (docs/routing.md).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
-    /// The index has answered for the whole prompt.
-    Matched,
-    /// The index has answered for a part of the prompt.
-    Partial(&'static str),
-    /// The index has no reliable answer.
-    Blind(&'static str),
-    /// The request has no prompt that the gateway can find.
-    NotUnderstood(&'static str),
-}
-
-impl Outcome {
-    /// The reasons for [`Outcome::Blind`].
-    pub(crate) const BLIND_REASONS: [&str; 15] = [
-        "stored_prompt",
-        "multimodal",
-        "too_large",
-        "hidden_identity",
-        "no_render_route",
-        "truncated",
-        "tokenizer_rejected",
-        "tokenizer_failed",
-        "tokenizer_late",
-        "tokenizer_skipped",
-        "new_credential",
-        "displaced",
-        "index_unavailable",
-        "not_indexed",
-        "suspect",
-    ];
-
-    /// Returns one word for logs, headers and metrics.
-    pub(crate) fn name(self) -> &'static str {
-        match self {
-            Self::Matched => "matched",
-            Self::Partial(_) | Self::Blind(_) => "estimated",
-            Self::NotUnderstood(_) => "not_understood",
-        }
-    }
-
-    pub(crate) fn reason(self) -> Option<&'static str> {
-        match self {
-            Self::Matched => None,
-            Self::Partial(reason) | Self::Blind(reason) | Self::NotUnderstood(reason) => {
-                Some(reason)
-            }
-        }
-    }
-
-    /// Returns the reason if the choice has no support from the index.
-    pub(crate) fn unknown(self) -> Option<&'static str> {
-        self.reason().filter(|_| !matches!(self, Self::Partial(_)))
-    }
-}
 
 /// What is known about a request's prompt.
 #[derive(Debug)]
@@ -104,7 +48,7 @@ impl PreparedPrompt {
     }
 
     /// Records why the index has not helped, unless there is an earlier reason.
-    pub(super) fn set_blind(&mut self, reason: &'static str) {
+    pub(super) fn set_blind(&mut self, reason: BlindReason) {
         if self.outcome.unknown().is_none() {
             self.outcome = Outcome::Blind(reason);
         }
@@ -125,9 +69,9 @@ impl PreparedPrompt {
                     .min(MAX_PROMPT_TOKENS);
                 query.sequence_hashes = known.hashes;
                 query.block_size = known.block_size;
-                Outcome::Partial("known_beginning")
+                Outcome::Partial(MatchedPart::KnownBeginning)
             }
-            Rendered::Ids(ids) if ids.is_empty() => Outcome::Blind("tokenizer_rejected"),
+            Rendered::Ids(ids) if ids.is_empty() => Outcome::Blind(BlindReason::TokenizerRejected),
             Rendered::Ids(ids) => {
                 self.tokens = request
                     .estimated_tokens(Some(ids.len() as u64 / 4))
@@ -142,8 +86,8 @@ impl PreparedPrompt {
                 query.cache_salt.clone_from(&request.cache_salt);
                 let part = request
                     .partial
-                    .map(PartialPrompt::name)
-                    .or(is_cut.then_some("first_tokens"));
+                    .map(MatchedPart::from)
+                    .or(is_cut.then_some(MatchedPart::FirstTokens));
                 part.map_or(Outcome::Matched, Outcome::Partial)
             }
         }
@@ -151,29 +95,30 @@ impl PreparedPrompt {
 }
 
 impl Pipeline {
-    /// Finds a request's prompt, and has one of the engines of `selection` render it. Never fails.
+    /// Finds a request's prompt, and has one of `engines` render it. Never fails.
     pub(crate) async fn prepare_prompt(
         &self,
         request: &ClientRequest,
-        selection: &ModelSelection<Arc<Backend>>,
+        engines: &EligibleEngines,
     ) -> PreparedPrompt {
+        let selection = &engines.selection;
         let names = |model| v1::Prompt {
             model,
             lora_name: selection.adapter.clone(),
             ..v1::Prompt::default()
         };
         let mut prepared = PreparedPrompt {
-            outcome: Outcome::Blind("new_credential"),
+            outcome: Outcome::Blind(BlindReason::NewCredential),
             tokens: MAX_OTHER_TOKENS.min(request.body_bytes as u64 / 4),
             caller: None,
             query: selection.model.clone().map(names),
             hashing: selection
                 .model
                 .as_ref()
-                .and_then(|model| self.fleet.hashing(model, &selection.engines[0])),
+                .and_then(|model| self.fleet.hashing(model, engines.engines().next()?)),
             affinity: None,
         };
-        let (prompt, caller) = match self.read_prompt(request, &selection.engines).await {
+        let (prompt, caller) = match self.read_prompt(request, engines).await {
             Ok(found) => found,
             Err(reason) => {
                 return PreparedPrompt {
@@ -194,9 +139,9 @@ impl Pipeline {
             .as_ref()
             .is_some_and(|body| body.raw("previous_response_id").is_some())
         {
-            Outcome::Blind("stored_prompt")
+            Outcome::Blind(BlindReason::StoredPrompt)
         } else if prepared.query.is_none() {
-            Outcome::Blind("not_indexed")
+            Outcome::Blind(BlindReason::NotIndexed)
         } else {
             let credentials = request.credentials.clone();
             let job = RenderJob {
@@ -205,10 +150,7 @@ impl Pipeline {
                 scope: caller.scope,
                 hashing: prepared.hashing,
             };
-            prepared.add_rendered(
-                self.rendering.render(job, &selection.engines).await,
-                &prompt,
-            )
+            prepared.add_rendered(self.rendering.render(job, engines).await, &prompt)
         };
         // The other prompts of a batch do not continue the first one.
         if prompt.partial != Some(PartialPrompt::FirstOfBatch) {
@@ -227,14 +169,15 @@ impl Pipeline {
     async fn read_prompt(
         &self,
         request: &ClientRequest,
-        engines: &[Arc<Backend>],
-    ) -> Result<(PromptRequest, Caller), &'static str> {
-        let (api, Some(body), Some(engine)) = (request.api?, &request.body, engines.first()) else {
-            return Err("no_prompt");
+        engines: &EligibleEngines,
+    ) -> Result<(PromptRequest, Caller), OtherRequest> {
+        let (api, Some(body)) = (request.api?, &request.body) else {
+            return Err(OtherRequest::NoPrompt);
         };
+        let kind = engines.kind();
         let read = || {
             let prompt =
-                PromptRequest::read(api, body, engine.model.kind).map_err(|error| error.name())?;
+                PromptRequest::read(api, body, kind).map_err(|_| OtherRequest::NoPrompt)?;
             Ok((prompt, self.callers.identify(&request.credentials, body)))
         };
         large_work::run(request.body_bytes, read).await

@@ -9,12 +9,15 @@ use kvindex_engines::{
     BlockHashing, EngineAddress, EngineClient, KnownBeginning, MAX_RENDERED_BYTES, PromptError,
     PromptMemory, PromptRequest, Renderer, large_work,
 };
+use std::cmp::Reverse;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
 use super::GatewayOptions;
+use super::candidates::EligibleEngines;
+use super::outcome::BlindReason;
 use crate::budget::Budget;
 use crate::fleet::{Backend, LiveState};
 
@@ -37,7 +40,7 @@ pub(super) enum Rendered {
     Ids(Bytes),
     Beginning(KnownBeginning),
     /// Nothing, for this reason.
-    Missing(&'static str),
+    Missing(BlindReason),
 }
 
 /// A prompt to render.
@@ -54,8 +57,8 @@ pub(super) struct RenderJob {
 pub(super) struct Rendering {
     renderer: Renderer,
     memory: PromptMemory,
-    /// Shared by the prompts that are being rendered or matched. One that is evicted is routed without matches.
-    pub(super) budget: Arc<Budget>,
+    /// Shared by the prompts that are being rendered. One that is evicted is routed without matches.
+    budget: Arc<Budget>,
     timeout: Duration,
     service: Option<Tokenizer>,
 }
@@ -95,10 +98,10 @@ impl Rendering {
     pub(super) async fn render(
         self: &Arc<Self>,
         job: RenderJob,
-        engines: &[Arc<Backend>],
+        engines: &EligibleEngines,
     ) -> Rendered {
         if let Some(ids) = job.request.ids_without_engine() {
-            return ids.map_or_else(|error| Rendered::Missing(error.name()), Rendered::Ids);
+            return ids.map_or_else(|error| Rendered::Missing(error.into()), Rendered::Ids);
         }
         let bytes = job.request.bytes_to_render().unwrap_or(0);
         let is_long = job.request.outline.end.bytes >= LONG_BYTES;
@@ -118,14 +121,14 @@ impl Rendering {
             if is_long {
                 self.spawn(job, tokenizers, bytes, None);
             }
-            "tokenizer_skipped"
+            BlindReason::TokenizerSkipped
         } else {
             let deadline = self.timeout + wait_for_length(&job.request);
             match timeout(deadline, self.spawn(job, tokenizers, bytes, None)).await {
                 Ok(Ok(Ok(ids))) => return Rendered::Ids(ids),
                 Ok(Ok(Err(reason))) => reason,
-                Ok(Err(_)) => "tokenizer_failed",
-                Err(_) => "tokenizer_late",
+                Ok(Err(_)) => BlindReason::TokenizerFailed,
+                Err(_) => BlindReason::TokenizerLate,
             }
         };
         // Affinity keeps a conversation together better than a beginning that all conversations share.
@@ -135,10 +138,15 @@ impl Rendering {
     }
 
     /// Returns the tokenizer to call, and the one to call if that fails.
-    fn tokenizers(&self, engines: &[Arc<Backend>]) -> Vec<Tokenizer> {
-        let mut engines = Vec::from_iter(engines.iter().rev());
+    fn tokenizers(&self, engines: &EligibleEngines) -> Vec<Tokenizer> {
         // Of equal engines, the one that was chosen last is the least likely to get this request.
-        engines.sort_by_cached_key(|engine| *engine.state.renders.lock());
+        let load = |engine: &&Arc<Backend>| {
+            let renders = *engine.state.renders.lock();
+            (renders, Reverse(engine.state.last_chosen()))
+        };
+        let best = engines.engines().rev().min_by_key(load);
+        let is_other = |engine: &&Arc<Backend>| best.is_none_or(|best| !Arc::ptr_eq(best, engine));
+        let second = engines.engines().rev().filter(is_other).min_by_key(load);
         let tokenizer = |engine: &Arc<Backend>| Tokenizer {
             address: engine.address.clone(),
             state: Arc::clone(&engine.state),
@@ -147,7 +155,7 @@ impl Rendering {
         let service = self.service.clone().filter(|service| !service.is_slow());
         service
             .into_iter()
-            .chain(engines.into_iter().map(tokenizer))
+            .chain(best.into_iter().chain(second).map(tokenizer))
             .take(2)
             .collect()
     }
@@ -159,7 +167,7 @@ impl Rendering {
         tokenizers: Vec<Tokenizer>,
         bytes: usize,
         delay: Option<Duration>,
-    ) -> tokio::task::JoinHandle<Result<Bytes, &'static str>> {
+    ) -> tokio::task::JoinHandle<Result<Bytes, BlindReason>> {
         let rendering = Arc::clone(self);
         let lease = self.budget.lease(2 * bytes + CALL_OVERHEAD);
         // Opened at once, so that the next request sees it.
@@ -176,7 +184,9 @@ impl Rendering {
             lease
                 .run(work)
                 .await
-                .map_or(Err("displaced"), |ids| ids.map_err(|error| error.name()))
+                .map_or(Err(BlindReason::Displaced), |ids| {
+                    ids.map_err(BlindReason::from)
+                })
         })
     }
 

@@ -2,16 +2,20 @@
 
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
-use kvindex_engines::{Api, MAX_MODEL_BYTES, RequestBody, large_work};
+use kvindex_engines::{
+    Api, Demand, MAX_MODEL_BYTES, RequestBody, VLLM_PRIORITY_HEADER, large_work,
+};
 use kvindex_net::trace::{self, Transport};
 use std::time::Instant;
 
 use super::Pipeline;
 use super::affinity::Destination;
 use super::caller::CREDENTIAL_HEADERS;
+use super::outcome::OtherRequest;
+use super::queueing::{HeaderAuthor, TrafficClass};
 use super::stored_responses::named_response;
 use crate::fleet::ResponseForm;
-use crate::refusal::Refusal;
+use crate::refusal::{Refusal, RefusalReason};
 
 /// A longer `x-request-id` is not logged.
 const MAX_REQUEST_ID_BYTES: usize = 256;
@@ -23,8 +27,9 @@ const TOKENIZER_PATHS: [&str; 3] = ["tokenize", "/count_tokens", "/render"];
 pub(crate) struct RequestHead<'a> {
     pub(crate) method: Option<&'a str>,
     pub(crate) path: Option<&'a str>,
-    /// Only [`RequestHead::HEADERS`] and the credentials are read.
+    /// Only [`RequestHead::HEADERS`], the credentials, the objective and the fairness id are read.
     pub(crate) headers: &'a HeaderMap,
+    pub(crate) author: HeaderAuthor,
     pub(crate) body_bytes: usize,
     /// Whether the request opens a WebSocket.
     pub(crate) is_upgrade: bool,
@@ -36,7 +41,9 @@ pub(crate) struct ClientRequest {
     /// Without its reserved fields. `None` if it is empty or no JSON.
     pub(crate) body: Option<RequestBody>,
     /// The API of a request with a prompt, or why the request is not understood.
-    pub(crate) api: Result<Api, &'static str>,
+    pub(crate) api: Result<Api, OtherRequest>,
+    pub(super) demand: Demand,
+    pub(super) class: TrafficClass,
     pub(super) body_bytes: usize,
     /// Whether the request makes an engine compute. Only such a request tells whether the engine works.
     pub(super) computes: bool,
@@ -50,13 +57,22 @@ pub(crate) struct ClientRequest {
     pub(super) span: tracing::Span,
 }
 
+/// What a request's body says.
+struct ParsedBody {
+    body: Option<RequestBody>,
+    api: Option<Api>,
+    model: Option<String>,
+    demand: Demand,
+}
+
 impl RequestHead<'_> {
-    pub(crate) const HEADERS: [&'static str; 5] = [
+    pub(crate) const HEADERS: [&'static str; 6] = [
         "traceparent",
         "tracestate",
         "content-type",
         "content-encoding",
         "x-request-id",
+        VLLM_PRIORITY_HEADER,
     ];
 
     fn header(&self, name: &str) -> Option<&str> {
@@ -89,9 +105,9 @@ impl RequestHead<'_> {
             .any(|name| !name.is_empty() && !name.as_bytes().eq_ignore_ascii_case(b"identity"))
         {
             let message = "content-encoding: a JSON body must not be compressed, or the gateway must decompress it";
-            return Err(Refusal::new(415, "compressed_body", message));
+            return Err(Refusal::new(RefusalReason::CompressedBody, message));
         }
-        RequestBody::parse(text).map_err(|error| Refusal::new(400, "invalid_body", error))
+        RequestBody::parse(text).map_err(|error| Refusal::new(RefusalReason::InvalidBody, error))
     }
 }
 
@@ -135,19 +151,32 @@ impl Pipeline {
                 None if head.has_form() => model_of_form(&text()),
                 body => body.as_ref().and_then(RequestBody::model),
             };
-            Ok((body, api, model))
+            let demand = body.as_ref().map(|body| Demand::read(api, body));
+            Ok(ParsedBody {
+                body,
+                api,
+                model,
+                demand: demand.unwrap_or_default(),
+            })
         };
-        let (body, api, model) = large_work::run(head.body_bytes, parse).await?;
+        let ParsedBody {
+            body,
+            api,
+            model,
+            demand,
+        } = large_work::run(head.body_bytes, parse).await?;
         let credentials = head
             .headers
             .iter()
             .filter(|(name, _)| CREDENTIAL_HEADERS.contains(&name.as_str()));
         let mut request = ClientRequest {
             api: api.ok_or(if head.is_upgrade {
-                "upgrade"
+                OtherRequest::Upgrade
             } else {
-                "other_route"
+                OtherRequest::OtherRoute
             }),
+            demand: demand.with_priority_header(head.header(VLLM_PRIORITY_HEADER)),
+            class: self.options.queue.classify(head.headers, head.author),
             body_bytes: head.body_bytes,
             computes: is_post && head.body_bytes > 0 && !head.is_for_tokenizer(),
             model,

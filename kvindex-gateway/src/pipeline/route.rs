@@ -1,19 +1,20 @@
 //! Chooses the engines of a request. A node does that for all replicas; without one, this replica's own scheduler does.
 
-use kvindex_client::{CallError, Reservation, v1};
+use kvindex_client::{CallError, Reservation, ScheduleError, v1};
 use kvindex_core::EngineKind;
 use kvindex_scheduler::{
-    Cached, Candidate, EngineId, Placement, Policy, Reason, Request, Role, Target,
+    Cached, Decision, EngineId, Placement, Policy, Precedence, Reason, Request, Role, Target,
 };
-use prost::Message;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::Pipeline;
-use super::prompt::{Outcome, PreparedPrompt};
+use super::candidates::EligibleEngines;
+use super::outcome::{BlindReason, Outcome};
+use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
-use crate::fleet::{Backend, LocalReservation, RankRef};
+use crate::budget::Wait;
+use crate::fleet::{Backend, LocalReservation, Rank};
 use crate::refusal::Refusal;
 
 /// The most fallbacks that a node returns.
@@ -31,7 +32,8 @@ pub(crate) struct Route {
     /// The longest match of any engine, in tokens.
     pub(crate) best_match: u64,
     pub(crate) reason: Reason,
-    pub(crate) held: Duration,
+    /// The time that the request has spent in the queue.
+    pub(crate) waited: Duration,
     /// Whether more than one engine could serve the request.
     pub(crate) has_alternatives: bool,
 }
@@ -39,6 +41,7 @@ pub(crate) struct Route {
 /// A chosen engine.
 #[derive(Debug)]
 pub(crate) struct RouteTarget {
+    id: EngineId,
     pub(crate) engine: Arc<Backend>,
     /// The value of the rank header; `None` if the engine has one rank, or may choose.
     pub(crate) rank: Option<u32>,
@@ -66,7 +69,7 @@ impl Reservations {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct RouteOptions {
     pub(crate) has_fallbacks: bool,
-    /// Whether an earlier choice for this request has failed. It is neither held nor counted again.
+    /// Whether an earlier choice for this request has failed. It does not wait, is not shed, and is not counted again.
     pub(crate) is_retry: bool,
 }
 
@@ -81,137 +84,146 @@ impl Route {
     }
 
     fn placement(&self) -> Placement {
-        let id = |target: &RouteTarget| {
-            EngineId::new(&target.scheduled.worker_id, target.scheduled.dp_rank)
-        };
-        let cached = Cached::on_device(self.prefill.scheduled.cached_tokens as u32);
         Placement {
-            prefill: id(&self.prefill),
-            decode: self.decode.as_ref().map(id),
-            cached,
+            prefill: self.prefill.id,
+            decode: self.decode.as_ref().map(|decode| decode.id),
+            cached: Cached::on_device(self.prefill.scheduled.cached_tokens as u32),
         }
     }
 }
 
-/// One request with its candidates.
+/// One choice for a request.
 struct Routing<'a> {
     pipeline: &'a Pipeline,
     request: &'a ClientRequest,
     prompt: &'a mut PreparedPrompt,
-    ranks: Vec<RankRef<'a>>,
+    engines: EligibleEngines,
     options: RouteOptions,
 }
 
+/// Why a node has returned no route.
+enum NoRoute {
+    /// The request is sheddable. It may be repeated after this time.
+    Shed(Duration),
+    /// This replica must choose.
+    Blind(BlindReason),
+}
+
 impl Pipeline {
-    /// Chooses and reserves engines, and waits while the request is held. Corrects the prompt's outcome if the index
-    /// has not helped. `candidates` returns the engines that can serve the request at that moment. O(ranks).
+    /// Chooses and reserves engines, and waits while the request is in the queue. Corrects the prompt's outcome if the
+    /// index has not helped. `eligible` returns the engines that can serve the request at that moment.
     pub(crate) async fn route(
         &self,
         request: &ClientRequest,
         prompt: &mut PreparedPrompt,
-        candidates: impl Fn() -> Result<Vec<Arc<Backend>>, Refusal>,
+        eligible: impl Fn() -> Result<EligibleEngines, Refusal>,
         options: RouteOptions,
     ) -> Result<(Route, Reservations), Refusal> {
-        let (mut route, reservations) = self
-            .route_among(request, prompt, &candidates()?, options)
-            .await?;
-        // An engine may have left while the request was held.
-        let engines = candidates();
-        let is_candidate = |engine: &Arc<Backend>| {
-            engines
-                .iter()
-                .flatten()
-                .any(|it| it.address == engine.address)
-        };
-        if route.targets().all(|target| is_candidate(&target.engine)) {
-            route.fallbacks.retain(is_candidate);
-            return Ok((route, reservations));
-        }
-        reservations.cancel();
-        self.route_among(
-            request,
-            prompt,
-            &engines?,
-            RouteOptions {
-                is_retry: true,
-                ..options
-            },
-        )
-        .await
-    }
-
-    async fn route_among(
-        &self,
-        request: &ClientRequest,
-        prompt: &mut PreparedPrompt,
-        engines: &[Arc<Backend>],
-        options: RouteOptions,
-    ) -> Result<(Route, Reservations), Refusal> {
-        let ranks = engines.iter().flat_map(Backend::rank_refs).collect();
         let mut routing = Routing {
             pipeline: self,
             request,
             prompt,
-            ranks,
+            engines: eligible()?,
             options,
         };
-        let local = self.fleet.scheduler.open();
-        if let Some(message) = routing.message() {
-            match routing.choose_at_node(message).await {
-                Ok((route, shared)) => {
-                    local.place(routing.local_request(), route.placement());
-                    return Ok((
-                        route,
-                        Reservations {
-                            local,
-                            shared: Some(shared),
-                            unannounced: None,
-                        },
-                    ));
-                }
-                Err(reason) => routing.prompt.set_blind(reason),
+        let (mut route, reservations) = routing.choose(&eligible).await?;
+        // An engine may have left while the request waited.
+        let engines = match eligible() {
+            Ok(engines) => engines,
+            Err(refusal) => {
+                reservations.cancel();
+                return Err(refusal);
             }
+        };
+        if route
+            .targets()
+            .all(|target| engines.contains(&target.engine))
+        {
+            route.fallbacks.retain(|engine| engines.contains(engine));
+            return Ok((route, reservations));
         }
-        let route = routing.choose_locally(&local)?;
-        if matches!(route.reason, Reason::BestMatchBusy | Reason::LeastLoaded) {
-            // Other replicas do not learn of this detour, so the next turn returns to where they expect it.
-            routing.prompt.affinity = None;
-        }
-        let mut unannounced = routing.record(&route);
-        let shared = unannounced
-            .take_if(|_| !routing.is_unverified())
-            .map(|record| self.client.announce(record));
-        Ok((
-            route,
-            Reservations {
-                local,
-                shared,
-                unannounced,
-            },
-        ))
+        reservations.cancel();
+        routing.engines = engines;
+        routing.options.is_retry = true;
+        let (mut second, reservations) = routing.choose(&eligible).await?;
+        second.waited = route.waited;
+        Ok((second, reservations))
     }
 }
 
 impl Routing<'_> {
+    async fn choose(
+        &mut self,
+        eligible: &impl Fn() -> Result<EligibleEngines, Refusal>,
+    ) -> Result<(Route, Reservations), Refusal> {
+        let local = self.pipeline.fleet.scheduler.open();
+        if let Some(message) = self.message() {
+            match self.choose_at_node(message).await {
+                Ok((route, shared)) => {
+                    local.place(self.local_request(), route.placement());
+                    let reservations = Reservations {
+                        local,
+                        shared: Some(shared),
+                        unannounced: None,
+                    };
+                    return Ok((route, reservations));
+                }
+                Err(NoRoute::Shed(retry_after)) => return Err(self.shed(retry_after)),
+                Err(NoRoute::Blind(reason)) => self.prompt.set_blind(reason),
+            }
+            // The call may have failed after a long wait.
+            self.engines = eligible()?;
+        }
+        let route = self.choose_locally(&local)?;
+        if matches!(route.reason, Reason::BestMatchBusy | Reason::LeastLoaded) {
+            // Other replicas do not learn of this detour, so the next turn returns to where they expect it.
+            self.prompt.affinity = None;
+        }
+        let mut reservations = Reservations {
+            local,
+            shared: None,
+            unannounced: self.record(&route),
+        };
+        if !self.is_unverified() {
+            let record = reservations.unannounced.take();
+            reservations.shared = record.map(|record| self.pipeline.client.announce(record));
+        }
+        Ok((route, reservations))
+    }
+
     fn is_unverified(&self) -> bool {
-        self.prompt.outcome == Outcome::Blind("new_credential")
+        self.prompt.outcome == Outcome::Blind(BlindReason::NewCredential)
     }
 
     fn has_alternatives(&self) -> bool {
-        self.ranks
-            .windows(2)
-            .any(|pair| !Arc::ptr_eq(pair[0].engine, pair[1].engine))
+        self.engines.engines().nth(1).is_some()
+    }
+
+    fn shed(&self, retry_after: Duration) -> Refusal {
+        Refusal::saturated(retry_after, self.request.api.ok())
+    }
+
+    fn precedence(&self) -> Precedence {
+        let class = self.request.class;
+        Precedence {
+            priority: class.priority,
+            flow: class.flow,
+            request_priority: self.request.demand.priority_at(self.engines.kind()),
+            crosses_flows: self.pipeline.options.queue.trusts_body_priority,
+            is_sheddable: class.is_sheddable() && self.request.computes && !self.options.is_retry,
+        }
     }
 
     fn local_request(&self) -> Request {
-        let has_sglang = self
-            .ranks
-            .iter()
-            .any(|rank| rank.engine.model.kind == EngineKind::Sglang);
+        // SGLang's decode engines cannot compute a prompt.
+        let is_sglang = |engine: &Arc<Backend>| engine.model.kind == EngineKind::Sglang;
+        let has_sglang = self.engines.engines().any(is_sglang);
         Request {
             tokens: self.prompt.tokens as u32,
+            sequences: self.request.demand.sequences,
+            max_output_tokens: self.request.demand.max_output_tokens,
+            precedence: self.precedence(),
             is_streamed: self.request.is_streamed(),
-            // SGLang's decode engines cannot compute a prompt.
             always_split: self.pipeline.options.always_split || has_sglang,
             fallbacks: if self.options.has_fallbacks {
                 MAX_FALLBACKS
@@ -223,238 +235,220 @@ impl Routing<'_> {
         }
     }
 
+    /// Returns the time for which the request may wait in a node's queue.
+    fn queue_timeout(&self) -> Duration {
+        let pipeline = self.pipeline;
+        let age = self.request.arrived.elapsed();
+        let time_left = pipeline
+            .options
+            .queue
+            .time_left(self.request.response_form(), age);
+        if self.options.is_retry || time_left.is_zero() {
+            return Duration::ZERO;
+        }
+        // A waiting request keeps its body and its token ids in memory, and a full budget ends requests.
+        let max_bytes = pipeline.budget.max_bytes();
+        if pipeline.budget.held_bytes() <= max_bytes / 2 {
+            return time_left;
+        }
+        pipeline.status.count_skipped_queue();
+        if pipeline.skipped_queue.is_due() {
+            tracing::warn!(
+                max_bytes,
+                "half of the memory for requests is in use; new requests skip the queue; raise --max-held"
+            );
+        }
+        Duration::ZERO
+    }
+
     /// Returns the call for a node; `None` if the request must not cost a node anything, or has no chance there.
     fn message(&self) -> Option<v1::ScheduleRequest> {
-        let prompt = &*self.prompt;
-        let pipeline = self.pipeline;
-        let local = self.local_request();
         let can_decode = self
-            .ranks
-            .iter()
-            .any(|rank| rank.engine.role != Role::Prefill);
-        let query = prompt
-            .query
-            .as_ref()
-            .filter(|_| self.request.computes && can_decode && !self.is_unverified())?;
-        // A held request keeps its body and its token ids in memory.
-        let budgets = [&pipeline.budget, &pipeline.rendering.budget];
-        let may_hold = !self.options.is_retry
-            && budgets
-                .iter()
-                .all(|it| it.held_bytes() <= it.max_bytes() / 4);
-        let previous = prompt
-            .affinity
-            .as_ref()
-            .and_then(|affinity| affinity.last_rank(&self.ranks));
+            .engines
+            .engines()
+            .any(|engine| engine.role != Role::Prefill);
+        if !self.request.computes || !can_decode || self.is_unverified() {
+            return None;
+        }
+        let prompt = &*self.prompt;
+        let query = prompt.query.as_ref()?;
+        let local = self.local_request();
+        let affinity = prompt.affinity.as_ref();
+        let conversation = affinity.map(|affinity| affinity.conversation.to_string());
+        let previous = affinity.and_then(|affinity| affinity.last_rank(&self.engines));
+        let unmatched = if prompt.has_tokens() {
+            None
+        } else {
+            prompt.outcome.reason()
+        };
         Some(v1::ScheduleRequest {
             prompt: Some(query.clone()),
-            candidates: self.candidate_sets(),
             total_tokens: if prompt.outcome == Outcome::Matched {
                 0
             } else {
                 prompt.tokens
             },
-            conversation: prompt
-                .affinity
-                .as_ref()
-                .map(|it| it.conversation.to_string())
-                .unwrap_or_default(),
+            conversation: conversation.unwrap_or_default(),
             streamed: local.is_streamed,
-            max_hold_ms: Some(if may_hold {
-                pipeline.options.max_hold.as_millis() as u32
-            } else {
-                0
-            }),
+            queue_timeout_ms: Some(self.queue_timeout().as_millis() as u32),
             policy: schedule_policy(local.policy).into(),
             fallbacks: local.fallbacks as u32,
             always_split: local.always_split,
             scope: prompt.caller.map_or(0, |caller| caller.scope),
             previous: previous.map(|(rank, tokens)| v1::PreviousTurn {
-                worker_id: rank.name.into(),
+                worker_id: rank.name.clone(),
                 dp_rank: rank.dp_rank,
                 tokens,
             }),
-            unmatched: prompt
-                .outcome
-                .reason()
-                .filter(|_| !prompt.has_tokens())
-                .unwrap_or_default()
-                .into(),
+            unmatched: unmatched.unwrap_or_default().into(),
             skip_hits: self.options.is_retry,
+            priority: local.precedence.priority,
+            flow: format!("{:016x}", local.precedence.flow.0),
+            request_priority: local.precedence.request_priority,
+            request_priority_crosses_flows: local.precedence.crosses_flows,
+            sheddable: local.precedence.is_sheddable,
+            sequences: local.sequences,
+            max_output_tokens: local.max_output_tokens.unwrap_or(0),
             ..v1::ScheduleRequest::default()
         })
     }
 
-    fn candidate_sets(&self) -> Vec<v1::CandidateSet> {
-        let mut sets = BTreeMap::<_, Vec<_>>::new();
-        for RankRef {
-            engine,
-            name,
-            dp_rank,
-            ..
-        } in &self.ranks
-        {
-            sets.entry((*dp_rank, engine.role.name(), engine.group.as_deref()))
-                .or_default()
-                .push((*name).to_owned());
-        }
-        Vec::from_iter(
-            sets.into_iter()
-                .map(|((dp_rank, role, group), names)| v1::CandidateSet {
-                    names,
-                    dp_rank: Some(dp_rank),
-                    role: Some(role.into()),
-                    pd_group: group.map(str::to_owned),
-                }),
-        )
-    }
-
-    /// An error is the reason for [`Outcome::Blind`].
     async fn choose_at_node(
         &mut self,
         message: v1::ScheduleRequest,
-    ) -> Result<(Route, Reservation), &'static str> {
-        let lease = self
-            .pipeline
-            .rendering
-            .budget
-            .lease(2 * message.encoded_len());
-        let call = self
-            .pipeline
-            .client
-            .schedule_with_headers(message, kvindex_net::trace::headers_of(&self.request.span));
-        let (response, reservation) = match lease.run(call).await.map_err(|_| "displaced")? {
-            Ok(scheduled) => scheduled,
-            Err(CallError::Refused {
-                code: tonic::Code::NotFound,
-                ..
-            }) => return Err("not_indexed"),
-            Err(error @ CallError::Refused { .. }) if self.pipeline.refused_calls.is_due() => {
-                tracing::warn!(%error, "a node refused to schedule the request; choosing locally");
-                return Err("index_unavailable");
+    ) -> Result<(Route, Reservation), NoRoute> {
+        let pipeline = self.pipeline;
+        let engines = self.engines.for_node();
+        let engines = engines.ok_or(NoRoute::Blind(BlindReason::NotIndexed))?;
+        // The token ids travel once. They stay in memory in case another node must schedule the request.
+        let lease = pipeline.budget.lease(self.prompt.held_bytes());
+        lease.wait_for(Wait::Engine);
+        let headers = kvindex_net::trace::headers_of(&self.request.span);
+        let call = pipeline.client.schedule_among(message, &engines, headers);
+        let (response, reservation) = match lease.run(call).await {
+            Ok(Ok(scheduled)) => scheduled,
+            Ok(Err(ScheduleError::Shed { retry_after })) => return Err(NoRoute::Shed(retry_after)),
+            Ok(Err(ScheduleError::Call(error))) => {
+                return Err(NoRoute::Blind(self.explain(&error)));
             }
-            Err(error) => {
-                tracing::debug!(%error, "no node has scheduled the request; choosing locally");
-                return Err("index_unavailable");
-            }
+            Err(_) => return Err(NoRoute::Blind(BlindReason::Displaced)),
         };
         match response.blind() {
             v1::BlindReason::Unspecified => {}
-            v1::BlindReason::NotIndexed => self.prompt.set_blind("not_indexed"),
-            v1::BlindReason::Suspect => self.prompt.set_blind("suspect"),
+            v1::BlindReason::NotIndexed => self.prompt.set_blind(BlindReason::NotIndexed),
+            v1::BlindReason::Suspect => self.prompt.set_blind(BlindReason::Suspect),
         }
         let Some(route) = self.route_of(response) else {
             reservation.cancel();
-            return Err("index_unavailable");
+            return Err(NoRoute::Blind(BlindReason::IndexUnavailable));
         };
         Ok((route, reservation))
     }
 
+    /// Logs a failed call to a node, and returns its reason for the request's outcome.
+    fn explain(&self, error: &CallError) -> BlindReason {
+        match error {
+            CallError::Refused {
+                code: tonic::Code::NotFound,
+                ..
+            } => return BlindReason::NotIndexed,
+            CallError::Refused { .. } if self.pipeline.refused_calls.is_due() => {
+                tracing::warn!(%error, "a node refused to schedule the request; choosing locally");
+            }
+            _ => tracing::debug!(%error, "no node has scheduled the request; choosing locally"),
+        }
+        BlindReason::IndexUnavailable
+    }
+
     fn choose_locally(&self, local: &LocalReservation) -> Result<Route, Refusal> {
-        let candidate = |rank: &RankRef<'_>| Candidate {
-            role: rank.engine.role,
-            group: rank.engine.group.clone(),
-            ..Candidate::new(rank.id())
+        let affinity = self.prompt.affinity.as_ref();
+        let request = Request {
+            hint: affinity.and_then(|affinity| affinity.hint(&self.engines, self.prompt.tokens)),
+            ..self.local_request()
         };
-        let hint = self
-            .prompt
-            .affinity
-            .as_ref()
-            .and_then(|affinity| affinity.hint(&self.ranks, self.prompt.tokens));
-        let assignment = local.choose(
-            Request {
-                hint,
-                ..self.local_request()
-            },
-            self.ranks.iter().map(candidate).collect(),
-        );
-        let assignment = assignment.map_err(|_| {
-            Refusal::no_endpoints("none of the engines for this request can decode")
-        })?;
+        let assignment = match local.choose(request, self.engines.offer()) {
+            Ok(Decision::Assigned(assignment)) => assignment,
+            Ok(Decision::Refused { retry_after }) => return Err(self.shed(retry_after)),
+            Err(_) => return Err(Refusal::nothing_decodes()),
+        };
         let rank_of = |id| {
-            self.ranks
-                .iter()
-                .find(|rank| rank.id() == id)
-                .expect("the scheduler chooses a candidate")
+            let rank = self.engines.rank(id);
+            rank.expect("the scheduler chooses an engine of the offer")
         };
-        let target = |Target {
-                          engine,
-                          cached,
-                          backlog_tokens,
-                      }| {
-            let rank = rank_of(engine);
-            let cached_tokens = cached.all.into();
-            self.target(
-                rank,
-                v1::ScheduledEngine {
-                    worker_id: rank.name.into(),
-                    dp_rank: rank.dp_rank,
-                    cached_tokens,
-                    backlog_tokens,
-                    ..Default::default()
-                },
-            )
+        let target = |chosen: Target| {
+            let rank = rank_of(chosen.engine);
+            let scheduled = v1::ScheduledEngine {
+                worker_id: rank.name.clone(),
+                dp_rank: rank.dp_rank,
+                cached_tokens: chosen.cached.all.into(),
+                backlog_tokens: chosen.backlog_tokens,
+                ..Default::default()
+            };
+            self.target(rank, scheduled)
         };
+        let fallbacks = assignment
+            .fallbacks
+            .iter()
+            .filter_map(|id| self.engines.rank(*id));
         Ok(Route {
             prefill: target(assignment.prefill),
             decode: assignment.decode.map(target),
-            fallbacks: assignment
-                .fallbacks
-                .iter()
-                .map(|id| Arc::clone(rank_of(*id).engine))
-                .collect(),
+            fallbacks: fallbacks.map(|rank| Arc::clone(&rank.engine)).collect(),
             best_match: assignment.best_match.into(),
             reason: assignment.reason,
-            held: Duration::ZERO,
+            waited: Duration::ZERO,
             has_alternatives: self.has_alternatives(),
         })
     }
 
-    /// Returns `None` if a node has chosen an engine that is no candidate.
+    /// Returns the eligible rank that a node has named.
+    fn rank_of(&self, chosen: &v1::ScheduledEngine) -> Option<&Rank> {
+        let fleet = &self.engines.fleet;
+        // The node may know the worker at an address before this replica does.
+        let by_address = fleet.ranks_named(chosen.address());
+        let mut named = fleet.ranks_named(&chosen.worker_id).chain(by_address);
+        named.find(|rank| rank.dp_rank == chosen.dp_rank && self.engines.ranks.contains(rank.id))
+    }
+
+    /// Returns `None` if a node has chosen an engine that is not eligible.
     fn route_of(&self, response: v1::ScheduleResponse) -> Option<Route> {
-        let rank_of = |chosen: &v1::ScheduledEngine| {
-            // The node may know the worker at an address before this replica does.
-            let has_name = |name| name == chosen.worker_id || name == chosen.address();
-            self.ranks
-                .iter()
-                .find(|rank| rank.dp_rank == chosen.dp_rank && has_name(rank.name))
-        };
         let reason = scheduler_reason(response.reason());
-        let target = |chosen| Some(self.target(rank_of(&chosen)?, chosen));
+        let target = |chosen| Some(self.target(self.rank_of(&chosen)?, chosen));
+        let fallbacks = response
+            .fallbacks
+            .iter()
+            .filter_map(|next| self.rank_of(next));
         Some(Route {
+            fallbacks: fallbacks.map(|rank| Arc::clone(&rank.engine)).collect(),
             prefill: target(response.engine?)?,
             decode: match response.decode {
                 Some(decode) => Some(target(decode)?),
                 None => None,
             },
-            fallbacks: response
-                .fallbacks
-                .iter()
-                .filter_map(|it| Some(Arc::clone(rank_of(it)?.engine)))
-                .collect(),
             best_match: response.best_match_tokens,
             reason,
-            held: Duration::from_millis(response.held_ms.into()),
+            waited: Duration::from_millis(response.waited_ms.into()),
             has_alternatives: self.has_alternatives(),
         })
     }
 
-    fn target(&self, rank: &RankRef<'_>, scheduled: v1::ScheduledEngine) -> RouteTarget {
+    fn target(&self, rank: &Rank, scheduled: v1::ScheduledEngine) -> RouteTarget {
         // Without a prompt, the engine knows better which rank is free.
+        let has_prompt = self.prompt.caller.is_some();
         RouteTarget {
-            engine: Arc::clone(rank.engine),
-            rank: rank.header.filter(|_| self.prompt.caller.is_some()),
+            id: rank.id,
+            engine: Arc::clone(&rank.engine),
+            rank: if has_prompt { rank.header } else { None },
             scheduled,
         }
     }
 
     /// Returns what a node must know about a local choice.
     fn record(&self, route: &Route) -> Option<v1::Reservation> {
-        let query = self
-            .prompt
-            .query
-            .as_ref()
-            .filter(|_| self.request.computes)?;
+        if !self.request.computes {
+            return None;
+        }
+        let query = self.prompt.query.as_ref()?;
         let prefill = &route.prefill.scheduled;
         let decode = route.decode.as_ref().map(|decode| &decode.scheduled);
         Some(v1::Reservation {
@@ -468,6 +462,7 @@ impl Routing<'_> {
             prompt_tokens: self.prompt.tokens,
             cached_tokens: prefill.cached_tokens,
             unmatched: self.prompt.outcome.reason().unwrap_or_default().into(),
+            sequences: self.request.demand.sequences,
             ..v1::Reservation::default()
         })
     }
@@ -477,6 +472,7 @@ fn schedule_policy(policy: Policy) -> v1::SchedulePolicy {
     match policy {
         Policy::Cost => v1::SchedulePolicy::Cost,
         Policy::Random => v1::SchedulePolicy::Random,
+        Policy::RoundRobin => v1::SchedulePolicy::RoundRobin,
         Policy::LengthBuckets => v1::SchedulePolicy::LengthBuckets,
     }
 }
@@ -487,6 +483,7 @@ fn scheduler_reason(reason: v1::ScheduleReason) -> Reason {
         v1::ScheduleReason::BestMatchBusy => Reason::BestMatchBusy,
         v1::ScheduleReason::SameConversation => Reason::SameConversation,
         v1::ScheduleReason::Random => Reason::Random,
+        v1::ScheduleReason::RoundRobin => Reason::RoundRobin,
         v1::ScheduleReason::LengthBucket => Reason::LengthBucket,
         v1::ScheduleReason::LeastLoaded | v1::ScheduleReason::Unspecified => Reason::LeastLoaded,
     }

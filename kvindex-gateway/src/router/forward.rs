@@ -21,11 +21,10 @@ use super::Router;
 use crate::fleet::ResponseForm;
 use crate::headers::{DECODE, PREFILL, RANK, is_reserved};
 use crate::pipeline::{InFlight, Route, RouteTarget};
-use crate::refusal::{MAX_BODY, Refusal};
+use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
 
-/// Limits on what is held back before the first output. A client or a proxy may need those bytes as a sign of life.
-const MAX_HELD_TIME: Duration = Duration::from_secs(15);
-const MAX_HELD_BYTES: usize = 32 << 10;
+/// The most bytes that are kept back before the first output. Opening events and comments have far fewer.
+const MAX_KEPT_BYTES: usize = 32 << 10;
 
 /// Hop-by-hop headers (RFC 9110, 7.6.1), which are not forwarded. Headers named by `connection` are removed too.
 const HOP_BY_HOP: [HeaderName; 10] = [
@@ -51,6 +50,8 @@ pub(super) struct Attempt<'a> {
     /// The API and the fields of the request, for a pair of engines.
     pub(super) prompt: Option<(Api, RequestBody)>,
     pub(super) response_form: ResponseForm,
+    /// From then on nothing is kept back, because a client or a proxy needs a sign of life. Equal for all attempts.
+    pub(super) silent_until: Instant,
     /// Whether another engine could take the request. If not, it stays at an engine that seems to hang.
     pub(super) may_leave: bool,
 }
@@ -106,7 +107,7 @@ impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         match self {
             Self::Fault(_, response) | Self::Final(response) => response,
-            other => Refusal::new(503, "engine_failed", other.to_string()).into_response(),
+            other => Refusal::new(RefusalReason::EngineFailed, other.to_string()).into_response(),
         }
     }
 }
@@ -222,7 +223,7 @@ impl Attempt<'_> {
             head.headers = without_hop_by_hop(&head.headers);
             let mut rest = Body::new(body).into_data_stream();
             let (start, fault) = if head.status.is_success() {
-                read_until_output(&mut rest)
+                read_until_output(&mut rest, self.response_form, self.silent_until)
                     .await
                     .map_err(|error| EngineError::Broken(error.to_string()))?
             } else {
@@ -246,24 +247,27 @@ impl Attempt<'_> {
     }
 }
 
-/// Returns the start of a body, and the fault if it ends in an error.
+/// Returns the start of a body, and the fault if it ends in an error. Returns at `silent_until` without output if the
+/// client could have had a sign of life: the headers of a stream, or any byte of a body.
 async fn read_until_output(
     body: &mut BodyDataStream,
+    form: ResponseForm,
+    silent_until: Instant,
 ) -> Result<(Bytes, Option<EngineFault>), axum::Error> {
     let mut reader = ResponseReader::default();
     let mut start = Vec::new();
-    let mut deadline = None;
-    while start.len() < MAX_HELD_BYTES {
-        let next = match deadline {
-            Some(deadline) => timeout_at(deadline, body.next()).await.ok().flatten(),
-            None => body.next().await,
+    while start.len() < MAX_KEPT_BYTES {
+        let next = if form == ResponseForm::Streamed || !start.is_empty() {
+            timeout_at(silent_until, body.next()).await.ok().flatten()
+        } else {
+            body.next().await
         };
         let Some(piece) = next.transpose()? else {
             break;
         };
         start.extend_from_slice(&piece);
         match reader.read(&piece) {
-            ResponsePiece::Filler => deadline = deadline.or(Some(Instant::now() + MAX_HELD_TIME)),
+            ResponsePiece::Filler => {}
             ResponsePiece::Output => break,
             ResponsePiece::Failure(fault) => return Ok((start.into(), fault)),
         }
@@ -302,8 +306,7 @@ async fn transfer_of(computed: Response) -> Result<Value, Failure> {
     let broken = |reason: String| {
         Failure::Final(
             Refusal::new(
-                503,
-                "engine_failed",
+                RefusalReason::EngineFailed,
                 format!("the prefill engine: {reason}"),
             )
             .into_response(),
@@ -350,5 +353,50 @@ fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
 pub(super) fn insert(headers: &mut HeaderMap, name: &'static str, value: &str) {
     if let Ok(value) = HeaderValue::from_str(value) {
         headers.insert(name, value);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::pipeline::MAX_SILENCE;
+    use std::convert::Infallible;
+    use tokio::time::sleep;
+
+    /// Returns a body without output, which sends a comment at each `interval`.
+    fn comments(interval: Duration) -> BodyDataStream {
+        let pieces = stream::repeat(()).then(move |()| async move {
+            sleep(interval).await;
+            Ok::<_, Infallible>(Bytes::from(": keep-alive\n\n"))
+        });
+        Body::from_stream(pieces).into_data_stream()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_in_the_queue_and_time_before_the_first_output_share_one_limit() {
+        for queued in [0, 10, 25, 29].map(Duration::from_secs) {
+            for interval in [2, 20, 1000].map(Duration::from_secs) {
+                let arrived = Instant::now();
+                sleep(queued).await;
+                let mut body = comments(interval);
+                let read =
+                    read_until_output(&mut body, ResponseForm::Streamed, arrived + MAX_SILENCE);
+                assert_eq!(read.await.unwrap().1, None);
+                assert_eq!(
+                    arrived.elapsed().as_secs(),
+                    MAX_SILENCE.as_secs(),
+                    "{queued:?}, {interval:?}"
+                );
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn whole_response_is_kept_back_until_its_first_byte() {
+        let arrived = Instant::now();
+        let mut body = comments(4 * MAX_SILENCE);
+        let read = read_until_output(&mut body, ResponseForm::Whole, arrived + MAX_SILENCE);
+        assert_eq!(read.await.unwrap().0, ": keep-alive\n\n");
     }
 }

@@ -27,13 +27,13 @@ use crate::budget::{Lease, Wait};
 use crate::fleet::{AddressForm, Backend, Fleet};
 use crate::headers::{DECODE, HeaderList, PREFILL};
 use crate::pipeline::{
-    ClientRequest, GatewayOptions, InFlight, Pipeline, PreparedPrompt, RankHeader, RequestHead,
-    Reservations, Route, RouteOptions,
+    ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, InFlight, MAX_SILENCE, Pipeline,
+    PreparedPrompt, RankHeader, RequestHead, Reservations, Route, RouteOptions,
 };
-use crate::refusal::{MAX_BODY, Refusal};
+use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
 use crate::server::Server;
 use crate::serving::serve_until_failure;
-use crate::status::{PickRecord, admin_server};
+use crate::status::{PickRecord, ServedBy, admin_server};
 use forward::{Attempt, Failure, headers_for_engine, insert};
 use strum::VariantArray;
 
@@ -57,6 +57,9 @@ pub struct RouterOptions {
     /// Maximum time until a response's first token; without streaming that is the whole response. After it,
     /// one other engine is tried. At most [`IDLE_TIMEOUT`](crate::IDLE_TIMEOUT).
     pub answer_timeout: Duration,
+    /// Whether a gateway in front sets the headers with a request's objective and fairness id. If not, they come from
+    /// end users, and can only lower a priority.
+    pub trusts_gateway_headers: bool,
 }
 
 impl Default for RouterOptions {
@@ -65,6 +68,7 @@ impl Default for RouterOptions {
             gateway: GatewayOptions::default(),
             proxy: None,
             answer_timeout: Duration::from_secs(600),
+            trusts_gateway_headers: false,
         }
     }
 }
@@ -158,6 +162,11 @@ impl Router {
             method: Some(parts.method.as_str()),
             path: Some(parts.uri.path()),
             headers: &headers,
+            author: if self.options.trusts_gateway_headers {
+                HeaderAuthor::Gateway
+            } else {
+                HeaderAuthor::EndUser
+            },
             body_bytes: body.len(),
             is_upgrade: false,
         };
@@ -166,7 +175,7 @@ impl Router {
             .pipeline
             .prepare_prompt(
                 &request,
-                &Pipeline::candidates(&request, self.fleet().all())?,
+                &EligibleEngines::find(&request, self.fleet().snapshot())?,
             )
             .await;
         let path = parts
@@ -214,9 +223,9 @@ impl Router {
             {
                 Ok(response) => {
                     self.pipeline.status.count_served(if failed.is_empty() {
-                        "pick"
+                        ServedBy::Pick
                     } else {
-                        "fallback"
+                        ServedBy::Fallback
                     });
                     return Ok(response);
                 }
@@ -232,7 +241,9 @@ impl Router {
                 _ => None,
             };
             let Some(next) = next else {
-                self.pipeline.status.count_refusal("engine_failed");
+                self.pipeline
+                    .status
+                    .count_refusal(RefusalReason::EngineFailed);
                 return Ok(failure.into_response());
             };
             routed = next;
@@ -246,9 +257,9 @@ impl Router {
         kept: &mut KeptRequest,
         failed: &[EngineAddress],
     ) -> Result<(Route, Reservations), Refusal> {
-        let candidates = || {
-            let mut engines = Pipeline::candidates(&kept.request, self.fleet().all())?.engines;
-            engines.retain(|engine| !failed.contains(&engine.address));
+        let eligible = || {
+            let mut engines = EligibleEngines::find(&kept.request, self.fleet().snapshot())?;
+            failed.iter().for_each(|address| engines.remove(address));
             Ok(engines)
         };
         let options = RouteOptions {
@@ -256,7 +267,7 @@ impl Router {
             ..RouteOptions::default()
         };
         self.pipeline
-            .route(&kept.request, &mut kept.matched, candidates, options)
+            .route(&kept.request, &mut kept.matched, eligible, options)
             .await
     }
 
@@ -303,6 +314,7 @@ impl Router {
             call,
             prompt,
             response_form: request.response_form(),
+            silent_until: (request.arrived + MAX_SILENCE).into(),
             may_leave: retries_left > 0 && route.has_alternatives,
         };
         let release_unless_cheap = || {
@@ -385,8 +397,7 @@ async fn read_body(body: Body, lease: &Lease) -> Result<Bytes, Refusal> {
     while let Some(piece) = pieces.next().await {
         let incomplete = |error| {
             Refusal::new(
-                400,
-                "invalid_body",
+                RefusalReason::InvalidBody,
                 format!("the body is incomplete: {error}"),
             )
         };
@@ -414,15 +425,13 @@ async fn forward_request(
 async fn unknown_route(State(router): State<Arc<Router>>, request: Request) -> Refusal {
     let refusal = if request.headers().contains_key(header::UPGRADE) {
         Refusal::new(
-            501,
-            "upgrade",
+            RefusalReason::Upgrade,
             "the router does not forward WebSockets; use a gateway with the endpoint picker",
         )
     } else {
         let paths = Vec::from_iter(Api::VARIANTS.iter().map(|api| api.path())).join(", ");
         Refusal::new(
-            404,
-            "other_route",
+            RefusalReason::OtherRoute,
             format!("the router does not forward this method and path; POST prompts to {paths}"),
         )
     };

@@ -200,7 +200,10 @@ fn spawn_leased(lease: Lease, work: impl Future<Output = ()> + Send + 'static) {
     tokio::spawn(LEASE.scope(Arc::clone(&lease), async move {
         let _ = lease.run(work).await;
         if let Some(end) = lease.end() {
-            tracing::info!(reason = end.reason(), "closed a connection or stream");
+            tracing::info!(
+                reason = end.reason().name(),
+                "closed a connection or stream"
+            );
         }
     }));
 }

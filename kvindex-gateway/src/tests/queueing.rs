@@ -1,4 +1,4 @@
-//! Requests that the scheduler holds while the fleet changes.
+//! Requests that wait in the scheduler's queue.
 
 use kvindex_client::{PromptTokens, v1};
 use kvindex_testkit::wait;
@@ -6,8 +6,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::rig::{ENGINE, FRONTS, Front, Rig, gateway_options, prompt};
-use crate::GatewayOptions;
 use crate::budget::CLIENT_TIMEOUT;
+use crate::{GatewayOptions, QueueOptions};
 
 async fn drain_only(rig: &Rig, position: usize) {
     let drained = &rig.engines[position];
@@ -21,15 +21,15 @@ async fn drain_only(rig: &Rig, position: usize) {
     .await;
 }
 
-async fn until_held(rig: &Rig) {
-    wait::until("the request is held", async || {
+async fn until_waiting(rig: &Rig) {
+    wait::until("the request waits", async || {
         let status = rig.client.schedule_status(Default::default()).await;
-        status.unwrap().models[0].held_requests > 0
+        status.unwrap().models[0].waiting_requests > 0
     })
     .await;
 }
 
-/// What ends the hold.
+/// What ends the wait.
 #[derive(Clone, Copy)]
 enum Release {
     EngineIsFree,
@@ -38,7 +38,10 @@ enum Release {
 
 async fn run(front: Front, release: Release) {
     let options = GatewayOptions {
-        max_hold: Duration::from_secs(300),
+        queue: QueueOptions {
+            timeout: Duration::from_secs(300),
+            ..QueueOptions::default()
+        },
         ..gateway_options()
     };
     let mut rig = Rig::start(front, options).await;
@@ -52,7 +55,7 @@ async fn run(front: Front, release: Release) {
     let (_, running) = rig.client.schedule(long).await.unwrap();
 
     let meanwhile = async {
-        until_held(&rig).await;
+        until_waiting(&rig).await;
         rig.budget.expire(Instant::now() + 2 * CLIENT_TIMEOUT);
         drain_only(&rig, 0).await;
         match release {
@@ -73,11 +76,11 @@ async fn run(front: Front, release: Release) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn held_request_is_no_slow_client_and_avoids_an_engine_that_has_left() {
+async fn waiting_request_is_no_slow_client_and_avoids_an_engine_that_has_left() {
     futures_util::future::join_all(FRONTS.map(|front| run(front, Release::EngineIsFree))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn local_choice_after_a_hold_avoids_an_engine_that_has_left() {
+async fn local_choice_after_a_wait_avoids_an_engine_that_has_left() {
     futures_util::future::join_all(FRONTS.map(|front| run(front, Release::NodeStops))).await;
 }

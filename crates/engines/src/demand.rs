@@ -1,0 +1,242 @@
+//! Reads what a request asks of an engine besides its prompt: how many answers, how long, and how urgently.
+
+use kvindex_core::EngineKind;
+
+use crate::api::Api;
+use crate::body::{RequestBody, SAMPLING};
+use crate::json::{for_each_field, for_each_item, item_at};
+
+/// vLLM's header that replaces the field `priority`.
+pub const VLLM_PRIORITY_HEADER: &str = "x-vllm-priority";
+/// The most sequences that a request counts as: the limit of `Schedule`, and vLLM's default limit for `n`.
+const MAX_SEQUENCES: u32 = 16_384;
+/// A longer JSON value is not read as a number. One of 64 bits has 20 digits.
+const MAX_NUMBER_BYTES: usize = 32;
+/// The fields that multiply a prompt's answers.
+const CHOICE_FIELDS: [&str; 2] = ["n", "best_of"];
+/// The fields that limit an answer's length. Of two that an API has, engines use the first.
+const LIMIT_FIELDS: [&str; 4] = [
+    "max_completion_tokens",
+    "max_output_tokens",
+    "max_new_tokens",
+    "max_tokens",
+];
+
+/// What a request asks of an engine. An invalid field counts as missing, because the engine will refuse the request.
+///
+/// ```
+/// use kvindex_engines::{Api, Demand, RequestBody};
+///
+/// let body = RequestBody::parse(&r#"{"prompt": ["a", "b"], "n": 3, "max_tokens": 50}"#.into())?;
+/// let demand = Demand::read(Some(Api::Completions), &body);
+/// assert_eq!((demand.sequences, demand.max_output_tokens), (6, Some(50)));
+/// # Ok::<(), String>(())
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Demand {
+    /// The number of sequences that the engine runs: prompts × choices, from 1 to 16,384.
+    pub sequences: u32,
+    /// The most tokens of one answer, if the request has a limit.
+    pub max_output_tokens: Option<u32>,
+    /// The field `priority`, and vLLM's header.
+    body_priority: Option<i64>,
+    header_priority: Option<i64>,
+}
+
+impl Default for Demand {
+    /// Returns the demand of one answer without a limit.
+    fn default() -> Self {
+        Self {
+            sequences: 1,
+            max_output_tokens: None,
+            body_priority: None,
+            header_priority: None,
+        }
+    }
+}
+
+impl Demand {
+    /// Reads a request. `api` is `None` for other routes, such as embeddings. O(bytes) for a list of prompts.
+    #[must_use]
+    pub fn read(api: Option<Api>, body: &RequestBody) -> Self {
+        let option = |name: &str| {
+            let value = integer(sampling_option(api, body, name)?)?;
+            (value > 0).then(|| u32::try_from(value).unwrap_or(u32::MAX))
+        };
+        let choices = CHOICE_FIELDS.into_iter().filter_map(option).max();
+        let prompt_fields: &[&str] = match api {
+            Some(Api::Completions) => &["prompt"],
+            Some(Api::SglangGenerate) => &["input_ids", "text"],
+            Some(Api::Chat | Api::Messages | Api::Responses | Api::VllmGenerate) => &[],
+            None => &["input", "documents"],
+        };
+        let prompts = prompt_fields.iter().find_map(|name| body.text(name));
+        let sequences = prompts
+            .map_or(1, count_prompts)
+            .saturating_mul(choices.unwrap_or(1));
+        // An embedding or a score ends with its prefill, like an answer of one token.
+        let is_pooling = api.is_none() && prompts.is_some();
+        let limit = LIMIT_FIELDS.into_iter().find_map(option);
+        Self {
+            sequences: sequences.min(MAX_SEQUENCES),
+            max_output_tokens: limit.or(is_pooling.then_some(1)),
+            body_priority: body.text("priority").and_then(integer),
+            header_priority: None,
+        }
+    }
+
+    /// Adds the value of [`VLLM_PRIORITY_HEADER`].
+    #[must_use]
+    pub fn with_priority_header(self, value: Option<&str>) -> Self {
+        Self {
+            header_priority: value.and_then(|value| value.trim().parse().ok()),
+            ..self
+        }
+    }
+
+    /// Returns the request's priority at an engine, as a number of which the higher goes first. It is 0 without one.
+    ///
+    /// vLLM serves lower values of `priority` first, and SGLang by default higher ones.
+    #[must_use]
+    pub fn priority_at(&self, kind: EngineKind) -> i64 {
+        match kind {
+            EngineKind::Vllm => {
+                let priority = self.header_priority.or(self.body_priority);
+                priority.unwrap_or(0).saturating_neg()
+            }
+            EngineKind::Sglang => self.body_priority.unwrap_or(0),
+        }
+    }
+}
+
+/// Returns the JSON text of an option. The generate calls keep theirs in an object, or in one for each prompt.
+fn sampling_option<'a>(api: Option<Api>, body: &'a RequestBody, name: &str) -> Option<&'a str> {
+    if !matches!(api, Some(Api::VllmGenerate | Api::SglangGenerate)) {
+        return body.text(name);
+    }
+    let options = body.text(SAMPLING)?;
+    let first = item_at(options, 0).unwrap_or(options);
+    let mut found = None;
+    for_each_field(first, |field, value| {
+        if field == name {
+            found = Some(value);
+        }
+    });
+    found
+}
+
+/// Returns the number of prompts in a field. A list of numbers is one prompt.
+fn count_prompts(json: &str) -> u32 {
+    let items = json.strip_prefix('[').unwrap_or_default();
+    if !items.trim_start().starts_with(['"', '[', '{']) {
+        return 1;
+    }
+    let mut count = 0_u32;
+    for_each_item(json, |_| count = count.saturating_add(1));
+    count.max(1)
+}
+
+/// Reads a whole number as the engines do, which also accept `4.0` and `"4"`.
+fn integer(json: &str) -> Option<i64> {
+    if json.len() > MAX_NUMBER_BYTES {
+        return None;
+    }
+    let digits = json.trim_matches('"').trim();
+    digits.parse().ok().or_else(|| {
+        let number: f64 = digits.parse().ok()?;
+        (number.fract() == 0.0).then_some(number as i64)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn read(api: Option<Api>, text: &'static str) -> Demand {
+        Demand::read(api, &RequestBody::parse(&text.into()).unwrap())
+    }
+
+    #[test]
+    fn sequences_are_prompts_times_choices_in_every_api() {
+        let chat = Some(Api::Chat);
+        let completions = Some(Api::Completions);
+        let sglang = Some(Api::SglangGenerate);
+        let vllm = Some(Api::VllmGenerate);
+        for (api, text, expected) in [
+            (chat, r#"{"messages": [{}, {}]}"#, 1),
+            (chat, r#"{"messages": [{}, {}], "n": 4}"#, 4),
+            (chat, r#"{"n": "4"}"#, 4),
+            (chat, r#"{"n": 4.0}"#, 4),
+            (chat, r#"{"n": 0}"#, 1),
+            (chat, r#"{"n": -3}"#, 1),
+            (chat, r#"{"n": [4]}"#, 1),
+            (chat, r#"{"n": 1e30}"#, MAX_SEQUENCES),
+            (Some(Api::Responses), r#"{"input": [{}, {}]}"#, 1),
+            (completions, r#"{"prompt": [1, 2, 3]}"#, 1),
+            (completions, r#"{"prompt": []}"#, 1),
+            (completions, r#"{"prompt": [ [1], [2] ], "n": 3}"#, 6),
+            (completions, r#"{"prompt": "a", "n": 2, "best_of": 5}"#, 5),
+            (
+                sglang,
+                r#"{"text": ["a", "b"], "sampling_params": {"n": 2}}"#,
+                4,
+            ),
+            (
+                sglang,
+                r#"{"input_ids": [[1], [2]], "sampling_params": [{"n": 3}, {"n": 3}]}"#,
+                6,
+            ),
+            (
+                vllm,
+                r#"{"token_ids": [1, 2], "sampling_params": {"n": 2}}"#,
+                2,
+            ),
+            (None, r#"{"input": ["a", "b", "c"]}"#, 3),
+            (None, r#"{"input": [1, 2, 3]}"#, 1),
+            (None, r#"{"query": "a", "documents": ["b", "c"]}"#, 2),
+        ] {
+            assert_eq!(read(api, text).sequences, expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn limit_of_an_answer_is_found_in_every_api() {
+        for (api, text, expected) in [
+            (Some(Api::Chat), r#"{"max_tokens": null}"#, None),
+            (
+                Some(Api::Chat),
+                r#"{"max_tokens": 9, "max_completion_tokens": 20}"#,
+                Some(20),
+            ),
+            (Some(Api::Messages), r#"{"max_tokens": 9}"#, Some(9)),
+            (Some(Api::Responses), r#"{"max_output_tokens": 9}"#, Some(9)),
+            (
+                Some(Api::VllmGenerate),
+                r#"{"sampling_params": {"max_tokens": 9}}"#,
+                Some(9),
+            ),
+            (
+                Some(Api::SglangGenerate),
+                r#"{"sampling_params": {"max_new_tokens": 9}}"#,
+                Some(9),
+            ),
+            (None, r#"{"input": "a"}"#, Some(1)),
+            (None, "{}", None),
+        ] {
+            assert_eq!(read(api, text).max_output_tokens, expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn priority_follows_the_convention_of_the_engine() {
+        let demand = read(Some(Api::Chat), r#"{"priority": 10}"#);
+        assert_eq!(demand.priority_at(EngineKind::Vllm), -10);
+        assert_eq!(demand.priority_at(EngineKind::Sglang), 10);
+        let with_header = demand.with_priority_header(Some("-2"));
+        assert_eq!(with_header.priority_at(EngineKind::Vllm), 2);
+        assert_eq!(with_header.priority_at(EngineKind::Sglang), 10);
+        let lowest = read(Some(Api::Chat), r#"{"priority": -9223372036854775808}"#);
+        assert_eq!(lowest.priority_at(EngineKind::Vllm), i64::MAX);
+    }
+}

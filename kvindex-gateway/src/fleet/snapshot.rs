@@ -1,0 +1,213 @@
+//! The fleet between two changes, prepared so that a request neither sorts nor copies its engines.
+//!
+//! Each rank has the number that the local scheduler gave it, so a request's engines are a set of bits.
+
+use kvindex_client::{EngineList, EngineSelection, ListedEngine};
+use kvindex_engines::{UnknownModel, select_model};
+use kvindex_scheduler::{Candidate, Candidates, EngineId, EngineSet};
+use quick_cache::sync::Cache;
+use std::collections::{BTreeSet, HashMap};
+use std::sync::Arc;
+
+use super::{Backend, LocalScheduler};
+
+/// Number of remembered names of models and adapters. Clients choose the names, and each takes 8 bytes for each engine.
+const MAX_SELECTIONS: usize = 512;
+
+/// All engines. It is replaced when one of them joins, leaves, or changes its definition.
+#[derive(Debug)]
+pub(crate) struct FleetSnapshot {
+    engines: Vec<Arc<NumberedEngine>>,
+    /// By [`EngineId`].
+    ranks: Vec<Option<Rank>>,
+    by_name: HashMap<String, Vec<EngineId>>,
+    by_address: HashMap<String, Vec<EngineId>>,
+    /// By the model's name in the index. `None` has all engines.
+    models: HashMap<Option<String>, Arc<ModelEngines>>,
+    /// By the name in a request.
+    selections: Cache<Option<String>, Arc<Selection>>,
+}
+
+/// An engine with the numbers of its ranks.
+#[derive(Debug)]
+pub(crate) struct NumberedEngine {
+    pub(crate) engine: Arc<Backend>,
+    /// Never empty.
+    pub(crate) ids: Vec<EngineId>,
+}
+
+/// What a scheduler chooses: one rank of an engine.
+#[derive(Debug)]
+pub(crate) struct Rank {
+    pub(crate) id: EngineId,
+    pub(crate) engine: Arc<Backend>,
+    /// The rank's worker, or the address of an engine that the index does not know.
+    pub(crate) name: String,
+    pub(crate) dp_rank: u32,
+    /// The value of the rank header; `None` if the engine has one rank.
+    pub(crate) header: Option<u32>,
+}
+
+/// The engines that may have a model: those of its workers, and those that the index does not know.
+#[derive(Debug)]
+pub(crate) struct ModelEngines {
+    /// For the local scheduler.
+    pub(crate) candidates: Arc<Candidates>,
+    /// For a node, which gets the names once; `None` if the fleet is empty.
+    list: Option<EngineList>,
+    /// The position of each rank in `list`.
+    positions: HashMap<EngineId, usize>,
+}
+
+/// The engines that serve the name in a request, in any condition.
+#[derive(Debug)]
+pub(crate) struct Selection {
+    pub(crate) engines: Vec<Arc<NumberedEngine>>,
+    pub(crate) ranks: EngineSet,
+    /// The model's name in the index; `None` if the engines have none, or several.
+    pub(crate) model: Option<String>,
+    /// The LoRA adapter, as the engines' events name it.
+    pub(crate) adapter: Option<String>,
+    /// Includes `engines`.
+    pub(crate) of_model: Arc<ModelEngines>,
+}
+
+impl ModelEngines {
+    /// Returns these engines for a call to a node, without some ranks. O(excluded).
+    pub(crate) fn for_node(&self, excluded: &EngineSet) -> Option<EngineSelection> {
+        let positions = excluded.iter().filter_map(|id| self.positions.get(&id));
+        Some(self.list.as_ref()?.without(positions.copied()))
+    }
+}
+
+impl Default for FleetSnapshot {
+    fn default() -> Self {
+        Self::new(Vec::new(), &LocalScheduler::new())
+    }
+}
+
+impl FleetSnapshot {
+    /// Prepares `engines`, and makes them the engines of `scheduler`. O(ranks × models).
+    pub(super) fn new(engines: Vec<Arc<Backend>>, scheduler: &LocalScheduler) -> Self {
+        let ids = scheduler.set_engines(&engines);
+        let mut snapshot = Self {
+            engines: Vec::new(),
+            ranks: Vec::new(),
+            by_name: HashMap::new(),
+            by_address: HashMap::new(),
+            models: HashMap::new(),
+            selections: Cache::new(MAX_SELECTIONS),
+        };
+        let indexed = engines.iter().map(|engine| engine.model.indexed.clone());
+        let models = BTreeSet::from_iter(indexed.chain([None]));
+        for (engine, ids) in engines.into_iter().zip(ids) {
+            snapshot.add(NumberedEngine { engine, ids });
+        }
+        for model in models {
+            let of_model = snapshot.model_engines(model.as_ref());
+            snapshot.models.insert(model, Arc::new(of_model));
+        }
+        snapshot
+    }
+
+    fn add(&mut self, numbered: NumberedEngine) {
+        let engine = &numbered.engine;
+        for (named, &id) in engine.rank_names().zip(&numbered.ids) {
+            let address = engine.address.authority.clone();
+            self.by_address.entry(address).or_default().push(id);
+            self.by_name.entry(named.name.clone()).or_default().push(id);
+            if self.ranks.len() <= id.index() {
+                self.ranks.resize_with(id.index() + 1, || None);
+            }
+            self.ranks[id.index()] = Some(Rank {
+                id,
+                engine: Arc::clone(engine),
+                name: named.name,
+                dp_rank: named.dp_rank,
+                header: named.header,
+            });
+        }
+        self.engines.push(Arc::new(numbered));
+    }
+
+    fn model_engines(&self, model: Option<&String>) -> ModelEngines {
+        let may_have_model = |rank: &&Rank| {
+            let indexed = rank.engine.model.indexed.as_ref();
+            model.is_none() || indexed.is_none() || indexed == model
+        };
+        let mut ranks = Vec::from_iter(self.ranks.iter().flatten().filter(may_have_model));
+        // All replicas then have the same list, and a node keeps it once.
+        ranks.sort_by_key(|rank| (rank.name.clone(), rank.dp_rank));
+        let listed = ranks.iter().map(|rank| ListedEngine {
+            name: &rank.name,
+            dp_rank: Some(rank.dp_rank),
+            role: Some(rank.engine.role.name()),
+            pd_group: rank.engine.group.as_deref(),
+        });
+        let candidates = ranks.iter().map(|rank| Candidate {
+            engine: rank.id,
+            role: rank.engine.role,
+            group: rank.engine.group.clone(),
+        });
+        ModelEngines {
+            candidates: Arc::new(candidates.collect()),
+            list: EngineList::new(listed),
+            positions: ranks.iter().map(|rank| rank.id).zip(0..).collect(),
+        }
+    }
+
+    /// Returns all engines.
+    pub(crate) fn engines(&self) -> impl Iterator<Item = &Arc<Backend>> {
+        self.engines.iter().map(|numbered| &numbered.engine)
+    }
+
+    pub(crate) fn rank(&self, id: EngineId) -> Option<&Rank> {
+        self.ranks.get(id.index())?.as_ref()
+    }
+
+    /// Returns the ranks with a [name](Rank::name).
+    pub(crate) fn ranks_named(&self, name: &str) -> impl Iterator<Item = &Rank> + use<'_> {
+        self.ranks_of(self.by_name.get(name))
+    }
+
+    /// Returns the ranks at `host:port`.
+    pub(crate) fn ranks_at(&self, address: &str) -> impl Iterator<Item = &Rank> + use<'_> {
+        self.ranks_of(self.by_address.get(address))
+    }
+
+    fn ranks_of<'a>(&'a self, ids: Option<&'a Vec<EngineId>>) -> impl Iterator<Item = &'a Rank> {
+        ids.into_iter().flatten().filter_map(|id| self.rank(*id))
+    }
+
+    /// Returns the engines that serve a name. O(1), except for the first request with that name.
+    pub(crate) fn select(&self, name: Option<&str>) -> Result<Arc<Selection>, UnknownModel> {
+        let key = name.map(str::to_owned);
+        if let Some(selection) = self.selections.get(&key) {
+            return Ok(selection);
+        }
+        let selection = self.select_among(name, |_| true)?;
+        self.selections.insert(key, Arc::clone(&selection));
+        Ok(selection)
+    }
+
+    /// Like [`select`](Self::select), as if the fleet had only the allowed engines. O(engines).
+    pub(crate) fn select_among(
+        &self,
+        name: Option<&str>,
+        is_allowed: impl Fn(&Backend) -> bool,
+    ) -> Result<Arc<Selection>, UnknownModel> {
+        let mut allowed = self.engines.clone();
+        allowed.retain(|numbered| is_allowed(&numbered.engine));
+        let selected = select_model(allowed, name, |numbered| &numbered.engine.model)?;
+        let ids = selected.engines.iter().flat_map(|numbered| &numbered.ids);
+        let ranks = ids.copied().collect();
+        Ok(Arc::new(Selection {
+            ranks,
+            // The model is that of an engine, or `None`, and `new` has prepared all of those.
+            of_model: Arc::clone(&self.models[&selected.model]),
+            engines: selected.engines,
+            model: selected.model,
+            adapter: selected.adapter,
+        }))
+    }
+}

@@ -1,0 +1,110 @@
+//! How well the gateway knows where a request's prompt is cached, and why. docs/routing.md explains each reason.
+
+use kvindex_engines::{PartialPrompt, PromptError};
+
+/// How well the gateway knows where a request's prompt is cached.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outcome {
+    /// The index has answered for the whole prompt.
+    Matched,
+    /// The index has answered for a part of the prompt.
+    Partial(MatchedPart),
+    /// The index has no reliable answer.
+    Blind(BlindReason),
+    /// The request has no prompt that the gateway can find.
+    NotUnderstood(OtherRequest),
+}
+
+/// The part of a prompt that the index has answered for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum MatchedPart {
+    KnownBeginning,
+    BeforeMedia,
+    FirstOfBatch,
+    FirstTokens,
+}
+
+/// Why the index has no reliable answer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum BlindReason {
+    NoPrompt,
+    StoredPrompt,
+    Multimodal,
+    TooLarge,
+    HiddenIdentity,
+    NoRenderRoute,
+    Truncated,
+    TokenizerRejected,
+    TokenizerFailed,
+    TokenizerLate,
+    TokenizerSkipped,
+    NewCredential,
+    Displaced,
+    IndexUnavailable,
+    NotIndexed,
+    Suspect,
+}
+
+/// A request in which the gateway finds no prompt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum OtherRequest {
+    NoPrompt,
+    OtherRoute,
+    Upgrade,
+}
+
+impl Outcome {
+    /// Returns one word for logs, headers and metrics.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Matched => "matched",
+            Self::Partial(_) | Self::Blind(_) => "estimated",
+            Self::NotUnderstood(_) => "not_understood",
+        }
+    }
+
+    /// Returns the name of the reason.
+    pub(crate) fn reason(self) -> Option<&'static str> {
+        match self {
+            Self::Matched => None,
+            Self::Partial(part) => Some(part.into()),
+            Self::Blind(reason) => Some(reason.into()),
+            Self::NotUnderstood(request) => Some(request.into()),
+        }
+    }
+
+    /// Returns the name of the reason if the choice has no support from the index.
+    pub(crate) fn unknown(self) -> Option<&'static str> {
+        match self {
+            Self::Matched | Self::Partial(_) => None,
+            Self::Blind(_) | Self::NotUnderstood(_) => self.reason(),
+        }
+    }
+}
+
+impl From<PartialPrompt> for MatchedPart {
+    fn from(part: PartialPrompt) -> Self {
+        match part {
+            PartialPrompt::BeforeMedia => Self::BeforeMedia,
+            PartialPrompt::FirstOfBatch => Self::FirstOfBatch,
+        }
+    }
+}
+
+impl From<PromptError> for BlindReason {
+    fn from(error: PromptError) -> Self {
+        match error {
+            PromptError::NoPrompt => Self::NoPrompt,
+            PromptError::Multimodal => Self::Multimodal,
+            PromptError::TooLarge => Self::TooLarge,
+            PromptError::HiddenIdentity => Self::HiddenIdentity,
+            PromptError::NoRenderRoute => Self::NoRenderRoute,
+            PromptError::Truncated => Self::Truncated,
+            PromptError::Rejected(_) => Self::TokenizerRejected,
+            PromptError::Failed(_) => Self::TokenizerFailed,
+        }
+    }
+}

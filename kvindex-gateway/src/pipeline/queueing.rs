@@ -1,0 +1,198 @@
+//! Decides a request's place in the scheduler's queue, and how long it may wait there.
+//!
+//! | value | source | who decides |
+//! | --- | --- | --- |
+//! | priority | the objective that a header names | the operator, and the gateway in front |
+//! | flow | the fairness id in a header, or else the credential | the gateway in front |
+//! | order within the flow | the body's `priority` | the client |
+
+use axum::http::HeaderMap;
+use kvindex_scheduler::{DEFAULT_QUEUE_TIMEOUT, FlowId};
+use sha2::{Digest, Sha256};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::caller::CREDENTIAL_HEADERS;
+use crate::fleet::ResponseForm;
+
+/// Headers that name a request's objective, and its flow: llm-d's, and the Gateway API's.
+pub(crate) const OBJECTIVE_HEADERS: [&str; 2] = [
+    "x-llm-d-inference-objective",
+    "x-gateway-inference-objective",
+];
+pub(crate) const FAIRNESS_HEADERS: [&str; 2] = [
+    "x-llm-d-inference-fairness-id",
+    "x-gateway-inference-fairness-id",
+];
+/// Time from a request's arrival after which nothing of its response is kept back. Many proxies close a connection
+/// that is silent for 30 s.
+pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(29);
+/// The part of that time that a stream may spend in the queue. In the rest its engine sends the status, or an error
+/// after which another engine can be tried.
+const MAX_STREAM_WAIT: Duration = Duration::from_secs(25);
+
+/// Options for the requests that wait in the scheduler's queue.
+#[derive(Debug, Clone)]
+pub struct QueueOptions {
+    /// Time for which a request may wait, up to 300 s. A stream waits at most 25 s. With zero, no request waits.
+    pub timeout: Duration,
+    /// The priority of each objective. Higher goes first, other requests have 0, and negative ones are sheddable.
+    pub objectives: BTreeMap<String, i32>,
+    /// Whether the body's `priority` also orders the requests of different flows.
+    pub trusts_body_priority: bool,
+}
+
+impl Default for QueueOptions {
+    fn default() -> Self {
+        Self {
+            timeout: DEFAULT_QUEUE_TIMEOUT,
+            objectives: BTreeMap::new(),
+            trusts_body_priority: false,
+        }
+    }
+}
+
+/// The party that has written a request's headers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HeaderAuthor {
+    /// A gateway of the operator.
+    Gateway,
+    /// An end user, who may lower a request's priority, but neither raise it nor choose its flow.
+    EndUser,
+}
+
+/// What the operator has decided about a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TrafficClass {
+    pub(super) priority: i32,
+    pub(super) flow: FlowId,
+}
+
+impl TrafficClass {
+    /// As in the Gateway API, a negative priority is sheddable.
+    pub(super) fn is_sheddable(self) -> bool {
+        self.priority < 0
+    }
+}
+
+impl QueueOptions {
+    pub(super) fn classify(&self, headers: &HeaderMap, author: HeaderAuthor) -> TrafficClass {
+        let objective = first_value(headers, &OBJECTIVE_HEADERS);
+        let objective = objective.and_then(|name| std::str::from_utf8(name).ok());
+        let priority = objective.and_then(|name| self.objectives.get(name));
+        let priority = priority.copied().unwrap_or(0);
+        // Only one header counts, so that a further one with any value makes no new flow.
+        let credential = first_value(headers, &CREDENTIAL_HEADERS).unwrap_or_default();
+        let of_credential = || flow_of("credential", credential);
+        match author {
+            HeaderAuthor::Gateway => TrafficClass {
+                priority,
+                flow: first_value(headers, &FAIRNESS_HEADERS)
+                    .map_or_else(of_credential, |id| flow_of("fairness id", id)),
+            },
+            HeaderAuthor::EndUser => TrafficClass {
+                priority: priority.min(0),
+                flow: of_credential(),
+            },
+        }
+    }
+
+    /// Returns how much longer a request may wait, which has arrived `age` ago.
+    ///
+    /// The gateway could keep a stream alive with comments of its own. It would then have to send status 200 before
+    /// any engine has seen the request, and the client would lose the status of an error.
+    pub(super) fn time_left(&self, form: ResponseForm, age: Duration) -> Duration {
+        match form {
+            ResponseForm::Whole => self.timeout,
+            ResponseForm::Streamed => self.timeout.min(MAX_STREAM_WAIT.saturating_sub(age)),
+        }
+    }
+}
+
+/// Returns the value of the first of these headers that has one.
+fn first_value<'a>(headers: &'a HeaderMap, names: &[&str]) -> Option<&'a [u8]> {
+    let mut values = names.iter().filter_map(|name| headers.get(*name));
+    values
+        .find(|value| !value.is_empty())
+        .map(|value| value.as_bytes())
+}
+
+/// Returns a hash that is equal in all replicas. A node sees only that.
+fn flow_of(kind: &str, name: &[u8]) -> FlowId {
+    let hash = Sha256::new()
+        .chain_update(kind)
+        .chain_update(name)
+        .finalize();
+    FlowId(hash.first_chunk().copied().map_or(0, u64::from_le_bytes))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::HeaderAuthor::{EndUser, Gateway};
+    use super::*;
+    use axum::http::HeaderValue;
+
+    fn classify(author: HeaderAuthor, sent: &[(&'static str, &'static str)]) -> TrafficClass {
+        let options = QueueOptions {
+            objectives: [("chat".into(), 10), ("batch".into(), -1)].into(),
+            ..QueueOptions::default()
+        };
+        let mut headers = HeaderMap::new();
+        for (name, value) in sent {
+            headers.append(*name, HeaderValue::from_static(value));
+        }
+        options.classify(&headers, author)
+    }
+
+    #[test]
+    fn end_user_can_only_lower_the_priority() {
+        for header in OBJECTIVE_HEADERS {
+            for (author, objective, expected) in [
+                (Gateway, "chat", 10),
+                (Gateway, "batch", -1),
+                (Gateway, "other", 0),
+                (EndUser, "chat", 0),
+                (EndUser, "batch", -1),
+            ] {
+                let class = classify(author, &[(header, objective)]);
+                assert_eq!(class.priority, expected, "{author:?} {objective}");
+                assert_eq!(class.is_sheddable(), objective == "batch");
+            }
+        }
+    }
+
+    #[test]
+    fn flow_is_the_fairness_id_of_a_gateway_or_else_the_credential() {
+        let flow = |author, sent: &[_]| classify(author, sent).flow;
+        let key = ("authorization", "a");
+        let other_key = ("authorization", "b");
+        let of_key = flow(EndUser, &[key]);
+        assert_eq!(flow(Gateway, &[key]), of_key);
+        assert_ne!(flow(EndUser, &[other_key]), of_key);
+        assert_eq!(flow(EndUser, &[key, ("x-api-key", "any")]), of_key);
+        for header in FAIRNESS_HEADERS {
+            let id = (header, "a");
+            assert_eq!(flow(EndUser, &[key, id]), of_key);
+            assert_ne!(flow(Gateway, &[key, id]), of_key);
+            assert_eq!(flow(Gateway, &[key, id]), flow(Gateway, &[other_key, id]));
+        }
+    }
+
+    #[test]
+    fn no_timeout_lets_a_stream_wait_beyond_its_limit() {
+        let seconds = Duration::from_secs;
+        for timeout in [0, 5, 30, 300].map(seconds) {
+            let options = QueueOptions {
+                timeout,
+                ..QueueOptions::default()
+            };
+            for age in [0, 10, 25, 40].map(seconds) {
+                assert_eq!(options.time_left(ResponseForm::Whole, age), timeout);
+                let left = options.time_left(ResponseForm::Streamed, age);
+                assert!(left <= timeout && (left.is_zero() || age + left < MAX_SILENCE));
+            }
+            let at_arrival = options.time_left(ResponseForm::Streamed, Duration::ZERO);
+            assert_eq!(at_arrival, timeout.min(MAX_STREAM_WAIT));
+        }
+    }
+}
