@@ -3,6 +3,7 @@
 
 mod candidates;
 mod endings;
+mod engine_states;
 mod ext_proc;
 mod floods;
 mod index_loss;

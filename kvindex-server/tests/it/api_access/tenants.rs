@@ -326,6 +326,25 @@ async fn queries_default_to_the_tokens_only_tenant() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn tenants_get_only_the_states_of_their_own_engines() {
+    let node = node_with_a_and_b().await;
+    let tenants_seen_by = async |token: &str| {
+        let request = json!({"with_engine_states": true});
+        let listed = node.call(Way::Grpc, token, "list_workers", request).await;
+        let listed = listed.unwrap();
+        let states = listed["engine_states"].as_array().unwrap();
+        Vec::from_iter(states.iter().map(|state| state["tenant"].clone()))
+    };
+    for tenant in ["a", "b"] {
+        kvindex_testkit::wait::until("the tenant's engine has a state", async || {
+            tenants_seen_by(tenant).await.contains(&json!(tenant))
+        })
+        .await;
+    }
+    assert_eq!(tenants_seen_by("a").await, [json!("a")]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn tenants_see_and_end_only_their_own_reservations() {
     for way in WAYS {
         let node = node_with_a_and_b().await;

@@ -1,0 +1,163 @@
+//! The node that schedules a model reads its engines' metrics, for its own scheduler and for all other nodes.
+
+use kvindex_proto::v1;
+use kvindex_testkit::engine::{ScriptedEngine, StatusCode};
+use kvindex_testkit::wait;
+use kvindex_testkit_node::{TestCluster, TestNode};
+use serde_json::{Value, json};
+use std::collections::BTreeSet;
+
+const ASLEEP: &str = r#"vllm:engine_sleep_state{sleep_state="awake"} 0"#;
+const AWAKE: &str = r#"vllm:engine_sleep_state{sleep_state="awake"} 1"#;
+
+async fn start_engine(node: &mut TestNode, id: &str, page: &'static str) -> ScriptedEngine {
+    let engine = ScriptedEngine::without_routes();
+    engine.answer("/v1/models", r#"{"data": [{"id": "m"}]}"#);
+    engine.answer("/metrics", page);
+    node.register_as(v1::RegisterRequest {
+        worker_id: id.into(),
+        model: "m".into(),
+        address: Some(engine.address().to_string()),
+        ..Default::default()
+    })
+    .await;
+    engine
+}
+
+async fn state_of(node: &TestNode, engine: &ScriptedEngine) -> Option<v1::EngineState> {
+    let request = v1::ListWorkersRequest {
+        with_engine_states: true,
+        ..Default::default()
+    };
+    let listed = node.query.clone().list_workers(request).await.ok()?;
+    let mut states = listed.into_inner().engine_states.into_iter();
+    states.find(|state| state.address == engine.address().to_string())
+}
+
+async fn wait_until_asleep(node: &TestNode, engine: &ScriptedEngine) {
+    wait::until("the node knows that the engine sleeps", async || {
+        let state = state_of(node, engine).await;
+        state.is_some_and(|state| state.asleep)
+    })
+    .await;
+}
+
+/// Returns the response to a request for one of these engines, or for any. The request stays open.
+async fn schedule(node: &TestNode, names: &[&str]) -> Value {
+    let mut request = json!({"prompt": {"model": "m", "token_ids": [1]}, "queue_timeout_ms": 0});
+    if !names.is_empty() {
+        request["candidates"] = json!([{"names": names}]);
+    }
+    let call = node.request("POST", "/v1/schedule");
+    let call = call.header("grpc-timeout", "60S").body(request.to_string());
+    serde_json::from_str(&call.send().await.text()).unwrap()
+}
+
+async fn wait_until_chosen(node: &TestNode, id: &str) {
+    wait::until(format!("{id} can be chosen"), async || {
+        let response = schedule(node, &[id]).await;
+        wait::satisfies(response, |response| response["engine"]["worker_id"] == id)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sleeping_engine_is_skipped_from_the_first_request_on_until_it_wakes() {
+    let mut node = TestNode::start().await;
+    let sleeper = start_engine(&mut node, "a", ASLEEP).await;
+    let _other = start_engine(&mut node, "b", AWAKE).await;
+    wait_until_asleep(&node, &sleeper).await;
+    for names in [&[][..], &["a", "b"]].repeat(10) {
+        let response = schedule(&node, names).await;
+        assert_eq!(response["engine"]["worker_id"], "b", "{response}");
+    }
+    let refusal = schedule(&node, &["a"]).await.to_string();
+    assert!(refusal.contains("asleep"), "{refusal}");
+
+    sleeper.answer("/metrics", AWAKE);
+    wait_until_chosen(&node, "a").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn metrics_that_the_node_cannot_read_exclude_no_engine() {
+    let faults: [fn(&mut ScriptedEngine); 4] = [
+        |engine| engine.answer("/metrics", (StatusCode::FORBIDDEN, ASLEEP)),
+        |engine| engine.answer("/metrics", StatusCode::BAD_GATEWAY),
+        |engine| engine.hang("/metrics"),
+        ScriptedEngine::stop_http,
+    ];
+    let run = async |fault: fn(&mut ScriptedEngine)| {
+        let mut node = TestNode::start().await;
+        let mut engine = start_engine(&mut node, "a", ASLEEP).await;
+        wait_until_asleep(&node, &engine).await;
+        assert!(schedule(&node, &["a"]).await["engine"].is_null());
+        fault(&mut engine);
+        wait_until_chosen(&node, "a").await;
+        assert!(!state_of(&node, &engine).await.unwrap().readable);
+    };
+    futures_util::future::join_all(faults.map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refused_page_is_a_problem_of_its_worker() {
+    let mut node = TestNode::start().await;
+    let engine = start_engine(&mut node, "a", AWAKE).await;
+    engine.answer("/metrics", StatusCode::FORBIDDEN);
+    wait::until("the worker has the problem", async || {
+        let (_, workers) = node.http("GET", "/v1/workers", "").await;
+        wait::satisfies(workers, |workers| workers.contains("status 403"))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn load_reaches_the_scheduler() {
+    let mut node = TestNode::start().await;
+    let page = "vllm:num_requests_running 50\nvllm:num_requests_waiting 0";
+    let _engine = start_engine(&mut node, "a", page).await;
+    wait_until_chosen(&node, "a").await;
+    wait::until("the engine has other clients", async || {
+        let (_, text) = node.http("GET", "/v1/schedule", "").await;
+        let status: Value = serde_json::from_str(&text).unwrap();
+        wait::satisfies(status, |status| {
+            status["models"][0]["engines"][0]["other_requests"].as_u64() > Some(0)
+        })
+    })
+    .await;
+}
+
+/// Waits until all nodes have the same reading. Nodes that read for themselves would have different ids.
+async fn wait_for_one_reading(cluster: &TestCluster, engine: &ScriptedEngine) {
+    wait::until("all nodes have the same reading", async || {
+        let mut ids = BTreeSet::new();
+        for slot in cluster.running_slots() {
+            let state = state_of(cluster.node_ref(slot), engine).await?;
+            ids.insert(state.reading_id);
+        }
+        (ids.len() == 1).then_some(())
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_node_reads_for_all_and_its_successor_goes_on() {
+    let mut cluster = TestCluster::start_three().await;
+    let engine = start_engine(cluster.node(0), "a", AWAKE).await;
+    wait_for_one_reading(&cluster, &engine).await;
+
+    let reader = wait::until("the scheduling node is known", async || {
+        schedule(cluster.node_ref(0), &[]).await;
+        let (_, text) = cluster.node_ref(0).http("GET", "/v1/schedule", "").await;
+        let status: Value = serde_json::from_str(&text).ok()?;
+        let id = status["models"][0]["node_id"].as_u64()?;
+        (0..3).find(|slot| cluster.id(*slot) == id)
+    })
+    .await;
+    cluster.stop(reader).await;
+    engine.answer("/metrics", ASLEEP);
+    for slot in cluster.running_slots() {
+        wait_until_asleep(cluster.node_ref(slot), &engine).await;
+    }
+    wait_for_one_reading(&cluster, &engine).await;
+    cluster.stop_all().await;
+}
