@@ -106,6 +106,28 @@ impl Client {
         request: v1::ScheduleRequest,
         headers: HeaderMap,
     ) -> Result<(v1::ScheduleResponse, Reservation), ScheduleError> {
+        self.reserve(request, None, headers).await
+    }
+
+    /// Like [`schedule_with_headers`](Self::schedule_with_headers), with `engines` in place of the request's candidates.
+    ///
+    /// # Errors
+    /// The same as for `schedule`.
+    pub async fn schedule_among(
+        &self,
+        request: v1::ScheduleRequest,
+        engines: &EngineSelection,
+        headers: HeaderMap,
+    ) -> Result<(v1::ScheduleResponse, Reservation), ScheduleError> {
+        self.reserve(request, Some(engines), headers).await
+    }
+
+    async fn reserve(
+        &self,
+        request: v1::ScheduleRequest,
+        engines: Option<&EngineSelection>,
+        headers: HeaderMap,
+    ) -> Result<(v1::ScheduleResponse, Reservation), ScheduleError> {
         let (model, tenant) = request
             .prompt
             .as_ref()
@@ -128,7 +150,7 @@ impl Client {
             ..request
         };
         // After an error, dropping the reservation cancels whatever a node still reserves for the request.
-        let response = self.decision(request, &headers).await?;
+        let response = self.decision(request, engines, &headers).await?;
         if let Some(retry_after_ms) = response.retry_after_ms {
             let retry_after = Duration::from_millis(retry_after_ms.into());
             return Err(ScheduleError::Shed { retry_after });
@@ -145,6 +167,7 @@ impl Client {
     async fn decision(
         &self,
         mut request: v1::ScheduleRequest,
+        engines: Option<&EngineSelection>,
         headers: &HeaderMap,
     ) -> Result<v1::ScheduleResponse, CallError> {
         let balancer = self.balancer();
@@ -157,7 +180,7 @@ impl Client {
             .wait_lists
             .expect_decision(request.request_id, arrived);
         let timeout = balancer.prefill_speeds.timeout(&request, routing_timeout);
-        let mut response = self.submit(&request, headers, timeout).await?;
+        let mut response = self.submit(&request, engines, headers, timeout).await?;
         if is_decided(&response) {
             return Ok(response);
         }
@@ -184,7 +207,7 @@ impl Client {
                     .wait_lists
                     .expect_decision(request.request_id, arrived);
                 let timeout = MAX_SCHEDULE_TIMEOUT.max(routing_timeout);
-                response = self.submit(&request, headers, timeout).await?;
+                response = self.submit(&request, engines, headers, timeout).await?;
             }
             Ok(response)
         };
@@ -197,6 +220,7 @@ impl Client {
     async fn submit(
         &self,
         request: &v1::ScheduleRequest,
+        engines: Option<&EngineSelection>,
         headers: &HeaderMap,
         timeout: Duration,
     ) -> Result<v1::ScheduleResponse, CallError> {
@@ -210,17 +234,13 @@ impl Client {
             },
         };
         let is_repeated = AtomicBool::new(request.skip_hits);
-        let call = |channel| {
-            let mut service = self.schedule_service(channel);
+        let make_request = || {
             let mut request = request.clone();
             request.skip_hits = is_repeated.swap(true, Ordering::Relaxed);
-            let request = tonic::Request::from_parts(
-                MetadataMap::from_headers(headers.clone()),
-                Default::default(),
-                request,
-            );
-            async move { service.schedule(request).await }
+            let metadata = MetadataMap::from_headers(headers.clone());
+            tonic::Request::from_parts(metadata, Default::default(), request)
         };
+        let call = |channel| send_schedule(self.schedule_service(channel), make_request, engines);
         let age = |response: &v1::ScheduleResponse| age_of_freshness(response.freshness.as_ref());
         let response = self.routing_call_within(limits, call, age).await?;
         balancer.prefill_speeds.record(request, &response);
