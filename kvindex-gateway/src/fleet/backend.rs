@@ -33,6 +33,10 @@ pub struct Backend {
     pub(crate) ranks: Vec<EngineRank>,
     /// Tokens per block by the engine's own account; 0 if unknown.
     pub(crate) block_size: u32,
+    /// Capacity of each rank's KV cache, by the engine's own account.
+    pub(super) cache_tokens: Option<u64>,
+    /// The highest generation of its ranks. It increases when the engine restarts.
+    pub(super) generation: u64,
     pub(crate) is_drained: bool,
     /// The uid of the worker's pod.
     pod: Option<String>,
@@ -72,6 +76,11 @@ impl Backend {
             names: served.names.clone(),
             adapters: served.adapters.clone(),
         };
+        let cache_tokens = worker.served.as_ref().map(|served| served.cache_tokens);
+        let trusts = worker
+            .streams
+            .iter()
+            .filter_map(|stream| stream.trust.as_ref());
         Self {
             worker: worker.worker_id.clone(),
             address: EngineAddress {
@@ -89,6 +98,8 @@ impl Backend {
             group: worker.pd_group.as_deref().map(Arc::from),
             ranks: Vec::new(),
             block_size: worker.served.as_ref().map_or(0, |served| served.block_size),
+            cache_tokens: cache_tokens.filter(|tokens| *tokens > 0),
+            generation: trusts.map(|trust| trust.generation).max().unwrap_or(0),
             is_drained: false,
             pod: worker.pod.as_ref().map(|pod| pod.uid.clone()),
             state: Arc::default(),

@@ -1,9 +1,9 @@
 //! This replica's own scheduler. It knows the requests of this replica and the engines' metrics, and chooses when no node
 //! does. No request waits in its queue, but it refuses sheddable ones.
 
+use kvindex_engines::{PageLoad, ScheduledRank};
 use kvindex_scheduler::{
-    Decision, Ending, EngineId, EngineReading, NoEngine, Offer, Placement, Request, RequestId,
-    Scheduler,
+    Decision, Ending, EngineId, NoEngine, Offer, Placement, Request, RequestId, Scheduler,
 };
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -80,9 +80,15 @@ impl LocalScheduler {
         })
     }
 
-    fn ids_of(&self, engine: &Backend) -> Vec<EngineId> {
+    fn ranks_of(&self, engine: &Backend) -> Vec<ScheduledRank> {
         let ids = self.ids.lock();
-        Vec::from_iter(keys_of(engine).filter_map(|key| ids.get(&key).copied()))
+        let ranks = keys_of(engine).filter_map(|key| {
+            Some(ScheduledRank {
+                dp_rank: key.dp_rank,
+                engine: *ids.get(&key)?,
+            })
+        });
+        ranks.collect()
     }
 
     /// Returns a reservation that has no engine yet.
@@ -94,23 +100,29 @@ impl LocalScheduler {
         }
     }
 
-    /// Records the load that an engine has published for all its ranks.
-    pub(super) fn record_reading(&self, engine: &Backend, reading: EngineReading) {
-        let ranks = self.ids_of(engine);
-        self.with_scheduler(|scheduler, now| scheduler.record_reading(now, &ranks, reading));
+    /// Records the load that an engine has published.
+    pub(super) fn record_load(&self, engine: &Backend, load: &PageLoad) {
+        let ranks = self.ranks_of(engine);
+        self.with_scheduler(|scheduler, now| {
+            load.for_each_reading(ranks, |engines, reading| {
+                scheduler.record_reading(now, engines, reading);
+            });
+        });
     }
 
     /// Sets the capacity of the KV cache of each of an engine's ranks.
-    pub(super) fn set_cache_tokens(&self, engine: &Backend, tokens: Option<u64>) {
-        for rank in self.ids_of(engine) {
-            self.scheduler.lock().set_cache_tokens(rank, tokens);
+    pub(super) fn set_cache_tokens(&self, engine: &Backend) {
+        for rank in self.ranks_of(engine) {
+            self.scheduler
+                .lock()
+                .set_cache_tokens(rank.engine, engine.cache_tokens);
         }
     }
 
     /// Forgets what was learnt about an engine.
     pub(super) fn record_restart(&self, engine: &Backend) {
-        for rank in self.ids_of(engine) {
-            self.with_scheduler(|scheduler, now| scheduler.record_restart(now, rank));
+        for rank in self.ranks_of(engine) {
+            self.with_scheduler(|scheduler, now| scheduler.record_restart(now, rank.engine));
         }
     }
 

@@ -244,12 +244,19 @@ impl FleetState {
             // A node that has just started has not asked the engine yet.
             if engine.model.served.is_none() && engine.worker == before.worker {
                 engine.model.served.clone_from(&before.model.served);
+                engine.cache_tokens = before.cache_tokens;
+            }
+            if before.generation > 0 && engine.generation > before.generation {
+                scheduler.record_restart(before);
             }
         }
         let is_unchanged = self.snapshot.engines().map(Arc::as_ref).eq(&engines);
         if !is_unchanged {
             let engines = engines.into_iter().map(Arc::new).collect();
             self.snapshot = Arc::new(FleetSnapshot::new(engines, scheduler));
+            for engine in self.snapshot.engines() {
+                scheduler.set_cache_tokens(engine);
+            }
         }
     }
 }
