@@ -280,4 +280,27 @@ mod tests {
         }
         assert_eq!(read(&[comment, created]).0.id().as_deref(), Some("resp_1"));
     }
+
+    #[test]
+    fn generated_tokens_count_only_in_a_complete_response() {
+        let chunk = "data: {\"choices\":[],\"usage\":{\"completion_tokens\":7}}\n\n";
+        for (body, expected) in [
+            (
+                r#"{"choices":[],"usage":{"completion_tokens":7,"completion_tokens_details":{}}}"#
+                    .to_owned(),
+                Some(7),
+            ),
+            (
+                r#"{"usage":{"input_tokens":3,"output_tokens":7}}"#.to_owned(),
+                Some(7),
+            ),
+            (r#"{"choices":[]}"#.to_owned(), None),
+            (chunk.to_owned(), None),
+            (format!("{chunk}data: [DONE]\n\n"), Some(7)),
+        ] {
+            let mut reader = ResponseReader::default();
+            reader.read(body.as_bytes());
+            assert_eq!(reader.output_tokens(), expected, "{body}");
+        }
+    }
 }

@@ -1,12 +1,13 @@
 //! A gateway's side of `ext_proc`, on plain HTTP/2 so that it can stop anywhere; and the limits on its messages.
 
-use axum::http::{HeaderName, Request};
+use axum::http::{HeaderName, HeaderValue, Request};
 use bytes::{Buf, Bytes, BytesMut};
 use h2::client::SendRequest;
 use h2::{RecvStream, SendStream};
 use prost::Message;
 use serde_json::Value;
 use std::net::SocketAddr;
+use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
@@ -77,10 +78,12 @@ impl GatewayConnection {
             Some(FromPicker::RequestHeaders(picked)) => destination(picked),
             Some(FromPicker::ImmediateResponse(refusal)) => {
                 let status = refusal.status.unwrap().code.try_into().unwrap();
+                let headers = pairs_of(refusal.headers.unwrap());
+                let body = String::from_utf8(refusal.body.to_vec()).unwrap();
                 return Reply {
                     status,
-                    headers: Default::default(),
-                    chunks: Vec::new(),
+                    headers: headers.into_iter().map(parse_header).collect(),
+                    chunks: vec![(Duration::ZERO, body)],
                 };
             }
             other => panic!("{other:?}"),
@@ -103,12 +106,9 @@ impl GatewayConnection {
         loop {
             match call.next().await.unwrap() {
                 FromPicker::ResponseHeaders(added) => {
-                    let header = |(name, value): (String, String)| {
-                        (HeaderName::try_from(name).unwrap(), value.parse().unwrap())
-                    };
                     reply
                         .headers
-                        .extend(set_headers(added).into_iter().map(header));
+                        .extend(set_headers(added).into_iter().map(parse_header));
                 }
                 FromPicker::ResponseBody(_) => return reply,
                 _ => {}
@@ -161,7 +161,15 @@ impl ProcessCall {
 }
 
 fn set_headers(part: wire::PartResponse) -> Vec<(String, String)> {
-    let set = part.response.unwrap().header_mutation.unwrap().set_headers;
+    pairs_of(part.response.unwrap().header_mutation.unwrap())
+}
+
+fn parse_header((name, value): (String, String)) -> (HeaderName, HeaderValue) {
+    (name.try_into().unwrap(), value.parse().unwrap())
+}
+
+fn pairs_of(mutation: wire::HeaderMutation) -> Vec<(String, String)> {
+    let set = mutation.set_headers;
     let pair = |header: wire::HeaderValue| {
         (
             header.key,
