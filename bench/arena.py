@@ -1,279 +1,358 @@
-"""Compares real routers in front of four real vLLM servers, whose forward pass is a sleep. Takes about an hour.
+"""Compares real routers in front of four real vLLM servers, whose forward pass is a sleep. Takes about 45 minutes.
 
 cargo build --release -p kvindex-cli
 KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/arena.py > bench/results/arena.json
 
-Conversations run in a closed loop. Every router gets the same texts and empty caches.
+A run is one load with one router and one seed. Each router starts afresh, and gets the same texts and empty caches.
+
+Each run is added to a file when it ends, and is not repeated while its load, settings and programs stay the same. So
+the same command resumes after an interruption, and measures only kvindex again after a new build.
 """
 
 import argparse
+import hashlib
 import json
-import random
+import os
+import re
 import sys
-import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import accumulate
+from pathlib import Path
 from statistics import mean
 
+from arena_loads import LOADS, ask_briefly, play
+from arena_routers import PEERS, ROUTERS
 from report import print_results
 
-from rig import processes, tools, web
-from rig.engines import BLOCK_SIZE, CHAT, MODEL, Vllm
-from rig.gateway import Router
-from rig.node import Node
-from rig.processes import ports, until
+from rig import TARGET, processes, tools, web
+from rig.processes import until
 
-PEERS = tools.Tool("routers", wheels=("smg==1.13.0", "vllm-router==0.1.17"))
-# Each is one token.
-WORDS = "the of and to in is for that with on as by this from at or an be are it was not which have has can".split()
-ANSWER_TOKENS = 8
+DEFAULT_ROUTERS = ["SMG, tuned", "Dynamo, tuned", "kvindex"]
+# The peers were tuned on seed 1.
+DEFAULT_SEEDS = [2, 3, 4]
+# The highest mean time to first token of kvindex that counts as a success, as a multiple of the best peer's.
+TARGETS = {"agents": 0.9, "documents": 0.9, "long prompts": 1.1, "long answers": 1.1}
+# A run is disturbed if other programs use a larger share of the machine. An idle one has a few percent.
+DISTURBED_SHARE = 0.1
 
 
 @dataclass(frozen=True)
-class Load:
-    """Lengths are in tokens, pauses in seconds. A pair is a range."""
+class Case:
+    load: str
+    router: str
+    seed: int
 
-    system: int
-    first_message: tuple
-    later_messages: tuple
-    turns: tuple
-    clients: int = 16
-    requests: int = 14
-    pause: tuple = (1, 4)
-    # Of each engine: tokens in its cache, tokens a second, tokens in a step.
-    engine: tuple = (32_768, 4000, 2048)
+    def __str__(self):
+        return f"{self.load}; {self.router}; seed {self.seed}"
 
 
-LOADS = {
-    "agents": Load(4000, (1000, 3000), (100, 700), (6, 12)),
-    "documents": Load(200, (500, 9000), (30, 120), (2, 6)),
-    "long": Load(
-        20_000,
-        (30_000, 40_000),
-        (200, 1500),
-        (3, 8),
-        8,
-        6,
-        (2, 6),
-        (131_072, 16_000, 8192),
-    ),
-}
+def plan(loads, routers, seeds):
+    """Yields all cases. The routers take turns to go first, so that a drift of the machine favours none of them."""
+    for load in loads:
+        for turn, seed in enumerate(seeds):
+            first = turn % len(routers)
+            for router in routers[first:] + routers[:first]:
+                yield Case(load, router, seed)
 
 
-def start_engines(cache_tokens, tokens_per_second, step_tokens):
-    flags = [
-        "--num-gpu-blocks-override",
-        cache_tokens // BLOCK_SIZE,
-        "--max-model-len",
-        cache_tokens * 3 // 4,
-    ]
-    env = {"VLLM_ALLOW_LONG_MAX_MODEL_LEN": 1, "NO_MODEL_STEP_SECONDS": 0.025}
-    flags += ["--max-num-batched-tokens", step_tokens]
-    engines = [Vllm(*flags, events={"buffer_steps": 100}, env=env) for _ in range(4)]
+class Runs:
+    """A file with a line of JSON for each finished run. The last line of a case counts."""
+
+    def __init__(self, path, versions):
+        """`versions` has the version of each router's program."""
+        self.path = path
+        self.versions = versions
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+        lines = path.read_text().splitlines()
+        self.by_key = {run["key"]: run for run in map(json.loads, lines)}
+
+    def get(self, case):
+        return self.by_key.get(self._key(case))
+
+    def add(self, case, figures):
+        run = {**vars(case), **figures, "key": self._key(case)}
+        self.by_key[run["key"]] = run
+        with self.path.open("a") as file:
+            print(json.dumps(run), file=file)
+
+    def _key(self, case):
+        settings = [LOADS[case.load], ROUTERS[case.router], case.seed]
+        programs = [tools.VLLM.folder.name, self.versions[case.router]]
+        return hashlib.sha256(repr(settings + programs).encode()).hexdigest()[:16]
+
+
+@dataclass(frozen=True)
+class CpuTicks:
+    """Clock ticks of all cores since the machine started."""
+
+    total: int
+    # Includes the time that a hypervisor gave to other machines.
+    busy: int
+    # Of this process, and of the running processes that it has started.
+    own: int
+
+    @classmethod
+    def read(cls):
+        """See proc_stat(5) and proc_pid_stat(5) for the fields."""
+        machine = [int(field) for field in Path("/proc/stat").read_text().split()[1:9]]
+        idle = sum(machine[3:5])
+        sessions = {
+            process.pid for scope in processes.scopes for process in scope.processes
+        }
+        own = 0
+        for path in Path("/proc").glob("[0-9]*/stat"):
+            with suppress(FileNotFoundError, ProcessLookupError):
+                fields = path.read_text().rpartition(")")[2].split()
+                session = int(fields[3])
+                if session in sessions or path.parent.name == str(os.getpid()):
+                    own += int(fields[11]) + int(fields[12])
+        return cls(total=sum(machine), busy=sum(machine) - idle, own=own)
+
+    def shares_since(self, earlier):
+        total = self.total - earlier.total
+        busy = self.busy - earlier.busy
+        own = self.own - earlier.own
+        return {"busy": busy / total, "busy_with_others": max(busy - own, 0) / total}
+
+
+class Counter:
+    """The growth of one of vLLM's counters at each engine."""
+
+    def __init__(self, engines, name):
+        self.engines = engines
+        self.series = f"vllm:{name}"
+        self.start = self._read()
+
+    def growth(self):
+        pairs = zip(self.start, self._read(), strict=True)
+        return [round(now - start) for start, now in pairs]
+
+    def _read(self):
+        return [web.metric(engine.address, self.series) for engine in self.engines]
+
+
+def wait_until_all_engines_are_used(addresses, engines):
+    """Peers add engines in the background, also after they report that they are ready."""
+    requests = Counter(engines, "request_success_total")
+    destinations = addresses * 2 * len(engines)
+
+    def has_used_all():
+        with ThreadPoolExecutor(len(destinations)) as pool:
+            list(pool.map(ask_briefly, destinations))
+        return all(requests.growth())
+
+    until("the router has used every engine", has_used_all)
+
+
+def measure(case, engines):
+    """Runs a case and returns its figures. Times are in seconds."""
+    load = LOADS[case.load]
+    router = ROUTERS[case.router]
     for engine in engines:
-        # The first request of an engine is slow.
-        ask(
-            engine.wait_until_ready().address,
-            [{"role": "user", "content": "the " * 100}],
-        )
-        engine.set_token_seconds(1 / tokens_per_second)
-    return engines
-
-
-def start_peer(engines, program, *arguments, ready="/health"):
-    port = next(ports)
-    urls = [f"http://{engine.address}" for engine in engines]
-    flags = [
-        "--host",
-        "127.0.0.1",
-        "--port",
-        port,
-        "--prometheus-port",
-        next(ports),
-        "--worker-urls",
-        *urls,
-    ]
-    process = processes.start(
-        program,
-        PEERS / f"bin/{program}",
-        *arguments,
-        *flags,
-        env={"PYTHONPATH": PEERS.folder},
-    )
-    until(
-        f"{program} is ready",
-        lambda: web.send(f"127.0.0.1:{port}", ready).status == 200,
-        process=process,
-    )
-    return [f"127.0.0.1:{port}"]
-
-
-def start_kvindex(engines, replicas):
-    node = Node()
-    for engine in engines:
-        engine.register(node)
-    routers = [Router(node) for _ in range(replicas)]
-    for router in routers:
-        router.wait("indexed_endpoints", len(engines))
-    return [router.address for router in routers]
-
-
-ROUTERS = {
-    "round robin": lambda engines: start_peer(
-        engines, "vllm-router", "--policy", "round_robin"
-    ),
-    "SMG": lambda engines: start_peer(
-        engines,
-        "smg",
-        "launch",
-        "--policy",
-        "cache_aware",
-        "--disable-tokenizer-autoload",
-        ready="/readiness",
-    ),
-    "vllm-router": lambda engines: start_peer(
-        engines, "vllm-router", "--policy", "cache_aware"
-    ),
-    "kvindex": lambda engines: start_kvindex(engines, 1),
-    "kvindex, 3 replicas": lambda engines: start_kvindex(engines, 3),
-}
-
-
-def ask(address, messages):
-    """Returns the seconds to the first token, the prompt's tokens, and the cached ones. A failure ends the run."""
-    body = {
-        "model": MODEL,
-        "messages": messages,
-        "max_tokens": ANSWER_TOKENS,
-        "ignore_eos": True,
-        "stream": True,
-    }
-    began = time.monotonic()
-    with web.send(
-        address, CHAT, body | {"stream_options": {"include_usage": True}}
-    ) as response:
-        assert response.status == 200, response.read()
-        events = [
-            (time.monotonic(), line) for line in response if line.startswith(b"data: {")
-        ]
-    usage = json.loads(events[-1][1].removeprefix(b"data: "))["usage"]
-    return (
-        events[0][0] - began,
-        usage["prompt_tokens"],
-        (usage.get("prompt_tokens_details") or {}).get("cached_tokens", 0),
-    )
-
-
-def converse(addresses, load, seed, client):
-    texts = random.Random(f"{seed} {client}")
-    replicas = random.Random(client)
-    results = []
-
-    def message(role, tokens, source=texts):
-        return {"role": role, "content": " ".join(source.choices(WORDS, k=tokens))}
-
-    time.sleep(texts.uniform(0, 8))
-    while True:
-        messages = [message("system", load.system, random.Random(seed))]
-        for turn in range(texts.randint(*load.turns)):
-            messages.append(
-                message(
-                    "user",
-                    texts.randint(
-                        *(load.later_messages if turn else load.first_message)
-                    ),
-                )
-            )
-            results.append(ask(replicas.choice(addresses), messages))
-            if len(results) == load.requests:
-                return results
-            messages.append(message("assistant", ANSWER_TOKENS))
-            time.sleep(texts.uniform(*load.pause))
-
-
-def run(engines, name, router, seed):
-    load = LOADS[name]
-    with (
-        processes.scope(f"arena/{name}-{seed}-{router}"),
-        ThreadPoolExecutor(load.clients) as pool,
-    ):
-        addresses = ROUTERS[router](engines)
-        # Peers add their workers in the background.
-        time.sleep(1)
+        engine.set_step_seconds(load.step_seconds)
+        engine.set_token_seconds(1 / load.tokens_per_second)
+    with processes.scope("arena/" + re.sub(r"\W+", "-", str(case))):
+        addresses = router.start(engines, load.fleet)
+        wait_until_all_engines_are_used(addresses, engines)
         for engine in engines:
             engine.clear_cache()
-        results = pool.map(
-            lambda client: converse(addresses, load, seed, client), range(load.clients)
-        )
-        times, tokens, cached = zip(
-            *sorted(result for of_client in results for result in of_client),
-            strict=True,
-        )
-    figures = {
-        "mean": mean(times),
-        "p90": times[len(times) * 9 // 10],
-        "hit_rate": sum(cached) / sum(tokens),
+        requests = Counter(engines, "request_success_total")
+        prompt_tokens = Counter(engines, "prompt_tokens_total")
+        cached_tokens = Counter(engines, "prompt_tokens_cached_total")
+        ticks_before = CpuTicks.read()
+        answers = play(addresses, load, case.seed)
+        cpu_shares = CpuTicks.read().shares_since(ticks_before)
+        router.check(addresses[0], sum(cached_tokens.growth()))
+    return {
+        **times(answers),
+        "hit_rate": sum(cached_tokens.growth()) / sum(prompt_tokens.growth()),
+        "requests_by_engine": requests.growth(),
+        "most_open_requests": most_open_requests(answers),
+        **cpu_shares,
     }
-    return {"load": name, "router": router, "seed": seed, **figures}
 
 
-def average(runs, load, router, figure="mean"):
-    return mean(
-        run[figure] for run in runs if (run["load"], run["router"]) == (load, router)
+def times(answers):
+    """Returns figures of the time to first token, and as `whole` the mean time to the last token."""
+    first_tokens = sorted(answer.first_token - answer.sent for answer in answers)
+    return {
+        "mean": mean(first_tokens),
+        "p90": first_tokens[len(first_tokens) * 9 // 10],
+        "longest": first_tokens[-1],
+        "whole": mean(answer.ended - answer.sent for answer in answers),
+    }
+
+
+def most_open_requests(answers):
+    changes = [(answer.sent, 1) for answer in answers]
+    changes += [(answer.ended, -1) for answer in answers]
+    return max(accumulate(change for _, change in sorted(changes)))
+
+
+def is_disturbed(run):
+    return run["busy_with_others"] > DISTURBED_SHARE
+
+
+def describe(run):
+    text = (
+        f"first token {run['mean']:.3f} s, whole {run['whole']:.2f} s, hits {run['hit_rate']:.0%}, "
+        f"requests {run['requests_by_engine']}, at most {run['most_open_requests']} open, "
+        f"machine {run['busy']:.0%} busy, {run['busy_with_others']:.0%} with other programs"
     )
+    if is_disturbed(run):
+        text += "; disturbed, so run again with --repeat-disturbed"
+    return text
 
 
-def averages(runs, loads, routers):
-    for load in loads:
-        best = min(
-            (
-                average(runs, load, router)
-                for router in routers
-                if "kvindex" not in router
-            ),
-            default=None,
-        )
-        for router in routers:
-            yield {
-                "load": load,
-                "router": router,
-                "mean, s": average(runs, load, router),
-                "p90, s": average(runs, load, router, "p90"),
-                "hit rate, %": 100 * average(runs, load, router, "hit_rate"),
-                "mean ÷ best peer": average(runs, load, router) / best
-                if best
-                else None,
-            }
+def measure_all(cases, runs):
+    """Starts each fleet once, and only if a case needs it."""
+    by_fleet = {}
+    for case in cases:
+        by_fleet.setdefault(LOADS[case.load].fleet, []).append(case)
+    for fleet, fleet_cases in by_fleet.items():
+        print(f"starting vLLM for {len(fleet_cases)} runs", file=sys.stderr)
+        with processes.scope(f"arena/engines-{fleet.cache_tokens}"):
+            engines = fleet.start()
+            for case in fleet_cases:
+                figures = measure(case, engines)
+                runs.add(case, figures)
+                print(f"{case}: {describe(figures)}", file=sys.stderr)
 
 
-def main():
+class Series:
+    """The runs of one router on one load, in the order of the seeds."""
+
+    def __init__(self, load, router, runs):
+        self.load = load
+        self.router = router
+        self.runs = runs
+
+    def values(self, figure):
+        return [run[figure] for run in self.runs]
+
+    def mean(self, figure):
+        return mean(self.values(figure))
+
+    def row(self):
+        return {
+            "load": self.load,
+            "router": self.router,
+            **with_range("mean, s", self.mean("mean"), self.values("mean")),
+            "p90, s": self.mean("p90"),
+            "longest, s": max(self.values("longest")),
+            "whole request, s": self.mean("whole"),
+            "hit rate, %": 100 * self.mean("hit_rate"),
+            "machine busy, %": 100 * self.mean("busy"),
+        }
+
+    def ratio(self, peer, figure):
+        """Returns the ratio of the two means, and the ratio for each seed."""
+        pairs = zip(self.values(figure), peer.values(figure), strict=True)
+        by_seed = [own / other for own, other in pairs]
+        return self.mean(figure) / peer.mean(figure), by_seed
+
+    def comparison(self, peers):
+        """Returns the ratios to the best of `peers`, which is chosen for each of the two figures."""
+        best = min(peers, key=lambda peer: peer.mean("mean"))
+        best_at_whole = min(peers, key=lambda peer: peer.mean("whole"))
+        ratio, by_seed = self.ratio(best, "mean")
+        return {
+            "load": self.load,
+            "router": self.router,
+            "best peer": best.router,
+            **with_range("first token ÷ best", ratio, by_seed),
+            "target": TARGETS[self.load],
+            "reached": ratio <= TARGETS[self.load],
+            **with_range("whole request ÷ best", *self.ratio(best_at_whole, "whole")),
+        }
+
+
+def with_range(name, value, by_seed):
+    return {name: value, f"{name} (min)": min(by_seed), f"{name} (max)": max(by_seed)}
+
+
+def print_summary(runs, options):
+    tables = {"routers": []}
+    reported = []
+    for load in options.loads:
+        all_series = []
+        for router in options.routers:
+            of_router = [runs.get(Case(load, router, seed)) for seed in options.seeds]
+            all_series.append(Series(load, router, of_router))
+            reported += of_router
+        tables["routers"] += [series.row() for series in all_series]
+        peers = [series for series in all_series if series.router in PEERS]
+        for series in all_series:
+            if peers and series not in peers:
+                tables.setdefault("ratios", []).append(series.comparison(peers))
+    conditions = {
+        "seeds": ", ".join(map(str, options.seeds)),
+        "cores": os.cpu_count(),
+        "runs": len(reported),
+        "runs that other programs disturbed": sum(map(is_disturbed, reported)),
+    }
+    print_results(conditions, tables)
+
+
+def parse_arguments():
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--loads", nargs="+", choices=LOADS, default=list(LOADS))
-    parser.add_argument("--routers", nargs="+", choices=ROUTERS, default=list(ROUTERS))
-    parser.add_argument("--seeds", nargs="+", type=int, default=[1, 2, 3])
-    args = parser.parse_args()
-    runs = []
-    for tool in tools.VLLM, tools.MODEL_FILES, PEERS:
-        tool.install()
-    processes.isolate_network()
-    for engine, loads in groupby(args.loads, lambda name: LOADS[name].engine):
-        with processes.scope("arena/engines"):
-            engines = start_engines(*engine)
-            for case in [
-                (load, router, seed)
-                for load in loads
-                for seed in args.seeds
-                for router in args.routers
-            ]:
-                runs.append(run(engines, *case))
-                print(json.dumps(runs[-1]), file=sys.stderr)
-    print_results(
-        {"seeds": len(args.seeds)},
-        {"routers": list(averages(runs, args.loads, args.routers))},
+    parser.add_argument(
+        "--loads",
+        nargs="+",
+        choices=LOADS,
+        default=list(LOADS),
+        metavar="LOAD",
+        help=f"default: {list(LOADS)}",
     )
+    parser.add_argument(
+        "--routers",
+        nargs="+",
+        choices=ROUTERS,
+        default=DEFAULT_ROUTERS,
+        metavar="ROUTER",
+        help=f"any of {list(ROUTERS)}; default: %(default)s",
+    )
+    parser.add_argument(
+        "--seeds",
+        nargs="+",
+        type=int,
+        default=DEFAULT_SEEDS,
+        help="default: %(default)s",
+    )
+    parser.add_argument(
+        "--runs",
+        type=Path,
+        default=TARGET / "arena-runs.jsonl",
+        help="the file of finished runs; delete it to measure everything again (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--repeat-disturbed",
+        action="store_true",
+        help="repeat the finished runs during which other programs kept the machine busy",
+    )
+    return parser.parse_args()
+
+
+def main():
+    options = parse_arguments()
+    for tool in tools.VLLM, tools.MODEL_FILES:
+        tool.install()
+    versions = {router: ROUTERS[router].install() for router in options.routers}
+    runs = Runs(options.runs, versions)
+
+    def is_due(case):
+        run = runs.get(case)
+        return run is None or (options.repeat_disturbed and is_disturbed(run))
+
+    cases = plan(options.loads, options.routers, options.seeds)
+    processes.isolate_network()
+    measure_all(filter(is_due, cases), runs)
+    print_summary(runs, options)
 
 
 if __name__ == "__main__":

@@ -91,32 +91,46 @@ def box(x, y, width, height, colour):
 
 
 def arena_plot(rows):
-    """Returns an SVG with a column of bars for each load."""
-    loads = [list(routers) for _, routers in groupby(rows, lambda row: row["load"])]
-    parts = [label(10, 22, "Mean time to first token, four vLLM servers")]
-    parts += [
-        label(140, 74 + 24 * line, row["router"], "end")
-        for line, row in enumerate(loads[0])
-    ]
-    for column, routers in enumerate(loads):
-        x = 150 + 220 * column
-        longest = max(row["mean, s"] for row in routers)
-        parts.append(label(x, 50, routers[0]["load"]))
-        for line, row in enumerate(routers):
-            width = round(155 * row["mean, s"] / longest)
-            parts.append(
-                box(
-                    x,
-                    60 + 24 * line,
-                    width,
-                    18,
-                    "#0969da" if "kvindex" in row["router"] else "#afb8c1",
-                )
-            )
-            parts.append(
-                label(x + width + 5, 74 + 24 * line, f"{row['mean, s']:.2f} s")
-            )
-    return svg(150 + 220 * len(loads), 66 + 24 * len(loads[0]), 13, parts)
+    """Returns an SVG with a line for each router and a column of bars for each load. Each load has its own scale."""
+    loads = list(dict.fromkeys(row["load"] for row in rows))
+    routers = list(dict.fromkeys(row["router"] for row in rows))
+    names_width = 155
+    column_width = 175
+    longest_bar = 115
+
+    def top(router):
+        return 60 + 24 * routers.index(router)
+
+    title = "Mean time to first token, four vLLM servers."
+    if any(seed_range(row) for row in rows):
+        title += " Thin lines span the seeds."
+    parts = [label(10, 22, title)]
+    parts += [label(names_width - 10, top(name) + 14, name, "end") for name in routers]
+    for column, load in enumerate(loads):
+        x = names_width + column_width * column
+        of_load = [row for row in rows if row["load"] == load]
+        longest = max(max([row["mean, s"], *seed_range(row)]) for row in of_load)
+        parts.append(label(x, 50, load))
+        for row in of_load:
+            parts += arena_bar(row, x, top(row["router"]), longest_bar / longest)
+    width = names_width + column_width * len(loads)
+    return svg(width, 66 + 24 * len(routers), 13, parts)
+
+
+def seed_range(row):
+    """Returns the lowest and the highest mean of a single seed, or nothing if the results lack them."""
+    return [row[name] for name in ("mean, s (min)", "mean, s (max)") if name in row]
+
+
+def arena_bar(row, x, y, pixels_per_second):
+    """Yields a router's bar, the line across the range of its seeds, and its mean as text."""
+    colour = "#0969da" if "kvindex" in row["router"] else "#afb8c1"
+    end = round(row["mean, s"] * pixels_per_second)
+    yield box(x, y, end, 18, colour)
+    if seeds := seed_range(row):
+        start, end = (round(seconds * pixels_per_second) for seconds in seeds)
+        yield box(x + start, y + 8, end - start, 2, "#1f2328")
+    yield label(x + end + 5, y + 14, f"{row['mean, s']:.2f} s")
 
 
 def ratios_plot(rows):

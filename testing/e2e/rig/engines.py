@@ -176,6 +176,12 @@ class Vllm(Engine):
         """Answers the paths that end with a key with its status. Replaces the earlier faults."""
         self.call("/faults", statuses)
 
+    def set_step_seconds(self, seconds):
+        """Sets the time that a step takes besides its tokens."""
+        self.call(
+            "/collective_rpc", {"method": "set_step_seconds", "args": [str(seconds)]}
+        )
+
     def set_token_seconds(self, seconds):
         """Sets the time to compute one token of a prompt or a response."""
         self.call(

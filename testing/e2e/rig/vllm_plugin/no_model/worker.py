@@ -18,14 +18,19 @@ from vllm.v1.worker.worker_base import CompilationTimes, WorkerBase
 # " the" in the model's vocabulary. A response is then tokenized as it was sampled, so that the next turn can hit it.
 WORD = 260
 # Leaves a client time to abort a response.
-STEP_SECONDS = float(os.environ.get("NO_MODEL_STEP_SECONDS", 0.001))
+STEP_SECONDS = 0.001
 
 
 class NoModelWorker(WorkerBase):
     def init_device(self):
         self.prompt_lengths = {}
         self.output = None
+        self.step_seconds = STEP_SECONDS
         self.token_seconds = 0.0
+
+    def set_step_seconds(self, seconds):
+        """Sets the time that a step takes besides its tokens. Called like `set_token_seconds`."""
+        self.step_seconds = float(seconds)
 
     def set_token_seconds(self, seconds):
         """Sets the time to compute a token. Tests call it through vLLM's `/collective_rpc`."""
@@ -56,7 +61,8 @@ class NoModelWorker(WorkerBase):
             )
         if not step.num_scheduled_tokens:
             return self.output
-        time.sleep(STEP_SECONDS + self.token_seconds * step.total_num_scheduled_tokens)
+        tokens = step.total_num_scheduled_tokens
+        time.sleep(self.step_seconds + self.token_seconds * tokens)
         return None
 
     def sample(self, step):
