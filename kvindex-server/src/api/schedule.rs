@@ -1,17 +1,18 @@
-//! The calls `Schedule`, `ReportProgress` and `ScheduleStatus`. This node checks the caller and matches the prompt; the
-//! model's node chooses.
+//! The calls `Schedule`, `ReportProgress` and `ScheduleStatus`. This node checks the caller and hashes the prompt; the
+//! model's node matches it and chooses.
 
 use futures_util::future::join_all;
 use kvindex_core::Prompt;
 use kvindex_core::sharded::PreparedQuery;
 use kvindex_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Api;
 use super::arrived::Arrived;
 use super::cluster::FreshnessDetail;
-use super::convert::{self, MAX_REPORTS, MatchedFleet, ValidatedQuery, ValidatedSchedule};
+use super::convert::{self, MAX_REPORTS, ValidatedQuery, ValidatedSchedule};
 use super::cost::Cost;
 use super::error::{ApiError, ApiErrorKind};
 use super::hits::{capped, check_reason};
@@ -19,18 +20,21 @@ use super::observe::CallName;
 use crate::access::{Caller, Right};
 use crate::cluster::schedule::call_scheduler;
 use crate::hits::QueryContext;
-use crate::node::EngineMatches;
-use crate::schedule::{ModelFleet, ModelKey, SchedulerCall, SchedulerReply, Submission};
+use crate::schedule::{
+    CandidateError, ModelKey, ModelScheduler, SchedulerCall, SchedulerReply, Submission,
+    SubmittedPrompt,
+};
 
 /// Number of best matches whose ends are looked up in a pool.
 const POOL_ROWS: usize = 16;
 /// Time for telling other nodes about their samples. A frozen one must not delay the caller's next reports.
 const STATISTICS_TIMEOUT: Duration = Duration::from_millis(20);
-/// Work of one candidate and of one report, in the unit of `cost.rs`.
+/// Work of one candidate's name besides its bytes, of one exclusion and of one report, in the unit of `cost.rs`.
 const CANDIDATE_WORK: usize = 64;
+const EXCLUSION_WORK: usize = 8;
 const REPORT_WORK: usize = 1 << 10;
 
-/// A `Schedule` call. It has one round, and further ones while its request is held.
+/// A checked `Schedule` call.
 struct ScheduleCall<'a> {
     api: &'a Api,
     caller: &'a Caller,
@@ -76,11 +80,45 @@ impl Api {
                 .transpose()?
                 .map(|query| query.with_first_name(&self.node)),
         };
-        let mut response = call.round(arrived, None).await?;
-        while response.engine.is_none() && message.wait_ms.is_none() {
-            response = call
-                .round(Arrived::without_timeout(), Some(arrived.elapsed()))
-                .await?;
+        let submission = call.submission(arrived).await?;
+        let submit = SchedulerCall::Submit(Box::new(submission));
+        let wait_limit = arrived.remote_wait_limit();
+        let (reply, _) = call_scheduler(&self.cluster, &call.key, submit, wait_limit).await;
+        self.schedule_response(caller, reply).await
+    }
+
+    /// Returns the response or the error for a scheduler's reply about one request.
+    pub(super) async fn schedule_response(
+        &self,
+        caller: &Caller,
+        reply: SchedulerReply,
+    ) -> Result<v1::ScheduleResponse, ApiError> {
+        let mut response = match reply {
+            SchedulerReply::Decided(response) | SchedulerReply::Waiting(response) => *response,
+            SchedulerReply::BadCandidates(CandidateError::UnknownList) => {
+                return Ok(v1::ScheduleResponse {
+                    unknown_candidates: true,
+                    // Without it, a client would take this node for stale, and avoid it.
+                    freshness: Some(self.freshness(caller, FreshnessDetail::Summary)),
+                    ..v1::ScheduleResponse::default()
+                });
+            }
+            refusal => return Err(refused(&refusal)),
+        };
+        // The log has the changes of all tenants.
+        if let Some(freshness) = &mut response.freshness
+            && !caller.has_all_tenants()
+        {
+            freshness.entries_behind = 0;
+        }
+        // The end of the request tells another node about its sample.
+        if let Some(reservation) = &response.reservation
+            && response.engine.is_some()
+            && reservation.sample_id != 0
+            && reservation.sample_id == self.sample_id(reservation.sample_id as u32)
+        {
+            // The sample is on this node, so this does not wait. An engine that is no worker has no statistics.
+            let _ = Box::pin(self.report_route(caller, route_of(reservation))).await;
         }
         Ok(response)
     }
@@ -195,149 +233,96 @@ impl Api {
 }
 
 impl ScheduleCall<'_> {
-    /// Matches the prompt, and submits the request. `held_for` is `None` in the first round.
-    async fn round(
-        &self,
-        arrived: Arrived,
-        held_for: Option<Duration>,
-    ) -> Result<v1::ScheduleResponse, ApiError> {
-        let api = self.api;
-        let key = &self.key;
-        let validated = &self.validated;
-        let unknown = || {
-            ApiError::for_field(
-                ApiErrorKind::NotFound,
-                "prompt.model",
-                format!("no worker has the model {:?}; see /v1/workers", key.model),
-            )
-        };
-        let fleet = api.cluster.schedulers.of(key).ok_or_else(unknown)?.fleet();
-        let freshness = Some(api.freshness(self.caller, FreshnessDetail::Summary));
-        let mut known = self.match_engines(&fleet, arrived, held_for).await?;
-        let candidates = validated.candidates(&known);
-        let blind = validated
-            .blind_reason(&known.matches, &candidates)
-            .unwrap_or_default()
-            .into();
-        let sample_id = known
-            .matches
-            .sample
-            .map_or(0, |sample| api.sample_id(sample));
-        let submission = Submission {
-            sample_id,
-            ..validated.submission(&mut known, candidates, held_for.unwrap_or_default())
-        };
-        let call = SchedulerCall::Submit(Box::new(submission));
-        let response = match call_scheduler(&api.cluster, key, call, arrived.remote_wait_limit())
-            .await
-            .0
-        {
-            SchedulerReply::Assigned(assignment, sample_id) => {
-                validated.assigned_response(key, &known, &assignment, sample_id)
-            }
-            SchedulerReply::Held => validated.held_response(key, &known),
-            refusal => return Err(refused(&refusal)),
-        };
-        let response = v1::ScheduleResponse {
-            blind,
-            freshness,
-            ..response
-        };
-        if response
-            .engine
-            .iter()
-            .chain(&response.decode)
-            .any(|engine| engine.worker_id.is_empty())
-        {
-            return Err(ApiError::new(
-                ApiErrorKind::Precondition,
-                "the chosen worker has just left; call again with a new request_id",
-            ));
-        }
-        if let Some(reservation) = response
-            .reservation
-            .as_ref()
-            .filter(|it| sample_id != 0 && it.sample_id == sample_id)
-        {
-            // The sample is on this node, so this does not wait.
-            let _ = Box::pin(api.report_route(self.caller, route_of(reservation))).await;
-        }
-        Ok(response)
-    }
-
-    async fn match_engines<'f>(
-        &self,
-        fleet: &'f ModelFleet,
-        arrived: Arrived,
-        held_for: Option<Duration>,
-    ) -> Result<MatchedFleet<'f>, ApiError> {
-        let is_first_round = held_for.is_none();
-        let api = self.api;
-        let caller = self.caller;
-        let message = self.message;
-        let query = self
-            .query
-            .as_ref()
-            .map(|validated| validated.query().with_stamp_lengths(true));
+    /// Does all work that grows with the prompt or with the names in the call, and charges the caller for it.
+    async fn submission(&self, arrived: Arrived) -> Result<Submission, ApiError> {
+        let Self {
+            api, caller, key, ..
+        } = self;
+        let model = self.model()?;
+        let query = self.query.as_ref().map(ValidatedQuery::query);
         let has_tokens = query
             .as_ref()
             .is_some_and(|query| matches!(query.prompt, Prompt::Tokens { .. }));
-        let uses_pool = has_tokens && api.pools.has_pool(&self.key.tenant, &self.key.model);
-        let query =
-            query.map(|query| query.with_top_k(Some(if uses_pool { POOL_ROWS } else { 0 })));
+        let uses_pool = has_tokens && api.pools.has_pool(&key.tenant, &key.model);
+        let rows = if uses_pool { POOL_ROWS } else { 0 };
+        let query = query.map(|query| query.with_top_k(Some(rows)));
+
         let in_index = query
             .as_ref()
-            .map(|query| api.node.cost(query, PreparedQuery::new))
-            .transpose()?;
-        let mut cost = Cost::of(message.prompt.as_ref(), &[], in_index.unwrap_or_default());
+            .map(|query| api.node.cost(query, PreparedQuery::new));
+        let mut cost = Cost::of(
+            self.message.prompt.as_ref(),
+            &[],
+            in_index.transpose()?.unwrap_or_default(),
+        );
         if uses_pool {
-            cost.add_pool_lookup(message.prompt.as_ref());
+            cost.add_pool_lookup(self.message.prompt.as_ref());
         }
-        cost.work += CANDIDATE_WORK * self.validated.name_count.max(fleet.engines.len());
-        if is_first_round {
-            api.charge_cost(caller, &self.key.tenant, cost)?;
-        }
+        cost.work += self.work_of_candidates();
+        api.charge_cost(caller, &key.tenant, cost)?;
         let slot = api.query_slot(caller, 1, cost.work, arrived).await?;
         let Some(query) = query else {
-            return Ok(MatchedFleet {
-                fleet,
-                matches: EngineMatches::default(),
-                pool: None,
-            });
+            return Ok(self.validated.submission(key, caller.claimant(), None, 0));
         };
-        let context = QueryContext {
+
+        let counted = (!self.message.skip_hits).then_some(QueryContext {
             will_report: true,
-            total_tokens: capped(message.total_tokens),
+            total_tokens: capped(self.message.total_tokens),
+        });
+        let hash = || {
+            api.node
+                .hash_prompt(&query, || model.fleet().block_size, counted)
         };
-        let counted = (is_first_round && !message.skip_hits).then_some(context);
-        let matches = api.with_memory(caller, cost, || {
-            api.node.match_engines(&query, fleet.block_size, counted)
-        })??;
+        let hashed = api.with_memory(caller, cost, hash)??;
+        let prompt = SubmittedPrompt {
+            keys: hashed.keys,
+            is_indexed: hashed.is_indexed,
+            pool: None,
+            is_counted: counted.is_some(),
+        };
+        let sample_id = hashed.sample.map_or(0, |sample| api.sample_id(sample));
+        let mut submission =
+            self.validated
+                .submission(key, caller.claimant(), Some(prompt), sample_id);
         let lookup = if uses_pool {
             api.pools.prepare(&query)
         } else {
             None
         };
         drop(slot);
-        let pool = match lookup {
-            Some(lookup) => Some(
-                Box::pin(lookup.run(matches.best.iter().collect(), arrived.remote_wait_limit()))
-                    .await,
-            ),
-            None => None,
-        };
-        Ok(MatchedFleet {
-            fleet,
-            matches,
-            pool,
+
+        if let (Some(lookup), Some(prompt)) = (lookup, &mut submission.prompt) {
+            let answer = lookup.run(hashed.best.iter().collect(), arrived.remote_wait_limit());
+            prompt.pool = Box::pin(answer).await.into_reach();
+        }
+        Ok(submission)
+    }
+
+    fn model(&self) -> Result<Arc<ModelScheduler>, ApiError> {
+        self.api.cluster.schedulers.of(&self.key).ok_or_else(|| {
+            ApiError::for_field(
+                ApiErrorKind::NotFound,
+                "prompt.model",
+                format!(
+                    "no worker has the model {:?}; see /v1/workers",
+                    self.key.model
+                ),
+            )
         })
+    }
+
+    fn work_of_candidates(&self) -> usize {
+        let names = self.message.candidates.iter().flat_map(|set| &set.names);
+        let of_names: usize = names.map(|name| CANDIDATE_WORK + name.len()).sum();
+        of_names + EXCLUSION_WORK * self.message.excluded.len()
     }
 }
 
-/// Returns the call's name in metrics. A held call has its own, because its time says nothing about the node.
+/// Returns the call's name in metrics. A call that has waited has its own, because its time says nothing about the node.
 pub(super) fn call_name(response: &v1::ScheduleResponse) -> CallName {
-    CallName(if response.engine.is_none() || response.held_ms > 0 {
-        "schedule_held"
+    let is_waiting = response.engine.is_none() && response.reservation.is_some();
+    CallName(if is_waiting || response.waited_ms > 0 {
+        "schedule_waiting"
     } else {
         "schedule"
     })
@@ -348,18 +333,29 @@ fn refused(reply: &SchedulerReply) -> ApiError {
         SchedulerReply::NoEngine => ApiError::for_field(
             ApiErrorKind::Precondition,
             "candidates",
-            "all are drained or have the role prefill; see /v1/workers",
+            "all are excluded, drained or asleep, or have the role prefill; see /v1/workers",
         ),
         SchedulerReply::Settled => ApiError::for_field(
             ApiErrorKind::Exists,
             "request_id",
             "was already reported; draw a new one for each request",
         ),
-        SchedulerReply::Full(limit) => {
-            let message = format!(
-                "the model has {limit} open requests or named engines, which is the limit; report the end of each request"
-            );
-            ApiError::new(ApiErrorKind::Exhausted, message)
+        SchedulerReply::BadCandidates(CandidateError::NoSuchPosition { position, names }) => {
+            ApiError::invalid(
+                "excluded",
+                format!(
+                    "has the position {position}, but the candidates have only {names} names, counted from 0"
+                ),
+            )
+        }
+        SchedulerReply::BadCandidates(CandidateError::TooManyOthers { limit }) => {
+            ApiError::for_field(
+                ApiErrorKind::Exhausted,
+                "candidates",
+                format!(
+                    "this client uses {limit} names that are no workers, which is its limit; register the engines"
+                ),
+            )
         }
         other => ApiError::new(
             ApiErrorKind::Internal,

@@ -98,6 +98,7 @@ pub(crate) async fn call_scheduler(
     match scheduling_node(cluster, key) {
         SchedulingNode::This => return (cluster.schedulers.call(key, call).await, None),
         SchedulingNode::Other(node) => {
+            cluster.schedulers.note_forwarded(key, &call);
             match Box::pin(forward(cluster, node, key, call.clone(), wait_limit)).await {
                 Ok(reply) => return (reply, Some(node)),
                 Err(error) => {
@@ -114,7 +115,7 @@ pub(crate) async fn call_scheduler(
 async fn stand_in(cluster: &Cluster, key: &ModelKey, mut call: SchedulerCall) -> SchedulerReply {
     match &mut call {
         SchedulerCall::Submit(submission) => {
-            submission.request.max_hold = 0.0;
+            submission.terms.queue_timeout = Duration::ZERO;
             cluster
                 .schedulers
                 .of(key)
@@ -156,12 +157,7 @@ async fn forward(
         .address
         .peer
         .clone();
-    let wait = if let SchedulerCall::Submit(submission) = &call {
-        submission.wait
-    } else {
-        Duration::ZERO
-    };
-    let timeout = wait + FORWARD_TIMEOUT.min(wait_limit.unwrap_or(Duration::MAX));
+    let timeout = FORWARD_TIMEOUT.min(wait_limit.unwrap_or(Duration::MAX));
     match cluster
         .call_member(
             &address,

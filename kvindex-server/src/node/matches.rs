@@ -1,137 +1,118 @@
-//! The matches that the scheduler needs: one for each stream, by tier.
+//! What scheduling needs of the index: a hashed prompt, and the condition of a model's streams.
 
-use hashbrown::HashMap;
-use kvindex_core::ids::StreamRef;
-use kvindex_core::query::{NoMatch, StampedLength};
+use kvindex_core::ids::{Generation, StreamRef};
+use kvindex_core::query::{NoMatch, PromptKeys};
 use kvindex_core::sharded::PreparedQuery;
-use kvindex_core::{Query, QueryError, StreamId, Tier, WorkerMatch};
-use kvindex_scheduler::{Cached, EngineId};
+use kvindex_core::state::StreamStamp;
+use kvindex_core::{Query, QueryError, StreamId, WorkerMatch};
+use kvindex_proto::v1;
 
 use super::Node;
 use super::trust::{Trust, TrustState};
 use crate::hits::QueryContext;
 
-/// The match of one stream. Lengths are in tokens.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct EngineMatch {
-    pub(crate) cached: Cached,
-    /// Without the tier `external`.
-    pub(crate) local: u32,
-    pub(crate) block_size: u32,
-    pub(crate) state: TrustState,
-}
-
-/// Result of [`Node::match_engines`].
-#[derive(Debug, Default)]
-pub(crate) struct EngineMatches {
-    pub(crate) prompt_tokens: usize,
-    pub(crate) engines: HashMap<EngineId, EngineMatch>,
+/// Result of [`Node::hash_prompt`].
+#[derive(Debug)]
+pub(crate) struct HashedPrompt {
+    pub(crate) keys: PromptKeys,
+    /// False if the index has no block that a prompt of this adapter and block size could match.
+    pub(crate) is_indexed: bool,
     /// The query's `top_k` rows.
     pub(crate) best: Vec<WorkerMatch>,
-    /// The prompt's sequence hashes, and their tokens per block.
-    pub(crate) hashes: Vec<u64>,
-    pub(crate) block_size: u32,
-    pub(crate) no_match: Option<NoMatch>,
     pub(crate) sample: Option<u32>,
 }
 
-pub(crate) fn engine_id(stream: &StreamId) -> EngineId {
-    EngineId::new(stream.worker.as_str(), stream.dp_rank.0)
+/// The state of one stream, whatever the prompt is.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StreamCondition {
+    pub(crate) state: TrustState,
+    pub(crate) is_connected: bool,
+    pub(crate) generation: Generation,
+    /// Tokens per block; 0 if the stream has announced none.
+    pub(crate) block_size: u32,
 }
 
 impl Node {
-    /// Matches a query that has [`Query::stamp_lengths`]. Before any event, its blocks have `block_size` tokens.
-    pub(crate) fn match_engines(
+    /// Does the part of a query that needs the prompt's tokens. Before any event, a block has `usual_block_size` tokens.
+    pub(crate) fn hash_prompt(
         &self,
         query: &Query<'_>,
-        block_size: u32,
+        usual_block_size: impl FnOnce() -> u32,
         counted: Option<QueryContext>,
-    ) -> Result<EngineMatches, QueryError> {
+    ) -> Result<HashedPrompt, QueryError> {
         let index = self.index.load();
         let mut prepared = PreparedQuery::new(&index, query)?;
-        let found = prepared.find(&index);
-        let mut engines = HashMap::with_capacity(found.lengths.iter().count());
-        let health = self.health_lookup();
-        for StampedLength {
-            id,
-            tokens,
-            device_tokens,
-            block_size,
-            stamp,
-            ..
-        } in found.lengths.stamped().into_iter().flatten()
-        {
-            let Trust { state, .. } = Trust::evaluate(
-                &stamp,
-                health(StreamRef {
-                    worker: &id.worker,
-                    dp_rank: id.dp_rank,
-                }),
-            );
-            let cached = Cached {
-                all: tokens as u32,
-                ..Cached::on_device(device_tokens as u32)
-            };
-            engines.insert(
-                engine_id(id),
-                EngineMatch {
-                    cached,
-                    local: cached.device,
-                    block_size,
-                    state,
-                },
-            );
-        }
-        drop(health);
-        // Only longer matches than this can have blocks on a slower tier.
-        let tiered = engines
-            .values()
-            .filter(|it| it.cached.all > it.cached.device);
-        if let Some(shortest) = tiered.map(|it| it.cached.device as usize).min() {
-            let longer = |tier| {
-                found
-                    .lengths
-                    .up_to(tier)
-                    .filter(move |(_, tokens)| *tokens > shortest)
-            };
-            for (id, tokens) in longer(&Tier::Host) {
-                engines
-                    .entry(engine_id(id))
-                    .and_modify(|it| it.cached.host = tokens as u32);
-            }
-            for (id, tokens) in longer(&Tier::Disk) {
-                engines
-                    .entry(engine_id(id))
-                    .and_modify(|it| it.local = tokens as u32);
-            }
-        }
-        let longest = engines.values().map(|it| it.cached.all).max().unwrap_or(0);
-        let no_match = if longest == 0 {
-            prepared.no_match(&index)
+        let best = if query.top_k == Some(0) {
+            Vec::new()
         } else {
-            None
+            prepared.find(&index).workers
         };
-        let sample = counted.and_then(|context| {
-            self.metrics.record_answer(
-                found.prompt_tokens as u64,
-                longest.into(),
-                engines.values().map(|it| it.state),
-            );
-            no_match
-                .iter()
-                .for_each(|reason| self.metrics.record_no_match(reason));
-            self.hits().count_query(query, &mut prepared, context)
-        });
-        let (block_size, hashes) = prepared.into_hashes(block_size);
-        let hashes = hashes.into_iter().map(|hash| hash.0).collect();
-        Ok(EngineMatches {
-            prompt_tokens: found.prompt_tokens,
-            engines,
-            best: found.workers,
-            hashes,
-            block_size,
-            no_match,
+        let no_match = prepared.no_match(&index);
+        let mut sample = None;
+        if let Some(context) = counted {
+            if let Some(reason) = &no_match {
+                self.metrics.record_no_match(reason);
+            }
+            sample = self.hits().count_query(query, &mut prepared, context);
+        }
+        Ok(HashedPrompt {
+            keys: prepared.into_keys(usual_block_size),
+            is_indexed: matches!(no_match, None | Some(NoMatch::ShortPrompt { .. })),
+            best,
             sample,
         })
+    }
+
+    /// Returns the condition of some `streams` of a model, in their order, which `position_of` knows. O(streams).
+    pub(crate) fn stream_conditions<'a>(
+        &self,
+        tenant: &str,
+        model: &str,
+        streams: impl ExactSizeIterator<Item = &'a StreamId>,
+        position_of: impl Fn(&StreamId) -> Option<usize>,
+    ) -> Vec<StreamCondition> {
+        let mut stamps = vec![(StreamStamp::default(), 0); streams.len()];
+        let no_prompt = Query::tokens(model, &[])
+            .with_tenant(tenant)
+            .with_top_k(Some(0))
+            .with_stamp_lengths(true);
+        // An empty prompt is always valid.
+        if let Ok(found) = self.index.load().find(&no_prompt) {
+            for length in found.lengths.stamped().into_iter().flatten() {
+                if let Some(position) = position_of(length.id) {
+                    stamps[position] = (length.stamp, length.block_size);
+                }
+            }
+        }
+        let health_of = self.health_lookup();
+        let condition = |(stream, (stamp, block_size)): (&StreamId, (StreamStamp, u32))| {
+            let health = health_of(StreamRef {
+                worker: &stream.worker,
+                dp_rank: stream.dp_rank,
+            });
+            StreamCondition {
+                state: Trust::evaluate(&stamp, health).state,
+                is_connected: health.connected,
+                generation: stamp.generation,
+                block_size,
+            }
+        };
+        streams.zip(stamps).map(condition).collect()
+    }
+
+    /// Returns how current the index is, over all shards. Must be called before the index is queried.
+    pub(crate) fn index_freshness(&self) -> v1::Freshness {
+        let lags = self.lags.load();
+        let mut entries_behind = 0;
+        let ages = lags.iter().map(|lag| {
+            entries_behind += lag.entries;
+            lag.age
+        });
+        let oldest = ages.reduce(|one, other| Some(one?.max(other?))).flatten();
+        v1::Freshness {
+            age_ms: oldest.map(|age| u64::try_from(age.as_millis()).unwrap_or(u64::MAX)),
+            entries_behind,
+            ..v1::Freshness::default()
+        }
     }
 }

@@ -48,7 +48,7 @@ pub(crate) use engines::is_cut_off;
 pub use feed::{FeedEvent, FeedKind, Watcher};
 pub use groups::GroupBest;
 use kvindex_engines::workers::WorkerDefinition;
-pub(crate) use matches::{EngineMatches, engine_id};
+pub(crate) use matches::StreamCondition;
 pub use metrics::Metrics;
 pub(crate) use pieces::{ImportedPiece, clear_later_ranks};
 pub use publish::{PublishError, Published, PushedBatch, PushedContent};
@@ -61,6 +61,7 @@ pub use served::{EngineProblem, EngineReport, EngineReports};
 pub use stream_budget::StreamLimitError;
 pub(crate) use stream_budget::{RAISE_OPEN_FILES, StreamClaim, TenantStreamLimits};
 pub(crate) use stream_costs::{StreamCost, USUAL_STREAM_DESCRIPTORS};
+pub(crate) use trust::TrustCounts;
 pub use trust::{Trust, TrustState};
 
 use apply::NodeWriter;

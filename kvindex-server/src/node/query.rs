@@ -196,8 +196,11 @@ impl Node {
             .filter(|_| !query.stamp_lengths)
             .map(|worker| worker.trust.state);
         let states = states.into_iter().chain(of_rows);
-        self.metrics
-            .record_answer(matches.prompt_tokens as u64, best as u64, states);
+        self.metrics.record_answer(
+            matches.prompt_tokens as u64,
+            best as u64,
+            TrustState::count(states),
+        );
         if let Some(reason) = &no_match {
             self.metrics.record_no_match(reason);
         }

@@ -54,7 +54,19 @@ pub enum TrustState {
     Pending,
 }
 
+/// The number of streams in each [`TrustState`], by its position.
+pub(crate) type TrustCounts = [u64; <TrustState as strum::VariantArray>::VARIANTS.len()];
+
 impl TrustState {
+    /// Counts the streams in each state.
+    pub(crate) fn count(states: impl Iterator<Item = Self>) -> TrustCounts {
+        let mut counts = TrustCounts::default();
+        for state in states {
+            counts[state as usize] += 1;
+        }
+        counts
+    }
+
     /// Returns the name of the state, as in the API.
     #[must_use]
     pub fn name(self) -> &'static str {

@@ -3,6 +3,7 @@
 use kvindex_core::mirror::{Digest, HashProfile};
 use kvindex_core::{Query, WorkerMatch};
 use kvindex_scheduler::Role;
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
@@ -63,10 +64,7 @@ pub(crate) struct PoolContent {
 impl PoolContent {
     /// Returns the end of the tokens that the pool holds from token `start` on.
     pub(crate) fn end_from(&self, start: usize) -> usize {
-        self.ranges
-            .iter()
-            .find(|range| range.contains(&start))
-            .map_or(start, |range| range.end)
+        end_from(&self.ranges, start)
     }
 }
 
@@ -77,18 +75,59 @@ impl PoolAnswer {
 
     /// Returns the tokens that a worker need not compute; `None` if that is unknown or it does not use the pool.
     pub(crate) fn reachable_tokens(&self, worker: &WorkerMatch) -> Option<usize> {
-        self.reachable_from(role_of(worker), worker.local_tokens())
+        let local_tokens = worker.local_tokens();
+        let start = self.pool.start_of(role_of(worker), local_tokens)?;
+        Some(self.content.as_ref()?.end_from(start).max(local_tokens))
     }
 
-    /// The same for a worker with this role that has `local_tokens` itself.
-    pub(crate) fn reachable_from(&self, role: &str, local_tokens: usize) -> Option<usize> {
-        Some(
-            self.content
-                .as_ref()?
-                .end_from(self.pool.start_of(role, local_tokens)?)
-                .max(local_tokens),
-        )
+    /// Returns what a scheduler needs of the answer; `None` if the pool's content is unknown.
+    pub(crate) fn into_reach(self) -> Option<PoolReach> {
+        let mut roles = vec![Role::Aggregate, Role::Prefill, Role::Decode];
+        roles.retain(|role| self.pool.is_used_by(role.name()));
+        Some(PoolReach {
+            roles,
+            start: self.pool.lookup_start(),
+            ranges: self.content?.ranges,
+        })
     }
+}
+
+/// The part of a prompt that engines can load from a pool. It may travel to the node that schedules the model.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PoolReach {
+    /// The roles that use the pool.
+    pub(crate) roles: Vec<Role>,
+    start: LookupStart,
+    /// As in [`PoolContent`].
+    ranges: Vec<Range<usize>>,
+}
+
+impl PoolReach {
+    /// Returns the tokens that an engine need not compute if it uses the pool, and has `local_tokens` itself.
+    pub(crate) fn tokens_with(&self, local_tokens: usize) -> usize {
+        end_from(&self.ranges, self.start.token(local_tokens)).max(local_tokens)
+    }
+}
+
+/// Where an engine starts its own lookup in a pool.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum LookupStart {
+    FirstToken,
+    AfterOwnMatch,
+}
+
+impl LookupStart {
+    fn token(self, local_tokens: usize) -> usize {
+        match self {
+            Self::FirstToken => 0,
+            Self::AfterOwnMatch => local_tokens,
+        }
+    }
+}
+
+fn end_from(ranges: &[Range<usize>], start: usize) -> usize {
+    let range = ranges.iter().find(|range| range.contains(&start));
+    range.map_or(start, |range| range.end)
 }
 
 fn role_of(worker: &WorkerMatch) -> &'static str {
@@ -153,13 +192,20 @@ impl PoolLookup {
 impl Pool {
     /// Returns the token at which a worker's engine starts its own lookup; `None` if it does not use the pool.
     fn start_of(&self, role: &str, local_tokens: usize) -> Option<usize> {
+        self.is_used_by(role)
+            .then(|| self.lookup_start().token(local_tokens))
+    }
+
+    fn is_used_by(&self, role: &str) -> bool {
         let roles = &self.config.roles;
-        (roles.is_empty() || roles.iter().any(|listed| listed == role)).then_some(
-            match self.config.hash_profile {
-                HashProfile::Vllm(_) => 0,
-                HashProfile::Sglang(_) => local_tokens,
-            },
-        )
+        roles.is_empty() || roles.iter().any(|listed| listed == role)
+    }
+
+    fn lookup_start(&self) -> LookupStart {
+        match self.config.hash_profile {
+            HashProfile::Vllm(_) => LookupStart::FirstToken,
+            HashProfile::Sglang(_) => LookupStart::AfterOwnMatch,
+        }
     }
 
     /// Finds the consecutive blocks at each of the tokens `starts`.

@@ -24,7 +24,7 @@ use tokio::sync::Semaphore;
 use crate::config::PoolConfig;
 pub use check::{PoolCheck, PoolDifference, check, check_master};
 use lookup::BlockCache;
-pub(crate) use lookup::{PoolAnswer, PoolLookup};
+pub(crate) use lookup::{PoolAnswer, PoolLookup, PoolReach};
 use master::Master;
 use strum::VariantArray;
 

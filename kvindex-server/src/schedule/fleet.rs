@@ -1,174 +1,82 @@
-//! The engines of one model, prepared for the scheduler.
+//! The engines of one model and their condition, prepared so that a call needs only operations on sets of bits.
 
 use hashbrown::HashMap;
-use kvindex_core::{DpRank, EngineKind, StreamId};
-use kvindex_scheduler::{Candidate, EngineId, Role};
-use smallvec::SmallVec;
-use std::collections::BTreeSet;
+use kvindex_core::StreamId;
+use kvindex_scheduler::{EngineId, EngineSet, Role, Scheduler};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
-use xxhash_rust::xxh3::xxh3_64;
 
 use super::messages::ModelKey;
-use crate::node::{EngineReport, Node, RegisteredWorker, engine_id};
+pub(crate) use super::roster::FleetEngine;
+use super::roster::Roster;
+use crate::node::{EngineReport, Node, StreamCondition, TrustCounts, TrustState};
 
-/// Time after which a fleet is read again. Pushed streams and adapters appear without a change of the registry.
+/// Reading the condition of this many engines costs a small part of one call, so each call does it.
+const ALWAYS_READ_ENGINES: usize = 16;
+/// The condition of a larger fleet is kept this long for each engine, which is several hundred times its cost.
+const AGE_PER_ENGINE: Duration = Duration::from_micros(250);
 const MAX_AGE: Duration = Duration::from_secs(1);
 /// Tokens per block if no worker tells: vLLM's default.
 const DEFAULT_BLOCK_SIZE: u32 = 16;
 
-/// One data-parallel rank of a worker.
-#[derive(Debug)]
-pub(crate) struct FleetEngine {
-    /// Without a match.
-    pub(crate) candidate: Candidate,
-    pub(crate) stream: StreamId,
-    pub(crate) address: Option<String>,
-    pub(crate) is_drained: bool,
-    is_connected: bool,
-    report: Option<Arc<EngineReport>>,
-}
-
-impl FleetEngine {
-    /// Returns true if the engine has listed its adapters, and this one is not among them.
-    pub(crate) fn lacks_adapter(&self, name: &str) -> bool {
-        let models = self
-            .report
-            .as_ref()
-            .and_then(|report| report.models.as_ref());
-        models.is_some_and(|models| models.adapters.iter().all(|adapter| adapter != name))
-    }
-}
-
-#[derive(Debug)]
+/// The engines of a model at one time.
+#[derive(Debug, Default)]
 pub(crate) struct ModelFleet {
-    /// By worker id and rank.
-    pub(crate) engines: Vec<FleetEngine>,
-    by_id: HashMap<EngineId, usize>,
-    /// By the hash of the worker id, and of the address. A call may look up every engine, so an entry has no pointers.
-    by_name: HashMap<u64, SmallVec<[usize; 2]>>,
+    pub(super) roster: Arc<Roster>,
+    /// In the order of the roster.
+    streams: Vec<StreamCondition>,
+    reports: Vec<Option<Arc<EngineReport>>>,
+    adapters: Arc<LoadedAdapters>,
+    pub(super) drained: EngineSet,
+    /// The engines that a caller gets only by naming them.
+    pub(super) unusable: EngineSet,
+    /// The engines that have sent events.
+    pub(super) indexed: EngineSet,
+    pub(super) suspect: EngineSet,
+    pub(super) trust_counts: TrustCounts,
+    /// Tokens per block, for a prompt that the index has no blocks for yet.
     pub(crate) block_size: u32,
-    /// The smallest capacity that an engine has told.
-    pub(super) cache_tokens: Option<u64>,
-    /// SGLang's decode engines cannot compute a prompt.
-    pub(crate) always_splits: bool,
-    registry_version: u64,
-    read_at: Instant,
+    /// `None` before the first reading.
+    read_at: Option<Instant>,
 }
 
+/// The LoRA adapters that engines have listed.
+#[derive(Debug, Default)]
+struct LoadedAdapters {
+    /// The engines whose list is known.
+    listing: EngineSet,
+    by_name: HashMap<String, Vec<EngineId>>,
+}
+
+/// What a scheduler must learn about an engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum EngineChange {
+    Removed(EngineId),
+    Restarted(EngineId),
+    CacheTokens(EngineId, Option<u64>),
+}
+
+impl EngineChange {
+    pub(super) fn apply(self, scheduler: &mut Scheduler, now: Duration) {
+        match self {
+            Self::Removed(engine) => scheduler.remove_engine(now, engine),
+            Self::Restarted(engine) => scheduler.record_restart(now, engine),
+            Self::CacheTokens(engine, tokens) => scheduler.set_cache_tokens(engine, tokens),
+        }
+    }
+}
+
+/// Lookups.
 impl ModelFleet {
-    /// O(workers of the node).
-    pub(super) fn read(node: &Node, key: &ModelKey) -> Self {
-        let mut fleet = Self {
-            engines: Vec::new(),
-            by_id: HashMap::new(),
-            by_name: HashMap::new(),
-            block_size: node
-                .block_sizes(&key.tenant, &key.model)
-                .into_iter()
-                .flatten()
-                .next()
-                .unwrap_or(DEFAULT_BLOCK_SIZE),
-            cache_tokens: None,
-            always_splits: false,
-            registry_version: node.registry_version(),
-            read_at: Instant::now(),
-        };
-        node.workers_of_model(&key.tenant, &key.model)
-            .iter()
-            .for_each(|worker| fleet.add(node, worker));
-        fleet
+    /// Returns the engines, by worker id and rank.
+    pub(crate) fn engines(&self) -> &[FleetEngine] {
+        &self.roster.engines
     }
 
-    fn add(
-        &mut self,
-        node: &Node,
-        RegisteredWorker {
-            definition,
-            drained,
-            ..
-        }: &RegisteredWorker,
-    ) {
-        let spec = &definition.spec;
-        let report = node.reports().get(&definition.spec.id);
-        if let Some(told) = report
-            .as_ref()
-            .and_then(|report| report.description.as_ref())
-        {
-            self.cache_tokens = self.cache_tokens.into_iter().chain(told.cache_tokens).min();
-            self.block_size = told.block_size.unwrap_or(self.block_size);
-        }
-        self.always_splits |= spec.engine == EngineKind::Sglang;
-        let indexed = node
-            .index()
-            .worker_streams(&spec.id)
-            .into_iter()
-            .flat_map(|worker| worker.streams);
-        let mut ranks = BTreeSet::from_iter(
-            definition
-                .streams
-                .iter()
-                .map(|it| it.dp_rank)
-                .chain(indexed.map(|it| it.0)),
-        );
-        ranks.extend(ranks.is_empty().then_some(DpRank(0)));
-        let is_connected = node.is_connected(definition);
-        for dp_rank in ranks {
-            let stream = StreamId {
-                worker: spec.id.clone(),
-                dp_rank,
-            };
-            let role = Role::of_label(spec.role.as_deref());
-            let group = spec.pd_group.as_deref().map(Arc::from);
-            let candidate = Candidate {
-                role,
-                group,
-                ..Candidate::new(engine_id(&stream))
-            };
-            let address = definition
-                .rank_address(dp_rank)
-                .or_else(|| spec.address.clone());
-            self.by_id.insert(candidate.engine, self.engines.len());
-            for name in
-                BTreeSet::from_iter(address.as_deref().into_iter().chain([spec.id.as_str()]))
-            {
-                self.by_name
-                    .entry(xxh3_64(name.as_bytes()))
-                    .or_default()
-                    .push(self.engines.len());
-            }
-            self.engines.push(FleetEngine {
-                candidate,
-                stream,
-                address,
-                is_drained: *drained,
-                is_connected,
-                report: report.clone(),
-            });
-        }
-    }
-
-    pub(super) fn is_current(&self, node: &Node) -> bool {
-        self.registry_version == node.registry_version() && self.read_at.elapsed() < MAX_AGE
-    }
-
-    pub(crate) fn get(&self, id: EngineId) -> Option<&FleetEngine> {
-        Some(&self.engines[*self.by_id.get(&id)?])
-    }
-
-    /// Returns the engines for a caller that names none. A disconnected engine is probably down, and would look idle. If
-    /// most engines of its role are disconnected, the fault is probably on this node's side.
-    pub(crate) fn usable(&self) -> impl Iterator<Item = &FleetEngine> {
-        let undrained = || self.engines.iter().filter(|engine| !engine.is_drained);
-        let are_most_disconnected = |role: &Role| {
-            let of_role = || undrained().filter(|engine| engine.candidate.role == *role);
-            2 * of_role().filter(|engine| engine.is_connected).count() < of_role().count()
-        };
-        let roles = [Role::Aggregate, Role::Prefill, Role::Decode].into_iter();
-        let exempt = Vec::from_iter(roles.filter(are_most_disconnected));
-        undrained()
-            .filter(move |engine| engine.is_connected || exempt.contains(&engine.candidate.role))
+    /// Returns an engine, unless it is no worker. O(1).
+    pub(crate) fn get(&self, engine: EngineId) -> Option<&FleetEngine> {
+        self.roster.get(engine)
     }
 
     /// Returns one or all ranks of the worker with this id, or behind this address.
@@ -177,11 +85,174 @@ impl ModelFleet {
         name: &str,
         dp_rank: Option<u32>,
     ) -> impl Iterator<Item = &FleetEngine> + use<'_> {
-        let positions = self
-            .by_name
-            .get(&xxh3_64(name.as_bytes()))
-            .map_or(&[][..], SmallVec::as_slice);
-        let ranks = positions.iter().map(|position| &self.engines[*position]);
-        ranks.filter(move |engine| dp_rank.is_none_or(|rank| rank == engine.stream.dp_rank.0))
+        self.roster.named(name, dp_rank)
     }
+
+    pub(super) fn condition(&self, engine: EngineId) -> Option<StreamCondition> {
+        Some(self.streams[self.roster.position(engine)?])
+    }
+
+    /// Returns the engines that have listed their adapters, and not this one.
+    pub(super) fn lacking_adapter(&self, name: &str) -> EngineSet {
+        let mut lacking = self.adapters.listing.clone();
+        for engine in self.adapters.by_name.get(name).into_iter().flatten() {
+            lacking.remove(*engine);
+        }
+        lacking
+    }
+}
+
+/// Reading.
+impl ModelFleet {
+    /// A change of a worker counts at once. A change of a stream's or an engine's condition may take up to [`MAX_AGE`].
+    pub(super) fn is_current(&self, node: &Node) -> bool {
+        let engines = self.engines().len().saturating_sub(ALWAYS_READ_ENGINES);
+        let max_age = MAX_AGE.min(AGE_PER_ENGINE * engines as u32);
+        self.read_at.is_some_and(|at| at.elapsed() < max_age) && self.roster.is_current(node)
+    }
+
+    /// Returns the fleet as it is now. `add_engine` numbers the new engines. O(engines).
+    pub(super) fn read_next(
+        &self,
+        node: &Node,
+        key: &ModelKey,
+        add_engine: impl FnMut() -> EngineId,
+    ) -> Self {
+        let roster = if self.roster.is_current(node) {
+            Arc::clone(&self.roster)
+        } else {
+            Arc::new(self.roster.read_next(node, key, add_engine))
+        };
+        let stream_ids = || roster.engines.iter().map(|engine| &engine.stream);
+        let position_of = |stream: &StreamId| roster.position(roster.engine_of(stream)?);
+        let streams = node.stream_conditions(&key.tenant, &key.model, stream_ids(), position_of);
+        let reports = Vec::from_iter(stream_ids().map(|stream| node.reports().get(&stream.worker)));
+        let registered_size = node
+            .block_sizes(&key.tenant, &key.model)
+            .into_iter()
+            .flatten()
+            .next();
+        let mut next = Self {
+            block_size: told_block_size(&reports)
+                .or(registered_size)
+                .unwrap_or(DEFAULT_BLOCK_SIZE),
+            roster,
+            streams,
+            reports,
+            read_at: Some(Instant::now()),
+            ..Self::default()
+        };
+        next.sort_engines();
+        next.adapters = if next.has_reports_of(self) {
+            Arc::clone(&self.adapters)
+        } else {
+            Arc::new(next.list_adapters())
+        };
+        next
+    }
+
+    fn sort_engines(&mut self) {
+        for (engine, stream) in self.roster.engines.iter().zip(&self.streams) {
+            self.trust_counts[stream.state as usize] += 1;
+            if stream.state != TrustState::Pending {
+                self.indexed.insert(engine.id);
+            }
+            if stream.state == TrustState::Suspect {
+                self.suspect.insert(engine.id);
+            }
+            if engine.is_drained {
+                self.drained.insert(engine.id);
+            }
+        }
+        self.unusable = self.drained.union(&self.probably_down());
+    }
+
+    /// Returns the engines of workers with a disconnected stream. Such an engine is probably down, and would look idle.
+    /// But if most engines of its role are disconnected, the fault is probably on this node's side.
+    fn probably_down(&self) -> EngineSet {
+        let mut disconnected = EngineSet::default();
+        for (engine, stream) in self.engines().iter().zip(&self.streams) {
+            if !stream.is_connected && !disconnected.contains(engine.id) {
+                let worker = &engine.stream.worker;
+                let ranks = self.named(worker.as_str(), None);
+                disconnected.extend(
+                    ranks
+                        .filter(|rank| rank.stream.worker == *worker)
+                        .map(|rank| rank.id),
+                );
+            }
+        }
+        let mut down = EngineSet::default();
+        if disconnected.is_empty() {
+            return down;
+        }
+        for role in [Role::Aggregate, Role::Prefill, Role::Decode] {
+            let of_role = self.roster.all.with_role(role).difference(&self.drained);
+            let missing = of_role.intersection(&disconnected);
+            if 2 * missing.len() <= of_role.len() {
+                down = down.union(&missing);
+            }
+        }
+        down
+    }
+
+    fn has_reports_of(&self, other: &Self) -> bool {
+        let address = |report: &Option<Arc<EngineReport>>| report.as_ref().map(Arc::as_ptr);
+        let own = self.reports.iter().map(address);
+        self.roster.edition == other.roster.edition && own.eq(other.reports.iter().map(address))
+    }
+
+    fn list_adapters(&self) -> LoadedAdapters {
+        let mut adapters = LoadedAdapters::default();
+        for (engine, report) in self.engines().iter().zip(&self.reports) {
+            let Some(models) = report.as_ref().and_then(|report| report.models.as_ref()) else {
+                continue;
+            };
+            adapters.listing.insert(engine.id);
+            for name in &models.adapters {
+                let engines = adapters.by_name.entry(name.clone()).or_default();
+                engines.push(engine.id);
+            }
+        }
+        adapters
+    }
+
+    fn cache_tokens(&self, position: usize) -> Option<u64> {
+        self.reports[position]
+            .as_ref()?
+            .description
+            .as_ref()?
+            .cache_tokens
+    }
+
+    /// Returns what a scheduler that knows the fleet `before` has yet to learn.
+    pub(super) fn changes_since(&self, before: &Self) -> Vec<EngineChange> {
+        let gone = before
+            .engines()
+            .iter()
+            .filter(|engine| self.get(engine.id).is_none());
+        let mut changes = Vec::from_iter(gone.map(|engine| EngineChange::Removed(engine.id)));
+        for (position, engine) in self.engines().iter().enumerate() {
+            let mut known_tokens = None;
+            if let Some(earlier) = before.roster.position(engine.id) {
+                let stream = before.streams[earlier];
+                let has_new_cache = stream.state != TrustState::Pending
+                    && stream.generation != self.streams[position].generation;
+                if has_new_cache || before.engines()[earlier].registration != engine.registration {
+                    changes.push(EngineChange::Restarted(engine.id));
+                }
+                known_tokens = before.cache_tokens(earlier);
+            }
+            let tokens = self.cache_tokens(position);
+            if tokens != known_tokens {
+                changes.push(EngineChange::CacheTokens(engine.id, tokens));
+            }
+        }
+        changes
+    }
+}
+
+fn told_block_size(reports: &[Option<Arc<EngineReport>>]) -> Option<u32> {
+    let mut reports = reports.iter().flatten();
+    reports.find_map(|report| report.description.as_ref()?.block_size)
 }

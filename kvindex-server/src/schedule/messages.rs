@@ -1,9 +1,15 @@
-//! Calls to a model's scheduler. They may travel between nodes.
+//! Calls to a model's scheduler. They may travel between nodes, so they name engines and never have their numbers.
 
+use kvindex_core::query::PromptKeys;
 use kvindex_proto::v1;
-use kvindex_scheduler::{Assignment, Candidate, Ending, Placement, Request, RequestId};
+use kvindex_scheduler::{Ending, Policy, Precedence, RequestId};
 use serde::{Deserialize, Serialize};
+use std::sync::Arc;
 use std::time::Duration;
+
+use super::candidates::{CandidateList, ListId};
+use crate::access::Claimant;
+use crate::pool::PoolReach;
 
 /// A model of a tenant, by its first name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -21,30 +27,108 @@ pub(crate) enum SchedulerCall {
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum SchedulerReply {
-    /// With the sample id of the request's first submission.
-    Assigned(Assignment, u64),
-    Held,
+    /// The request has its engines, or is refused.
+    Decided(Box<v1::ScheduleResponse>),
+    Waiting(Box<v1::ScheduleResponse>),
+    BadCandidates(CandidateError),
     NoEngine,
     /// The request's caller has reported that it is placed, or has ended.
     Settled,
-    /// The model has this many requests or engines, which is the limit.
-    Full(usize),
     Done,
     /// `None` if the model had no recent request.
     Status(Option<v1::ModelSchedule>),
 }
 
-/// A matched request. A held one is submitted again and again, with new matches.
+/// Why a call's candidates cannot be used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) enum CandidateError {
+    /// The node keeps no list with the call's id.
+    UnknownList,
+    /// An exclusion is beyond the list, which has this many `names`.
+    NoSuchPosition { position: u32, names: usize },
+    /// The caller uses `limit` names that are no workers, and may add no more.
+    TooManyOthers { limit: usize },
+}
+
+/// A checked `Schedule` call, with its prompt as hashes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Submission {
     pub(crate) id: RequestId,
-    pub(crate) request: Request,
-    pub(crate) candidates: Vec<Candidate>,
-    pub(crate) blocks: PromptBlocks,
-    /// How long the call waits while the request is held.
-    pub(crate) wait: Duration,
+    pub(crate) claimant: Claimant,
+    pub(crate) terms: RequestTerms,
+    pub(crate) candidates: CandidateSource,
+    /// Positions among the names of the candidates.
+    pub(crate) excluded: Vec<u32>,
+    /// `None` if the caller has no tokens.
+    pub(crate) prompt: Option<SubmittedPrompt>,
+    /// For the response, without engines.
+    pub(crate) reservation: v1::Reservation,
     pub(crate) lease: Duration,
-    pub(crate) sample_id: u64,
+}
+
+/// The fields of a [`Request`](kvindex_scheduler::Request) that come from the caller.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct RequestTerms {
+    pub(crate) tokens: u32,
+    pub(crate) sequences: u32,
+    pub(crate) max_output_tokens: Option<u32>,
+    pub(crate) conversation: Option<u64>,
+    pub(crate) adapter: Option<String>,
+    pub(crate) scope: u64,
+    pub(crate) previous: Option<EarlierTurn>,
+    pub(crate) precedence: Precedence,
+    pub(crate) queue_timeout: Duration,
+    pub(crate) is_streamed: bool,
+    pub(crate) always_split: bool,
+    pub(crate) fallbacks: usize,
+    pub(crate) policy: Policy,
+}
+
+/// Where the caller has sent the first `tokens` of a prompt before.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct EarlierTurn {
+    pub(crate) engine: EngineName,
+    pub(crate) tokens: u32,
+}
+
+/// How a call names its candidates.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) enum CandidateSource {
+    /// It names none, and gets the model's workers.
+    Workers,
+    /// For this call only.
+    Listed(CandidateList),
+    /// For this call, and for later ones with the id.
+    ToKeep(ListId, Arc<CandidateList>),
+    Kept(ListId),
+}
+
+/// What the receiving node has found out about a prompt.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct SubmittedPrompt {
+    pub(crate) keys: PromptKeys,
+    /// False if the index has no block that a prompt of this adapter and block size could match.
+    pub(crate) is_indexed: bool,
+    /// `None` if the model has no pool, or the pool has not answered.
+    pub(crate) pool: Option<PoolReach>,
+    /// Whether the lookup counts in the metrics of queries.
+    pub(crate) is_counted: bool,
+}
+
+/// One data-parallel rank of an engine, as a caller names it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub(crate) struct EngineName {
+    /// A worker's id or address, or the name of a candidate that is no worker.
+    pub(crate) name: String,
+    pub(crate) dp_rank: u32,
+}
+
+/// Where a caller says that a request is.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct NamedPlacement {
+    pub(crate) prefill: EngineName,
+    pub(crate) decode: Option<EngineName>,
+    pub(crate) cached_tokens: u32,
 }
 
 /// A prompt in the form in which its progress is looked up.
@@ -60,8 +144,8 @@ pub(crate) struct PromptBlocks {
 pub(crate) struct Report {
     pub(crate) id: RequestId,
     pub(crate) state: RequestState,
-    /// `None` for a held request.
-    pub(crate) placement: Option<Placement>,
+    /// `None` for a waiting request.
+    pub(crate) placement: Option<NamedPlacement>,
     pub(crate) tokens: u32,
     pub(crate) conversation: Option<u64>,
     pub(crate) lease: Duration,

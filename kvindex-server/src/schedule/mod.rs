@@ -1,15 +1,24 @@
 //! The requests in flight of the models that this node schedules. They are in memory and outside the log: callers
 //! report their open requests every second, so the next node to schedule a model soon knows them all.
 //!
-//! The node that receives a call matches the prompt (`api/schedule.rs`). `cluster/schedule.rs` takes the result to the
-//! model's node, where `model.rs` passes it to `kvindex-scheduler`.
+//! The node that receives a call checks it and hashes the prompt (`api/schedule.rs`). `cluster/schedule.rs` takes it to
+//! the model's node. There `engines.rs` finds the candidates, `offer.rs` their matches, and `model.rs` passes both to
+//! `kvindex-scheduler`.
 
+mod candidates;
+mod engines;
 mod fleet;
+mod kept_lists;
+mod matches;
 mod messages;
 mod metrics;
 mod model;
+mod offer;
+mod other_engines;
 mod progress;
 mod reservations;
+mod response;
+mod roster;
 mod statistics;
 
 use parking_lot::RwLock;
@@ -18,13 +27,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::node::Node;
-pub(crate) use fleet::{FleetEngine, ModelFleet};
+pub(crate) use candidates::{CandidateList, ListId};
 pub(crate) use messages::{
-    ModelKey, PromptBlocks, Report, RequestState, SchedulerCall, SchedulerReply, Submission,
+    CandidateError, CandidateSource, EarlierTurn, EngineName, ModelKey, NamedPlacement, Report,
+    RequestState, RequestTerms, SchedulerCall, SchedulerReply, Submission, SubmittedPrompt,
 };
 pub(crate) use metrics::registry;
 pub(crate) use model::ModelScheduler;
-pub(crate) use statistics::schedule_reason;
 
 /// Time between two checks of deadlines and of the prefills' progress.
 const TICK: Duration = Duration::from_millis(50);
@@ -66,6 +75,15 @@ impl Schedulers {
 
     pub(crate) fn all(&self) -> Vec<Arc<ModelScheduler>> {
         self.models.read().values().cloned().collect()
+    }
+
+    /// Keeps what this node needs of a call that goes to another node, in case it has to stand in for that one.
+    pub(crate) fn note_forwarded(&self, key: &ModelKey, call: &SchedulerCall) {
+        if let SchedulerCall::Submit(submission) = call
+            && let Some(model) = self.of(key)
+        {
+            model.engines.keep_names(&*model, submission);
+        }
     }
 
     /// Handles a call on this node.

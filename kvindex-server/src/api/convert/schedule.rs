@@ -1,30 +1,26 @@
 //! Converts the messages of `Schedule` and `ReportProgress` for the scheduler, and back.
 
-use hashbrown::HashSet;
 use kvindex_core::limits::{MAX_NAME_BYTES, MAX_PROMPT_TOKENS};
-use kvindex_core::query::NoMatch;
 use kvindex_proto::v1;
-use kvindex_scheduler::{
-    Assignment, Cached, Candidate, DEFAULT_MAX_HOLD, Ending, EngineId, Hint, Placement, Policy,
-    Prefix, Request, RequestId, Role, Target,
-};
+use kvindex_scheduler::{DEFAULT_QUEUE_TIMEOUT, Ending, FlowId, Policy, Precedence, RequestId};
 use std::sync::Arc;
 use std::time::Duration;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use crate::api::error::{ApiError, ApiErrorKind};
+use crate::access::Claimant;
+use crate::api::error::ApiError;
 use crate::config::ApiLimits;
-use crate::node::{EngineMatches, TrustState};
-use crate::pool::PoolAnswer;
 use crate::schedule::{
-    FleetEngine, ModelFleet, ModelKey, PromptBlocks, Report, RequestState, Submission,
-    schedule_reason,
+    CandidateList, CandidateSource, EarlierTurn, EngineName, ListId, ModelKey, NamedPlacement,
+    Report, RequestState, RequestTerms, Submission, SubmittedPrompt,
 };
 
 /// Maximum number of reports in one call.
 pub(crate) const MAX_REPORTS: usize = 1024;
 const MAX_FALLBACKS: u32 = 16;
-const MAX_HOLD_MS: u32 = 300_000;
+const MAX_QUEUE_TIMEOUT_MS: u32 = 300_000;
+/// vLLM's default limit of the choices of one request.
+const MAX_SEQUENCES: u32 = 16_384;
 const MAX_WAIT_MS: u32 = 250;
 const DEFAULT_LEASE_MS: u32 = 60_000;
 const MAX_LEASE_MS: u32 = 600_000;
@@ -37,15 +33,7 @@ pub(crate) struct ValidatedSchedule<'a> {
     prompt: &'a v1::Prompt,
     id: RequestId,
     policy: Policy,
-    /// Number of names in all sets of candidates.
-    pub(crate) name_count: usize,
-}
-
-/// What a node knows about a call's engines.
-pub(crate) struct MatchedFleet<'a> {
-    pub(crate) fleet: &'a ModelFleet,
-    pub(crate) matches: EngineMatches,
-    pub(crate) pool: Option<PoolAnswer>,
+    candidates_id: Option<ListId>,
 }
 
 fn at_most(field: &str, value: u32, limit: u32) -> Result<(), ApiError> {
@@ -74,15 +62,24 @@ fn capped(tokens: u64) -> u32 {
     tokens.min(MAX_PROMPT_TOKENS as u64) as u32
 }
 
-/// Returns the number of names.
-fn check_candidates(sets: &[v1::CandidateSet], limits: &ApiLimits) -> Result<usize, ApiError> {
-    let count = sets.iter().map(|set| set.names.len()).sum();
-    if count > limits.candidates {
-        let rule = format!("{count} names, the limit is {}", limits.candidates);
-        return Err(ApiError::for_field(
-            ApiErrorKind::TooLarge,
+fn check_candidates(message: &v1::ScheduleRequest, limits: &ApiLimits) -> Result<(), ApiError> {
+    let sets = &message.candidates;
+    let names = sets.iter().map(|set| set.names.len()).sum();
+    if names > limits.candidates {
+        return Err(ApiError::over_limit(
             "candidates",
-            rule,
+            "names",
+            names,
+            limits.candidates,
+        ));
+    }
+    let excluded = message.excluded.len();
+    if excluded > limits.candidates {
+        return Err(ApiError::over_limit(
+            "excluded",
+            "positions",
+            excluded,
+            limits.candidates,
         ));
     }
     let is_valid = |set: &v1::CandidateSet| {
@@ -98,7 +95,53 @@ fn check_candidates(sets: &[v1::CandidateSet], limits: &ApiLimits) -> Result<usi
             format!("needs names of 1 to {MAX_NAME_BYTES} bytes; pd_group has the same limit");
         return Err(ApiError::invalid(format!("candidates[{position}]"), rule));
     }
-    Ok(count)
+    let has_id = !message.candidates_id.is_empty();
+    if has_id && !sets.is_empty() {
+        return Err(ApiError::invalid(
+            "candidates_id",
+            "replaces candidates; give only one of them",
+        ));
+    }
+    if message.keep_candidates && sets.is_empty() {
+        return Err(ApiError::invalid("keep_candidates", "needs candidates"));
+    }
+    if excluded > 0 && sets.is_empty() && !has_id {
+        return Err(ApiError::invalid(
+            "excluded",
+            "needs candidates or candidates_id",
+        ));
+    }
+    Ok(())
+}
+
+fn candidates_id(text: &str) -> Result<Option<ListId>, ApiError> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let rule = "is no id of a node; send candidates with keep_candidates to get one";
+    let id = ListId::parse(text).ok_or_else(|| ApiError::invalid("candidates_id", rule))?;
+    Ok(Some(id))
+}
+
+fn policy(number: i32) -> Result<Policy, ApiError> {
+    let policy =
+        v1::SchedulePolicy::checked(number).map_err(|rule| ApiError::invalid("policy", rule))?;
+    Ok(match policy {
+        v1::SchedulePolicy::Unspecified | v1::SchedulePolicy::Cost => Policy::Cost,
+        v1::SchedulePolicy::Random => Policy::Random,
+        v1::SchedulePolicy::RoundRobin => Policy::RoundRobin,
+        v1::SchedulePolicy::LengthBuckets => Policy::LengthBuckets,
+    })
+}
+
+/// Returns `None` for a name that no engine can have.
+fn engine_name(name: &str, dp_rank: u32) -> Option<EngineName> {
+    (1..=MAX_NAME_BYTES)
+        .contains(&name.len())
+        .then(|| EngineName {
+            name: name.to_owned(),
+            dp_rank,
+        })
 }
 
 impl<'a> ValidatedSchedule<'a> {
@@ -107,320 +150,141 @@ impl<'a> ValidatedSchedule<'a> {
         prompt: &'a v1::Prompt,
         limits: &ApiLimits,
     ) -> Result<Self, ApiError> {
-        at_most("max_hold_ms", message.max_hold_ms.unwrap_or(0), MAX_HOLD_MS)?;
-        at_most("wait_ms", message.wait_ms.unwrap_or(0), MAX_WAIT_MS)?;
+        at_most(
+            "queue_timeout_ms",
+            message.queue_timeout_ms(),
+            MAX_QUEUE_TIMEOUT_MS,
+        )?;
+        at_most("wait_ms", message.wait_ms(), MAX_WAIT_MS)?;
         at_most("lease_ms", message.lease_ms, MAX_LEASE_MS)?;
         at_most("fallbacks", message.fallbacks, MAX_FALLBACKS)?;
-        let name_count = check_candidates(&message.candidates, limits)?;
-        let policy = v1::SchedulePolicy::checked(message.policy).map(|policy| match policy {
-            v1::SchedulePolicy::Unspecified | v1::SchedulePolicy::Cost => Policy::Cost,
-            v1::SchedulePolicy::Random => Policy::Random,
-            v1::SchedulePolicy::LengthBuckets => Policy::LengthBuckets,
-        });
+        at_most("sequences", message.sequences, MAX_SEQUENCES)?;
+        for (field, name) in [
+            ("flow", message.flow.as_str()),
+            ("prompt.lora_name", prompt.lora_name()),
+        ] {
+            if name.len() > MAX_NAME_BYTES {
+                let rule = format!("has {} bytes, the limit is {MAX_NAME_BYTES}", name.len());
+                return Err(ApiError::invalid(field, rule));
+            }
+        }
+        check_candidates(message, limits)?;
         let id = RequestId(if message.request_id == 0 {
             fastrand::u64(1..=MAX_EXACT)
         } else {
             message.request_id
         });
-        let policy = policy.map_err(|rule| ApiError::invalid("policy", rule))?;
         Ok(Self {
             message,
             prompt,
             id,
-            policy,
-            name_count,
+            policy: policy(message.policy)?,
+            candidates_id: candidates_id(&message.candidates_id)?,
         })
     }
 
-    fn adapter(&self) -> Option<&str> {
-        self.prompt
-            .lora_name
-            .as_deref()
-            .filter(|name| !name.is_empty())
-    }
-
-    fn conversation(&self) -> Option<u64> {
-        let v1::ScheduleRequest {
-            conversation,
-            scope,
-            ..
-        } = self.message;
-        (!conversation.is_empty())
-            .then(|| xxh3_64_with_seed(conversation.as_bytes(), *scope) & MAX_EXACT)
-    }
-
-    fn tokens(&self, matches: &EngineMatches) -> u32 {
-        capped(self.message.total_tokens.max(matches.prompt_tokens as u64))
-    }
-
-    /// Returns the engines to choose from, with their matches.
-    pub(crate) fn candidates(&self, known: &MatchedFleet<'_>) -> Vec<Candidate> {
-        let mut all = if self.message.candidates.is_empty() {
-            known
-                .fleet
-                .usable()
-                .map(|engine| (engine.candidate.clone(), Some(engine)))
-                .collect()
-        } else {
-            self.named_candidates(known.fleet)
-        };
-        let mut avoid = |is_bad: &dyn Fn(&FleetEngine) -> bool| {
-            if all.iter().any(|(candidate, engine)| {
-                candidate.role != Role::Prefill && !engine.is_some_and(is_bad)
-            }) {
-                all.retain(|(_, engine)| !engine.is_some_and(is_bad));
-            }
-        };
-        avoid(&|engine| engine.is_drained);
-        if let Some(adapter) = self.adapter() {
-            avoid(&|engine| engine.lacks_adapter(adapter));
-        }
-        all.into_iter()
-            .map(|(candidate, _)| Candidate {
-                cached: known.cached(&candidate),
-                ..candidate
-            })
-            .collect()
-    }
-
-    fn named_candidates<'f>(
-        &self,
-        fleet: &'f ModelFleet,
-    ) -> Vec<(Candidate, Option<&'f FleetEngine>)> {
-        let mut all = Vec::with_capacity(self.name_count);
-        let mut seen = HashSet::with_capacity(self.name_count);
-        for set in &self.message.candidates {
-            let role = set.role.as_deref().map(|label| Role::of_label(Some(label)));
-            let group = set.pd_group.as_deref().map(Arc::<str>::from);
-            let mut add = |own: &Candidate, engine| {
-                if seen.insert(own.engine) {
-                    let role = role.unwrap_or(own.role);
-                    let group = group.as_ref().or(own.group.as_ref()).cloned();
-                    all.push((
-                        Candidate {
-                            role,
-                            group,
-                            ..*own
-                        },
-                        engine,
-                    ));
-                }
-            };
-            for name in &set.names {
-                let mut ranks = fleet.named(name, set.dp_rank).peekable();
-                if ranks.peek().is_none() {
-                    add(&Candidate::new(EngineId::new(name, set.dp_rank())), None);
-                }
-                ranks.for_each(|engine| add(&engine.candidate, Some(engine)));
-            }
-        }
-        all
-    }
-
-    /// Returns the name and the rank of a candidate that is no worker.
-    fn name_of(&self, id: EngineId) -> Option<(String, u32)> {
-        self.message.candidates.iter().find_map(|set| {
-            let name = set
-                .names
-                .iter()
-                .find(|name| EngineId::new(name, set.dp_rank()) == id)?;
-            Some((name.clone(), set.dp_rank()))
-        })
-    }
-
-    /// Returns why the index cannot help with these candidates.
-    pub(crate) fn blind_reason(
-        &self,
-        matches: &EngineMatches,
-        candidates: &[Candidate],
-    ) -> Option<v1::BlindReason> {
-        let states = candidates
-            .iter()
-            .filter_map(|candidate| Some(matches.engines.get(&candidate.engine)?.state));
-        let mut states = states
-            .filter(|state| *state != TrustState::Pending)
-            .peekable();
-        let cannot_match = matches
-            .no_match
-            .as_ref()
-            .is_some_and(|why| !matches!(why, NoMatch::ShortPrompt { .. }));
-        if !self.message.unmatched.is_empty() {
-            None
-        } else if cannot_match || states.peek().is_none() {
-            Some(v1::BlindReason::NotIndexed)
-        } else {
-            states
-                .all(|state| state == TrustState::Suspect)
-                .then_some(v1::BlindReason::Suspect)
-        }
-    }
-
-    /// Takes the hashes out of `known`. The call has already lasted for `elapsed`.
+    /// Returns the call for the model's scheduler. `sample_id` is for `Hits`; 0 if the prompt is not sampled.
     pub(crate) fn submission(
         &self,
-        known: &mut MatchedFleet<'_>,
-        candidates: Vec<Candidate>,
-        elapsed: Duration,
+        key: &ModelKey,
+        claimant: Claimant,
+        prompt: Option<SubmittedPrompt>,
+        sample_id: u64,
     ) -> Submission {
         let message = self.message;
-        let matches = &mut known.matches;
-        let adapter = self.adapter().map(|name| xxh3_64(name.as_bytes()));
-        let max_hold = message
-            .max_hold_ms
-            .map_or(DEFAULT_MAX_HOLD, |ms| f64::from(ms) / 1e3);
-        let request = Request {
-            tokens: self.tokens(matches),
-            known_tokens: if self.blind_reason(matches, &candidates).is_some() {
-                0
-            } else {
-                matches.prompt_tokens as u32
-            },
-            prefix: Prefix::new(
-                &matches.hashes,
-                matches.block_size,
-                message.scope ^ adapter.unwrap_or(0),
-            ),
-            conversation: self.conversation(),
-            adapter,
-            hint: message
-                .previous
-                .as_ref()
-                .map(|it| Hint::Sent(EngineId::new(&it.worker_id, it.dp_rank), capped(it.tokens))),
-            max_hold: max_hold - elapsed.as_secs_f64(),
-            is_streamed: message.streamed,
-            always_split: message.always_split || known.fleet.always_splits,
-            fallbacks: message.fallbacks as usize,
-            policy: self.policy,
-        };
-        let hashes = std::mem::take(&mut matches.hashes);
-        let lora = self
-            .adapter()
-            .filter(|_| !hashes.is_empty())
-            .map(str::to_owned);
-        let blocks = PromptBlocks {
-            hashes,
-            block_size: matches.block_size,
-            lora,
-        };
-        let wait = Duration::from_millis(message.wait_ms.unwrap_or(MAX_WAIT_MS).into());
-        Submission {
-            id: self.id,
-            request,
-            candidates,
-            blocks,
-            wait,
-            lease: lease(message.lease_ms),
-            sample_id: 0,
-        }
-    }
-
-    fn reservation(&self, key: &ModelKey, known: &MatchedFleet<'_>) -> v1::Reservation {
-        v1::Reservation {
+        let known_tokens = prompt
+            .as_ref()
+            .map_or(0, |prompt| prompt.keys.prompt_tokens());
+        let terms = self.terms(capped(message.total_tokens.max(known_tokens as u64)));
+        let reservation = v1::Reservation {
             request_id: self.id.0,
             model: key.model.clone(),
             tenant: key.tenant.clone(),
-            prompt_tokens: self.tokens(&known.matches).into(),
-            conversation: self.conversation().unwrap_or(0),
-            lease_ms: self.message.lease_ms,
-            unmatched: self.message.unmatched.clone(),
+            prompt_tokens: terms.tokens.into(),
+            conversation: terms.conversation.unwrap_or(0),
+            lease_ms: message.lease_ms,
+            sample_id,
+            unmatched: message.unmatched.clone(),
+            sequences: message.sequences,
             ..v1::Reservation::default()
-        }
-    }
-
-    /// Returns the response for a held request.
-    pub(crate) fn held_response(
-        &self,
-        key: &ModelKey,
-        known: &MatchedFleet<'_>,
-    ) -> v1::ScheduleResponse {
-        v1::ScheduleResponse {
-            reservation: Some(self.reservation(key, known)),
-            ..v1::ScheduleResponse::default()
-        }
-    }
-
-    /// Returns the response for an assignment.
-    pub(crate) fn assigned_response(
-        &self,
-        key: &ModelKey,
-        known: &MatchedFleet<'_>,
-        assignment: &Assignment,
-        sample_id: u64,
-    ) -> v1::ScheduleResponse {
-        let mut reservation = self.reservation(key, known);
-        let describe = |Target {
-                            engine,
-                            cached,
-                            backlog_tokens,
-                        }| v1::ScheduledEngine {
-            cached_tokens: cached.all.into(),
-            backlog_tokens,
-            ..self.describe(known, engine)
         };
-        let engine = describe(assignment.prefill);
-        let decode = assignment.decode.map(describe);
-        reservation.worker_id = engine.worker_id.clone();
-        reservation.dp_rank = engine.dp_rank;
-        reservation.cached_tokens = engine.cached_tokens;
-        reservation.sample_id = sample_id;
-        if let Some(decode) = &decode {
-            reservation.decode_worker_id = decode.worker_id.clone();
-            reservation.decode_dp_rank = decode.dp_rank;
-        }
-        v1::ScheduleResponse {
-            engine: Some(engine),
-            decode,
-            fallbacks: assignment
-                .fallbacks
-                .iter()
-                .map(|engine| self.describe(known, *engine))
-                .collect(),
-            reason: schedule_reason(assignment.reason).into(),
-            best_match_tokens: assignment.best_match.into(),
-            held_ms: (assignment.held * 1e3) as u32,
-            reservation: Some(reservation),
-            ..v1::ScheduleResponse::default()
+        Submission {
+            id: self.id,
+            claimant,
+            terms,
+            candidates: self.candidates(),
+            excluded: message.excluded.clone(),
+            prompt,
+            reservation,
+            lease: lease(message.lease_ms),
         }
     }
 
-    /// The worker id is empty if the worker has left since it was chosen.
-    fn describe(&self, known: &MatchedFleet<'_>, id: EngineId) -> v1::ScheduledEngine {
-        let mut described = v1::ScheduledEngine::default();
-        if let Some(engine) = known.fleet.get(id) {
-            described.worker_id = engine.stream.worker.to_string();
-            described.dp_rank = engine.stream.dp_rank.0;
-            described.address.clone_from(&engine.address);
-            described.cached_tokens = known.cached(&engine.candidate).all.into();
-        } else if let Some(named) = self.name_of(id) {
-            (described.worker_id, described.dp_rank) = named;
+    fn terms(&self, tokens: u32) -> RequestTerms {
+        let message = self.message;
+        let conversation = (!message.conversation.is_empty())
+            .then(|| xxh3_64_with_seed(message.conversation.as_bytes(), message.scope) & MAX_EXACT);
+        let previous = message.previous.as_ref().and_then(|previous| {
+            Some(EarlierTurn {
+                engine: engine_name(&previous.worker_id, previous.dp_rank)?,
+                tokens: capped(previous.tokens),
+            })
+        });
+        let max_output_tokens = capped(message.max_output_tokens.into());
+        let queue_timeout = message
+            .queue_timeout_ms
+            .map(|ms| Duration::from_millis(ms.into()));
+        RequestTerms {
+            tokens,
+            sequences: message.sequences.max(1),
+            max_output_tokens: (max_output_tokens > 0).then_some(max_output_tokens),
+            conversation,
+            adapter: self
+                .prompt
+                .lora_name
+                .clone()
+                .filter(|name| !name.is_empty()),
+            scope: message.scope,
+            previous,
+            precedence: self.precedence(),
+            queue_timeout: queue_timeout.unwrap_or(DEFAULT_QUEUE_TIMEOUT),
+            is_streamed: message.streamed,
+            always_split: message.always_split,
+            fallbacks: message.fallbacks as usize,
+            policy: self.policy,
         }
-        if let Some(matched) = known.matches.engines.get(&id) {
-            described.device_tokens = matched.cached.device.into();
-            described.block_size = matched.block_size;
-            described.set_state(matched.state.into());
-        }
-        described
     }
-}
 
-impl MatchedFleet<'_> {
-    /// Returns a candidate's match. The pool's answer replaces the blocks that it has announced on tier `external`.
-    fn cached(&self, candidate: &Candidate) -> Cached {
-        let (mut cached, local) = match self.matches.engines.get(&candidate.engine) {
-            Some(matched) if matched.state == TrustState::Suspect => {
-                (matched.cached.halved(), matched.local / 2)
-            }
-            Some(matched) => (matched.cached, matched.local),
-            None => (Cached::default(), 0),
+    fn precedence(&self) -> Precedence {
+        let message = self.message;
+        let flow = if message.flow.is_empty() {
+            message.scope
+        } else {
+            xxh3_64(message.flow.as_bytes())
         };
-        if let Some(tokens) = self
-            .pool
-            .as_ref()
-            .and_then(|pool| pool.reachable_from(candidate.role.name(), local as usize))
-        {
-            cached.all = tokens as u32;
+        Precedence {
+            priority: message.priority,
+            flow: FlowId(flow),
+            request_priority: message.request_priority,
+            crosses_flows: message.request_priority_crosses_flows,
+            is_sheddable: message.sheddable,
         }
-        cached
+    }
+
+    /// O(names in the call).
+    fn candidates(&self) -> CandidateSource {
+        if let Some(id) = self.candidates_id {
+            return CandidateSource::Kept(id);
+        }
+        if self.message.candidates.is_empty() {
+            return CandidateSource::Workers;
+        }
+        let list = CandidateList::new(&self.message.candidates);
+        if self.message.keep_candidates {
+            CandidateSource::ToKeep(list.id(), Arc::new(list))
+        } else {
+            CandidateSource::Listed(list)
+        }
     }
 }
 
@@ -452,12 +316,11 @@ pub(crate) fn report(
             .transpose();
         time.map_err(|_| ApiError::invalid(field, "must be a finite number, 0 or greater"))
     };
-    let engine = |name: &str, dp_rank| (!name.is_empty()).then(|| EngineId::new(name, dp_rank));
-    let placement = engine(&reservation.worker_id, reservation.dp_rank).map(|prefill| Placement {
+    let prefill = engine_name(&reservation.worker_id, reservation.dp_rank);
+    let placement = prefill.map(|prefill| NamedPlacement {
         prefill,
-        decode: engine(&reservation.decode_worker_id, reservation.decode_dp_rank)
-            .filter(|decode| *decode != prefill),
-        cached: Cached::on_device(capped(reservation.cached_tokens)),
+        decode: engine_name(&reservation.decode_worker_id, reservation.decode_dp_rank),
+        cached_tokens: capped(reservation.cached_tokens),
     });
     Ok(Report {
         id: RequestId(reservation.request_id),

@@ -18,7 +18,7 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use crate::node::trust::{Trust, TrustState};
+use crate::node::trust::{Trust, TrustCounts, TrustState};
 pub(crate) use ingest::HistogramSnapshot;
 use kvindex_ingest::{HashCheck, IngestCounters};
 use kvindex_net::NetMetrics;
@@ -222,7 +222,7 @@ impl Metrics {
         &self,
         prompt_tokens: u64,
         matched_tokens: u64,
-        states: impl Iterator<Item = TrustState>,
+        states: TrustCounts,
     ) {
         self.inner
             .queries

@@ -8,7 +8,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use strum::{VariantArray, VariantNames};
 
-use crate::node::trust::TrustState;
+use crate::node::trust::{TrustCounts, TrustState};
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct KindLabels {
@@ -64,13 +64,9 @@ impl Default for QueryMetrics {
 }
 
 impl QueryMetrics {
-    pub(super) fn record(&self, queried: u64, best: u64, states: impl Iterator<Item = TrustState>) {
+    pub(super) fn record(&self, queried: u64, best: u64, counts: TrustCounts) {
         self.queried.inc_by(queried);
         self.matched.inc_by(best);
-        let mut counts = [0; TrustState::VARIANTS.len()];
-        for state in states {
-            counts[state as usize] += 1;
-        }
         for (counter, count) in self
             .by_state
             .iter()

@@ -1,0 +1,233 @@
+//! Translates between the names of a model's engines and the numbers of its scheduler, and keeps both in step.
+//!
+//! Locks are taken in this order: `refreshing`, the scheduler's, `others`. No other lock is taken while `lists` is held.
+
+use arc_swap::ArcSwap;
+use kvindex_scheduler::{Cached, EngineId, Placement, Scheduler};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+use super::candidates::{CandidateList, ListId, ResolvedSet};
+use super::fleet::ModelFleet;
+use super::kept_lists::{KeptLists, KnownList};
+use super::messages::{
+    CandidateError, CandidateSource, EngineName, ModelKey, NamedPlacement, SchedulerReply,
+    Submission,
+};
+use super::offer::{self, ChosenSet, PreparedRequest};
+use super::other_engines::OtherEngines;
+use crate::access::Claimant;
+use crate::node::Node;
+
+/// Time between two searches for unused lists and names, which are kept for minutes.
+const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Gives access to a model's scheduler. The caller of a method that takes one must not have locked the scheduler.
+pub(super) trait SchedulerLock {
+    /// Calls `change` with the locked scheduler and its time.
+    fn with_scheduler<T>(&self, change: impl FnOnce(&mut Scheduler, Duration) -> T) -> T;
+}
+
+/// The engines of one model: its workers' ranks, the other engines that callers have named, and callers' lists of both.
+#[derive(Debug)]
+pub(super) struct ModelEngines {
+    pub(super) node: Arc<Node>,
+    pub(super) key: ModelKey,
+    /// It has every worker that the scheduler may choose.
+    pub(super) current: Arc<ArcSwap<ModelFleet>>,
+    refreshing: Mutex<()>,
+    others: Mutex<OtherEngines>,
+    lists: Mutex<KeptLists>,
+    swept_at: Mutex<Instant>,
+}
+
+impl ModelEngines {
+    pub(super) fn new(node: Arc<Node>, key: ModelKey) -> Self {
+        Self {
+            node,
+            key,
+            current: Arc::default(),
+            refreshing: Mutex::default(),
+            others: Mutex::default(),
+            lists: Mutex::default(),
+            swept_at: Mutex::new(Instant::now()),
+        }
+    }
+
+    /// Returns the workers' engines, after telling the scheduler about their changes.
+    pub(super) fn fleet(&self, lock: &impl SchedulerLock) -> Arc<ModelFleet> {
+        let known = self.current.load_full();
+        if known.is_current(&self.node) {
+            return known;
+        }
+        let _refreshing = self.refreshing.lock();
+        let known = self.current.load_full();
+        if known.is_current(&self.node) {
+            return known;
+        }
+        let add_engine = || lock.with_scheduler(Scheduler::add_engine);
+        let fleet = Arc::new(known.read_next(&self.node, &self.key, add_engine));
+        let changes = fleet.changes_since(&known);
+        if !changes.is_empty() {
+            lock.with_scheduler(|scheduler, now| {
+                for change in changes {
+                    change.apply(scheduler, now);
+                }
+            });
+        }
+        self.current.store(Arc::clone(&fleet));
+        fleet
+    }
+
+    /// Reads the fleet if that is due, so that calls rarely have to. Forgets unused lists and names.
+    pub(super) fn tick(&self, lock: &impl SchedulerLock) {
+        self.fleet(lock);
+        if self.swept_at.lock().elapsed() < SWEEP_INTERVAL {
+            return;
+        }
+        *self.swept_at.lock() = Instant::now();
+        self.lists.lock().forget_unused();
+        lock.with_scheduler(|scheduler, now| self.others.lock().forget_unused(scheduler, now));
+    }
+
+    /// Returns the engine with a worker's id or address, or with a name that a call has listed as a candidate.
+    pub(super) fn engine_named(&self, name: &EngineName) -> Option<EngineId> {
+        let fleet = self.current.load();
+        let worker = fleet.named(&name.name, Some(name.dp_rank)).next();
+        match worker {
+            Some(engine) => Some(engine.id),
+            None => self.others.lock().get(name),
+        }
+    }
+
+    /// Returns where a report says that a request is; `None` if the engine for its prompt is unknown.
+    pub(super) fn resolve(&self, named: &NamedPlacement) -> Option<Placement> {
+        let prefill = self.engine_named(&named.prefill)?;
+        let decode = named
+            .decode
+            .as_ref()
+            .and_then(|name| self.engine_named(name));
+        Some(Placement {
+            prefill,
+            decode: decode.filter(|decode| *decode != prefill),
+            cached: Cached::on_device(named.cached_tokens),
+        })
+    }
+
+    /// Finds a request's candidates and their matches. The error is the reply to the call.
+    pub(super) fn prepare(
+        &self,
+        lock: &impl SchedulerLock,
+        submission: Submission,
+    ) -> Result<PreparedRequest, SchedulerReply> {
+        let fleet = self.fleet(lock);
+        let chosen = self.chosen_set(lock, &fleet, &submission);
+        let chosen = chosen.map_err(SchedulerReply::BadCandidates)?;
+        Ok(offer::prepare(self, &fleet, chosen, submission))
+    }
+
+    /// Keeps the list of a call that goes to another node, because this node may have to stand in for that one.
+    pub(super) fn keep_names(&self, lock: &impl SchedulerLock, submission: &Submission) {
+        let CandidateSource::ToKeep(id, names) = &submission.candidates else {
+            return;
+        };
+        let engines = self.fleet(lock).engines().len();
+        let list = KnownList {
+            names: Arc::clone(names),
+            resolved: None,
+        };
+        self.lists
+            .lock()
+            .keep(*id, list, &submission.claimant, engines);
+    }
+
+    fn chosen_set(
+        &self,
+        lock: &impl SchedulerLock,
+        fleet: &ModelFleet,
+        submission: &Submission,
+    ) -> Result<ChosenSet, CandidateError> {
+        let claimant = &submission.claimant;
+        let (set, kept_as) = match &submission.candidates {
+            CandidateSource::Workers => {
+                return Ok(ChosenSet {
+                    set: Arc::clone(&fleet.roster.all),
+                    excluded: fleet.unusable.clone(),
+                    kept_as: None,
+                });
+            }
+            CandidateSource::Listed(names) => (self.look_up(lock, fleet, names, claimant)?, None),
+            CandidateSource::Kept(id) => {
+                let list = self
+                    .lists
+                    .lock()
+                    .get(*id)
+                    .ok_or(CandidateError::UnknownList)?;
+                let (set, _) = self.refresh_list(lock, fleet, *id, list, claimant)?;
+                (set, None)
+            }
+            CandidateSource::ToKeep(id, names) => {
+                let known = self.lists.lock().get(*id);
+                let list = known.unwrap_or_else(|| KnownList {
+                    names: Arc::clone(names),
+                    resolved: None,
+                });
+                self.refresh_list(lock, fleet, *id, list, claimant)?
+            }
+        };
+        Ok(ChosenSet {
+            excluded: set.engines_at(&submission.excluded)?,
+            set,
+            kept_as,
+        })
+    }
+
+    /// Returns a list's engines in this fleet, and its id if it is kept.
+    fn refresh_list(
+        &self,
+        lock: &impl SchedulerLock,
+        fleet: &ModelFleet,
+        id: ListId,
+        mut list: KnownList,
+        claimant: &Claimant,
+    ) -> Result<(Arc<ResolvedSet>, Option<ListId>), CandidateError> {
+        if let Some(set) = list
+            .resolved
+            .take_if(|set| set.edition == fleet.roster.edition)
+        {
+            return Ok((set, Some(id)));
+        }
+        let set = self.look_up(lock, fleet, &list.names, claimant)?;
+        list.resolved = Some(Arc::clone(&set));
+        let is_kept = self
+            .lists
+            .lock()
+            .keep(id, list, claimant, fleet.engines().len());
+        Ok((set, is_kept.then_some(id)))
+    }
+
+    fn look_up(
+        &self,
+        lock: &impl SchedulerLock,
+        fleet: &ModelFleet,
+        names: &CandidateList,
+        claimant: &Claimant,
+    ) -> Result<Arc<ResolvedSet>, CandidateError> {
+        let number = |names: &[EngineName]| {
+            lock.with_scheduler(|scheduler, now| {
+                self.others.lock().number(scheduler, now, claimant, names)
+            })
+        };
+        let number_or_release = |names: &[EngineName]| {
+            number(names).or_else(|_| {
+                self.lists.lock().release_others(claimant);
+                number(names)
+            })
+        };
+        names
+            .resolve(&fleet.roster, number_or_release)
+            .map(Arc::new)
+    }
+}

@@ -1,0 +1,149 @@
+//! The matches of one prompt, as sets of engines with equal lengths.
+
+use hashbrown::HashMap;
+use kvindex_core::query::{Lengths, TierLengths};
+use kvindex_scheduler::{Cached, EngineId, EngineSet, Matches, Role};
+
+use super::candidates::ResolvedSet;
+use super::fleet::ModelFleet;
+use crate::pool::PoolReach;
+
+/// What the index and the pool show of a prompt.
+#[derive(Debug)]
+pub(super) struct PromptMatches {
+    /// The engines that have a match in the index.
+    groups: Vec<(TierLengths, EngineSet)>,
+    /// The engines whose match may be too long. Half of it counts.
+    suspect: EngineSet,
+    pool: Option<PoolReach>,
+    /// The candidates that read from the pool.
+    pool_users: EngineSet,
+    /// The memory of one of these sets, at most.
+    set_bytes: usize,
+}
+
+impl PromptMatches {
+    /// Takes an array lookup and a bit for each engine with a match.
+    pub(super) fn new(
+        fleet: &ModelFleet,
+        set: &ResolvedSet,
+        lengths: &Lengths,
+        pool: Option<PoolReach>,
+    ) -> Self {
+        let mut groups = Vec::<(TierLengths, EngineSet)>::new();
+        let mut positions = HashMap::<TierLengths, usize>::new();
+        for (numbering, of_shard) in lengths.grouped() {
+            let engines = fleet.roster.engines_by_number(&numbering);
+            let engines: &[Option<EngineId>] = &engines;
+            for equal in of_shard.chunk_by(|one, next| one.lengths == next.lengths) {
+                let lengths = equal[0].lengths;
+                let position = *positions.entry(lengths).or_insert_with(|| {
+                    groups.push((lengths, EngineSet::default()));
+                    groups.len() - 1
+                });
+                let (_, members) = &mut groups[position];
+                for group in equal {
+                    members.extend(group.numbers().filter_map(|number| engines[number]));
+                }
+            }
+        }
+        let roles: &[Role] = pool.as_ref().map_or(&[], |pool| &pool.roles[..]);
+        let mut pool_users = EngineSet::default();
+        for role in roles {
+            pool_users = pool_users.union(&set.with_role(*role));
+        }
+        Self {
+            groups,
+            suspect: fleet.suspect.clone(),
+            pool,
+            pool_users,
+            set_bytes: fleet.roster.set_bytes(),
+        }
+    }
+
+    /// Returns the tokens of the longest match in the index.
+    pub(super) fn longest(&self) -> u32 {
+        let lengths = self.groups.iter().map(|(lengths, _)| lengths.all);
+        lengths.max().unwrap_or(0)
+    }
+
+    /// Returns true if the index shows a match for one of these engines.
+    pub(super) fn has_any(&self, engines: &EngineSet) -> bool {
+        self.groups
+            .iter()
+            .any(|(_, members)| members.intersects(engines))
+    }
+
+    /// Returns what the index shows for an engine. O(groups).
+    pub(super) fn in_index(&self, engine: EngineId) -> TierLengths {
+        let group = self
+            .groups
+            .iter()
+            .find(|(_, members)| members.contains(engine));
+        group.map_or_else(TierLengths::default, |(lengths, _)| *lengths)
+    }
+
+    /// Returns the match that counts for an engine. O(groups).
+    pub(super) fn cached(&self, engine: EngineId) -> Cached {
+        self.counted(self.in_index(engine), engine)
+    }
+
+    /// The pool's answer replaces the blocks that an engine has announced on tier `external`.
+    fn counted(&self, lengths: TierLengths, engine: EngineId) -> Cached {
+        let mut local = lengths.disk;
+        let mut cached = Cached {
+            device: lengths.device,
+            host: lengths.host,
+            all: lengths.all,
+        };
+        if self.suspect.contains(engine) {
+            local /= 2;
+            cached = cached.halved();
+        }
+        if let Some(pool) = &self.pool
+            && self.pool_users.contains(engine)
+        {
+            cached.all = pool.tokens_with(local as usize) as u32;
+        }
+        cached
+    }
+
+    /// Returns the matches that count, for the scheduler.
+    pub(super) fn for_scheduler(&self) -> Matches {
+        let mut matches = Matches::default();
+        let mut only_in_pool = self.pool_users.clone();
+        for (lengths, members) in &self.groups {
+            self.push_group(&mut matches, *lengths, members.clone());
+            if only_in_pool.intersects(members) {
+                only_in_pool = only_in_pool.difference(members);
+            }
+        }
+        self.push_group(&mut matches, TierLengths::default(), only_in_pool);
+        matches
+    }
+
+    /// Splits a group until [`counted`](Self::counted) is the same for all its engines.
+    fn push_group(&self, matches: &mut Matches, lengths: TierLengths, members: EngineSet) {
+        for part in split(members, &self.suspect) {
+            for alike in split(part, &self.pool_users) {
+                let first = alike.iter().next();
+                if let Some(engine) = first {
+                    matches.push(self.counted(lengths, engine), alike);
+                }
+            }
+        }
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        size_of_val(&self.groups[..]) + (self.groups.len() + 2) * self.set_bytes
+    }
+}
+
+/// Returns the engines that are in `other`, and those that are not.
+fn split(engines: EngineSet, other: &EngineSet) -> [EngineSet; 2] {
+    if engines.intersects(other) {
+        [engines.intersection(other), engines.difference(other)]
+    } else {
+        [EngineSet::default(), engines]
+    }
+}

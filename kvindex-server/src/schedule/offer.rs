@@ -1,0 +1,183 @@
+//! Turns a call into the scheduler's request and offer, on the node that schedules the model.
+
+use kvindex_proto::v1;
+use kvindex_scheduler::{Candidates, EngineSet, Hint, Offer, Prefix, Request};
+use std::sync::Arc;
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::candidates::{ListId, ResolvedSet};
+use super::engines::ModelEngines;
+use super::fleet::ModelFleet;
+use super::matches::PromptMatches;
+use super::messages::{PromptBlocks, RequestTerms, Submission, SubmittedPrompt};
+use super::response::ResponseDraft;
+
+/// The engines that a call allows.
+#[derive(Debug)]
+pub(super) struct ChosenSet {
+    pub(super) set: Arc<ResolvedSet>,
+    pub(super) excluded: EngineSet,
+    /// The id to tell the caller.
+    pub(super) kept_as: Option<ListId>,
+}
+
+/// A request that is ready for [`Scheduler::submit`](kvindex_scheduler::Scheduler::submit).
+#[derive(Debug)]
+pub(super) struct PreparedRequest {
+    pub(super) request: Request,
+    pub(super) offer: Offer,
+    pub(super) blocks: PromptBlocks,
+    pub(super) draft: ResponseDraft,
+}
+
+/// What the index has answered for a prompt.
+#[derive(Debug, Default)]
+struct PromptAnswer {
+    /// `None` if the caller has no tokens.
+    matches: Option<PromptMatches>,
+    blind: Option<v1::BlindReason>,
+    known_tokens: u32,
+    blocks: PromptBlocks,
+}
+
+pub(super) fn prepare(
+    engines: &ModelEngines,
+    fleet: &ModelFleet,
+    mut chosen: ChosenSet,
+    submission: Submission,
+) -> PreparedRequest {
+    let terms = submission.terms;
+    let candidates = Arc::clone(&chosen.set.candidates);
+    avoid(&candidates, &mut chosen.excluded, &fleet.drained);
+    if let Some(adapter) = &terms.adapter {
+        avoid(
+            &candidates,
+            &mut chosen.excluded,
+            &fleet.lacking_adapter(adapter),
+        );
+    }
+
+    let freshness = engines.node.index_freshness();
+    let answer = match submission.prompt {
+        Some(prompt) => look_up(engines, fleet, &chosen, prompt, terms.adapter.as_deref()),
+        None => PromptAnswer::default(),
+    };
+    let request = request(engines, fleet, &terms, &answer);
+    let matches = answer.matches.as_ref().map(PromptMatches::for_scheduler);
+    let response = v1::ScheduleResponse {
+        blind: answer.blind.unwrap_or_default().into(),
+        reservation: Some(submission.reservation),
+        freshness: Some(freshness),
+        candidates_id: chosen.kept_as.map(|id| id.to_string()).unwrap_or_default(),
+        ..v1::ScheduleResponse::default()
+    };
+    PreparedRequest {
+        request,
+        offer: Offer {
+            candidates,
+            excluded: chosen.excluded,
+            matches: matches.unwrap_or_default(),
+        },
+        blocks: answer.blocks,
+        draft: ResponseDraft {
+            response,
+            matches: answer.matches,
+            fleet: Arc::clone(&engines.current),
+            others: Arc::clone(&chosen.set.others),
+        },
+    }
+}
+
+/// Excludes the `unwanted` engines, unless no engine that can generate a response would be left.
+fn avoid(candidates: &Candidates, excluded: &mut EngineSet, unwanted: &EngineSet) {
+    if !candidates.engines().intersects(unwanted) {
+        return;
+    }
+    let with_unwanted = excluded.union(unwanted);
+    let left = candidates.engines().difference(&with_unwanted);
+    if !left.difference(candidates.prefill_engines()).is_empty() {
+        *excluded = with_unwanted;
+    }
+}
+
+fn look_up(
+    engines: &ModelEngines,
+    fleet: &ModelFleet,
+    chosen: &ChosenSet,
+    prompt: SubmittedPrompt,
+    adapter: Option<&str>,
+) -> PromptAnswer {
+    let ModelEngines { node, key, .. } = engines;
+    // The node that has hashed the prompt has also checked it.
+    let lengths = node
+        .index()
+        .lengths(&key.tenant, &key.model, adapter, &prompt.keys);
+    let matches = PromptMatches::new(
+        fleet,
+        &chosen.set,
+        &lengths.unwrap_or_default(),
+        prompt.pool,
+    );
+    let tokens = prompt.keys.prompt_tokens();
+    if prompt.is_counted {
+        let longest = matches.longest().into();
+        node.metrics()
+            .record_answer(tokens as u64, longest, fleet.trust_counts);
+    }
+
+    // An engine with a match has sent events, even if the fleet was read before its first one.
+    let has_events =
+        |engines: &EngineSet| engines.intersects(&fleet.indexed) || matches.has_any(engines);
+    let allowed = chosen.set.candidates.engines().difference(&chosen.excluded);
+    let blind = if !prompt.is_indexed || !has_events(&allowed) {
+        Some(v1::BlindReason::NotIndexed)
+    } else if !has_events(&allowed.difference(&fleet.suspect)) {
+        Some(v1::BlindReason::Suspect)
+    } else {
+        None
+    };
+
+    let (block_size, hashes) = prompt.keys.into_hashes();
+    let blocks = PromptBlocks {
+        lora: adapter.map(str::to_owned),
+        hashes: hashes.into_iter().map(|hash| hash.0).collect(),
+        block_size,
+    };
+    PromptAnswer {
+        matches: Some(matches),
+        known_tokens: if blind.is_some() { 0 } else { tokens as u32 },
+        blind,
+        blocks,
+    }
+}
+
+fn request(
+    engines: &ModelEngines,
+    fleet: &ModelFleet,
+    terms: &RequestTerms,
+    answer: &PromptAnswer,
+) -> Request {
+    let adapter = terms.adapter.as_ref().map(|name| xxh3_64(name.as_bytes()));
+    let blocks = &answer.blocks;
+    let prefix = Prefix::new(&blocks.hashes, blocks.block_size, adapter.unwrap_or(0));
+    let hint = terms.previous.as_ref().and_then(|previous| {
+        let engine = engines.engine_named(&previous.engine)?;
+        Some(Hint::Sent(engine, previous.tokens))
+    });
+    Request {
+        tokens: terms.tokens,
+        known_tokens: answer.known_tokens,
+        prefix: prefix.with_scope(terms.scope),
+        sequences: terms.sequences,
+        max_output_tokens: terms.max_output_tokens,
+        conversation: terms.conversation,
+        adapter,
+        hint,
+        precedence: terms.precedence,
+        queue_timeout: terms.queue_timeout,
+        is_streamed: terms.is_streamed,
+        always_split: terms.always_split || fleet.roster.always_splits,
+        fallbacks: terms.fallbacks,
+        policy: terms.policy,
+    }
+}

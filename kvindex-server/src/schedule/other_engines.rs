@@ -1,0 +1,191 @@
+//! Engines that callers name and that are no workers. Their caches are unknown, but their load counts.
+
+use hashbrown::HashMap;
+use kvindex_scheduler::{EngineId, Scheduler};
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::messages::{CandidateError, EngineName};
+use crate::access::Claimant;
+
+/// Limit for one model. A caller may add a name while it has fewer than are free, so it gets half at most.
+const MAX_OTHER_ENGINES: usize = 8192;
+/// An unused name is forgotten after this time, in which a conversation usually has its next turn.
+const UNUSED_TIME: Duration = Duration::from_secs(300);
+
+/// A name with its number. While a clone of its `Arc` exists, no other name gets the number.
+#[derive(Debug)]
+pub(super) struct OtherEngine {
+    pub(super) id: EngineId,
+    pub(super) name: EngineName,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct OtherEngines {
+    by_name: HashMap<EngineName, OtherEntry>,
+}
+
+#[derive(Debug)]
+struct OtherEntry {
+    engine: Arc<OtherEngine>,
+    /// The caller that has added it.
+    claimant: Claimant,
+    used_at: Duration,
+}
+
+impl OtherEntry {
+    fn is_in_use(&self, scheduler: &Scheduler) -> bool {
+        Arc::strong_count(&self.engine) > 1 || scheduler.load(self.engine.id).requests > 0
+    }
+}
+
+impl OtherEngines {
+    pub(super) fn get(&self, name: &EngineName) -> Option<EngineId> {
+        Some(self.by_name.get(name)?.engine.id)
+    }
+
+    /// Returns an engine for each name.
+    ///
+    /// Beyond its share, a caller's new names take over the numbers of its unused ones. Fresh numbers would make the
+    /// scheduler's tables grow with the rate at which the caller invents names.
+    pub(super) fn number(
+        &mut self,
+        scheduler: &mut Scheduler,
+        now: Duration,
+        claimant: &Claimant,
+        names: &[EngineName],
+    ) -> Result<Vec<Arc<OtherEngine>>, CandidateError> {
+        let known = Vec::from_iter(names.iter().filter_map(|name| self.touch(name, now)));
+        if known.len() == names.len() {
+            return Ok(known);
+        }
+        let own = || {
+            self.by_name
+                .values()
+                .filter(|entry| entry.claimant == *claimant)
+        };
+        let mut own_count = own().count();
+        // `known` keeps the names of this call out of these.
+        let unused = own().filter(|entry| !entry.is_in_use(scheduler));
+        let mut spare =
+            Vec::from_iter(unused.map(|entry| (entry.used_at, Arc::clone(&entry.engine))));
+        spare.sort_unstable_by_key(|(used_at, engine)| (*used_at, engine.id));
+        let mut spare = spare.into_iter().map(|(_, engine)| engine);
+
+        let mut engines = Vec::with_capacity(names.len());
+        for name in names {
+            if let Some(engine) = self.touch(name, now) {
+                engines.push(engine);
+                continue;
+            }
+            let id = if own_count < MAX_OTHER_ENGINES - self.by_name.len() {
+                own_count += 1;
+                scheduler.add_engine(now)
+            } else {
+                let limit = own_count;
+                let oldest = spare
+                    .next()
+                    .ok_or(CandidateError::TooManyOthers { limit })?;
+                self.by_name.remove(&oldest.name);
+                scheduler.record_restart(now, oldest.id);
+                oldest.id
+            };
+            let engine = Arc::new(OtherEngine {
+                id,
+                name: name.clone(),
+            });
+            let entry = OtherEntry {
+                engine: Arc::clone(&engine),
+                claimant: claimant.clone(),
+                used_at: now,
+            };
+            self.by_name.insert(name.clone(), entry);
+            engines.push(engine);
+        }
+        Ok(engines)
+    }
+
+    fn touch(&mut self, name: &EngineName, now: Duration) -> Option<Arc<OtherEngine>> {
+        let entry = self.by_name.get_mut(name)?;
+        entry.used_at = now;
+        Some(Arc::clone(&entry.engine))
+    }
+
+    /// O(names).
+    pub(super) fn forget_unused(&mut self, scheduler: &mut Scheduler, now: Duration) {
+        self.by_name.retain(|_, entry| {
+            if entry.is_in_use(scheduler) {
+                entry.used_at = now;
+            }
+            let is_kept = now < entry.used_at + UNUSED_TIME;
+            if !is_kept {
+                scheduler.remove_engine(now, entry.engine.id);
+            }
+            is_kept
+        });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    const SHARE: usize = MAX_OTHER_ENGINES / 2;
+
+    fn names(prefix: &str, count: usize) -> Vec<EngineName> {
+        let name = |number| EngineName {
+            name: format!("{prefix}-{number}"),
+            dp_rank: 0,
+        };
+        (0..count).map(name).collect()
+    }
+
+    fn claimant(token: &str) -> Claimant {
+        Claimant {
+            token: Some(token.into()),
+            ..Claimant::default()
+        }
+    }
+
+    #[test]
+    fn invented_names_take_neither_more_numbers_nor_those_in_use() {
+        let mut scheduler = Scheduler::default();
+        let mut others = OtherEngines::default();
+        let mut number = |token: &str, names: &[EngineName]| {
+            others.number(&mut scheduler, Duration::ZERO, &claimant(token), names)
+        };
+        let in_use = number("flood", &names("real", 10)).unwrap();
+        for round in 0..5 {
+            let invented = number("flood", &names(&format!("round{round}"), SHARE - 10)).unwrap();
+            assert!(
+                invented
+                    .iter()
+                    .all(|engine| (10..SHARE).contains(&engine.id.index()))
+            );
+        }
+        let refused = number("flood", &names("more", SHARE));
+        assert_eq!(
+            refused.err(),
+            Some(CandidateError::TooManyOthers { limit: SHARE })
+        );
+        assert!(number("gateway", &names("pod", 1000)).is_ok());
+        for engine in in_use {
+            assert_eq!(others.get(&engine.name), Some(engine.id));
+        }
+    }
+
+    #[test]
+    fn name_is_forgotten_only_when_it_has_been_unused_for_a_while() {
+        let mut scheduler = Scheduler::default();
+        let mut others = OtherEngines::default();
+        let names = names("pod", 1);
+        let in_use = others.number(&mut scheduler, Duration::ZERO, &claimant("a"), &names);
+        others.forget_unused(&mut scheduler, 2 * UNUSED_TIME);
+        drop(in_use);
+        others.forget_unused(&mut scheduler, 2 * UNUSED_TIME + UNUSED_TIME / 2);
+        assert!(others.get(&names[0]).is_some());
+        others.forget_unused(&mut scheduler, 3 * UNUSED_TIME);
+        assert_eq!(others.get(&names[0]), None);
+    }
+}

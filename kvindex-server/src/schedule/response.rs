@@ -1,0 +1,117 @@
+//! The response to a `Schedule` call. The scheduling node writes it, because only that node can name its engines.
+
+use arc_swap::ArcSwap;
+use kvindex_proto::v1;
+use kvindex_scheduler::{Assignment, Decision, EngineId, Target};
+use prost::Message;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::fleet::ModelFleet;
+use super::matches::PromptMatches;
+use super::other_engines::OtherEngine;
+use super::statistics::schedule_reason;
+
+/// All of a response that is known before the decision. Its methods take no lock.
+#[derive(Debug)]
+pub(super) struct ResponseDraft {
+    /// Without engines.
+    pub(super) response: v1::ScheduleResponse,
+    /// `None` if the caller has no tokens.
+    pub(super) matches: Option<PromptMatches>,
+    /// The fleet is read at the decision, so that waiting requests keep no old ones in memory.
+    pub(super) fleet: Arc<ArcSwap<ModelFleet>>,
+    /// The candidates that are no workers.
+    pub(super) others: Arc<[Arc<OtherEngine>]>,
+}
+
+impl ResponseDraft {
+    /// Returns the tokens of the prompt.
+    pub(super) fn tokens(&self) -> u32 {
+        let reservation = self.response.reservation.as_ref();
+        reservation.map_or(0, |reservation| reservation.prompt_tokens as u32)
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        let matches = self.matches.as_ref().map_or(0, PromptMatches::heap_bytes);
+        self.response.encoded_len() + matches + size_of_val(&*self.others)
+    }
+
+    /// Returns the response while the request waits.
+    pub(super) fn waiting(&self) -> v1::ScheduleResponse {
+        self.response.clone()
+    }
+
+    /// Returns the response for a decision. Call it while the scheduler is still locked, so that no engine has left.
+    pub(super) fn decided(&self, decision: &Decision) -> v1::ScheduleResponse {
+        match decision {
+            Decision::Assigned(assignment) => self.assigned(assignment),
+            Decision::Refused { retry_after } => v1::ScheduleResponse {
+                retry_after_ms: Some(millis(*retry_after).max(1)),
+                reservation: None,
+                ..self.response.clone()
+            },
+        }
+    }
+
+    fn assigned(&self, assignment: &Assignment) -> v1::ScheduleResponse {
+        let fleet = self.fleet.load();
+        let describe_target = |target: Target| v1::ScheduledEngine {
+            cached_tokens: target.cached.all.into(),
+            backlog_tokens: target.backlog_tokens,
+            ..self.describe(&fleet, target.engine)
+        };
+        let engine = describe_target(assignment.prefill);
+        let decode = assignment.decode.map(describe_target);
+        let fallbacks = assignment
+            .fallbacks
+            .iter()
+            .map(|engine| self.describe(&fleet, *engine));
+
+        let mut response = self.response.clone();
+        let reservation = response.reservation.get_or_insert_default();
+        reservation.worker_id.clone_from(&engine.worker_id);
+        reservation.dp_rank = engine.dp_rank;
+        reservation.cached_tokens = engine.cached_tokens;
+        if let Some(decode) = &decode {
+            reservation.decode_worker_id.clone_from(&decode.worker_id);
+            reservation.decode_dp_rank = decode.dp_rank;
+        }
+        v1::ScheduleResponse {
+            engine: Some(engine),
+            decode,
+            fallbacks: fallbacks.collect(),
+            reason: schedule_reason(assignment.reason).into(),
+            best_match_tokens: assignment.best_match.into(),
+            waited_ms: millis(assignment.waited),
+            ..response
+        }
+    }
+
+    fn describe(&self, fleet: &ModelFleet, id: EngineId) -> v1::ScheduledEngine {
+        let mut described = v1::ScheduledEngine::default();
+        if let Some(engine) = fleet.get(id) {
+            described.worker_id = engine.stream.worker.to_string();
+            described.dp_rank = engine.stream.dp_rank.0;
+            described.address.clone_from(&engine.address);
+        } else if let Some(other) = self.others.iter().find(|other| other.id == id) {
+            described.worker_id.clone_from(&other.name.name);
+            described.dp_rank = other.name.dp_rank;
+        }
+        if let (Some(matches), Some(stream)) = (&self.matches, fleet.condition(id)) {
+            let in_index = matches.in_index(id);
+            described.cached_tokens = matches.cached(id).all.into();
+            described.device_tokens = in_index.device.into();
+            described.block_size = match in_index.block_size {
+                0 => stream.block_size,
+                of_match => of_match,
+            };
+            described.set_state(stream.state.into());
+        }
+        described
+    }
+}
+
+fn millis(time: Duration) -> u32 {
+    u32::try_from(time.as_millis()).unwrap_or(u32::MAX)
+}

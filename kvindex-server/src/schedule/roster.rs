@@ -1,0 +1,217 @@
+//! The ranks of a model's workers, with the numbers that its scheduler has given them.
+
+use hashbrown::HashMap;
+use kvindex_core::ids::Registration;
+use kvindex_core::query::StreamNumbering;
+use kvindex_core::{DpRank, EngineKind, StreamId};
+use kvindex_scheduler::{Candidate, EngineId, Role};
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::candidates::ResolvedSet;
+use super::messages::ModelKey;
+use crate::node::{Node, RegisteredWorker};
+
+/// One data-parallel rank of a worker.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct FleetEngine {
+    pub(crate) id: EngineId,
+    pub(crate) stream: StreamId,
+    pub(crate) address: Option<String>,
+    pub(crate) is_drained: bool,
+    /// `None` if the worker's definition has none.
+    pub(super) role: Option<Role>,
+    pub(super) group: Option<Arc<str>>,
+    pub(super) registration: Registration,
+}
+
+impl FleetEngine {
+    /// Returns the engine as a candidate. `role` and `group` apply only where its definition has none.
+    pub(super) fn candidate(&self, role: Option<Role>, group: Option<&Arc<str>>) -> Candidate {
+        Candidate {
+            engine: self.id,
+            role: self.role.or(role).unwrap_or_default(),
+            group: self.group.as_ref().or(group).cloned(),
+        }
+    }
+}
+
+/// The engines of a model. It stays the same until a worker or a stream of the node changes.
+#[derive(Debug, Default)]
+pub(super) struct Roster {
+    /// By worker id and rank.
+    pub(super) engines: Vec<FleetEngine>,
+    /// Changes whenever `engines` does.
+    pub(super) edition: u64,
+    /// All of them as candidates.
+    pub(super) all: Arc<ResolvedSet>,
+    /// SGLang's decode engines cannot compute a prompt.
+    pub(super) always_splits: bool,
+    /// Positions in `engines`, by engine.
+    positions: Vec<Option<usize>>,
+    by_stream: HashMap<StreamId, EngineId>,
+    /// By worker id, and by address.
+    by_name: HashMap<String, Arc<[EngineId]>>,
+    /// One for each shard of the index.
+    tables: Vec<StreamTable>,
+    /// `None` before the first reading.
+    registry_version: Option<u64>,
+}
+
+/// The engine of each stream number of one shard.
+#[derive(Debug)]
+struct StreamTable {
+    numbering: StreamNumbering,
+    engines: Vec<Option<EngineId>>,
+}
+
+impl Roster {
+    /// Returns the model's current engines. Those of `self` keep their numbers, and `add_engine` numbers the others.
+    /// O(workers of the node).
+    pub(super) fn read_next(
+        &self,
+        node: &Node,
+        key: &ModelKey,
+        mut add_engine: impl FnMut() -> EngineId,
+    ) -> Self {
+        // Read first, so that a change during the reading leads to another one.
+        let registry_version = Some(node.registry_version());
+        let numberings = Vec::from_iter(node.index().stream_numberings());
+
+        let mut next = Self {
+            registry_version,
+            ..Self::default()
+        };
+        for worker in node.workers_of_model(&key.tenant, &key.model) {
+            let spec = &worker.definition.spec;
+            next.always_splits |= spec.engine == EngineKind::Sglang;
+            for dp_rank in ranks_of(node, &worker) {
+                let stream = StreamId {
+                    worker: spec.id.clone(),
+                    dp_rank,
+                };
+                let own_address = worker.definition.rank_address(dp_rank);
+                next.engines.push(FleetEngine {
+                    id: self.engine_of(&stream).unwrap_or_else(&mut add_engine),
+                    stream,
+                    address: own_address.or_else(|| spec.address.clone()),
+                    is_drained: worker.drained,
+                    role: spec.role.as_deref().map(|role| Role::of_label(Some(role))),
+                    group: spec.pd_group.as_deref().map(Arc::from),
+                    registration: worker.registration,
+                });
+            }
+        }
+        next.edition = self.edition + u64::from(next.engines != self.engines);
+        next.index_engines();
+        let tables = numberings.into_iter().map(|numbering| StreamTable {
+            engines: next.translate(&numbering),
+            numbering,
+        });
+        next.tables = tables.collect();
+        next
+    }
+
+    fn index_engines(&mut self) {
+        let numbers = self.engines.iter().map(|engine| engine.id.index() + 1);
+        self.positions = vec![None; numbers.max().unwrap_or(0)];
+        let mut by_name = HashMap::<&str, Vec<EngineId>>::new();
+        for (position, engine) in self.engines.iter().enumerate() {
+            self.positions[engine.id.index()] = Some(position);
+            self.by_stream.insert(engine.stream.clone(), engine.id);
+            let worker = engine.stream.worker.as_str();
+            by_name.entry(worker).or_default().push(engine.id);
+            if let Some(address) = engine.address.as_deref().filter(|name| *name != worker) {
+                by_name.entry(address).or_default().push(engine.id);
+            }
+        }
+        let owned = by_name
+            .into_iter()
+            .map(|(name, ranks)| (name.to_owned(), ranks.into()));
+        self.by_name = owned.collect();
+        let candidates = self
+            .engines
+            .iter()
+            .map(|engine| engine.candidate(None, None));
+        self.all = Arc::new(ResolvedSet::of(candidates.collect()));
+    }
+
+    /// O(shards).
+    pub(super) fn is_current(&self, node: &Node) -> bool {
+        if self.registry_version != Some(node.registry_version()) {
+            return false;
+        }
+        let index = node.index();
+        let known = self.tables.iter().map(|table| table.numbering.clone());
+        known.eq(index.stream_numberings())
+    }
+
+    /// Returns the memory of a set of these engines: a bit for each number, in a buffer that doubles as it grows.
+    pub(super) fn set_bytes(&self) -> usize {
+        2 * self.positions.len().div_ceil(8).max(size_of::<u64>())
+    }
+
+    pub(super) fn position(&self, engine: EngineId) -> Option<usize> {
+        *self.positions.get(engine.index())?
+    }
+
+    pub(super) fn get(&self, engine: EngineId) -> Option<&FleetEngine> {
+        Some(&self.engines[self.position(engine)?])
+    }
+
+    pub(super) fn engine_of(&self, stream: &StreamId) -> Option<EngineId> {
+        self.by_stream.get(stream).copied()
+    }
+
+    /// Returns all ranks of the worker with this id, or behind this address.
+    pub(super) fn all_ranks(&self, name: &str) -> Option<&Arc<[EngineId]>> {
+        self.by_name.get(name)
+    }
+
+    /// Returns one or all ranks of the worker with this id, or behind this address.
+    pub(super) fn named(
+        &self,
+        name: &str,
+        dp_rank: Option<u32>,
+    ) -> impl Iterator<Item = &FleetEngine> + use<'_> {
+        let ranks = self.all_ranks(name).map_or(&[][..], |ranks| &ranks[..]);
+        let engines = ranks.iter().filter_map(|engine| self.get(*engine));
+        engines.filter(move |engine| dp_rank.is_none_or(|rank| rank == engine.stream.dp_rank.0))
+    }
+
+    /// Returns the engine of each stream number of a shard. O(shards), unless a stream has just come or gone.
+    pub(super) fn engines_by_number(
+        &self,
+        numbering: &StreamNumbering,
+    ) -> Cow<'_, [Option<EngineId>]> {
+        match self
+            .tables
+            .iter()
+            .find(|table| table.numbering == *numbering)
+        {
+            Some(table) => Cow::Borrowed(&table.engines),
+            None => Cow::Owned(self.translate(numbering)),
+        }
+    }
+
+    fn translate(&self, numbering: &StreamNumbering) -> Vec<Option<EngineId>> {
+        let streams = numbering.ids().iter();
+        streams
+            .map(|stream| self.engine_of(stream.as_ref()?))
+            .collect()
+    }
+}
+
+/// Returns the ranks that a worker is defined with or has pushed events for; at least one.
+fn ranks_of(node: &Node, worker: &RegisteredWorker) -> BTreeSet<DpRank> {
+    let definition = &worker.definition;
+    let mut ranks = BTreeSet::from_iter(definition.streams.iter().map(|source| source.dp_rank));
+    if let Some(indexed) = node.index().worker_streams(&definition.spec.id) {
+        ranks.extend(indexed.streams.iter().map(|(dp_rank, ..)| *dp_rank));
+    }
+    if ranks.is_empty() {
+        ranks.insert(DpRank(0));
+    }
+    ranks
+}
