@@ -249,12 +249,23 @@ def test_bodies_that_cannot_be_matched_have_a_reason():
 
 def test_sheddable_requests_get_429_while_all_engines_are_busy():
     gateway = Gateway(flags=[*PATIENT, "--sheddable", "batch"])
-    batch = {"x-llm-d-inference-objective": "batch"}
+
+    def of(objective):
+        return {"x-llm-d-inference-objective": objective}
+
+    def is_refused(objective):
+        with gateway.send(headers=of(objective)) as response:
+            return response.status == 429 and int(response.headers["retry-after"]) > 0
+
     for busy, engine in enumerate(gateway.engines, 1):
-        gateway.json(headers=batch)
-        engine.waiting = 5
-        gateway.picker.wait("waiting_requests", 5 * busy)
-    assert gateway.refusal(headers=batch) == (429, "saturated")
+        gateway.json(headers=of("batch"))
+        engine.waiting = 500
+        gateway.picker.wait("waiting_requests", 500 * busy)
+    # The flag names the first objective, and an InferenceObjective of the pool the second.
+    for objective in "batch", "nightly":
+        until(f"{objective} is refused", lambda: is_refused(objective))
+        assert gateway.refusal(headers=of(objective)) == (429, "saturated")
+    assert gateway.json(headers=of("foreign"))
     assert gateway.json()
 
 

@@ -1,15 +1,17 @@
-//! Watches an `InferencePool` (`inference.networking.k8s.io/v1`) and the pods that it selects. While the API server is
-//! unreachable, the last known pods stay in use.
+//! Watches an `InferencePool` (`inference.networking.k8s.io/v1`) with the pods that it selects and its objectives.
+//! While the API server is unreachable, the last known ones stay in use.
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, BoxStream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
+use kube::runtime::reflector::store::Writer;
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, reflector};
 use kube::{Api, Client, ResourceExt};
 use kvindex_scheduler::Role;
 use serde_json::Value;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use crate::roles::LLM_D_LABEL;
@@ -21,6 +23,10 @@ const ENCODER_ROLE: &str = "encode";
 const GROUP_LABEL: &str = "openfuyao.com/pdGroupID";
 /// The pool's target ports that a pod serves, with commas. Without it, a pod serves all.
 const ACTIVE_PORTS: &str = "inference.networking.k8s.io/active-ports";
+/// The API groups that have `InferenceObjective`: the Gateway API's, and llm-d's. Of two objectives with one name, that
+/// of the later group counts.
+const OBJECTIVE_GROUPS: [&str; 2] = ["inference.networking.x-k8s.io", "llm-d.ai"];
+const OBJECTIVE_VERSION: &str = "v1alpha2";
 
 /// A ready pod of an `InferencePool` that serves requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -82,13 +88,52 @@ impl InferencePool {
         })
     }
 
+    fn namespace_and_name(&self) -> (&str, &str) {
+        let in_default = (self.client.default_namespace(), self.name.as_str());
+        self.name.split_once('/').unwrap_or(in_default)
+    }
+
+    /// Calls `update` with the priority of each `InferenceObjective` of the pool after every change, without end. A
+    /// cluster need not have that kind; it is noticed within a minute once it is installed.
+    pub async fn watch_objectives(&self, update: impl Fn(BTreeMap<String, i32>)) {
+        let mut stores = Vec::new();
+        let mut watches = Vec::new();
+        let (namespace, pool) = self.namespace_and_name();
+        for group in OBJECTIVE_GROUPS {
+            let gvk = GroupVersionKind::gvk(group, OBJECTIVE_VERSION, "InferenceObjective");
+            let kind = ApiResource::from_gvk(&gvk);
+            let api = Api::<DynamicObject>::namespaced_with(self.client.clone(), namespace, &kind);
+            let writer = Writer::<DynamicObject>::new(kind);
+            stores.push(writer.as_reader());
+            let events = watcher::watcher(api, watcher::Config::default()).default_backoff();
+            watches.push(events.reflect(writer).boxed());
+        }
+        let mut events = stream::select_all(watches);
+        while let Some(event) = events.next().await {
+            match event {
+                Ok(Event::Init | Event::InitApply(_)) => {}
+                Ok(_) => {
+                    let objectives = stores.iter().flat_map(reflector::Store::state);
+                    let of_pool = objectives.filter_map(|objective| priority_of(&objective, pool));
+                    update(of_pool.collect());
+                }
+                // The cluster does not have the kind in this group.
+                Err(watcher::Error::InitialListFailed(kube::Error::Api(status)))
+                    if status.code == 404 => {}
+                Err(error) => tracing::warn!(
+                    pool,
+                    %error,
+                    "cannot watch InferenceObjectives; keeping the known priorities and retrying"
+                ),
+            }
+        }
+    }
+
     /// Calls `update` with the ready pods after every change, without end.
     pub async fn watch(&self, update: impl Fn(Vec<PoolPod>)) {
         let client = &self.client;
         let pool = self.name.as_str();
-        let (namespace, name) = pool
-            .split_once('/')
-            .unwrap_or((client.default_namespace(), pool));
+        let (namespace, name) = self.namespace_and_name();
         let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(
             "inference.networking.k8s.io",
             "v1",
@@ -120,6 +165,16 @@ impl InferencePool {
             }
         }
     }
+}
+
+/// Returns the name and the priority of an objective, if it belongs to `pool` and has one.
+fn priority_of(objective: &DynamicObject, pool: &str) -> Option<(String, i32)> {
+    let spec = &objective.data["spec"];
+    if spec["poolRef"]["name"] != pool {
+        return None;
+    }
+    let priority = spec["priority"].as_i64()?.try_into().ok()?;
+    Some((objective.name_any(), priority))
 }
 
 fn ready_pods(api: Api<Pod>, spec: PoolSpec) -> BoxStream<'static, Vec<PoolPod>> {

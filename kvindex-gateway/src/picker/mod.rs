@@ -179,6 +179,13 @@ impl Picker {
         fleet.set_pods(Vec::new());
         let first_list = Arc::clone(&listed);
         let mut tasks = self.pipeline.follow_engines(move || listed.notify_one());
+        let pool = Arc::new(pool);
+        let pool_of_objectives = Arc::clone(&pool);
+        let pipeline = Arc::clone(&self.pipeline);
+        tasks.spawn("InferenceObjective watch", async move {
+            let update = move |priorities| pipeline.objectives.set_cluster_priorities(priorities);
+            pool_of_objectives.watch_objectives(update).await;
+        });
         tasks.spawn("InferencePool watch", async move {
             // Without their workers, the pods would get requests for models that they do not serve.
             let _ = tokio::time::timeout(FIRST_LIST_TIMEOUT, first_list.notified()).await;

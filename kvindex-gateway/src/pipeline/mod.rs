@@ -41,6 +41,7 @@ pub(crate) use outcome::{BlindReason, Outcome};
 #[cfg(test)]
 pub(crate) use prompt::MAX_QUERY_TOKENS;
 pub(crate) use prompt::PreparedPrompt;
+use queueing::Objectives;
 pub use queueing::QueueOptions;
 pub(crate) use queueing::{FAIRNESS_HEADERS, HeaderAuthor, MAX_SILENCE, OBJECTIVE_HEADERS};
 use rendering::Rendering;
@@ -94,6 +95,7 @@ pub(crate) struct Pipeline {
     pub(crate) fleet: Arc<Fleet>,
     pub(crate) budget: Arc<Budget>,
     pub(crate) status: GatewayStatus,
+    pub(crate) objectives: Objectives,
     options: GatewayOptions,
     callers: Callers,
     rendering: Arc<Rendering>,
@@ -119,6 +121,7 @@ impl Pipeline {
             client,
             budget: Budget::new(options.max_held_bytes),
             status: GatewayStatus::new(front),
+            objectives: Objectives::new(options.queue.objectives.clone()),
             options: options.clone(),
             callers: Callers::new(),
             rendering: Rendering::new(fleet.http.clone(), options),

@@ -8,6 +8,7 @@
 
 use axum::http::HeaderMap;
 use kvindex_scheduler::{DEFAULT_QUEUE_TIMEOUT, FlowId};
+use parking_lot::RwLock;
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -75,12 +76,40 @@ impl TrafficClass {
     }
 }
 
-impl QueueOptions {
+/// The priority of each objective.
+#[derive(Debug)]
+pub(crate) struct Objectives {
+    /// From the options. They outrank the cluster's.
+    configured: BTreeMap<String, i32>,
+    /// From the `InferenceObjective`s of a picker's pool.
+    of_cluster: RwLock<BTreeMap<String, i32>>,
+}
+
+impl Objectives {
+    pub(super) fn new(configured: BTreeMap<String, i32>) -> Self {
+        Self {
+            configured,
+            of_cluster: RwLock::default(),
+        }
+    }
+
+    pub(crate) fn set_cluster_priorities(&self, priorities: BTreeMap<String, i32>) {
+        let mut known = self.of_cluster.write();
+        if *known != priorities {
+            tracing::info!(?priorities, "the pool's InferenceObjectives have changed");
+            *known = priorities;
+        }
+    }
+
+    fn priority_of(&self, name: &str) -> Option<i32> {
+        let configured = self.configured.get(name).copied();
+        configured.or_else(|| self.of_cluster.read().get(name).copied())
+    }
+
     pub(super) fn classify(&self, headers: &HeaderMap, author: HeaderAuthor) -> TrafficClass {
         let objective = first_value(headers, &OBJECTIVE_HEADERS);
         let objective = objective.and_then(|name| std::str::from_utf8(name).ok());
-        let priority = objective.and_then(|name| self.objectives.get(name));
-        let priority = priority.copied().unwrap_or(0);
+        let priority = objective.and_then(|name| self.priority_of(name)).unwrap_or(0);
         // Only one header counts, so that a further one with any value makes no new flow.
         let credential = first_value(headers, &CREDENTIAL_HEADERS).unwrap_or_default();
         let of_credential = || flow_of("credential", credential);
@@ -96,7 +125,9 @@ impl QueueOptions {
             },
         }
     }
+}
 
+impl QueueOptions {
     /// Returns how much longer a request may wait, which has arrived `age` ago.
     ///
     /// The gateway could keep a stream alive with comments of its own. It would then have to send status 200 before
@@ -133,15 +164,13 @@ mod tests {
     use axum::http::HeaderValue;
 
     fn classify(author: HeaderAuthor, sent: &[(&'static str, &'static str)]) -> TrafficClass {
-        let options = QueueOptions {
-            objectives: [("chat".into(), 10), ("batch".into(), -1)].into(),
-            ..QueueOptions::default()
-        };
+        let objectives = Objectives::new([("chat".into(), 10)].into());
+        objectives.set_cluster_priorities([("chat".into(), 3), ("batch".into(), -1)].into());
         let mut headers = HeaderMap::new();
         for (name, value) in sent {
             headers.append(*name, HeaderValue::from_static(value));
         }
-        options.classify(&headers, author)
+        objectives.classify(&headers, author)
     }
 
     #[test]

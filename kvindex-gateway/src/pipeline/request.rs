@@ -176,7 +176,7 @@ impl Pipeline {
                 OtherRequest::OtherRoute
             }),
             demand: demand.with_priority_header(head.header(VLLM_PRIORITY_HEADER)),
-            class: self.options.queue.classify(head.headers, head.author),
+            class: self.objectives.classify(head.headers, head.author),
             body_bytes: head.body_bytes,
             computes: is_post && head.body_bytes > 0 && !head.is_for_tokenizer(),
             model,

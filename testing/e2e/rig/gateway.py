@@ -18,7 +18,7 @@ PATIENT = ("--tokenize-timeout", "30s", "--match-timeout", "30s")
 
 
 class InferencePool(Kubefake):
-    """An API server with a pool of these engines, and with two pods that must not count."""
+    """An API server with a pool of these engines, and with two pods and an objective that must not count."""
 
     def __init__(self, engines):
         self.engines = engines
@@ -38,7 +38,19 @@ class InferencePool(Kubefake):
             pod("127.2.0.2", {"app": "engine"}, ready="False"),
         ]
         pool = {"kind": "InferencePool", "metadata": {"name": "pool"}, "spec": spec}
-        super().__init__([pool, *pods.values(), *others])
+        objectives = [
+            objective("nightly", -5, pool="pool"),
+            objective("foreign", -5, pool="other"),
+        ]
+        super().__init__([pool, *pods.values(), *others, *objectives])
+
+
+def objective(name, priority, pool):
+    return {
+        "kind": "InferenceObjective",
+        "metadata": {"name": name},
+        "spec": {"priority": priority, "poolRef": {"name": pool}},
+    }
 
 
 def pod(ip, labels, ready="True"):

@@ -176,7 +176,7 @@ async fn create(
     // The status of a new object cannot be set by its creator.
     object["status"] = match target.resource {
         Resource::Pods => json!({"phase": "Pending"}),
-        Resource::Services | Resource::EndpointSlices | Resource::InferencePools => json!({}),
+        Resource::Services | Resource::EndpointSlices | Resource::InferencePools | Resource::InferenceObjectives => json!({}),
     };
     let key = Key {
         resource: target.resource,
@@ -285,7 +285,7 @@ fn target(path: &str) -> Option<Target> {
     let parts: Vec<&str> = path.trim_matches('/').split('/').collect();
     let (group, rest) = match parts.as_slice() {
         ["api", "v1", rest @ ..] => ("", rest),
-        ["apis", group, "v1", rest @ ..] => (*group, rest),
+        ["apis", group, "v1" | "v1alpha2", rest @ ..] => (*group, rest),
         _ => return None,
     };
     let (namespace, rest) = match rest {

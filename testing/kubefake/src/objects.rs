@@ -31,6 +31,8 @@ pub enum Resource {
     EndpointSlices,
     /// `inference.networking.k8s.io/v1` InferencePools.
     InferencePools,
+    /// `inference.networking.x-k8s.io/v1alpha2` InferenceObjectives.
+    InferenceObjectives,
 }
 
 impl Resource {
@@ -44,6 +46,7 @@ impl Resource {
             Self::Services => "Service",
             Self::EndpointSlices => "EndpointSlice",
             Self::InferencePools => "InferencePool",
+            Self::InferenceObjectives => "InferenceObjective",
         }
     }
 
@@ -51,7 +54,7 @@ impl Resource {
         match self {
             Self::Pods => &["po"],
             Self::Services => &["svc"],
-            Self::EndpointSlices => &[],
+            Self::EndpointSlices | Self::InferenceObjectives => &[],
             Self::InferencePools => &["infpool"],
         }
     }
@@ -61,6 +64,7 @@ impl Resource {
             Self::Pods | Self::Services => "",
             Self::EndpointSlices => "discovery.k8s.io",
             Self::InferencePools => "inference.networking.k8s.io",
+            Self::InferenceObjectives => "inference.networking.x-k8s.io",
         }
     }
 
@@ -69,6 +73,7 @@ impl Resource {
             Self::Pods | Self::Services => "v1",
             Self::EndpointSlices => "discovery.k8s.io/v1",
             Self::InferencePools => "inference.networking.k8s.io/v1",
+            Self::InferenceObjectives => "inference.networking.x-k8s.io/v1alpha2",
         }
     }
 
