@@ -18,7 +18,7 @@ import pytest
 
 from rig import IS_FULL, processes, tools, web
 from rig.engines import BLOCK_SIZE, CHAT, COMPLETIONS, MESSAGES, MODEL, RESPONSES, Vllm
-from rig.gateway import FORWARD_TIME, PATIENT, Envoy, Fronts, Picker
+from rig.gateway import FORWARD_TIME, PATIENT, Envoy, Fronts, Picker, Router
 from rig.node import Node
 from rig.processes import until
 from rig.requests import MESSAGES_TOOLS, STREAMED, TOOLS, chat, message, text
@@ -247,6 +247,41 @@ def test_a_long_conversation_stays_on_its_engine_without_token_ids(fleet, record
         rounds = converse(fleet, MESSAGES, replicas=2)
         assert_turns_hit([turn for turns in rounds[1:] for turn in turns], record)
     assert {turn.reason for turns in rounds for turn in turns} == {"no_render_route"}
+
+
+# Priorities
+
+
+def test_an_urgent_prompt_passes_a_batch_job(fleet):
+    router = Router(
+        fleet.node,
+        *DEADLINES,
+        *("--queue-timeout", "300s"),
+        *("--trust-gateway-headers", "--objective", "chat=10"),
+    )
+    router.wait("indexed_endpoints", len(fleet.engines))
+    for engine in fleet.engines:
+        engine.set_token_seconds(0.0005)
+
+    def ask(objective):
+        prompt = random.Random(next(seeds)).choices(range(1000, 9000), k=5000)
+        body = {"model": MODEL, "prompt": prompt, "max_tokens": 1}
+        headers = {"x-gateway-inference-objective": objective}
+        web.call(router.address, COMPLETIONS, body, headers=headers)
+
+    with ThreadPoolExecutor(32) as threads:
+        batch = [threads.submit(ask, "batch") for _ in range(32)]
+        until(
+            "most of the batch waits",
+            lambda: fleet.node.metric("schedule_waiting_requests") >= 20,
+        )
+        ask("chat")
+        # In the order of arrival, only the prompts at the three other engines could be left.
+        assert sum(not request.done() for request in batch) >= 8
+        for engine in fleet.engines:
+            engine.set_token_seconds(0)
+    for request in batch:
+        request.result()
 
 
 # Engines that cannot serve

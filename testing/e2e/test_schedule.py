@@ -68,7 +68,7 @@ def until_requests(node, *expected):
 )
 def test_long_prompt_waits_for_that_of_another_replica(node, first, second):
     (engine,) = start_engines(node, 1)
-    fronts = Fronts(node, [engine], *PATIENT, "--hold-timeout", "300s")
+    fronts = Fronts(node, [engine], *PATIENT, "--queue-timeout", "300s")
     running = begin(fronts.addresses[first], LONG, "before")
     until_requests(node, 1, 0)
 
@@ -82,10 +82,10 @@ def test_long_prompt_waits_for_that_of_another_replica(node, first, second):
     assert node.metric("schedule_waiting_tokens") == LONG + HELD
     assert "scheduler" in node.command("top", "--once").stdout
     with fronts.send(second, COMPLETIONS, completion(100)) as short:
-        assert short.headers["x-kvindex-held-ms"] == "0"
+        assert short.headers["x-kvindex-waited-ms"] == "0"
     engine.release.set()
     assert running.getresponse().status == 200
-    assert int(held.getresponse().headers["x-kvindex-held-ms"]) > 0
+    assert int(held.getresponse().headers["x-kvindex-waited-ms"]) > 0
     # The alert for slow queries must not see the time of a held call.
     assert (
         node.metric('api_calls_total{method="schedule",transport="grpc",code="ok"}')

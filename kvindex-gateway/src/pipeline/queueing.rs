@@ -109,7 +109,9 @@ impl Objectives {
     pub(super) fn classify(&self, headers: &HeaderMap, author: HeaderAuthor) -> TrafficClass {
         let objective = first_value(headers, &OBJECTIVE_HEADERS);
         let objective = objective.and_then(|name| std::str::from_utf8(name).ok());
-        let priority = objective.and_then(|name| self.priority_of(name)).unwrap_or(0);
+        let priority = objective
+            .and_then(|name| self.priority_of(name))
+            .unwrap_or(0);
         // Only one header counts, so that a further one with any value makes no new flow.
         let credential = first_value(headers, &CREDENTIAL_HEADERS).unwrap_or_default();
         let of_credential = || flow_of("credential", credential);

@@ -176,7 +176,10 @@ async fn create(
     // The status of a new object cannot be set by its creator.
     object["status"] = match target.resource {
         Resource::Pods => json!({"phase": "Pending"}),
-        Resource::Services | Resource::EndpointSlices | Resource::InferencePools | Resource::InferenceObjectives => json!({}),
+        Resource::Services
+        | Resource::EndpointSlices
+        | Resource::InferencePools
+        | Resource::InferenceObjectives => json!({}),
     };
     let key = Key {
         resource: target.resource,

@@ -76,7 +76,9 @@ fn key(object: &Value, namespace: &str) -> anyhow::Result<Key> {
         .copied()
         .find(|resource| resource.kind() == kind)
     else {
-        bail!("{kind:?} {name:?}: only Pod, Service, EndpointSlice, InferencePool and InferenceObjective are served");
+        bail!(
+            "{kind:?} {name:?}: only Pod, Service, EndpointSlice, InferencePool and InferenceObjective are served"
+        );
     };
     if name.is_empty() {
         bail!("a {kind} has no metadata.name");
