@@ -25,11 +25,10 @@ pub(crate) const FAIRNESS_HEADERS: [&str; 2] = [
     "x-llm-d-inference-fairness-id",
     "x-gateway-inference-fairness-id",
 ];
-/// Time from a request's arrival after which nothing of its response is kept back. Many proxies close a connection
+/// Time from a request's arrival after which the client of an accepted stream gets its headers. Many proxies close a connection
 /// that is silent for 30 s.
 pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(29);
-/// The part of that time that a stream may spend in the queue. In the rest its engine sends the status, or an error
-/// after which another engine can be tried.
+/// The part of that time that a stream may spend in the queue. In the rest, its engine must send the status.
 const MAX_STREAM_WAIT: Duration = Duration::from_secs(25);
 
 /// Options for the requests that wait in the scheduler's queue.
@@ -132,7 +131,7 @@ impl Objectives {
 impl QueueOptions {
     /// Returns how much longer a request may wait, which has arrived `age` ago.
     ///
-    /// The gateway could keep a stream alive with comments of its own. It would then have to send status 200 before
+    /// The gateway could keep a stream alive while it waits. It would then have to send status 200 before
     /// any engine has seen the request, and the client would lose the status of an error.
     pub(super) fn time_left(&self, form: ResponseForm, age: Duration) -> Duration {
         match form {

@@ -13,13 +13,13 @@ use kvindex_engines::{
 };
 use serde_json::Value;
 use std::fmt;
-use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::{Instant, timeout};
 
 use super::Router;
+use super::keep_alive::KeepAlive;
 use crate::fleet::ResponseForm;
-use crate::headers::{DECODE, PREFILL, RANK, is_reserved};
+use crate::headers::{DECODE, HeaderList, PREFILL, RANK, is_reserved};
 use crate::pipeline::{InFlight, Route, RouteTarget};
 use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
 
@@ -50,7 +50,10 @@ pub(super) struct Attempt<'a> {
     /// The API and the fields of the request, for a pair of engines.
     pub(super) prompt: Option<(Api, RequestBody)>,
     pub(super) response_form: ResponseForm,
-    /// From then on nothing is kept back, because a client or a proxy needs a sign of life. Equal for all attempts.
+    /// Headers for the client that explain the choice.
+    pub(super) explanation: &'a HeaderList,
+    pub(super) keep_alive: &'a KeepAlive,
+    /// When a client or a proxy needs a sign of life. Equal for all attempts.
     pub(super) silent_until: Instant,
     /// Whether another engine could take the request. If not, it stays at an engine that seems to hang.
     pub(super) may_leave: bool,
@@ -162,14 +165,14 @@ impl Attempt<'_> {
             .as_ref()
             .filter(|_| route.decode.is_some())
         else {
-            return self.send(route.responder(), call).await;
+            return self.send(route.responder(), call, self.response_form).await;
         };
         // No retry: another pair would use the same proxy, and the error does not tell which engine failed.
         let proxy = EngineAddress {
             authority: proxy.to_string(),
             is_https: false,
         };
-        self.exchange(&proxy, call)
+        self.exchange(&proxy, call, self.response_form)
             .await
             .map_err(|failure| Failure::Final(failure.into_response()))
     }
@@ -184,7 +187,9 @@ impl Attempt<'_> {
             body: prefill_request(api, body.clone()),
             ..self.call.clone()
         };
-        let computed = self.send(&self.route.prefill, call).await?;
+        let computed = self
+            .send(&self.route.prefill, call, ResponseForm::Whole)
+            .await?;
         if !computed.status().is_success() {
             return Ok(Some(computed));
         }
@@ -194,7 +199,12 @@ impl Attempt<'_> {
         Ok(None)
     }
 
-    async fn send(&self, target: &RouteTarget, mut call: EngineCall) -> Result<Response, Failure> {
+    async fn send(
+        &self,
+        target: &RouteTarget,
+        mut call: EngineCall,
+        form: ResponseForm,
+    ) -> Result<Response, Failure> {
         call.headers.extend(
             target
                 .rank
@@ -202,7 +212,7 @@ impl Attempt<'_> {
         );
         let engine = &target.engine;
         let sent = tokio::select! {
-            sent = self.exchange(&engine.address, call) => sent,
+            sent = self.exchange(&engine.address, call, form) => sent,
             () = engine.state.hanging(self.response_form), if self.may_leave => Err(Failure::Hanging),
         };
         if let Err(Failure::Unreachable(_)) = sent {
@@ -215,6 +225,7 @@ impl Attempt<'_> {
         &self,
         address: &EngineAddress,
         call: EngineCall,
+        form: ResponseForm,
     ) -> Result<Response, Failure> {
         let http = &self.router.pipeline.fleet.http;
         let limit = self.router.options.answer_timeout;
@@ -223,7 +234,14 @@ impl Attempt<'_> {
             head.headers = without_hop_by_hop(&head.headers);
             let mut rest = Body::new(body).into_data_stream();
             let (start, fault) = if head.status.is_success() {
-                read_until_output(&mut rest, self.response_form, self.silent_until)
+                if form == ResponseForm::Streamed {
+                    let mut headers = head.headers.clone();
+                    for (name, value) in self.explanation {
+                        insert(&mut headers, name, value);
+                    }
+                    self.keep_alive.record_headers(headers, self.silent_until);
+                }
+                read_until_output(&mut rest, form, self.keep_alive)
                     .await
                     .map_err(|error| EngineError::Broken(error.to_string()))?
             } else {
@@ -247,28 +265,23 @@ impl Attempt<'_> {
     }
 }
 
-/// Returns the start of a body, and the fault if it ends in an error. Returns at `silent_until` without output if the
-/// client could have had a sign of life: the headers of a stream, or any byte of a body.
+/// Returns the start of a body, and the fault if it ends in an error.
 async fn read_until_output(
     body: &mut BodyDataStream,
     form: ResponseForm,
-    silent_until: Instant,
+    keep_alive: &KeepAlive,
 ) -> Result<(Bytes, Option<EngineFault>), axum::Error> {
     let mut reader = ResponseReader::default();
     let mut start = Vec::new();
     while start.len() < MAX_KEPT_BYTES {
-        let next = if form == ResponseForm::Streamed || !start.is_empty() {
-            timeout_at(silent_until, body.next()).await.ok().flatten()
-        } else {
-            body.next().await
-        };
-        let Some(piece) = next.transpose()? else {
+        let Some(piece) = body.next().await.transpose()? else {
             break;
         };
         start.extend_from_slice(&piece);
         match reader.read(&piece) {
-            ResponsePiece::Filler => {}
-            ResponsePiece::Output => break,
+            ResponsePiece::Filler if form == ResponseForm::Streamed => keep_alive.record_filler(),
+            // No comment can stand in for the blanks that keep a whole response alive.
+            ResponsePiece::Filler | ResponsePiece::Output => break,
             ResponsePiece::Failure(fault) => return Ok((start.into(), fault)),
         }
     }
@@ -353,50 +366,5 @@ fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
 pub(super) fn insert(headers: &mut HeaderMap, name: &'static str, value: &str) {
     if let Ok(value) = HeaderValue::from_str(value) {
         headers.insert(name, value);
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::*;
-    use crate::pipeline::MAX_SILENCE;
-    use std::convert::Infallible;
-    use tokio::time::sleep;
-
-    /// Returns a body without output, which sends a comment at each `interval`.
-    fn comments(interval: Duration) -> BodyDataStream {
-        let pieces = stream::repeat(()).then(move |()| async move {
-            sleep(interval).await;
-            Ok::<_, Infallible>(Bytes::from(": keep-alive\n\n"))
-        });
-        Body::from_stream(pieces).into_data_stream()
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn time_in_the_queue_and_time_before_the_first_output_share_one_limit() {
-        for queued in [0, 10, 25, 29].map(Duration::from_secs) {
-            for interval in [2, 20, 1000].map(Duration::from_secs) {
-                let arrived = Instant::now();
-                sleep(queued).await;
-                let mut body = comments(interval);
-                let read =
-                    read_until_output(&mut body, ResponseForm::Streamed, arrived + MAX_SILENCE);
-                assert_eq!(read.await.unwrap().1, None);
-                assert_eq!(
-                    arrived.elapsed().as_secs(),
-                    MAX_SILENCE.as_secs(),
-                    "{queued:?}, {interval:?}"
-                );
-            }
-        }
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn whole_response_is_kept_back_until_its_first_byte() {
-        let arrived = Instant::now();
-        let mut body = comments(4 * MAX_SILENCE);
-        let read = read_until_output(&mut body, ResponseForm::Whole, arrived + MAX_SILENCE);
-        assert_eq!(read.await.unwrap().0, ": keep-alive\n\n");
     }
 }

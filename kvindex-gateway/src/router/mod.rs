@@ -1,6 +1,7 @@
 //! The router: a proxy that forwards each request along the pipeline's route, and to other engines while that fails.
 
 mod forward;
+mod keep_alive;
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -35,6 +36,7 @@ use crate::server::Server;
 use crate::serving::serve_until_failure;
 use crate::status::{PickRecord, ServedBy, admin_server};
 use forward::{Attempt, Failure, headers_for_engine, insert};
+use keep_alive::KeepAlive;
 use strum::VariantArray;
 
 /// Maximum number of engines tried for a request.
@@ -86,6 +88,13 @@ struct KeptRequest {
     matched: PreparedPrompt,
     /// With the body that the client sent.
     call: EngineCall,
+}
+
+/// The connection to the client of a request.
+#[derive(Debug, Clone, Copy)]
+struct Downstream<'a> {
+    lease: &'a Lease,
+    keep_alive: &'a KeepAlive,
 }
 
 impl Router {
@@ -152,9 +161,13 @@ impl Router {
         .await
     }
 
-    async fn handle(&self, request: Request, lease: &Lease) -> Result<Response, Refusal> {
+    async fn handle(
+        &self,
+        request: Request,
+        downstream: Downstream<'_>,
+    ) -> Result<Response, Refusal> {
         let (parts, body) = request.into_parts();
-        let body = read_body(body, lease).await?;
+        let body = read_body(body, downstream.lease).await?;
         let mut headers = headers_for_engine(&parts.headers);
         // Every body is JSON for the engine, so it must be read as JSON here.
         headers.remove(header::CONTENT_TYPE);
@@ -195,7 +208,7 @@ impl Router {
                 matched,
                 call,
             },
-            lease,
+            downstream,
         )
         .await
     }
@@ -204,9 +217,9 @@ impl Router {
     async fn forward_with_retries(
         &self,
         mut kept: KeptRequest,
-        lease: &Lease,
+        downstream: Downstream<'_>,
     ) -> Result<Response, Refusal> {
-        lease.wait_for(Wait::Engine);
+        downstream.lease.wait_for(Wait::Engine);
         let mut routed = self.route(&mut kept, &[]).await?;
         self.pipeline.status.record_pick(
             PickRecord::new(&kept.request, &kept.matched, &routed.0),
@@ -218,7 +231,7 @@ impl Router {
         loop {
             let (route, reservations) = routed;
             let (failure, engine) = match self
-                .attempt(&mut kept, &route, reservations, left, lease)
+                .attempt(&mut kept, &route, reservations, left, downstream)
                 .await
             {
                 Ok(response) => {
@@ -278,8 +291,9 @@ impl Router {
         route: &Route,
         reservations: Reservations,
         retries_left: usize,
-        lease: &Lease,
+        downstream: Downstream<'_>,
     ) -> Result<Response, (Failure, Arc<Backend>)> {
+        let Downstream { lease, keep_alive } = downstream;
         let KeptRequest {
             request,
             matched,
@@ -314,6 +328,8 @@ impl Router {
             call,
             prompt,
             response_form: request.response_form(),
+            explanation: &explanation,
+            keep_alive,
             silent_until: (request.arrived + MAX_SILENCE).into(),
             may_leave: retries_left > 0 && route.has_alternatives,
         };
@@ -332,6 +348,7 @@ impl Router {
                     .unwrap_or(&route.prefill.engine)
                     .clone();
                 flight.fail(failure.fault());
+                keep_alive.record_failure();
                 Err((failure, engine))
             }
         }
@@ -415,11 +432,22 @@ async fn forward_request(
     State(router): State<Arc<Router>>,
     Extension(lease): Extension<Arc<Lease>>,
     request: Request,
-) -> Result<Response, Refusal> {
-    let response = router.handle(request, &lease).await;
-    lease.hold(0);
-    lease.wait_for(Wait::Engine);
-    response.inspect_err(|refusal| router.pipeline.status.record_refusal(refusal))
+) -> Response {
+    let keep_alive = KeepAlive::default();
+    let early = keep_alive.early_response();
+    let answer = async move {
+        let downstream = Downstream {
+            lease: &lease,
+            keep_alive: &keep_alive,
+        };
+        let response = router.handle(request, downstream).await;
+        lease.hold(0);
+        lease.wait_for(Wait::Engine);
+        response
+            .inspect_err(|refusal| router.pipeline.status.record_refusal(refusal))
+            .into_response()
+    };
+    early.or(answer).await
 }
 
 async fn unknown_route(State(router): State<Arc<Router>>, request: Request) -> Refusal {

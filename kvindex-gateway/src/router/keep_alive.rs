@@ -1,0 +1,230 @@
+//! Keeps a client's stream alive while its request can still move to another engine.
+//!
+//! The router keeps the start of a stream back until its first output. If that takes until [`MAX_SILENCE`] after the
+//! request's arrival, the client gets the headers of the engine that has accepted the request. From then on it gets a
+//! comment whenever an engine sends anything but output. Neither ties the request to that engine.
+//!
+//! [`MAX_SILENCE`]: crate::pipeline::MAX_SILENCE
+
+use axum::body::{Body, to_bytes};
+use axum::http::HeaderMap;
+use axum::response::Response;
+use futures_util::{StreamExt, stream};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until};
+
+/// An empty comment of a stream of server-sent events.
+const COMMENT: &str = ":\n\n";
+/// The longest error that becomes an event. Those of engines have a few hundred bytes.
+const MAX_ERROR_BYTES: usize = 64 << 10;
+
+/// Receives the signs of life of one request's engines.
+#[derive(Debug, Default)]
+pub(super) struct KeepAlive(watch::Sender<Option<AcceptedStream>>);
+
+/// A stream that has a 2xx status, and no output yet.
+#[derive(Debug)]
+struct AcceptedStream {
+    headers: HeaderMap,
+    /// When the client must get them.
+    due: Instant,
+    /// Whether the engine has sent comments or opening events. Otherwise the body may be compressed, or no stream.
+    has_filler: bool,
+}
+
+/// Turns the signs of life into a response.
+#[derive(Debug)]
+pub(super) struct EarlyResponse(watch::Receiver<Option<AcceptedStream>>);
+
+impl KeepAlive {
+    pub(super) fn early_response(&self) -> EarlyResponse {
+        EarlyResponse(self.0.subscribe())
+    }
+
+    /// Records that an engine has begun a stream with these headers.
+    pub(super) fn record_headers(&self, headers: HeaderMap, due: Instant) {
+        self.0.send_replace(Some(AcceptedStream {
+            headers,
+            due,
+            has_filler: false,
+        }));
+    }
+
+    /// Records that the engine has sent something other than output.
+    pub(super) fn record_filler(&self) {
+        self.0.send_modify(|accepted| {
+            if let Some(accepted) = accepted {
+                accepted.has_filler = true;
+            }
+        });
+    }
+
+    /// Records that the engine has failed, so that the client can still get the status of the next one.
+    pub(super) fn record_failure(&self) {
+        self.0.send_replace(None);
+    }
+}
+
+impl EarlyResponse {
+    /// Returns `answer` if it comes in time. Otherwise returns a stream that continues with its body.
+    pub(super) async fn or(
+        mut self,
+        answer: impl Future<Output = Response> + Send + 'static,
+    ) -> Response {
+        let mut answer = Box::pin(answer);
+        let headers = tokio::select! {
+            biased;
+            response = &mut answer => return response,
+            Some(headers) = self.headers_when_due() => headers,
+        };
+        self.0.mark_changed();
+        let parts = stream::unfold(Some((self, answer)), |waiting| async move {
+            let (mut early, mut answer) = waiting?;
+            tokio::select! {
+                biased;
+                response = &mut answer => Some((continuation(response).await, None)),
+                Some(()) = early.next_filler() => Some((Body::from(COMMENT), Some((early, answer)))),
+            }
+        });
+        let mut response = Response::new(Body::from_stream(parts.flat_map(Body::into_data_stream)));
+        *response.headers_mut() = headers;
+        response
+    }
+
+    /// Returns `None` if the request has ended.
+    async fn headers_when_due(&mut self) -> Option<HeaderMap> {
+        loop {
+            let due = self.0.wait_for(Option::is_some).await.ok()?.as_ref()?.due;
+            sleep_until(due).await;
+            if let Some(accepted) = self.0.borrow().as_ref() {
+                return Some(accepted.headers.clone());
+            }
+        }
+    }
+
+    /// Returns `None` if the request has ended.
+    async fn next_filler(&mut self) -> Option<()> {
+        loop {
+            self.0.changed().await.ok()?;
+            let accepted = self.0.borrow_and_update();
+            if accepted.as_ref().is_some_and(|stream| stream.has_filler) {
+                return Some(());
+            }
+        }
+    }
+}
+
+/// Returns the body of a response for a stream that has begun. An error becomes an event.
+async fn continuation(response: Response) -> Body {
+    if response.status().is_success() {
+        return response.into_body();
+    }
+    let status = response.status();
+    let body = to_bytes(response.into_body(), MAX_ERROR_BYTES).await;
+    let error = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_else(|_| {
+        let message = format!("the engine has answered with status {status}");
+        serde_json::json!({"error": {"message": message, "code": status.as_u16()}})
+    });
+    Body::from(format!("event: error\ndata: {error}\n\n"))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::pipeline::MAX_SILENCE;
+    use axum::http::StatusCode;
+    use axum::response::IntoResponse;
+    use std::time::Duration;
+    use tokio::time::sleep;
+
+    /// What happens to a request in one second.
+    #[derive(Debug, Clone, Copy)]
+    enum Step {
+        Nothing,
+        Headers,
+        Filler,
+        Failure,
+    }
+
+    /// What a client has seen.
+    #[derive(Debug)]
+    struct Seen {
+        status: StatusCode,
+        body: String,
+        longest_silence: Duration,
+    }
+
+    async fn play(steps: Vec<Step>, status: StatusCode, body: &'static str) -> Seen {
+        let mut last_sign = Instant::now();
+        let due = last_sign + MAX_SILENCE;
+        let keep_alive = KeepAlive::default();
+        let early = keep_alive.early_response();
+        let answer = async move {
+            for step in steps {
+                sleep(Duration::from_secs(1)).await;
+                match step {
+                    Step::Nothing => {}
+                    Step::Headers => keep_alive.record_headers(HeaderMap::new(), due),
+                    Step::Filler => keep_alive.record_filler(),
+                    Step::Failure => keep_alive.record_failure(),
+                }
+            }
+            (status, body).into_response()
+        };
+        let response = early.or(answer).await;
+        let mut seen = Seen {
+            status: response.status(),
+            body: String::new(),
+            longest_silence: last_sign.elapsed(),
+        };
+        last_sign = Instant::now();
+        let mut pieces = response.into_body().into_data_stream();
+        while let Some(piece) = pieces.next().await {
+            seen.body += std::str::from_utf8(&piece.unwrap()).unwrap();
+            seen.longest_silence = seen.longest_silence.max(last_sign.elapsed());
+            last_sign = Instant::now();
+        }
+        seen
+    }
+
+    fn nothing(seconds: usize) -> Vec<Step> {
+        vec![Step::Nothing; seconds]
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn time_in_the_queue_and_time_before_the_first_output_share_one_limit() {
+        for queued in [0, 10, 25] {
+            for pause in [1, 20] {
+                let fillers = [nothing(pause), vec![Step::Filler]].concat().repeat(30);
+                let steps = [nothing(queued), vec![Step::Headers], fillers].concat();
+                let seen = play(steps, StatusCode::OK, "output").await;
+                assert!(seen.longest_silence < Duration::from_secs(30), "{seen:?}");
+                assert_eq!(seen.body.trim_start_matches(COMMENT), "output");
+            }
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn next_engine_continues_a_stream_that_has_no_output() {
+        let retry = vec![Step::Failure, Step::Headers];
+        let steps = [vec![Step::Headers], nothing(40), retry].concat();
+        assert_eq!(
+            play(steps.clone(), StatusCode::OK, "output").await.body,
+            "output"
+        );
+        let failed = play(steps, StatusCode::BAD_REQUEST, "{\n\"error\": 1}").await;
+        assert_eq!(failed.body, "event: error\ndata: {\"error\":1}\n\n");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn client_gets_the_status_unless_an_engine_has_its_stream_at_the_limit() {
+        for start in [vec![], vec![Step::Headers, Step::Filler, Step::Failure]] {
+            let seen = play([start, nothing(60)].concat(), StatusCode::BAD_REQUEST, "no").await;
+            assert_eq!(
+                (seen.status, seen.body.as_str()),
+                (StatusCode::BAD_REQUEST, "no")
+            );
+        }
+    }
+}
