@@ -232,3 +232,38 @@ async fn send(
     let error = last_error.unwrap_or_else(|| balancer.no_usable_endpoint());
     Err(BatchError::Unanswered(error))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn progress(state: v1::ProgressState) -> v1::Progress {
+        v1::Progress {
+            state: state.into(),
+            ..Default::default()
+        }
+    }
+
+    #[test]
+    fn generated_tokens_cause_no_message_and_go_with_the_renewal() {
+        let reports = Reports::new(Deliveries::default());
+        let output_tokens = Arc::new(AtomicU64::new(0));
+        let report = OpenReport {
+            progress: progress(v1::ProgressState::Prefilled),
+            output_tokens: Arc::clone(&output_tokens),
+        };
+        reports.set(1, report, Urgency::WithNextRenewal);
+        output_tokens.store(7, Ordering::Relaxed);
+        assert!(reports.take_changes().messages.is_empty());
+        assert_eq!(reports.take_all().messages[0].output_tokens, 7);
+    }
+
+    #[test]
+    fn unanswered_cancellations_go_with_the_next_renewal() {
+        let reports = Reports::new(Deliveries::default());
+        let cancelled = progress(v1::ProgressState::Cancelled);
+        reports.keep_cancellations(&[progress(v1::ProgressState::Ended), cancelled.clone()]);
+        assert_eq!(reports.take_all().messages, [cancelled]);
+        assert!(reports.take_all().messages.is_empty());
+    }
+}

@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A node whose polls have failed for this long counts as frozen. Busy machines pause for up to about a second.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
 /// Number of lost requests that are submitted at the same time. A whole queue at once would overload the next node.
-const CONCURRENT_RESUBMISSIONS: usize = 16;
+const CONCURRENT_RESUBMISSIONS: usize = 8;
 
 /// Returns the timeout of a poll. Its answer may be late by one interval, or by as much as any routing call.
 pub(crate) fn poll_timeout(routing_timeout: Duration) -> Duration {

@@ -1,4 +1,4 @@
-"""The scheduler behind real fronts: holding across replicas, and the loss of the scheduling node under load."""
+"""The scheduler behind real fronts: waiting across replicas, and the loss of the scheduling node under load."""
 
 import http.client
 import json
@@ -21,8 +21,8 @@ pytestmark = pytest.mark.needs(tools.ENVOY)
 numbers = count(1000)
 # A prefill of this length does not expire during a test.
 LONG = 100_000
-# Long enough to be held. Each heartbeat sends and matches the prompt again.
-HELD = 3000
+# Long enough to wait for its engine.
+WAITING = 3000
 
 
 def completion(tokens):
@@ -46,19 +46,19 @@ def begin(address, tokens, hold):
 
 
 def status(node):
-    """Returns the scheduling node, and its numbers of requests in flight and of held requests."""
+    """Returns the scheduling node, and its numbers of requests in flight and of waiting requests."""
     for model in node.call("/v1/schedule")["models"]:
         return (
             model["node_id"],
             sum(engine["requests"] for engine in model["engines"]),
-            model["held_requests"],
+            model["waiting_requests"],
         )
     return None, 0, 0
 
 
 def until_requests(node, *expected):
     until(
-        f"requests in flight and held are {expected}",
+        f"requests in flight and waiting are {expected}",
         lambda: status(node)[1:] == expected,
     )
 
@@ -72,43 +72,43 @@ def test_long_prompt_waits_for_that_of_another_replica(node, first, second):
     running = begin(fronts.addresses[first], LONG, "before")
     until_requests(node, 1, 0)
 
-    leaving = begin(fronts.addresses[second], HELD, "before")
+    leaving = begin(fronts.addresses[second], WAITING, "before")
     until_requests(node, 1, 1)
     leaving.close()
     until_requests(node, 1, 0)
 
-    held = begin(fronts.addresses[second], HELD, "before")
+    waiting = begin(fronts.addresses[second], WAITING, "before")
     until_requests(node, 1, 1)
-    assert node.metric("schedule_waiting_tokens") == LONG + HELD
+    assert node.metric("schedule_waiting_tokens") == LONG + WAITING
     assert "scheduler" in node.command("top", "--once").stdout
     with fronts.send(second, COMPLETIONS, completion(100)) as short:
         assert short.headers["x-kvindex-waited-ms"] == "0"
     engine.release.set()
     assert running.getresponse().status == 200
-    assert int(held.getresponse().headers["x-kvindex-waited-ms"]) > 0
-    # The alert for slow queries must not see the time of a held call.
+    assert int(waiting.getresponse().headers["x-kvindex-waited-ms"]) > 0
+    # The alert for slow queries must not see the time of a call that waits.
     assert (
         node.metric('api_calls_total{method="schedule",transport="grpc",code="ok"}')
         == 2
     )
 
 
-def test_plain_http_call_waits_until_other_clients_turn_holding_off(node):
+def test_plain_http_call_waits_until_other_clients_use_the_engine(node):
     (engine,) = start_engines(node, 1)
 
     def schedule():
         prompt = {"model": "m", "token_ids": [next(numbers)] * LONG}
         return node.call(
             "/v1/schedule",
-            {"prompt": prompt, "max_hold_ms": 300_000, "lease_ms": 600_000},
+            {"prompt": prompt, "queue_timeout_ms": 300_000, "lease_ms": 600_000},
         )
 
     schedule()
     with ThreadPoolExecutor() as pool:
-        held = pool.submit(schedule)
+        waiting = pool.submit(schedule)
         until_requests(node, 1, 1)
         engine.waiting = 5
-        assert held.result(60)["engine"]["address"] == engine.address
+        assert waiting.result(60)["engine"]["address"] == engine.address
 
 
 @pytest.mark.parametrize(

@@ -13,3 +13,4 @@ mod node;
 mod schedule;
 mod several;
 mod tls;
+mod waiting;

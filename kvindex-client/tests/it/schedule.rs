@@ -1,34 +1,29 @@
-//! `Schedule` against real nodes: several callers, holding, and nodes that freeze or stop.
+//! `Schedule` against real nodes: several callers, candidates, and a node that stops.
 
-use kvindex_client::{CallError, Client, ClientConfig, PromptTokens, Reservation, v1};
+use kvindex_client::{CallError, Client, ClientConfig, PromptTokens, ScheduleError, v1};
 use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::{BLOCK, tokens, worker};
-use std::time::Duration;
-use tokio::task::JoinHandle;
 use tonic::Code;
 
-use crate::link::{Link, Way};
 use crate::node::{self, client_of, patient, store};
 
-type Scheduled = Result<(v1::ScheduleResponse, Reservation), CallError>;
-
 /// A prompt that keeps its engine busy for longer than a test.
-fn long(text: u32) -> v1::ScheduleRequest {
+pub(crate) fn long(text: u32) -> v1::ScheduleRequest {
     let prompt = PromptTokens::new("llama", &[text; 32]);
     v1::ScheduleRequest {
         total_tokens: 500_000,
         streamed: true,
-        max_hold_ms: Some(300_000),
+        queue_timeout_ms: Some(300_000),
         ..(&prompt).into()
     }
 }
 
-async fn status(client: &Client) -> Vec<v1::ModelSchedule> {
+pub(crate) async fn status(client: &Client) -> Vec<v1::ModelSchedule> {
     let request = v1::ScheduleStatusRequest::default();
     client.schedule_status(request).await.unwrap().models
 }
 
-async fn until_status(
+pub(crate) async fn until_status(
     client: &Client,
     is_expected: impl Fn(&v1::ModelSchedule) -> bool,
 ) -> v1::ModelSchedule {
@@ -41,20 +36,7 @@ async fn until_status(
     models.remove(0)
 }
 
-/// Returns once the request is held, and its caller waits for heartbeats.
-async fn hold(client: &Client, text: u32) -> JoinHandle<Scheduled> {
-    let caller = client.clone();
-    let call = tokio::spawn(async move { caller.schedule(long(text)).await });
-    until_status(client, |model| model.held_requests == 1).await;
-    // The node's first answer may still be on its way. That call has the routing timeout, and counts as outstanding.
-    wait::until("the first call has ended", async || {
-        client.stats().endpoints[0].outstanding == 0
-    })
-    .await;
-    call
-}
-
-fn requests(model: &v1::ModelSchedule) -> Vec<u64> {
+pub(crate) fn requests(model: &v1::ModelSchedule) -> Vec<u64> {
     model.engines.iter().map(|engine| engine.requests).collect()
 }
 
@@ -177,7 +159,7 @@ async fn candidates_are_workers_addresses_or_unknown_engines() {
     ] {
         let error = client.schedule(request).await.unwrap_err();
         assert!(
-            matches!(&error, CallError::Refused { code, message } if *code == expected && message.starts_with(field)),
+            matches!(&error, ScheduleError::Call(CallError::Refused { code, message }) if *code == expected && message.starts_with(field)),
             "{error:?}"
         );
     }
@@ -243,37 +225,6 @@ async fn only_prefill_engine_is_used_although_it_is_disconnected() {
             .worker_id,
         "prefill"
     );
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn hold_ends_when_the_caller_leaves_the_engine_is_free_or_the_node_freezes() {
-    let (node, direct) = node::start().await;
-    store(&direct, "a", 1).await;
-    let link = Link::to(node.address());
-    let client = client_of(link.address);
-    let (_, mut first) = client.schedule(long(1)).await.unwrap();
-
-    hold(&client, 2).await.abort();
-    until_status(&direct, |model| model.held_requests == 0).await;
-
-    let held = hold(&client, 3).await;
-    first.first_token();
-    let _second = held.await.unwrap().unwrap();
-
-    let config = patient(ClientConfig::new(link.url())).routing_timeout(Duration::from_secs(3));
-    let held = hold(&Client::connect(config).unwrap(), 4).await;
-    link.set(Way::Held);
-    let error = held.await.unwrap().unwrap_err();
-    assert!(
-        matches!(error, CallError::TimedOut { after } if after == Duration::from_millis(3250)),
-        "{error:?}"
-    );
-    // The reports no longer arrive, so the leases end.
-    link.set_and_wait(Way::Cut).await;
-    until_status(&direct, |model| {
-        model.held_requests == 0 && requests(model) == [0]
-    })
-    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -72,6 +72,16 @@ impl PromptKeys {
         self.tokens
     }
 
+    /// Returns the number of hashes, which take 8 bytes each.
+    #[must_use]
+    pub fn hash_count(&self) -> usize {
+        match &self.form {
+            KeyForm::Tokens(all) => all.iter().map(|blocks| blocks.hashes.len()).sum(),
+            KeyForm::Sequence(hashes) => hashes.len(),
+            KeyForm::Engine(hashes) => hashes.len(),
+        }
+    }
+
     /// Returns the tokens per block and the prompt's sequence hashes; none for engine hashes. If the model's workers hash
     /// in several ways, it is one of them.
     #[must_use]

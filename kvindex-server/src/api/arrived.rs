@@ -34,14 +34,6 @@ impl Arrived {
         }
     }
 
-    /// Returns an arrival at the current time, whose caller has set no timeout.
-    pub(super) fn without_timeout() -> Self {
-        Self {
-            at: Instant::now(),
-            timeout: None,
-        }
-    }
-
     /// Returns the time since the arrival.
     pub(super) fn elapsed(self) -> Duration {
         self.at.elapsed()
@@ -52,10 +44,15 @@ impl Arrived {
         u64::try_from(self.elapsed().as_micros()).unwrap_or(u64::MAX)
     }
 
+    /// Returns the time until the caller's deadline; `None` if it has none.
+    pub(super) fn time_left(self) -> Option<Duration> {
+        Some(self.timeout?.saturating_sub(self.elapsed()))
+    }
+
     /// Returns half of the time until the caller's deadline, for a pool or another node. An answer without them
     /// then still arrives in time.
     pub(super) fn remote_wait_limit(self) -> Option<Duration> {
-        Some(self.timeout?.saturating_sub(self.elapsed()) / 2)
+        Some(self.time_left()? / 2)
     }
 
     /// Returns how long a query that has just been received completely may wait for its slot.

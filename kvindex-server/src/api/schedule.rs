@@ -17,6 +17,7 @@ use super::cost::Cost;
 use super::error::{ApiError, ApiErrorKind};
 use super::hits::{capped, check_reason};
 use super::observe::CallName;
+use super::waiting::{CallPatience, WaitingCall};
 use crate::access::{Caller, Right};
 use crate::cluster::schedule::call_scheduler;
 use crate::hits::QueryContext;
@@ -46,7 +47,12 @@ struct ScheduleCall<'a> {
 }
 
 impl Api {
-    fn model_key(&self, caller: &Caller, tenant: &str, name: &str) -> Result<ModelKey, ApiError> {
+    pub(super) fn model_key(
+        &self,
+        caller: &Caller,
+        tenant: &str,
+        name: &str,
+    ) -> Result<ModelKey, ApiError> {
         let tenant = caller.tenant(Right::Schedule, tenant)?;
         let first_name = self.node.model_of_second_name(tenant, name);
         Ok(ModelKey {
@@ -58,9 +64,29 @@ impl Api {
     pub(super) async fn schedule(
         &self,
         caller: &Caller,
-        message: &v1::ScheduleRequest,
+        message: v1::ScheduleRequest,
         arrived: Arrived,
     ) -> Result<v1::ScheduleResponse, ApiError> {
+        let (key, submission) = self.checked_submission(caller, &message, arrived).await?;
+        let call = WaitingCall {
+            api: self,
+            caller,
+            key,
+            arrived,
+            patience: CallPatience::of(&message),
+        };
+        // The request may wait for minutes, and needs its token ids no longer.
+        drop(message);
+        let reply = call.run(submission).await;
+        self.schedule_response(caller, reply).await
+    }
+
+    async fn checked_submission(
+        &self,
+        caller: &Caller,
+        message: &v1::ScheduleRequest,
+        arrived: Arrived,
+    ) -> Result<(ModelKey, Submission), ApiError> {
         let prompt = message
             .prompt
             .as_ref()
@@ -81,14 +107,11 @@ impl Api {
                 .map(|query| query.with_first_name(&self.node)),
         };
         let submission = call.submission(arrived).await?;
-        let submit = SchedulerCall::Submit(Box::new(submission));
-        let wait_limit = arrived.remote_wait_limit();
-        let (reply, _) = call_scheduler(&self.cluster, &call.key, submit, wait_limit).await;
-        self.schedule_response(caller, reply).await
+        Ok((call.key, submission))
     }
 
     /// Returns the response or the error for a scheduler's reply about one request.
-    pub(super) async fn schedule_response(
+    async fn schedule_response(
         &self,
         caller: &Caller,
         reply: SchedulerReply,
@@ -105,6 +128,16 @@ impl Api {
             }
             refusal => return Err(refused(&refusal)),
         };
+        self.complete_response(caller, &mut response).await;
+        Ok(response)
+    }
+
+    /// Removes what the caller may not see, and tells the hit statistics about the choice.
+    pub(super) async fn complete_response(
+        &self,
+        caller: &Caller,
+        response: &mut v1::ScheduleResponse,
+    ) {
         // The log has the changes of all tenants.
         if let Some(freshness) = &mut response.freshness
             && !caller.has_all_tenants()
@@ -120,7 +153,6 @@ impl Api {
             // The sample is on this node, so this does not wait. An engine that is no worker has no statistics.
             let _ = Box::pin(self.report_route(caller, route_of(reservation))).await;
         }
-        Ok(response)
     }
 
     pub(super) async fn report_progress(

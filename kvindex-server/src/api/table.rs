@@ -89,8 +89,12 @@ fn schedule() -> Vec<NativeCall> {
             .route("POST", "/v1/schedule")
             .large(&shapes::SCHEDULE)
             .both_counted_as(call_name, |cx, request| async move {
-                cx.api.schedule(&cx.caller, &request, cx.arrived).await
+                cx.api.schedule(&cx.caller, request, cx.arrived).await
             }),
+        call("poll_decisions", Progress)
+            .rpc("/kvindex.v1.ScheduleService/PollDecisions")
+            .route("POST", "/v1/poll_decisions")
+            .both(|cx, request| async move { cx.api.poll_decisions(&cx.caller, &request).await }),
         call("report_progress", Progress)
             .rpc("/kvindex.v1.ScheduleService/ReportProgress")
             .route("POST", "/v1/report_progress")

@@ -121,7 +121,7 @@ async fn stand_in(cluster: &Cluster, key: &ModelKey, mut call: SchedulerCall) ->
                 .of(key)
                 .inspect(|model| model.count_unforwarded());
         }
-        // Any node may have made the reservation. If it missed the end, it would hold requests until the lease ends.
+        // Any node may have made the reservation. If it missed the end, it would let requests wait until the lease ends.
         SchedulerCall::Report(_) => {
             let me = cluster.replica().map(|replica| replica.identity().node);
             let directory = cluster.directory();
@@ -137,6 +137,13 @@ async fn stand_in(cluster: &Cluster, key: &ModelKey, mut call: SchedulerCall) ->
                     .map(|node| forward(cluster, node, key, call.clone(), Some(BROADCAST_TIMEOUT))),
             )
             .await;
+        }
+        // This node has the request only if it was the model's node until a moment ago.
+        SchedulerCall::Await { .. } | SchedulerCall::Poll(_) => {
+            return match cluster.schedulers.call(key, call).await {
+                SchedulerReply::Lost => SchedulerReply::Unreached,
+                reply => reply,
+            };
         }
         SchedulerCall::Status => {}
     }
@@ -157,7 +164,7 @@ async fn forward(
         .address
         .peer
         .clone();
-    let timeout = FORWARD_TIMEOUT.min(wait_limit.unwrap_or(Duration::MAX));
+    let timeout = call.wait() + FORWARD_TIMEOUT.min(wait_limit.unwrap_or(Duration::MAX));
     match cluster
         .call_member(
             &address,

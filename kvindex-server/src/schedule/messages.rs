@@ -8,8 +8,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::candidates::{CandidateList, ListId};
+use super::wait_lists::{ClientKey, DecisionPoll, PolledDecisions};
 use crate::access::Claimant;
 use crate::pool::PoolReach;
+
+/// A poll for decisions returns after this time at the latest, so that its client can tell that the node is alive.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A model of a tenant, by its first name.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -21,8 +25,25 @@ pub(crate) struct ModelKey {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum SchedulerCall {
     Submit(Box<Submission>),
+    /// Waits up to `wait` for the decision about a submitted request.
+    Await {
+        id: RequestId,
+        wait: Duration,
+    },
+    Poll(DecisionPoll),
     Report(Vec<Report>),
     Status,
+}
+
+impl SchedulerCall {
+    /// Returns how long the scheduler may wait before it replies.
+    pub(crate) fn wait(&self) -> Duration {
+        match self {
+            Self::Await { wait, .. } => *wait,
+            Self::Poll(_) => POLL_INTERVAL,
+            Self::Submit(_) | Self::Report(_) | Self::Status => Duration::ZERO,
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -34,6 +55,11 @@ pub(crate) enum SchedulerReply {
     NoEngine,
     /// The request's caller has reported that it is placed, or has ended.
     Settled,
+    Decisions(PolledDecisions),
+    /// The scheduler does not have the request or the wait list. It is new, or their caller was silent for too long.
+    Lost,
+    /// The model's node has not answered, and may still have the request or the wait list.
+    Unreached,
     Done,
     /// `None` if the model had no recent request.
     Status(Option<v1::ModelSchedule>),
@@ -54,6 +80,8 @@ pub(crate) enum CandidateError {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Submission {
     pub(crate) id: RequestId,
+    /// `None` if the caller does not poll for its decisions.
+    pub(crate) client: Option<ClientKey>,
     pub(crate) claimant: Claimant,
     pub(crate) terms: RequestTerms,
     pub(crate) candidates: CandidateSource,
@@ -147,6 +175,9 @@ pub(crate) struct Report {
     /// `None` for a waiting request.
     pub(crate) placement: Option<NamedPlacement>,
     pub(crate) tokens: u32,
+    pub(crate) sequences: u32,
+    /// 0 if unknown.
+    pub(crate) output_tokens: u32,
     pub(crate) conversation: Option<u64>,
     pub(crate) lease: Duration,
     pub(crate) first_token: Option<Duration>,

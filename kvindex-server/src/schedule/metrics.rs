@@ -183,6 +183,7 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
     let requests = Family::<Labels, Counter>::default();
     let expired = Family::<Labels, Counter>::default();
     let unforwarded = Family::<Labels, Counter>::default();
+    let unfollowed = Family::<Labels, Counter>::default();
     let shed = Family::<Labels, Counter>::default();
     let overflows = Family::<Labels, Counter>::default();
     for model in models {
@@ -204,7 +205,10 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
         shed.get_or_create(&labels).inc_by(all.statistics.shed);
         overflows
             .get_or_create(&labels)
-            .inc_by(all.scheduler.queue_load().overflows);
+            .inc_by(all.scheduler.queue_load().overflows + all.statistics.overflows);
+        unfollowed
+            .get_or_create(&labels)
+            .inc_by(all.statistics.unfollowed);
     }
     registry.register(
         "requests",
@@ -220,6 +224,11 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
         "unforwarded",
         "Requests scheduled here because the model's node did not answer",
         unforwarded,
+    );
+    registry.register(
+        "unfollowed",
+        "Requests whose prefill is not followed in the index, because the memory for hashes was used up",
+        unfollowed,
     );
     registry.register(
         "shed",

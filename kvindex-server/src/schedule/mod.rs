@@ -7,6 +7,7 @@
 
 mod candidates;
 mod engines;
+mod expiries;
 mod fleet;
 mod kept_lists;
 mod matches;
@@ -20,6 +21,7 @@ mod reservations;
 mod response;
 mod roster;
 mod statistics;
+mod wait_lists;
 
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
@@ -29,11 +31,14 @@ use std::time::Duration;
 use crate::node::Node;
 pub(crate) use candidates::{CandidateList, ListId};
 pub(crate) use messages::{
-    CandidateError, CandidateSource, EarlierTurn, EngineName, ModelKey, NamedPlacement, Report,
-    RequestState, RequestTerms, SchedulerCall, SchedulerReply, Submission, SubmittedPrompt,
+    CandidateError, CandidateSource, EarlierTurn, EngineName, ModelKey, NamedPlacement,
+    POLL_INTERVAL, Report, RequestState, RequestTerms, SchedulerCall, SchedulerReply, Submission,
+    SubmittedPrompt,
 };
 pub(crate) use metrics::registry;
 pub(crate) use model::ModelScheduler;
+pub(crate) use progress::{HashBudget, HashCharge, HashUse};
+pub(crate) use wait_lists::{ClientKey, DecisionPoll};
 
 /// Time between two checks of deadlines and of the prefills' progress.
 const TICK: Duration = Duration::from_millis(50);
@@ -42,6 +47,7 @@ const TICK: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(crate) struct Schedulers {
     node: Arc<Node>,
+    hash_budget: HashBudget,
     models: RwLock<BTreeMap<ModelKey, Arc<ModelScheduler>>>,
 }
 
@@ -49,6 +55,7 @@ impl Schedulers {
     pub(crate) fn new(node: Arc<Node>) -> Self {
         Self {
             node,
+            hash_budget: HashBudget::default(),
             models: RwLock::default(),
         }
     }
@@ -58,7 +65,13 @@ impl Schedulers {
         if let Some(known) = self.models.read().get(key) {
             return Some(Arc::clone(known));
         }
-        let create = || Arc::new(ModelScheduler::new(Arc::clone(&self.node), key.clone()));
+        let create = || {
+            Arc::new(ModelScheduler::new(
+                Arc::clone(&self.node),
+                key.clone(),
+                self.hash_budget.clone(),
+            ))
+        };
         self.has_workers(key).then(|| {
             Arc::clone(
                 self.models
@@ -67,6 +80,10 @@ impl Schedulers {
                     .or_insert_with(create),
             )
         })
+    }
+
+    pub(crate) fn hash_budget(&self) -> &HashBudget {
+        &self.hash_budget
     }
 
     fn has_workers(&self, key: &ModelKey) -> bool {
@@ -95,8 +112,13 @@ impl Schedulers {
             self.of(key)
         };
         match (model, call) {
+            (None, SchedulerCall::Await { .. } | SchedulerCall::Poll(_)) => SchedulerReply::Lost,
             (None, _) => SchedulerReply::NoEngine,
-            (Some(model), SchedulerCall::Submit(submission)) => model.submit(*submission).await,
+            (Some(model), SchedulerCall::Submit(submission)) => model.submit(*submission),
+            (Some(model), SchedulerCall::Await { id, wait }) => {
+                model.await_decision(id, wait).await
+            }
+            (Some(model), SchedulerCall::Poll(poll)) => model.poll(poll).await,
             (Some(model), SchedulerCall::Report(reports)) => {
                 model.report(&reports);
                 SchedulerReply::Done

@@ -1,81 +1,64 @@
 //! The scheduler of one model: its lock and its clock. The lock is never held during a query of the index.
 
-use arc_swap::ArcSwap;
 use kvindex_proto::v1;
-use kvindex_scheduler::EngineId;
+use kvindex_scheduler::{RequestId, Scheduler};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
+use super::engines::{ModelEngines, SchedulerLock};
 use super::fleet::ModelFleet;
-use super::messages::{ModelKey, Report, SchedulerReply, Submission};
-use super::reservations::Reservations;
+use super::messages::{ModelKey, POLL_INTERVAL, Report, SchedulerReply, Submission};
+use super::progress::HashBudget;
+use super::reservations::{InterimReply, Reservations, Submitter};
+use super::wait_lists::DecisionPoll;
 use crate::node::Node;
 
-/// For this long after a call, a model is shown and its engines' metrics are read.
+/// For this long after a call, a model is shown.
 const ACTIVE_TIME: Duration = Duration::from_secs(300);
 /// Number of prefills whose progress is looked up in one tick.
 const CHECKS_PER_TICK: usize = 256;
-/// Number of remembered engines that callers have named and that are no workers.
-const MAX_OTHER_ENGINES: usize = 1024;
 
 #[derive(Debug)]
 pub(crate) struct ModelScheduler {
     pub(crate) key: ModelKey,
     node: Arc<Node>,
-    fleet: ArcSwap<ModelFleet>,
+    pub(super) engines: ModelEngines,
     reservations: Mutex<Reservations>,
     started: Instant,
     last_call: Mutex<Option<Instant>>,
 }
 
+impl SchedulerLock for ModelScheduler {
+    fn with_scheduler<T>(&self, change: impl FnOnce(&mut Scheduler, Duration) -> T) -> T {
+        self.with_lock(|all, now| change(&mut all.scheduler, now))
+    }
+}
+
 impl ModelScheduler {
-    pub(super) fn new(node: Arc<Node>, key: ModelKey) -> Self {
-        let fleet = ArcSwap::from_pointee(ModelFleet::read(&node, &key));
-        let model = Self {
+    pub(super) fn new(node: Arc<Node>, key: ModelKey, hash_budget: HashBudget) -> Self {
+        Self {
+            engines: ModelEngines::new(Arc::clone(&node), key.clone()),
             key,
             node,
-            fleet,
-            reservations: Mutex::default(),
+            reservations: Mutex::new(Reservations::new(hash_budget)),
             started: Instant::now(),
             last_call: Mutex::default(),
-        };
-        model.adopt(&model.fleet.load());
-        model
+        }
     }
 
     /// Returns the model's engines.
     pub(crate) fn fleet(&self) -> Arc<ModelFleet> {
-        if !self.fleet.load().is_current(&self.node) {
-            let fleet = ModelFleet::read(&self.node, &self.key);
-            self.adopt(&fleet);
-            self.fleet.store(Arc::new(fleet));
-        }
-        self.fleet.load_full()
-    }
-
-    fn adopt(&self, fleet: &ModelFleet) {
-        let mut all = self.reservations.lock();
-        all.engines = fleet.engines.len();
-        all.scheduler
-            .set_cache_tokens(fleet.cache_tokens.unwrap_or(0));
-        if all.scheduler.engine_count() > all.engines + MAX_OTHER_ENGINES {
-            all.scheduler
-                .retain_engines(|engine| fleet.get(engine).is_some());
-        }
-        all.statistics.keep_engines_of(fleet);
+        self.engines.fleet(self)
     }
 
     /// Returns the state and the time. The time is read under the lock, so that it never goes back.
-    pub(super) fn lock(&self) -> (MutexGuard<'_, Reservations>, f64) {
-        (
-            self.reservations.lock(),
-            self.started.elapsed().as_secs_f64(),
-        )
+    pub(super) fn lock(&self) -> (MutexGuard<'_, Reservations>, Duration) {
+        (self.reservations.lock(), self.started.elapsed())
     }
 
-    fn with_lock<T>(&self, change: impl FnOnce(&mut Reservations, f64) -> T) -> T {
+    fn with_lock<T>(&self, change: impl FnOnce(&mut Reservations, Duration) -> T) -> T {
         let (mut all, now) = self.lock();
         change(&mut all, now)
     }
@@ -86,28 +69,67 @@ impl ModelScheduler {
             .is_some_and(|at| at.elapsed() < ACTIVE_TIME)
     }
 
-    pub(super) async fn submit(&self, submission: Submission) -> SchedulerReply {
+    fn record_call(&self) {
         *self.last_call.lock() = Some(Instant::now());
-        let Submission {
-            id, wait, lease, ..
-        } = submission;
-        match self.with_lock(|all, now| all.submit(now, submission)) {
-            Err(refusal) => return refusal,
-            Ok(Some(mut held)) if !wait.is_zero() => drop(timeout(wait, held.changed()).await),
-            Ok(_) => {}
+    }
+
+    /// Decides about a request, or puts it into the queue. A request that is known already is not matched again.
+    pub(super) fn submit(&self, submission: Submission) -> SchedulerReply {
+        self.record_call();
+        let submitter = Submitter {
+            id: submission.id,
+            client: submission.client,
+            lease: submission.lease,
+        };
+        let queue_timeout = submission.terms.queue_timeout;
+        if let Some(reply) = self.with_lock(|all, now| all.repeat(now, submitter, queue_timeout)) {
+            return reply;
         }
-        self.with_lock(|all, now| all.reply(id, now + lease.as_secs_f64()))
+        match self.engines.prepare(self, submission) {
+            Ok(prepared) => self.with_lock(|all, now| all.submit(now, submitter, prepared)),
+            Err(reply) => reply,
+        }
+    }
+
+    /// Returns the decision about a request as soon as there is one, or that it still waits after `wait`.
+    pub(super) async fn await_decision(&self, id: RequestId, wait: Duration) -> SchedulerReply {
+        self.reply_within(wait, |all, now| all.ask(now, id)).await
+    }
+
+    /// Returns the decisions of a wait list as soon as there is one, or none after [`POLL_INTERVAL`].
+    pub(super) async fn poll(&self, poll: DecisionPoll) -> SchedulerReply {
+        self.reply_within(POLL_INTERVAL, |all, now| all.poll(now, poll))
+            .await
+    }
+
+    async fn reply_within(
+        &self,
+        wait: Duration,
+        ask: impl Fn(&mut Reservations, Duration) -> InterimReply,
+    ) -> SchedulerReply {
+        self.record_call();
+        let InterimReply { reply, change } = self.with_lock(&ask);
+        let Some(mut change) = change else {
+            return reply;
+        };
+        // However the wait ends, the state tells what has happened.
+        let _ = timeout(wait, change.changed()).await;
+        self.with_lock(&ask).reply
     }
 
     pub(super) fn report(&self, reports: &[Report]) {
-        *self.last_call.lock() = Some(Instant::now());
+        self.record_call();
+        // A node that has just taken over a model may not have read its engines yet.
+        self.fleet();
+        let placements = Vec::from_iter(reports.iter().map(|report| {
+            let named = report.placement.as_ref()?;
+            self.engines.resolve(named)
+        }));
         let (mut all, now) = self.lock();
-        reports.iter().for_each(|report| all.report(now, report));
+        for (report, placement) in reports.iter().zip(placements) {
+            all.report(now, report, placement);
+        }
         all.dispatch(now);
-    }
-
-    pub(crate) fn record_metrics(&self, ranks: &[EngineId], waiting: u64, running: u64) {
-        self.with_lock(|all, now| all.scheduler.record_metrics(now, ranks, waiting, running));
     }
 
     pub(crate) fn count_unforwarded(&self) {
@@ -116,32 +138,22 @@ impl ModelScheduler {
 
     pub(super) async fn tick(&self) {
         if self.is_active() {
-            self.check_prefills().await;
+            self.engines.tick(self);
+            let fleet = self.fleet();
+            self.check_prefills(&fleet).await;
+            self.with_lock(|all, _| all.statistics.keep_engines_of(&fleet));
         }
         self.with_lock(Reservations::tick);
     }
 
-    async fn check_prefills(&self) {
-        let fleet = self.fleet();
+    async fn check_prefills(&self, fleet: &ModelFleet) {
         let index = self.node.index();
-        for _ in 0..self
-            .with_lock(|all, _| all.prefills.len())
-            .min(CHECKS_PER_TICK)
-        {
-            let Some(prompt) = self.with_lock(|all, _| all.next_prefill()) else {
-                return;
-            };
-            let tokens = fleet.get(prompt.engine).map_or(0, |engine| {
-                prompt.device_tokens(&index, &self.key, &engine.stream)
+        let prefills = self.with_lock(|all, _| all.next_prefills(CHECKS_PER_TICK));
+        for (prompt, engine) in prefills {
+            let tokens = fleet.get(engine).map_or(0, |worker| {
+                prompt.device_tokens(&index, &self.key, &worker.stream)
             });
-            self.with_lock(|all, now| {
-                if all
-                    .scheduler
-                    .record_cached(now, prompt.id, prompt.engine, tokens)
-                {
-                    all.prefills.push(prompt);
-                }
-            });
+            self.with_lock(|all, now| all.record_cached(now, prompt.id, engine, tokens));
             tokio::task::coop::consume_budget().await;
         }
     }
@@ -150,22 +162,7 @@ impl ModelScheduler {
     pub(super) fn status(&self) -> v1::ModelSchedule {
         let fleet = self.fleet();
         let (all, now) = self.lock();
-        v1::ModelSchedule {
-            tenant: self.key.tenant.clone(),
-            model: self.key.model.clone(),
-            node_id: 0,
-            held_requests: all.scheduler.held().len() as u64,
-            held_tokens: all
-                .scheduler
-                .held()
-                .map(|(_, tokens)| u64::from(tokens))
-                .sum(),
-            engines: fleet
-                .engines
-                .iter()
-                .map(|engine| all.statistics.describe_engine(&all.scheduler, engine))
-                .collect(),
-            decisions: all.statistics.describe_decisions(now, &fleet),
-        }
+        all.statistics
+            .status(now, &self.key, &all.scheduler, &fleet)
     }
 }

@@ -2,74 +2,84 @@
 //! for responses that are not streamed.
 
 use kvindex_core::{Filter, KvIndex, Prompt, Query, SequenceHash, StreamId, Tier};
-use kvindex_scheduler::{EngineId, RequestId};
-use std::collections::VecDeque;
+use kvindex_scheduler::RequestId;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::messages::{ModelKey, PromptBlocks};
 
-/// Limits on the followed prompts of a model. Their hashes take 64 MiB.
-const MAX_PROMPTS: usize = 16_384;
-const MAX_BLOCKS: usize = 8 << 20;
+/// Memory for the block hashes that a node keeps, for all models. That is 134 million tokens in blocks of 16.
+const MAX_HASH_BYTES: usize = 64 << 20;
 
-/// The prompts that are being computed, least recently checked first.
-#[derive(Debug, Default)]
-pub(super) struct FollowedPrefills {
-    prompts: VecDeque<FollowedPrompt>,
-    blocks: usize,
+/// The request for which hashes are kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum HashUse {
+    /// It may take only the first half of the budget, so that a long queue leaves memory for the running prefills.
+    Waiting,
+    Running,
 }
 
+/// A node's memory for block hashes. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct HashBudget {
+    used_bytes: Arc<AtomicUsize>,
+}
+
+/// A part of the [`HashBudget`], which is returned on drop.
+#[derive(Debug)]
+pub(crate) struct HashCharge {
+    budget: HashBudget,
+    bytes: usize,
+}
+
+impl HashBudget {
+    /// Takes the memory for `count` hashes. Returns `None` if there is not enough.
+    pub(crate) fn charge(&self, count: usize, usage: HashUse) -> Option<HashCharge> {
+        let limit = match usage {
+            HashUse::Waiting => MAX_HASH_BYTES / 2,
+            HashUse::Running => MAX_HASH_BYTES,
+        };
+        let bytes = count * size_of::<SequenceHash>();
+        let add = |used: usize| Some(used + bytes).filter(|total| *total <= limit);
+        self.used_bytes
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add)
+            .ok()?;
+        Some(HashCharge {
+            budget: self.clone(),
+            bytes,
+        })
+    }
+}
+
+impl Drop for HashCharge {
+    fn drop(&mut self) {
+        self.budget
+            .used_bytes
+            .fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+/// The prompt of a request that waits, or whose prefill has not ended.
 #[derive(Debug)]
 pub(super) struct FollowedPrompt {
     pub(super) id: RequestId,
-    pub(super) engine: EngineId,
-    hashes: Vec<SequenceHash>,
+    hashes: Box<[SequenceHash]>,
     block_size: u32,
     lora: Option<String>,
-}
-
-impl FollowedPrefills {
-    /// Beyond the limits, a prefill ends with its first token or its expiry.
-    pub(super) fn follow(
-        &mut self,
-        id: RequestId,
-        engine: EngineId,
-        PromptBlocks {
-            hashes,
-            block_size,
-            lora,
-        }: PromptBlocks,
-    ) {
-        if !hashes.is_empty()
-            && self.prompts.len() < MAX_PROMPTS
-            && self.blocks + hashes.len() <= MAX_BLOCKS
-        {
-            self.push(FollowedPrompt {
-                id,
-                engine,
-                hashes: hashes.into_iter().map(SequenceHash).collect(),
-                block_size,
-                lora,
-            });
-        }
-    }
-
-    pub(super) fn len(&self) -> usize {
-        self.prompts.len()
-    }
-
-    pub(super) fn push(&mut self, prompt: FollowedPrompt) {
-        self.blocks += prompt.hashes.len();
-        self.prompts.push_back(prompt);
-    }
-
-    pub(super) fn pop(&mut self) -> Option<FollowedPrompt> {
-        self.prompts
-            .pop_front()
-            .inspect(|prompt| self.blocks -= prompt.hashes.len())
-    }
+    _charge: HashCharge,
 }
 
 impl FollowedPrompt {
+    pub(super) fn new(id: RequestId, blocks: PromptBlocks, charge: HashCharge) -> Self {
+        Self {
+            id,
+            hashes: blocks.hashes.into_iter().map(SequenceHash).collect(),
+            block_size: blocks.block_size,
+            lora: blocks.lora,
+            _charge: charge,
+        }
+    }
+
     /// Returns the tokens of the prompt that a stream has on its device.
     pub(super) fn device_tokens(&self, index: &KvIndex, key: &ModelKey, stream: &StreamId) -> u32 {
         let candidates = [stream.worker.as_str()];

@@ -1,242 +1,536 @@
-//! Keeps a scheduler correct although callers repeat calls, skip reports, report out of order, or vanish. Times are
-//! seconds on the scheduler's clock.
+//! Keeps a scheduler correct although callers repeat calls, skip reports, report out of order, or vanish.
+//!
+//! A request is *open* from its submission or its first report until its end. Each open request has a time limit: its
+//! own, or that of its client's wait list. No call here visits all open requests.
 
 use hashbrown::{HashMap, HashSet};
-use kvindex_scheduler::{Assignment, Ending, Request, RequestId, Scheduler};
+use kvindex_proto::v1;
+use kvindex_scheduler::{
+    Decision, Ending, EngineId, NoEngine, Placement, Request, RequestId, Scheduler,
+};
 use std::collections::VecDeque;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 use tokio::sync::watch;
 
-use super::messages::{PromptBlocks, Report, RequestState, SchedulerReply, Submission};
-use super::progress::{FollowedPrefills, FollowedPrompt};
+use super::expiries::Expiries;
+use super::messages::{PromptBlocks, Report, RequestState, SchedulerReply};
+use super::offer::PreparedRequest;
+use super::progress::{FollowedPrompt, HashBudget, HashUse};
+use super::response::ResponseDraft;
 use super::statistics::ScheduleStatistics;
+use super::wait_lists::{ClientKey, DecisionPoll, PolledDecisions, WaitLists};
 
-/// A held request is dropped if its caller does not ask again within this time.
-const POLL_GRACE: f64 = 0.5;
+/// A caller that does not ask for its decision for this long has gone. Clients give up on a node a little earlier.
+pub(super) const MAX_CALLER_SILENCE: Duration = Duration::from_millis(2500);
 /// Bounds the time for which a tick holds the lock.
 const EXPIRIES_PER_TICK: usize = 512;
 /// Number of ended requests whose late calls are ignored.
 const REMEMBERED_ENDS: usize = 16_384;
-/// Limit of a model's requests, and of the engines that its callers name: a base, plus some for each of its engines.
-const BASE_LIMIT: usize = 4096;
-const LIMIT_PER_ENGINE: usize = 512;
-const MAX_LIMIT: usize = 131_072;
+/// Memory for the drafts of a model's waiting requests. A usual one takes less than 1 KiB.
+const MAX_DRAFT_BYTES: usize = 16 << 20;
+/// Callers learn the prefill speed for a prompt of this many tokens, in whose time the fixed costs matter little.
+const REFERENCE_TOKENS: u32 = 8192;
+
+/// What the caller of `Schedule` says about itself.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Submitter {
+    pub(super) id: RequestId,
+    /// `None` if the caller does not poll.
+    pub(super) client: Option<ClientKey>,
+    pub(super) lease: Duration,
+}
+
+/// The reply to a call that may wait.
+#[derive(Debug)]
+pub(super) struct InterimReply {
+    pub(super) reply: SchedulerReply,
+    /// Changes or closes when there is a better reply; `None` if this one is final.
+    pub(super) change: Option<watch::Receiver<()>>,
+}
 
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
     pub(super) scheduler: Scheduler,
-    pub(super) prefills: FollowedPrefills,
     pub(super) statistics: ScheduleStatistics,
-    /// Number of the model's engines.
-    pub(super) engines: usize,
+    hash_budget: HashBudget,
     open: HashMap<RequestId, OpenRequest>,
+    expiries: Expiries<Expiring>,
+    lists: WaitLists,
+    /// The prompts that are being computed, least recently checked first. Their requests own them.
+    prefills: VecDeque<Weak<FollowedPrompt>>,
+    draft_bytes: usize,
     ended: HashSet<RequestId>,
     ended_in_order: VecDeque<RequestId>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum Expiring {
+    Request(RequestId),
+    WaitList(ClientKey),
 }
 
 #[derive(Debug)]
 struct OpenRequest {
     stage: RequestStage,
-    expires_at: f64,
-    sample_id: u64,
+    lease: Duration,
+    /// `None` if the prefill is not followed in the index, or no longer.
+    prompt: Option<Arc<FollowedPrompt>>,
     has_first_token: bool,
 }
 
 #[derive(Debug)]
 enum RequestStage {
-    /// Dropping the sender wakes the waiting calls.
-    Held {
-        tokens: u32,
-        blocks: PromptBlocks,
-        waiting: watch::Sender<()>,
-    },
-    Assigned(Box<Assignment>),
+    Waiting(Box<WaitingStage>),
+    /// Engines are reserved, but no call has returned them yet.
+    Assigned(Box<v1::ScheduleResponse>),
+    /// A call has returned the engines. The response is kept in case that was lost.
+    Told(Box<v1::ScheduleResponse>),
+    /// The request was shed, or all its engines have gone (`None`). It stays until its caller knows that.
+    Refused(Option<Box<v1::ScheduleResponse>>),
     /// The caller has reported where the request is.
     Sent,
     Prefilled,
 }
 
+#[derive(Debug)]
+struct WaitingStage {
+    draft: ResponseDraft,
+    /// Its part of [`MAX_DRAFT_BYTES`].
+    bytes: usize,
+    /// Dropping it wakes the calls that wait for this request.
+    end: watch::Sender<()>,
+}
+
+/// Submissions and decisions.
 impl Reservations {
-    /// Adds a request, or gives a held one new matches. While it is held, returns a channel that closes when that ends.
+    pub(super) fn new(hash_budget: HashBudget) -> Self {
+        Self {
+            hash_budget,
+            ..Self::default()
+        }
+    }
+
+    /// Answers a submission whose request is known. Returns `None` if the request must be submitted.
+    ///
+    /// A repetition whose `queue_timeout` is zero replaces a waiting request, so that a caller can end the wait.
+    pub(super) fn repeat(
+        &mut self,
+        now: Duration,
+        submitter: Submitter,
+        queue_timeout: Duration,
+    ) -> Option<SchedulerReply> {
+        if self.ended.contains(&submitter.id) {
+            return Some(SchedulerReply::Settled);
+        }
+        self.dispatch(now);
+        let open = self.open.get(&submitter.id)?;
+        if queue_timeout.is_zero() && matches!(open.stage, RequestStage::Waiting(_)) {
+            return None;
+        }
+        Some(self.reply_to(now, submitter))
+    }
+
+    /// Decides about a request, or puts it into the queue.
     pub(super) fn submit(
         &mut self,
-        now: f64,
-        submission: Submission,
-    ) -> Result<Option<watch::Receiver<()>>, SchedulerReply> {
-        let Submission {
-            id,
-            request,
-            candidates,
+        now: Duration,
+        submitter: Submitter,
+        prepared: PreparedRequest,
+    ) -> SchedulerReply {
+        let PreparedRequest {
+            mut request,
+            offer,
             blocks,
-            wait,
-            sample_id,
-            ..
-        } = submission;
+            draft,
+        } = prepared;
+        if let Some(reply) = self.repeat(now, submitter, request.queue_timeout) {
+            return reply;
+        }
+        let id = submitter.id;
         if self.open.contains_key(&id) {
-            self.scheduler.refresh(id, candidates);
-        } else if !self.ended.contains(&id) {
-            self.check_limit().map_err(SchedulerReply::Full)?;
-            let stage = RequestStage::Held {
-                tokens: request.tokens,
-                blocks,
-                waiting: watch::Sender::default(),
-            };
-            self.scheduler
-                .submit(now, id, request, candidates)
-                .map_err(|_| SchedulerReply::NoEngine)?;
-            self.open.insert(
-                id,
-                OpenRequest {
-                    stage,
-                    expires_at: now + POLL_GRACE,
-                    sample_id,
-                    has_first_token: false,
-                },
-            );
-            self.dispatch(now);
+            self.close(now, id, Ending::Cancelled);
         }
-        let Some(OpenRequest {
-            stage: RequestStage::Held { waiting, .. },
-            expires_at,
-            ..
-        }) = self.open.get_mut(&id)
-        else {
-            return Ok(None);
+        let bytes = size_of::<WaitingStage>() + draft.heap_bytes();
+        if self.draft_bytes + bytes > MAX_DRAFT_BYTES && !request.queue_timeout.is_zero() {
+            request.queue_timeout = Duration::ZERO;
+            self.statistics.overflows += 1;
+        }
+        let Ok(decision) = self.scheduler.submit(now, id, request, offer) else {
+            return SchedulerReply::NoEngine;
         };
-        *expires_at = expires_at.max(now + wait.as_secs_f64() + POLL_GRACE);
-        Ok(Some(waiting.subscribe()))
+        let prompt = match decision {
+            None => self.keep_prompt(id, blocks, HashUse::Waiting),
+            Some(Decision::Assigned(_)) => self.keep_prompt(id, blocks, HashUse::Running),
+            Some(Decision::Refused { .. }) => None,
+        };
+        self.draft_bytes += bytes;
+        let waiting = WaitingStage {
+            draft,
+            bytes,
+            end: watch::Sender::default(),
+        };
+        let open = OpenRequest {
+            stage: RequestStage::Waiting(Box::new(waiting)),
+            lease: submitter.lease,
+            prompt,
+            has_first_token: false,
+        };
+        self.open.insert(id, open);
+        if let Some(decision) = decision {
+            self.record_decision(now, id, Ok(decision));
+        }
+        self.dispatch(now);
+        self.reply_to(now, submitter)
     }
 
-    fn check_limit(&self) -> Result<(), usize> {
-        let limit = MAX_LIMIT.min(BASE_LIMIT + LIMIT_PER_ENGINE * self.engines);
-        if self.open.len().max(self.scheduler.engine_count()) < limit {
-            Ok(())
-        } else {
-            Err(limit)
+    /// Returns the state of a request to its submitter, who is thereby known to be alive.
+    pub(super) fn ask(&mut self, now: Duration, id: RequestId) -> InterimReply {
+        let change = match self.open.get(&id).map(|open| &open.stage) {
+            Some(RequestStage::Waiting(waiting)) => Some(waiting.end.subscribe()),
+            _ => None,
+        };
+        InterimReply {
+            reply: self.reply(now, id),
+            change,
         }
     }
 
-    /// Returns the reply to a submission. The lease begins when the caller learns its engine.
-    pub(super) fn reply(&mut self, id: RequestId, lease_end: f64) -> SchedulerReply {
-        match self.open.get_mut(&id) {
-            Some(OpenRequest {
-                stage: RequestStage::Held { .. },
-                ..
-            }) => SchedulerReply::Held,
-            Some(OpenRequest {
-                stage: RequestStage::Assigned(assignment),
-                expires_at,
-                sample_id,
-                ..
-            }) => {
-                *expires_at = lease_end;
-                SchedulerReply::Assigned(Assignment::clone(assignment), *sample_id)
+    /// Returns the decisions of a wait list, whose client is thereby known to be alive.
+    pub(super) fn poll(&mut self, now: Duration, poll: DecisionPoll) -> InterimReply {
+        let Some(changes) = self.lists.poll(poll) else {
+            return InterimReply {
+                reply: SchedulerReply::Lost,
+                change: None,
+            };
+        };
+        self.expiries
+            .renew(now, Expiring::WaitList(poll.client), MAX_CALLER_SILENCE);
+        for id in changes.acknowledged {
+            self.close_if_refused(now, id);
+        }
+        let mut decisions = Vec::with_capacity(changes.decided.len());
+        for (number, id) in changes.decided {
+            decisions.push(v1::WaitDecision {
+                number,
+                request_id: id.0,
+                response: self.tell(now, id).map(|response| *response),
+            });
+        }
+        InterimReply {
+            change: decisions.is_empty().then_some(changes.next_decision),
+            reply: SchedulerReply::Decisions(PolledDecisions {
+                decisions,
+                has_repeats: changes.has_repeats,
+            }),
+        }
+    }
+
+    /// Takes the decisions about the requests that need not wait any longer.
+    pub(super) fn dispatch(&mut self, now: Duration) {
+        for (id, decision) in self.scheduler.dispatch(now) {
+            self.record_decision(now, id, decision);
+        }
+    }
+
+    fn record_decision(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        decision: Result<Decision, NoEngine>,
+    ) {
+        let prefill_tokens_per_s = self.prefill_tokens_per_s();
+        let Some(open) = self.open.get_mut(&id) else {
+            return;
+        };
+        let RequestStage::Waiting(waiting) = &open.stage else {
+            return;
+        };
+        self.draft_bytes -= waiting.bytes;
+        let tokens = waiting.draft.tokens();
+        open.stage = match decision {
+            Ok(decision) => {
+                let response = Box::new(v1::ScheduleResponse {
+                    prefill_tokens_per_s,
+                    ..waiting.draft.decided(&decision)
+                });
+                if let Decision::Assigned(assignment) = decision {
+                    self.statistics.record_decision(now, tokens, assignment);
+                    self.prefills
+                        .extend(open.prompt.as_ref().map(Arc::downgrade));
+                    RequestStage::Assigned(response)
+                } else {
+                    self.statistics.shed += 1;
+                    RequestStage::Refused(Some(response))
+                }
             }
-            _ => SchedulerReply::Settled,
+            Err(NoEngine) => RequestStage::Refused(None),
+        };
+        if self.lists.client_of(id).is_some() {
+            self.lists.record_decision(id);
+            self.expiries
+                .renew(now, Expiring::Request(id), MAX_CALLER_SILENCE);
         }
     }
 
-    /// Assigns the requests that need not wait any longer.
-    pub(super) fn dispatch(&mut self, now: f64) {
-        for (id, assignment) in self.scheduler.dispatch(now) {
-            let assigned = RequestStage::Assigned(Box::new(assignment.clone()));
-            let before = self
-                .open
-                .get_mut(&id)
-                .map(|open| std::mem::replace(&mut open.stage, assigned));
-            if let Some(RequestStage::Held { tokens, blocks, .. }) = before {
-                self.prefills.follow(id, assignment.prefill.engine, blocks);
-                self.statistics.record_decision(now, tokens, assignment);
+    /// Like [`reply`](Self::reply), and puts a waiting request into the list of its submitter.
+    fn reply_to(&mut self, now: Duration, submitter: Submitter) -> SchedulerReply {
+        let id = submitter.id;
+        let mut reply = self.reply(now, id);
+        if let SchedulerReply::Waiting(response) = &mut reply
+            && let Some(client) = submitter.client
+            && let Some(list_id) = self.lists.join(id, client)
+        {
+            response.wait_list_id = list_id;
+            self.expiries.remove(Expiring::Request(id));
+            self.expiries
+                .renew(now, Expiring::WaitList(client), MAX_CALLER_SILENCE);
+        }
+        reply
+    }
+
+    fn reply(&mut self, now: Duration, id: RequestId) -> SchedulerReply {
+        let is_listed = self.lists.client_of(id).is_some();
+        match self.open.get(&id).map(|open| &open.stage) {
+            None if self.ended.contains(&id) => SchedulerReply::Settled,
+            None => SchedulerReply::Lost,
+            Some(RequestStage::Sent | RequestStage::Prefilled) => SchedulerReply::Settled,
+            Some(RequestStage::Waiting(waiting)) => {
+                let response = v1::ScheduleResponse {
+                    prefill_tokens_per_s: self.prefill_tokens_per_s(),
+                    ..waiting.draft.waiting()
+                };
+                if !is_listed {
+                    self.expiries
+                        .renew(now, Expiring::Request(id), MAX_CALLER_SILENCE);
+                }
+                SchedulerReply::Waiting(Box::new(response))
+            }
+            Some(RequestStage::Assigned(_) | RequestStage::Told(_) | RequestStage::Refused(_)) => {
+                let response = self.tell(now, id);
+                if !is_listed {
+                    self.close_if_refused(now, id);
+                }
+                response.map_or(SchedulerReply::NoEngine, SchedulerReply::Decided)
             }
         }
     }
 
-    /// Takes the prefill that was checked least recently. Its caller may have moved it to another engine.
-    pub(super) fn next_prefill(&mut self) -> Option<FollowedPrompt> {
-        let mut prompt = self.prefills.pop()?;
-        if let Some(placement) = self.scheduler.placement(prompt.id) {
-            prompt.engine = placement.prefill;
-        }
-        Some(prompt)
+    /// Returns the response for a decided request; `None` if its engines have gone. The lease begins now.
+    fn tell(&mut self, now: Duration, id: RequestId) -> Option<Box<v1::ScheduleResponse>> {
+        let open = self.open.get_mut(&id)?;
+        let response = match &open.stage {
+            RequestStage::Assigned(response) | RequestStage::Told(response) => response.clone(),
+            RequestStage::Refused(response) => return response.clone(),
+            RequestStage::Waiting(_) | RequestStage::Sent | RequestStage::Prefilled => return None,
+        };
+        open.stage = RequestStage::Told(response.clone());
+        let lifetime = match self.lists.client_of(id) {
+            // The response of the poll may be lost, and the next poll must still find the decision.
+            Some(_) => open.lease.max(MAX_CALLER_SILENCE),
+            None => open.lease,
+        };
+        self.expiries.renew(now, Expiring::Request(id), lifetime);
+        Some(response)
     }
 
-    pub(super) fn report(&mut self, now: f64, report: &Report) {
+    fn prefill_tokens_per_s(&self) -> u32 {
+        let time = self.scheduler.prefill_time(REFERENCE_TOKENS);
+        (f64::from(REFERENCE_TOKENS) / time.as_secs_f64()) as u32
+    }
+}
+
+/// Prefills.
+impl Reservations {
+    /// Beyond the budget, a prefill ends with its first token or its expiry.
+    fn keep_prompt(
+        &mut self,
+        id: RequestId,
+        blocks: PromptBlocks,
+        usage: HashUse,
+    ) -> Option<Arc<FollowedPrompt>> {
+        if blocks.hashes.is_empty() {
+            return None;
+        }
+        let Some(charge) = self.hash_budget.charge(blocks.hashes.len(), usage) else {
+            self.statistics.unfollowed += 1;
+            return None;
+        };
+        Some(Arc::new(FollowedPrompt::new(id, blocks, charge)))
+    }
+
+    /// Returns up to `count` prompts that were checked least recently, and the engines that compute them. A caller may
+    /// have moved its request to another engine.
+    pub(super) fn next_prefills(&mut self, count: usize) -> Vec<(Arc<FollowedPrompt>, EngineId)> {
+        let mut next = Vec::new();
+        while next.len() < count
+            && let Some(prompt) = self.prefills.pop_front()
+        {
+            if let Some(prompt) = prompt.upgrade()
+                && let Some(placement) = self.scheduler.placement(prompt.id)
+            {
+                next.push((prompt, placement.prefill));
+            }
+        }
+        self.prefills
+            .extend(next.iter().map(|(prompt, _)| Arc::downgrade(prompt)));
+        next
+    }
+
+    /// Records how many tokens of a prompt the index shows on its engine's device.
+    pub(super) fn record_cached(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        engine: EngineId,
+        tokens: u32,
+    ) {
+        let is_of_use = self.scheduler.record_cached(now, id, engine, tokens);
+        if !is_of_use && let Some(open) = self.open.get_mut(&id) {
+            open.prompt = None;
+        }
+    }
+}
+
+/// Reports and ends.
+impl Reservations {
+    /// Records a report. `placement` is `None` if the report names no engine that is known.
+    pub(super) fn report(&mut self, now: Duration, report: &Report, placement: Option<Placement>) {
         let id = report.id;
-        if self.ended.contains(&id) || !self.open.contains_key(&id) && self.check_limit().is_err() {
+        if self.ended.contains(&id) {
             return;
         }
-        self.record_placement(now, report);
+        // A request goes on although its engine has left the fleet.
+        if report.placement.is_some()
+            && let Some(placement) = placement.or_else(|| self.scheduler.placement(id))
+        {
+            self.record_placement(now, report, placement);
+        }
+        if report.output_tokens > 0 {
+            self.scheduler.record_output(now, id, report.output_tokens);
+        }
         if let RequestState::Ended(ending) = report.state {
-            report
-                .per_token
-                .into_iter()
-                .for_each(|time| self.statistics.per_token.observe(time.as_secs_f64()));
-            self.scheduler.finish(now, id, ending);
-            self.open.remove(&id);
+            if let Some(time) = report.per_token {
+                self.statistics.record_token_time(time);
+            }
+            self.close(now, id, ending);
             self.remember_end(id);
         }
     }
 
-    fn record_placement(&mut self, now: f64, report: &Report) {
-        let (id, Some(placement)) = (report.id, report.placement) else {
-            return;
-        };
-        let is_known = self.open.contains_key(&id);
-        if self.check_limit().is_ok() {
-            let request = Request {
-                tokens: report.tokens,
-                conversation: report.conversation,
-                ..Request::default()
-            };
-            self.scheduler.announce(now, id, request, placement);
+    fn record_placement(&mut self, now: Duration, report: &Report, placement: Placement) {
+        let id = report.id;
+        let stage = self.open.get(&id).map(|open| &open.stage);
+        let is_known = stage.is_some();
+        if matches!(stage, Some(RequestStage::Waiting(_))) {
+            // Another node has decided in place of this one.
+            self.close(now, id, Ending::Cancelled);
         }
-        // The previous node has counted the first token of a request that is announced again.
-        let has_first_token = !is_known && report.first_token.is_some();
-        let new = OpenRequest {
-            stage: RequestStage::Sent,
-            expires_at: now,
-            sample_id: 0,
-            has_first_token,
+        self.lists.leave(id);
+        let request = Request {
+            tokens: report.tokens,
+            sequences: report.sequences,
+            conversation: report.conversation,
+            ..Request::default()
         };
-        let open = self.open.entry(id).or_insert(new);
-        open.expires_at = now + report.lease.as_secs_f64();
-        if let Some(time) = report
-            .first_token
-            .filter(|_| !std::mem::replace(&mut open.has_first_token, true))
+        self.scheduler.announce(now, id, request, placement);
+        self.expiries
+            .renew(now, Expiring::Request(id), report.lease);
+        let open = self.open.entry(id).or_insert(OpenRequest {
+            stage: RequestStage::Sent,
+            lease: report.lease,
+            prompt: None,
+            // The previous node has counted the first token of a request that is announced again.
+            has_first_token: !is_known && report.first_token.is_some(),
+        });
+        if let Some(time) = report.first_token
+            && !open.has_first_token
         {
+            open.has_first_token = true;
             self.statistics.record_first_token(placement.prefill, time);
         }
-        open.stage = match open.stage {
-            RequestStage::Prefilled => return,
-            _ if report.state == RequestState::Prefilled || report.first_token.is_some() => {
-                self.scheduler.end_prefill(now, id);
-                RequestStage::Prefilled
-            }
-            _ => RequestStage::Sent,
+        if matches!(open.stage, RequestStage::Prefilled) {
+            return;
+        }
+        if report.state == RequestState::Prefilled || report.first_token.is_some() {
+            self.scheduler.end_prefill(now, id);
+            open.stage = RequestStage::Prefilled;
+            open.prompt = None;
+        } else {
+            open.stage = RequestStage::Sent;
+        }
+    }
+
+    /// Removes every trace of an open request.
+    fn close(&mut self, now: Duration, id: RequestId, ending: Ending) {
+        let Some(open) = self.open.remove(&id) else {
+            return;
         };
+        if let RequestStage::Waiting(waiting) = open.stage {
+            self.draft_bytes -= waiting.bytes;
+        }
+        self.scheduler.finish(now, id, ending);
+        self.lists.leave(id);
+        self.expiries.remove(Expiring::Request(id));
+    }
+
+    fn close_if_refused(&mut self, now: Duration, id: RequestId) {
+        let stage = self.open.get(&id).map(|open| &open.stage);
+        if matches!(stage, Some(RequestStage::Refused(_))) {
+            self.close(now, id, Ending::Cancelled);
+        }
+    }
+
+    /// Returns true if a request's caller knows its engine, and so may have sent it.
+    fn may_be_sent(&self, id: RequestId) -> bool {
+        matches!(
+            self.open.get(&id).map(|open| &open.stage),
+            Some(RequestStage::Told(_) | RequestStage::Sent | RequestStage::Prefilled)
+        )
     }
 
     fn remember_end(&mut self, id: RequestId) {
         self.ended.insert(id);
         self.ended_in_order.push_back(id);
-        if self.ended_in_order.len() > REMEMBERED_ENDS {
-            self.ended_in_order
-                .pop_front()
-                .map(|oldest| self.ended.remove(&oldest));
+        if self.ended_in_order.len() > REMEMBERED_ENDS
+            && let Some(oldest) = self.ended_in_order.pop_front()
+        {
+            self.ended.remove(&oldest);
         }
     }
 
-    /// Ends the requests whose callers are silent. A later report adds them again. O(requests + engines).
-    pub(super) fn tick(&mut self, now: f64) {
-        for (id, open) in self
-            .open
-            .extract_if(|_, open| open.expires_at <= now)
-            .take(EXPIRIES_PER_TICK)
-        {
-            // A caller that never reports has probably sent its request, so its conversation is remembered.
-            self.scheduler.finish(now, id, Ending::Served);
-            self.statistics.expired += u64::from(!matches!(open.stage, RequestStage::Held { .. }));
+    /// Ends the requests whose callers are silent. A later submission or report adds them again. O(engines).
+    pub(super) fn tick(&mut self, now: Duration) {
+        for _ in 0..EXPIRIES_PER_TICK {
+            match self.expiries.pop_expired(now) {
+                Some(Expiring::Request(id)) => self.expire_request(now, id),
+                Some(Expiring::WaitList(client)) => self.close_list(now, client),
+                None => break,
+            }
         }
         self.scheduler.tick(now);
         self.dispatch(now);
+    }
+
+    fn expire_request(&mut self, now: Duration, id: RequestId) {
+        // Its client has not acknowledged the decision, and must not go on polling for it.
+        if let Some(client) = self.lists.client_of(id) {
+            self.close_list(now, client);
+        }
+        if self.may_be_sent(id) {
+            self.statistics.expired += 1;
+            self.close(now, id, Ending::Expired);
+        } else {
+            self.close(now, id, Ending::Cancelled);
+        }
+    }
+
+    fn close_list(&mut self, now: Duration, client: ClientKey) {
+        self.expiries.remove(Expiring::WaitList(client));
+        for id in self.lists.close(client) {
+            if !self.may_be_sent(id) {
+                self.close(now, id, Ending::Cancelled);
+            }
+        }
     }
 }

@@ -1,74 +1,204 @@
-//! Callers that repeat calls, report late, or vanish.
+//! Callers that repeat calls, report late, lose responses or vanish, and a node that pauses.
+#![allow(clippy::unwrap_used)]
 
-use kvindex_scheduler::{Cached, Candidate, Ending, EngineId, Placement, Request, RequestId};
+use kvindex_proto::v1;
+use kvindex_scheduler::{
+    Cached, Candidate, Ending, EngineId, Offer, Placement, Request, RequestId,
+};
+use std::sync::Arc;
 use std::time::Duration;
 
-use super::messages::{PromptBlocks, Report, RequestState, SchedulerReply, Submission};
-use super::reservations::Reservations;
+use super::TICK;
+use super::messages::{
+    EngineName, NamedPlacement, PromptBlocks, Report, RequestState, SchedulerReply,
+};
+use super::offer::PreparedRequest;
+use super::progress::{HashBudget, HashUse};
+use super::reservations::{MAX_CALLER_SILENCE, Reservations, Submitter};
+use super::response::ResponseDraft;
+use super::wait_lists::{ClientKey, DecisionPoll};
 
-const ENGINE: EngineId = EngineId(7);
 const LEASE: Duration = Duration::from_secs(3);
+/// A prefill of this length does not expire during a test.
+const TOKENS: u32 = 4_000_000;
 
-fn submit(all: &mut Reservations, now: f64, id: u64) -> SchedulerReply {
-    let id = RequestId(id);
-    let request = Request {
-        max_hold: 30.0,
-        ..Request::matched(50_000)
-    };
-    let candidates = vec![Candidate::new(ENGINE)];
-    let blocks = PromptBlocks::default();
-    let submission = Submission {
-        id,
-        request,
-        candidates,
-        blocks,
-        wait: Duration::ZERO,
-        lease: LEASE,
-        sample_id: 0,
-    };
-    all.submit(now, submission)
-        .err()
-        .unwrap_or_else(|| all.reply(id, now + LEASE.as_secs_f64()))
+/// A scheduler with one engine, and its clock.
+struct Rig {
+    all: Reservations,
+    engine: EngineId,
+    now: Duration,
 }
 
-fn report(all: &mut Reservations, now: f64, id: u64, state: RequestState) {
-    let placement = Some(Placement {
-        prefill: ENGINE,
-        decode: None,
-        cached: Cached::default(),
-    });
-    let report = Report {
-        id: RequestId(id),
-        state,
-        placement,
-        tokens: 50_000,
-        conversation: None,
-        lease: LEASE,
-        first_token: None,
-        per_token: None,
-    };
-    all.report(now, &report);
-    all.dispatch(now);
+fn client(number: u64) -> ClientKey {
+    ClientKey::new(None, number)
 }
 
-/// Returns the requests in flight, the held ones, and the backlog.
-fn load(all: &Reservations) -> (usize, usize, u64) {
-    let load = all.scheduler.load(ENGINE);
-    (load.requests, load.held_requests, load.backlog_tokens)
+fn is_waiting(reply: &SchedulerReply) -> bool {
+    matches!(reply, SchedulerReply::Waiting(_))
+}
+
+fn is_decided(reply: &SchedulerReply) -> bool {
+    matches!(reply, SchedulerReply::Decided(_))
+}
+
+impl Rig {
+    fn new() -> Self {
+        Self::sharing(HashBudget::default())
+    }
+
+    fn sharing(budget: HashBudget) -> Self {
+        let mut all = Reservations::new(budget);
+        let engine = all.scheduler.add_engine(Duration::ZERO);
+        Self {
+            all,
+            engine,
+            now: Duration::ZERO,
+        }
+    }
+
+    fn prepared(&self) -> PreparedRequest {
+        PreparedRequest {
+            request: Request {
+                queue_timeout: Duration::from_secs(300),
+                ..Request::matched(TOKENS)
+            },
+            offer: Offer {
+                candidates: Arc::new([Candidate::new(self.engine)].into_iter().collect()),
+                ..Offer::default()
+            },
+            blocks: PromptBlocks::default(),
+            draft: ResponseDraft {
+                response: v1::ScheduleResponse::default(),
+                matches: None,
+                fleet: Arc::default(),
+                others: Arc::default(),
+            },
+        }
+    }
+
+    fn submit_as(
+        &mut self,
+        id: u64,
+        client: Option<ClientKey>,
+        prepared: PreparedRequest,
+    ) -> SchedulerReply {
+        let submitter = Submitter {
+            id: RequestId(id),
+            client,
+            lease: LEASE,
+        };
+        self.all.submit(self.now, submitter, prepared)
+    }
+
+    fn submit(&mut self, id: u64) -> SchedulerReply {
+        self.submit_as(id, None, self.prepared())
+    }
+
+    /// Submits a request that must wait, and returns the first poll of its list.
+    fn enlist(&mut self, id: u64, client: ClientKey) -> DecisionPoll {
+        let reply = self.submit_as(id, Some(client), self.prepared());
+        let SchedulerReply::Waiting(response) = reply else {
+            panic!("{reply:?}");
+        };
+        DecisionPoll {
+            client,
+            list_id: response.wait_list_id,
+            acknowledged: 0,
+        }
+    }
+
+    /// Returns `None` if the list is lost.
+    fn poll(&mut self, poll: DecisionPoll) -> Option<Vec<v1::WaitDecision>> {
+        match self.all.poll(self.now, poll).reply {
+            SchedulerReply::Decisions(polled) => Some(polled.decisions),
+            SchedulerReply::Lost => None,
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn report(&mut self, id: u64, state: RequestState) {
+        self.report_at(id, state, self.engine);
+    }
+
+    fn report_at(&mut self, id: u64, state: RequestState, engine: EngineId) {
+        let named = NamedPlacement {
+            prefill: EngineName {
+                name: "engine".into(),
+                dp_rank: 0,
+            },
+            decode: None,
+            cached_tokens: 0,
+        };
+        let report = Report {
+            id: RequestId(id),
+            state,
+            placement: Some(named),
+            tokens: TOKENS,
+            sequences: 1,
+            output_tokens: 0,
+            conversation: None,
+            lease: LEASE,
+            first_token: None,
+            per_token: None,
+        };
+        let placement = Placement {
+            prefill: engine,
+            decode: None,
+            cached: Cached::default(),
+        };
+        self.all.report(self.now, &report, Some(placement));
+        self.all.dispatch(self.now);
+    }
+
+    /// Lets time pass on a node that runs.
+    fn run_for(&mut self, time: Duration) {
+        let end = self.now + time;
+        while self.now < end {
+            self.now += TICK;
+            self.all.tick(self.now);
+        }
+    }
+
+    /// Returns the numbers of requests in flight and of waiting ones.
+    fn counts(&self) -> (usize, usize) {
+        let scheduler = &self.all.scheduler;
+        (
+            scheduler.load(self.engine).requests,
+            scheduler.queue_load().requests,
+        )
+    }
+
+    fn backlog_tokens(&self) -> u64 {
+        self.all.scheduler.load(self.engine).backlog_tokens
+    }
 }
 
 #[test]
 fn repeated_calls_reserve_once() {
-    let all = &mut Reservations::default();
-    assert_eq!(submit(all, 0.0, 1), submit(all, 0.1, 1));
+    let mut rig = Rig::new();
+    assert_eq!(rig.submit(1), rig.submit(1));
+    assert!(is_waiting(&rig.submit(2)) && is_waiting(&rig.submit(2)));
     assert_eq!(
-        [0.1, 0.2].map(|now| submit(all, now, 2)),
-        [SchedulerReply::Held, SchedulerReply::Held]
+        (rig.counts(), rig.backlog_tokens()),
+        ((1, 1), TOKENS.into())
     );
-    assert_eq!(load(all), (1, 1, 50_000));
-    report(all, 0.3, 1, RequestState::Prefilled);
-    assert!(matches!(submit(all, 0.4, 2), SchedulerReply::Assigned(..)));
-    assert_eq!(load(all), (2, 0, 50_000));
+    rig.report(1, RequestState::Prefilled);
+    assert!(is_decided(&rig.submit(2)));
+    assert_eq!(
+        (rig.counts(), rig.backlog_tokens()),
+        ((2, 0), TOKENS.into())
+    );
+}
+
+#[test]
+fn repetition_without_a_queue_timeout_ends_the_wait() {
+    let mut rig = Rig::new();
+    rig.submit(1);
+    rig.enlist(2, client(1));
+    let mut impatient = rig.prepared();
+    impatient.request.queue_timeout = Duration::ZERO;
+    assert!(is_decided(&rig.submit_as(2, Some(client(1)), impatient)));
+    assert_eq!(rig.counts(), (2, 0));
 }
 
 #[test]
@@ -79,18 +209,19 @@ fn calls_in_any_order_leave_the_furthest_state() {
         Some(RequestState::Prefilled),
         Some(RequestState::Ended(Ending::Served)),
     ];
+    let tokens = u64::from(TOKENS);
     for order in 0..4_usize.pow(4) {
-        let all = &mut Reservations::default();
+        let mut rig = Rig::new();
         let mut furthest = 0;
         for call in (0..4).map(|position| order >> (2 * position) & 3) {
             match calls[call] {
-                None => drop(submit(all, 0.0, 1)),
-                Some(state) => report(all, 0.0, 1, state),
+                None => drop(rig.submit(1)),
+                Some(state) => rig.report(1, state),
             }
             furthest = furthest.max(call);
             assert_eq!(
-                load(all),
-                [(1, 0, 50_000), (1, 0, 50_000), (1, 0, 0), (0, 0, 0)][furthest],
+                (rig.counts(), rig.backlog_tokens()),
+                [((1, 0), tokens), ((1, 0), tokens), ((1, 0), 0), ((0, 0), 0)][furthest],
                 "{order:b}"
             );
         }
@@ -99,50 +230,133 @@ fn calls_in_any_order_leave_the_furthest_state() {
 
 #[test]
 fn silent_callers_lose_their_place_and_their_reservation() {
-    let all = &mut Reservations::default();
-    submit(all, 0.0, 1);
-    submit(all, 0.0, 2);
-    report(all, 0.3, 1, RequestState::Sent);
-    for (now, expected) in [
-        (0.4, (1, 1, 50_000)),
-        (0.6, (1, 0, 50_000)),
-        (3.2, (1, 0, 50_000)),
-        (3.4, (0, 0, 0)),
-    ] {
-        all.tick(now);
-        assert_eq!(load(all), expected, "at {now}");
-    }
-    report(all, 4.0, 1, RequestState::Prefilled);
-    assert_eq!((load(all), all.statistics.expired), ((1, 0, 0), 1));
-}
-
-#[test]
-fn requests_are_limited() {
-    let all = &mut Reservations::default();
-    (0..5000).for_each(|id| report(all, 0.0, id, RequestState::Prefilled));
+    let mut rig = Rig::new();
+    rig.submit(1);
+    rig.submit(2);
+    let poll = rig.enlist(3, client(1));
+    rig.run_for(MAX_CALLER_SILENCE - TICK);
+    assert_eq!(rig.counts(), (1, 2));
+    rig.run_for(TICK);
+    assert_eq!(rig.counts(), (1, 0));
     assert_eq!(
-        (submit(all, 0.0, 9999), load(all).0),
-        (SchedulerReply::Full(4096), 4096)
+        rig.all.ask(rig.now, RequestId(2)).reply,
+        SchedulerReply::Lost
     );
-    report(all, 0.0, 0, RequestState::Ended(Ending::Served));
-    assert!(matches!(
-        submit(all, 0.0, 9999),
-        SchedulerReply::Assigned(..)
-    ));
+    assert_eq!(rig.poll(poll), None);
+    rig.run_for(LEASE - MAX_CALLER_SILENCE);
+    assert_eq!(rig.counts(), (0, 0));
+
+    rig.report(1, RequestState::Sent);
+    assert!(is_waiting(&rig.submit(2)));
+    assert_ne!(rig.enlist(3, client(1)).list_id, poll.list_id);
+    assert_eq!((rig.counts(), rig.all.statistics.expired), ((1, 2), 1));
 }
 
 #[test]
-fn prefill_is_followed_where_its_caller_has_sent_it() {
-    let all = &mut Reservations::default();
-    all.prefills.follow(
-        RequestId(1),
-        EngineId(0),
-        PromptBlocks {
-            hashes: vec![1],
-            block_size: 16,
-            lora: None,
-        },
-    );
-    report(all, 0.0, 1, RequestState::Sent);
-    assert_eq!(all.next_prefill().map(|prompt| prompt.engine), Some(ENGINE));
+fn pause_of_the_node_ends_nothing() {
+    let mut rig = Rig::new();
+    rig.submit(1);
+    rig.submit(2);
+    let poll = rig.enlist(3, client(1));
+    rig.now += 3 * LEASE;
+    rig.run_for(TICK);
+    assert_eq!(rig.counts(), (1, 2));
+    assert_eq!(rig.poll(poll), Some(Vec::new()));
+}
+
+#[test]
+fn one_poll_keeps_all_requests_of_its_client() {
+    let mut rig = Rig::new();
+    rig.submit(1);
+    let polls = Vec::from_iter((2..100).map(|id| rig.enlist(id, client(id % 2))));
+    for _ in 0..5 {
+        rig.run_for(Duration::from_secs(1));
+        rig.report(1, RequestState::Sent);
+        assert_eq!(rig.poll(polls[0]), Some(Vec::new()));
+    }
+    assert_eq!(rig.counts(), (1, 49));
+    let of_another_token = DecisionPoll {
+        client: ClientKey::new(Some("other"), 0),
+        ..polls[0]
+    };
+    assert_eq!(rig.poll(of_another_token), None);
+}
+
+#[test]
+fn decision_is_repeated_until_it_is_acknowledged() {
+    for engine_leaves in [false, true] {
+        let mut rig = Rig::new();
+        rig.submit(1);
+        let poll = rig.enlist(2, client(1));
+        let change = rig.all.poll(rig.now, poll).change.unwrap();
+        if engine_leaves {
+            rig.all.scheduler.remove_engine(rig.now, rig.engine);
+        } else {
+            rig.report(1, RequestState::Prefilled);
+        }
+        rig.run_for(TICK);
+        assert!(change.has_changed().unwrap());
+
+        let decisions = rig.poll(poll).unwrap();
+        assert_eq!((decisions.len(), decisions[0].request_id), (1, 2));
+        assert_eq!(decisions[0].response.is_none(), engine_leaves);
+        rig.run_for(Duration::from_secs(1));
+        assert_eq!(rig.poll(poll).unwrap(), decisions);
+        let acknowledged = decisions[0].number;
+        assert_eq!(
+            rig.poll(DecisionPoll {
+                acknowledged,
+                ..poll
+            }),
+            Some(Vec::new())
+        );
+    }
+}
+
+#[test]
+fn decision_that_no_caller_has_learnt_leaves_no_reservation() {
+    let mut rig = Rig::new();
+    rig.submit(1);
+    rig.enlist(2, client(1));
+    rig.report(1, RequestState::Ended(Ending::Served));
+    assert_eq!(rig.counts(), (1, 0));
+    rig.run_for(MAX_CALLER_SILENCE);
+    assert_eq!((rig.counts(), rig.all.statistics.expired), ((0, 0), 0));
+}
+
+#[test]
+fn all_models_share_one_budget_for_hashes() {
+    const HASHES: usize = 1 << 20;
+    let budget = HashBudget::default();
+    let mut rigs = [(); 2].map(|()| Rig::sharing(budget.clone()));
+    for rig in &mut rigs {
+        for id in 1..=6 {
+            let mut prepared = rig.prepared();
+            prepared.blocks.hashes = vec![0; HASHES];
+            rig.submit_as(id, None, prepared);
+        }
+        assert_eq!(rig.counts(), (1, 5));
+        assert_eq!(rig.all.next_prefills(16).len(), 1);
+    }
+    // Waiting requests stop at half of the budget, which is four of these prompts.
+    let unfollowed = rigs.each_ref().map(|rig| rig.all.statistics.unfollowed);
+    assert_eq!(unfollowed, [2, 5]);
+    for rig in &mut rigs {
+        rig.run_for(LEASE);
+    }
+    assert!(budget.charge(8 * HASHES, HashUse::Running).is_some());
+    assert!(budget.charge(8 * HASHES + 1, HashUse::Running).is_none());
+}
+
+#[test]
+fn prefill_is_followed_where_its_caller_has_sent_it_until_it_ends() {
+    let mut rig = Rig::new();
+    let mut prepared = rig.prepared();
+    prepared.blocks.hashes = vec![1];
+    rig.submit_as(1, None, prepared);
+    let other = rig.all.scheduler.add_engine(rig.now);
+    rig.report_at(1, RequestState::Sent, other);
+    assert_eq!(rig.all.next_prefills(16)[0].1, other);
+    rig.report_at(1, RequestState::Prefilled, other);
+    assert!(rig.all.next_prefills(16).is_empty());
 }

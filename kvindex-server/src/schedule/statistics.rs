@@ -33,6 +33,10 @@ pub(super) struct ScheduleStatistics {
     pub(super) unforwarded: u64,
     /// Sheddable requests that were refused.
     pub(super) shed: u64,
+    /// Requests that were not allowed to wait, because the responses of the waiting ones had used up their memory.
+    pub(super) overflows: u64,
+    /// Requests whose hashes did not fit into the node's budget.
+    pub(super) unfollowed: u64,
     first_token_ms: HashMap<EngineId, f64>,
     /// The time of each engine's last reading, if that showed no request.
     read_idle_at: HashMap<EngineId, Duration>,
@@ -57,6 +61,8 @@ impl Default for ScheduleStatistics {
             expired: 0,
             unforwarded: 0,
             shed: 0,
+            overflows: 0,
+            unfollowed: 0,
             first_token_ms: HashMap::new(),
             read_idle_at: HashMap::new(),
             decisions: VecDeque::new(),
@@ -133,7 +139,7 @@ impl ScheduleStatistics {
             waiting_tokens: queue.tokens,
             demand_tokens: self.demand_tokens(now, queue.tokens, backlogs),
             queue_bytes: queue.bytes as u64,
-            queue_overflows: queue.overflows,
+            queue_overflows: queue.overflows + self.overflows,
             shed_requests: self.shed,
             engines: engines
                 .map(|engine| self.describe_engine(scheduler, engine))

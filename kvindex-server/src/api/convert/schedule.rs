@@ -11,8 +11,8 @@ use crate::access::Claimant;
 use crate::api::error::ApiError;
 use crate::config::ApiLimits;
 use crate::schedule::{
-    CandidateList, CandidateSource, EarlierTurn, EngineName, ListId, ModelKey, NamedPlacement,
-    Report, RequestState, RequestTerms, Submission, SubmittedPrompt,
+    CandidateList, CandidateSource, ClientKey, EarlierTurn, EngineName, ListId, ModelKey,
+    NamedPlacement, Report, RequestState, RequestTerms, Submission, SubmittedPrompt,
 };
 
 /// Maximum number of reports in one call.
@@ -208,8 +208,10 @@ impl<'a> ValidatedSchedule<'a> {
             sequences: message.sequences,
             ..v1::Reservation::default()
         };
+        let polls = message.client_id != 0 && message.wait_ms.is_some();
         Submission {
             id: self.id,
+            client: polls.then(|| ClientKey::new(claimant.token.as_deref(), message.client_id)),
             claimant,
             terms,
             candidates: self.candidates(),
@@ -327,6 +329,8 @@ pub(crate) fn report(
         state,
         placement,
         tokens: capped(reservation.prompt_tokens),
+        sequences: reservation.sequences.clamp(1, MAX_SEQUENCES),
+        output_tokens: u32::try_from(progress.output_tokens).unwrap_or(u32::MAX),
         conversation: Some(reservation.conversation).filter(|key| *key != 0),
         lease: lease(reservation.lease_ms),
         first_token: time("first_token_ms", progress.first_token_ms)?,

@@ -12,3 +12,4 @@ mod slow;
 mod streams;
 mod tenants;
 mod tokens;
+mod waiting;

@@ -138,7 +138,7 @@ impl Guarded {
                 format!("/v1/workers/{}", request["worker_id"].as_str().unwrap()),
             ),
             "match" | "match_batch" | "explain" | "publish" | "report_route" | "schedule"
-            | "report_progress" => ("POST", format!("/v1/{name}")),
+            | "poll_decisions" | "report_progress" => ("POST", format!("/v1/{name}")),
             _ => ("POST", format!("/v1/cluster/{name}")),
         };
         let body = if method == "POST" {
@@ -265,6 +265,11 @@ async fn grpc(channel: Channel, token: &str, name: &str, request: Value) -> Answ
                 .schedule(read::<v1::ScheduleRequest>(request))
                 .await,
         ),
+        "poll_decisions" => reply(
+            scheduler
+                .poll_decisions(read::<v1::PollDecisionsRequest>(request))
+                .await,
+        ),
         "report_progress" => reply(
             scheduler
                 .report_progress(read::<v1::ReportProgressRequest>(request))
@@ -349,6 +354,10 @@ pub(super) fn every_call() -> Vec<(&'static str, Value)> {
             json!({"worker_id": "a/w", "generation": 1, "seq": 0}),
         ),
         ("schedule", json!({"prompt": prompt})),
+        (
+            "poll_decisions",
+            json!({"model": "llama", "tenant": "a", "client_id": 1, "wait_list_id": 1}),
+        ),
         ("report_progress", json!({})),
         ("schedule_status", json!({})),
         ("unregister", json!({"worker_id": "a/w"})),
