@@ -1,14 +1,14 @@
-"""Measures a node's CPU time for `Schedule` and for `Match`, with 1,000 engines and 10,000 requests in flight.
+"""Measures how a node's CPU time for `Schedule` grows with the fleet and with the queue.
 
 cargo build --release -p kvindex-cli
 KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/schedule.py
 
-The time of `Schedule` includes its reports, the renewal of all open requests, and the checks of progress.
+Each row has a node of its own. All engines have the prompt's system prompt, and the caller names them as a gateway does:
+once, and then by id, with one exclusion. The time includes the reports, and all that the node does in the background.
 """
 
+import contextlib
 import sys
-import time
-from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 from statistics import median
@@ -16,95 +16,137 @@ from statistics import median
 from report import print_results
 
 from rig import ROOT, processes, tools
+from rig.background import repeating
 from rig.node import Node
 
 GRPC = tools.Tool("grpc", wheels=("grpcio", "protobuf"))
 GRPC.install()
 sys.path += [str(GRPC.folder), str(ROOT / "python/src")]
-from kvindex import Client, prompt_of_tokens, question  # noqa: E402
-from kvindex.v1.schedule_pb2 import CandidateSet  # noqa: E402
+from kvindex import Client, EngineList, prompt_of_tokens  # noqa: E402
 
-ENGINES = 1000
-IN_FLIGHT = 10_000
-CALLS = 2000
+FEW_ENGINES = 64
+MANY_ENGINES = 4000
+WAITING = 2000
+CALLS = 3000
 CALLERS = 2
-ROUNDS = 3
+ROUNDS = 5
+PROMPT_TOKENS = 4000
 SYSTEM_PROMPT = list(range(2048))
 PACKED = prompt_of_tokens("m", SYSTEM_PROMPT).token_ids_le
+# The waiting requests may use only these engines. Each has a prefill that outlasts the measurement.
+BUSY_ENGINES = [f"engine-{number}" for number in range(8)]
+LONG_PREFILL_TOKENS = 4_000_000
+WAITING_CLIENT = 1
 numbers = count(1)
 
 
-def prompt(tokens):
-    return prompt_of_tokens(
-        "m",
-        PACKED + next(numbers).to_bytes(4, "little") * (tokens - len(SYSTEM_PROMPT)),
-    )
+def prompt():
+    own_tokens = PROMPT_TOKENS - len(SYSTEM_PROMPT)
+    own_part = next(numbers).to_bytes(4, "little") * own_tokens
+    return prompt_of_tokens("m", PACKED + own_part)
 
 
-def microseconds(node, call, *arguments):
+def waiting_requests(node):
+    models = node.call("/v1/schedule")["models"]
+    return sum(model["waiting_requests"] for model in models)
+
+
+def submit(node, engines, **fields):
+    """Submits a request with a prompt of its own. Returns at once, also if the request waits."""
+    request = {
+        "prompt": {"model": "m", "token_ids": [next(numbers)] * PROMPT_TOKENS},
+        "candidates": [{"names": engines}],
+        "streamed": True,
+        "lease_ms": 600_000,
+        "wait_ms": 0,
+    }
+    return node.call("/v1/schedule", request | fields)
+
+
+@contextlib.contextmanager
+def queue_of(node, length):
+    """Keeps `length` requests waiting, for one client that polls."""
+    for engine in BUSY_ENGINES:
+        submit(node, [engine], total_tokens=LONG_PREFILL_TOKENS, queue_timeout_ms=0)
+    if length == 0:
+        yield
+        return
+
+    def add_request():
+        return submit(
+            node, BUSY_ENGINES, client_id=WAITING_CLIENT, queue_timeout_ms=300_000
+        )
+
+    poll = {
+        "model": "m",
+        "client_id": WAITING_CLIENT,
+        "wait_list_id": add_request()["wait_list_id"],
+    }
+    with repeating(lambda: node.call("/v1/poll_decisions", poll), 0.01):
+        for _ in range(length - 1):
+            add_request()
+        yield
+
+
+def microseconds(node, call):
     def one_round():
         before = processes.cpu_seconds(node.process)
         with ThreadPoolExecutor(CALLERS) as pool:
-            assert all(pool.map(lambda _: call(*arguments), range(CALLS)))
+            assert all(pool.map(lambda _: call(), range(CALLS)))
         return 1e6 * (processes.cpu_seconds(node.process) - before) / CALLS
 
     return median(one_round() for _ in range(ROUNDS))
 
 
-def main(node):
-    client = Client(node.address, routing_timeout=30)
-    in_flight = deque()
-    workers = [f"engine-{number}" for number in range(ENGINES)]
-    for worker in workers:
-        node.add_worker(worker, "m", SYSTEM_PROMPT)
-    # As a gateway names them.
-    named = [CandidateSet(names=workers, dp_rank=0, role="aggregate")]
+def measure(engines, waiting):
+    """Returns the CPU time of one call, in µs."""
+    node = Node()
+    names = [f"engine-{number}" for number in range(engines)]
+    for name in names:
+        node.add_worker(name, "m", SYSTEM_PROMPT)
+    selection = EngineList(names).without(names[-1])
 
-    def match(tokens, lengths):
-        return bool(client.match(question(prompt(tokens), top_k=16, lengths=lengths)))
+    with Client(node.address, routing_timeout=30) as client, queue_of(node, waiting):
 
-    def schedule(tokens, candidates=()):
-        reservation = client.schedule(
-            prompt(tokens),
-            candidates,
-            conversation=str(next(numbers)),
-            queue_timeout_ms=0,
-        )
-        reservation.first_token()
-        in_flight.append(reservation)
-        if len(in_flight) > IN_FLIGHT:
-            in_flight.popleft().end()
-        return bool(reservation)
+        def schedule():
+            with client.schedule(
+                prompt(),
+                selection,
+                conversation=str(next(numbers)),
+                streamed=True,
+                queue_timeout_ms=0,
+            ) as reservation:
+                reservation.first_token()
+                return bool(reservation)
 
-    # First, so that they do not pay for the scheduler's background work.
-    matches = {
-        tokens: [microseconds(node, match, tokens, it) for it in (False, True)]
-        for tokens in (4000, 100_000)
-    }
-    assert all(schedule(4000) for _ in range(IN_FLIGHT))
-    time.sleep(3)
+        assert waiting_requests(node) == waiting
+        cost = microseconds(node, schedule)
+        assert waiting_requests(node) == waiting, "the queue has not lasted"
+    return cost
+
+
+def main():
     rows = []
-    for tokens, (best, lengths) in matches.items():
-        row = {
-            "tokens": tokens,
-            "Match, best 16, µs": best,
-            "Match with all lengths, µs": lengths,
-        }
-        for column, candidates in [
-            ("Schedule, µs", ()),
-            ("Schedule with named candidates, µs", named),
-        ]:
-            row[column] = microseconds(node, schedule, tokens, candidates)
-            row[f"{column} (ratio)"] = row[column] / lengths
-        rows.append(row)
-    (model,) = node.call("/v1/schedule")["models"]
-    at_end = sum(engine["requests"] for engine in model["engines"])
-    print_results(
-        {"engines": ENGINES, "in flight": IN_FLIGHT, "in flight at the end": at_end},
-        {"calls": rows},
-    )
+    for engines, waiting, target in [
+        (FEW_ENGINES, 0, None),
+        (MANY_ENGINES, 0, 2),
+        (FEW_ENGINES, WAITING, 3),
+    ]:
+        with processes.scope(f"schedule-{engines}-{waiting}"):
+            cost = measure(engines, waiting)
+        ratio = cost / rows[0]["Schedule, µs"] if rows else None
+        rows.append(
+            {
+                "engines": engines,
+                "waiting requests": waiting,
+                "Schedule, µs": cost,
+                "÷ first row": ratio,
+                "target": target,
+                "reached": ratio <= target if rows else None,
+            }
+        )
+    print_results({"prompt tokens": PROMPT_TOKENS}, {"calls": rows})
 
 
 processes.isolate_network()
-with processes.scope("schedule"):
-    main(Node())
+main()

@@ -5,6 +5,7 @@
 mod budgets;
 mod calls;
 mod clustered;
+mod engine_lists;
 mod fail_open;
 mod flush;
 mod following;

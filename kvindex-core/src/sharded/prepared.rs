@@ -2,7 +2,6 @@
 
 use super::KvIndex;
 use super::shard::IndexShard;
-use crate::hash::SequenceHash;
 use crate::index::Index;
 use crate::query::explain::select_hashings;
 use crate::query::hashed::HashedQuery;

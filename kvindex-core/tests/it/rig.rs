@@ -1,11 +1,14 @@
 //! Helpers for creating commands and queries.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 
 use kvindex_core::command::{Batch, StreamEvents};
 use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Group, Registration};
+use kvindex_core::query::TierLengths;
+use kvindex_core::sharded::PreparedQuery;
 use kvindex_core::worker::Namespace;
 use kvindex_core::{
     BatchSeq, BlockRemoved, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, Filter,
@@ -286,11 +289,54 @@ fn check_stamped_lengths(index: &KvIndex, query: &Query<'_>, all: &Matches) {
     assert_eq!(Vec::from_iter(found), Vec::from_iter(expected));
 }
 
+/// Checks that the hashes of a prompt give the lengths of its unfiltered query, and that their groups say the same.
+fn check_grouped_lengths(index: &KvIndex, query: &Query<'_>, all: &Matches) {
+    let keys = PreparedQuery::new(index, query)
+        .unwrap()
+        .into_keys(|| BLOCK);
+    let lengths = index
+        .lengths(query.tenant, query.model, query.lora, &keys)
+        .unwrap();
+    assert_eq!(lengths, all.lengths);
+
+    let mut grouped = Vec::new();
+    for (numbering, groups) in lengths.grouped() {
+        for group in groups {
+            let TierLengths {
+                device,
+                host,
+                disk,
+                all,
+                ..
+            } = group.lengths;
+            for number in group.numbers() {
+                let id = numbering.ids()[number].clone().unwrap();
+                grouped.push((id, [device, host, disk, all].map(|tokens| tokens as usize)));
+            }
+        }
+    }
+    grouped.sort_unstable();
+
+    let mut expected = BTreeMap::<StreamId, [usize; 4]>::new();
+    for (position, tier) in [Tier::Device, Tier::Host, Tier::Disk, Tier::External]
+        .iter()
+        .enumerate()
+    {
+        for (id, tokens) in all.lengths.up_to(tier).filter(|(_, tokens)| *tokens > 0) {
+            expected.entry(id.clone()).or_default()[position] = tokens;
+        }
+    }
+    assert_eq!(grouped, Vec::from_iter(expected));
+}
+
 /// Returns the full answer. Checks that its lengths agree with it, and so do the answers with `top_k` and candidates.
 pub(crate) fn find_checked(index: &KvIndex, query: &Query<'_>) -> Matches {
     let all = index.find(query).unwrap();
     check_lengths(&all);
     check_stamped_lengths(index, query, &all);
+    if query.filter == Filter::default() && query.min_blocks == 0 {
+        check_grouped_lengths(index, query, &all);
+    }
     for top_k in [0, 1, 2, 20]
         .into_iter()
         .filter(|top_k| *top_k <= all.workers.len())

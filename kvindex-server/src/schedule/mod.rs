@@ -145,4 +145,6 @@ impl Schedulers {
 }
 
 #[cfg(test)]
+mod engines_test;
+#[cfg(test)]
 mod reservations_test;

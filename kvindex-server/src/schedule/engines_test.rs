@@ -1,0 +1,184 @@
+//! What a call reuses, and what it notices, in a fleet that is too large to be read in each call.
+#![allow(clippy::unwrap_used)]
+
+use kvindex_core::command::GapPolicy;
+use kvindex_core::ids::Generation;
+use kvindex_core::{
+    BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId, WorkerId,
+};
+use kvindex_engines::workers::RawWorker;
+use kvindex_proto::v1;
+use kvindex_scheduler::{Cached, RequestId, Scheduler};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::candidates::CandidateList;
+use super::engines::{ModelEngines, SchedulerLock};
+use super::fleet::{EngineChange, ModelFleet};
+use super::messages::{CandidateSource, ModelKey, RequestTerms, Submission, SubmittedPrompt};
+use super::offer::PreparedRequest;
+use crate::access::Claimant;
+use crate::config::Config;
+use crate::node::{
+    AppliedEntry, IfDifferent, Metrics, Node, PushedBatch, PushedContent, WorkerChange,
+    WorkerOrigin,
+};
+
+const ENGINES: usize = 200;
+const PROMPT: [u32; 4] = [1, 2, 3, 4];
+
+struct EnginesRig {
+    engines: ModelEngines,
+    scheduler: Mutex<Scheduler>,
+}
+
+impl SchedulerLock for EnginesRig {
+    fn with_scheduler<T>(&self, change: impl FnOnce(&mut Scheduler, Duration) -> T) -> T {
+        change(&mut self.scheduler.lock(), Duration::ZERO)
+    }
+}
+
+fn name(number: usize) -> String {
+    format!("engine-{number:03}")
+}
+
+impl EnginesRig {
+    /// Registers the workers, which have sent no events.
+    fn new() -> Self {
+        let node = Arc::new(Node::new(&Config::defaults(), Metrics::new()));
+        for number in 0..ENGINES {
+            let raw = RawWorker {
+                worker_id: name(number),
+                model: "m".into(),
+                ..RawWorker::default()
+            };
+            let change = WorkerChange::Register {
+                definition: Box::new(raw.check(GapPolicy::Purge).unwrap()),
+                origin: WorkerOrigin::Registered,
+                if_different: IfDifferent::Replace,
+            };
+            node.apply_change(change, AppliedEntry::at(number as u64 + 1));
+        }
+        let key = ModelKey {
+            tenant: "default".into(),
+            model: "m".into(),
+        };
+        Self {
+            engines: ModelEngines::new(node, key),
+            scheduler: Mutex::default(),
+        }
+    }
+
+    fn store_prompt(&self, number: usize, generation: u64) {
+        let stored = BlockStored::new(vec![EngineBlockHash(1)], PROMPT.to_vec(), 4);
+        let batch = PushedBatch {
+            stream: StreamId {
+                worker: WorkerId::new(name(number)).unwrap(),
+                dp_rank: DpRank(0),
+            },
+            generation: Generation(generation),
+            seq: BatchSeq(0),
+            content: PushedContent::Events(EventBatch::new(vec![KvEvent::BlockStored(stored)])),
+        };
+        self.engines.node.publish(batch).unwrap();
+    }
+
+    fn fleet(&self) -> Arc<ModelFleet> {
+        self.engines.fleet(self)
+    }
+
+    fn prepare(&self, candidates: CandidateSource) -> PreparedRequest {
+        let query = Query::tokens("m", &PROMPT).with_top_k(Some(0));
+        let hashed = self.engines.node.hash_prompt(&query, || 4, None).unwrap();
+        let submission = Submission {
+            id: RequestId(1),
+            claimant: Claimant::default(),
+            terms: RequestTerms::default(),
+            candidates,
+            excluded: Vec::new(),
+            prompt: Some(SubmittedPrompt {
+                keys: hashed.keys,
+                is_indexed: hashed.is_indexed,
+                pool: None,
+                is_counted: false,
+            }),
+            reservation: v1::Reservation::default(),
+            lease: Duration::ZERO,
+        };
+        self.engines.prepare(self, submission).unwrap()
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn calls_share_their_candidates_and_equal_matches_are_one_group() {
+    let rig = EnginesRig::new();
+    (0..ENGINES).for_each(|number| rig.store_prompt(number, 1));
+    let list = CandidateList::new(&[v1::CandidateSet {
+        names: (0..ENGINES).map(name).collect(),
+        ..v1::CandidateSet::default()
+    }]);
+    let id = list.id();
+    for (first, later) in [
+        (CandidateSource::Workers, CandidateSource::Workers),
+        (
+            CandidateSource::ToKeep(id, Arc::new(list)),
+            CandidateSource::Kept(id),
+        ),
+    ] {
+        let first = rig.prepare(first).offer;
+        let fleet = rig.fleet();
+        let offer = rig.prepare(later.clone()).offer;
+        assert!(Arc::ptr_eq(&fleet, &rig.fleet()));
+        let groups = Vec::from_iter(
+            offer
+                .matches
+                .groups()
+                .map(|(cached, engines)| (cached, engines.len())),
+        );
+        assert_eq!(groups, [(Cached::on_device(4), ENGINES)]);
+
+        tokio::time::advance(Duration::from_secs(1)).await;
+        assert!(Arc::ptr_eq(
+            &first.candidates,
+            &rig.prepare(later).offer.candidates
+        ));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn first_match_counts_before_the_fleet_is_read_again() {
+    let rig = EnginesRig::new();
+    assert_eq!(
+        rig.prepare(CandidateSource::Workers).request.known_tokens,
+        0
+    );
+    rig.store_prompt(7, 1);
+    assert_eq!(
+        rig.prepare(CandidateSource::Workers).request.known_tokens,
+        4
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn scheduler_learns_of_restarts_and_removals_and_other_engines_keep_their_numbers() {
+    let rig = EnginesRig::new();
+    rig.store_prompt(1, 1);
+    let before = rig.fleet();
+    let id = |number: usize| before.engines()[number].id;
+
+    rig.store_prompt(1, 2);
+    // An engine's first events are no restart.
+    rig.store_prompt(2, 5);
+    let worker = WorkerId::new(name(0)).unwrap();
+    rig.engines
+        .node
+        .apply_change(WorkerChange::Unregister { worker }, AppliedEntry::at(1000));
+
+    let after = rig.fleet();
+    assert_eq!(
+        after.changes_since(&before),
+        [EngineChange::Removed(id(0)), EngineChange::Restarted(id(1))]
+    );
+    assert_eq!(after.engines(), &before.engines()[1..]);
+}
