@@ -246,7 +246,7 @@ impl FleetState {
                 engine.model.served.clone_from(&before.model.served);
                 engine.cache_tokens = before.cache_tokens;
             }
-            if before.generation > 0 && engine.generation > before.generation {
+            if engine.generation > before.generation {
                 scheduler.record_restart(before);
             }
         }

@@ -5,7 +5,7 @@ use kvindex_core::{WorkerId, WorkerSpec};
 use kvindex_engines::EngineMetrics;
 use parking_lot::RwLock;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,11 +63,6 @@ impl PageReading {
             _ => None,
         }
     }
-
-    /// Returns true if the page shows that the engine sleeps. An engine whose page cannot be read counts as awake.
-    pub(crate) fn is_asleep(&self) -> bool {
-        self.metrics().is_some_and(|metrics| metrics.is_asleep)
-    }
 }
 
 /// A reading on its way to another node or a gateway, whose clocks differ from this node's.
@@ -117,6 +112,30 @@ impl PageReadings {
     pub(crate) fn get(&self, page: &PageKey) -> Option<Arc<PageReading>> {
         let table = self.0.read();
         Some(Arc::clone(&table.pages.get(page)?.reading))
+    }
+
+    /// Returns the addresses of a model's engines whose pages show that they sleep.
+    pub(crate) fn sleeping_addresses(&self, tenant: &str, model: &str) -> HashSet<String> {
+        let first = PageKey {
+            tenant: tenant.into(),
+            model: model.into(),
+            address: String::new(),
+        };
+        let mut addresses = HashSet::new();
+        let table = self.0.read();
+        for (page, stored) in table.pages.range(first..) {
+            if page.tenant != tenant || page.model != model {
+                break;
+            }
+            if stored
+                .reading
+                .metrics()
+                .is_some_and(|metrics| metrics.is_asleep)
+            {
+                addresses.insert(page.address.clone());
+            }
+        }
+        addresses
     }
 
     /// Stores a reading that this node has just taken.

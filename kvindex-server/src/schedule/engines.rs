@@ -77,8 +77,24 @@ impl ModelEngines {
                 }
             });
         }
+        if !Arc::ptr_eq(&fleet.roster, &known.roster) {
+            self.mark_sleeping(lock, &fleet);
+        }
         self.current.store(Arc::clone(&fleet));
         fleet
+    }
+
+    /// Tells the scheduler which engines sleep. An engine may have been read before the scheduler knew it.
+    fn mark_sleeping(&self, lock: &impl SchedulerLock, fleet: &ModelFleet) {
+        let readings = self.node.readings();
+        let sleeping = readings.sleeping_addresses(&self.key.tenant, &self.key.model);
+        lock.with_scheduler(|scheduler, _| {
+            for engine in fleet.engines() {
+                let address = engine.address.as_ref();
+                let is_asleep = address.is_some_and(|address| sleeping.contains(address));
+                scheduler.set_available(engine.id, !is_asleep);
+            }
+        });
     }
 
     /// Reads the fleet if that is due, so that calls rarely have to. Forgets unused lists and names.

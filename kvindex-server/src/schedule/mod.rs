@@ -62,8 +62,8 @@ impl Schedulers {
 
     /// Returns a model's scheduler; `None` if the model has no worker.
     pub(crate) fn of(&self, key: &ModelKey) -> Option<Arc<ModelScheduler>> {
-        if let Some(known) = self.models.read().get(key) {
-            return Some(Arc::clone(known));
+        if let Some(known) = self.existing(key) {
+            return Some(known);
         }
         let create = || {
             Arc::new(ModelScheduler::new(
@@ -80,6 +80,11 @@ impl Schedulers {
                     .or_insert_with(create),
             )
         })
+    }
+
+    /// Returns a model's scheduler; `None` if the model has had no call.
+    pub(crate) fn existing(&self, key: &ModelKey) -> Option<Arc<ModelScheduler>> {
+        self.models.read().get(key).cloned()
     }
 
     pub(crate) fn hash_budget(&self) -> &HashBudget {
@@ -107,7 +112,7 @@ impl Schedulers {
     pub(crate) async fn call(&self, key: &ModelKey, call: SchedulerCall) -> SchedulerReply {
         // A look at the status must not create a scheduler.
         let model = if call == SchedulerCall::Status {
-            self.models.read().get(key).cloned()
+            self.existing(key)
         } else {
             self.of(key)
         };

@@ -1,5 +1,6 @@
 //! The scheduler of one model: its lock and its clock. The lock is never held during a query of the index.
 
+use kvindex_engines::{EngineMetrics, ScheduledRank};
 use kvindex_proto::v1;
 use kvindex_scheduler::{RequestId, Scheduler};
 use parking_lot::{Mutex, MutexGuard};
@@ -130,6 +131,31 @@ impl ModelScheduler {
             all.report(now, report, placement);
         }
         all.dispatch(now);
+    }
+
+    /// Records the page of metrics at an address; `None` if it cannot be read, which excludes no engine.
+    pub(crate) fn record_page(&self, address: &str, metrics: Option<&EngineMetrics>) {
+        let fleet = self.fleet();
+        // A name may also be the id of a worker at another address.
+        let named = fleet.named(address, None);
+        let at_address = named.filter(|engine| engine.address.as_deref() == Some(address));
+        let ranks = Vec::from_iter(at_address.map(|engine| ScheduledRank {
+            dp_rank: engine.stream.dp_rank.0,
+            engine: engine.id,
+        }));
+        let is_asleep = metrics.is_some_and(|metrics| metrics.is_asleep);
+        self.with_lock(|all, now| {
+            for rank in &ranks {
+                all.scheduler.set_available(rank.engine, !is_asleep);
+            }
+            let Some(metrics) = metrics else {
+                return;
+            };
+            metrics.load.for_each_reading(ranks, |engines, reading| {
+                all.scheduler.record_reading(now, engines, reading);
+                all.statistics.record_reading(now, engines, reading);
+            });
+        });
     }
 
     pub(crate) fn count_unforwarded(&self) {
