@@ -51,7 +51,7 @@ pub(crate) struct GatewayArgs {
     /// Time for which a short prompt waits for its token IDs; 10 ms more for each 1,000 tokens
     #[arg(long, value_name = "DURATION", default_value = "150ms", value_parser = units::duration::<1, 60_000>)]
     tokenize_timeout: Duration,
-    /// Time for which a request waits for the index
+    /// Time for which a request waits for the index; a long prompt waits a quarter of its prefill time, up to 500ms
     #[arg(long, value_name = "DURATION", default_value = "20ms", value_parser = units::duration::<1, 60_000>)]
     match_timeout: Duration,
     /// Service that renders requests in place of the engines, such as `vllm launch render`

@@ -66,6 +66,8 @@ impl QuerySize {
 pub(crate) struct CallLimits {
     pub(crate) size: QuerySize,
     pub(crate) timeout: Duration,
+    /// Timeouts count against a node only when it has answered nothing for this long after the first of them.
+    pub(crate) tolerated_pause: Duration,
 }
 
 /// Time that a change of members gets in addition to the admin timeout. The node answers after about 20 s at the latest.
@@ -109,6 +111,7 @@ impl Client {
         let limits = CallLimits {
             size,
             timeout: self.config.routing_timeout,
+            tolerated_pause: Duration::ZERO,
         };
         self.routing_call_within(limits, call, age).await
     }
@@ -266,7 +269,8 @@ impl Client {
                 }
                 Ok(CheckedAnswer { answer, is_stale })
             }
-            Err((error, verdict)) => {
+            Err((error, mut verdict)) => {
+                verdict.tolerated_pause = limits.tolerated_pause;
                 if size == QuerySize::Large && matches!(error, CallError::TimedOut { .. }) {
                     attempt.end(&Verdict::cancelled());
                     endpoint.request_probe();

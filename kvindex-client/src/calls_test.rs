@@ -139,3 +139,27 @@ async fn only_timeouts_of_ordinary_queries_exclude_a_node() {
         );
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn only_a_long_pause_excludes_a_node() {
+    let client = client(1, Hedge::Off);
+    let limits = CallLimits {
+        size: QuerySize::Ordinary,
+        timeout: 20 * MS,
+        tolerated_pause: 250 * MS,
+    };
+    let time_out = async |calls: usize| {
+        for _ in 0..calls {
+            let call = client.routing_call_within(limits, |_| std::future::pending(), fresh);
+            call.await.unwrap_err();
+        }
+        client.stats().endpoints[0].state
+    };
+    for _ in 0..10 {
+        assert_eq!(time_out(10).await, EndpointState::Active);
+        let answer = |_| std::future::ready(Ok(Response::new(())));
+        let call = client.routing_call_within(limits, answer, fresh);
+        call.await.unwrap();
+    }
+    assert_eq!(time_out(20).await, EndpointState::Broken);
+}

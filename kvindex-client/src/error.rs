@@ -98,6 +98,8 @@ pub(crate) struct Verdict {
     pub(crate) unsent: bool,
     /// Latency to record for a refused call.
     pub(crate) penalty: Duration,
+    /// A timeout counts against the endpoint only if that has answered nothing for this long.
+    pub(crate) tolerated_pause: Duration,
 }
 
 impl Verdict {
@@ -107,6 +109,7 @@ impl Verdict {
             text: String::new(),
             unsent: false,
             penalty: Duration::ZERO,
+            tolerated_pause: Duration::ZERO,
         }
     }
 
@@ -156,6 +159,7 @@ impl Verdict {
             text: error.to_string(),
             unsent: has_cause::<tonic::ConnectError>(status),
             penalty: timeout,
+            tolerated_pause: Duration::ZERO,
         }
     }
 

@@ -22,6 +22,8 @@ use crate::waiting::{WaitEnd, poll_timeout, random_id};
 const DEFAULT_QUEUE_TIMEOUT_MS: u32 = 30_000;
 /// A request that nodes have lost this often waits no longer, so that its prompt is sent a bounded number of times.
 const MAX_LOSSES: u32 = 3;
+/// A shorter pause does not exclude a node. It costs the short prompts their answers, but the long ones still get theirs.
+const TOLERATED_PAUSE: Duration = Duration::from_millis(250);
 
 /// Why [`Client::schedule`] has returned no engine.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -232,6 +234,7 @@ impl Client {
             } else {
                 timeout
             },
+            tolerated_pause: TOLERATED_PAUSE,
         };
         let is_repeated = AtomicBool::new(request.skip_hits);
         let make_request = || {

@@ -80,6 +80,7 @@ async fn overloaded_endpoint_is_not_treated_as_fast() {
         text: String::new(),
         unsent: false,
         penalty: 20 * MS,
+        tolerated_pause: Duration::ZERO,
     };
     endpoints[1].record_call(&overloaded, MS / 10, Timing::Measured);
     assert_eq!(

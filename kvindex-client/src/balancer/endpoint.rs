@@ -71,6 +71,8 @@ struct EndpointInner {
     /// Why the endpoint is not ready, according to its last probe.
     not_ready: Option<String>,
     failed_probes: u32,
+    /// When the first call that has timed out since the last answer ended.
+    first_timeout: Option<Instant>,
     /// Whether a large call has timed out since the last answered probe.
     needs_probe: bool,
     /// Successful probes in a row while the breaker waits for a trial.
@@ -98,6 +100,7 @@ impl Endpoint {
             mean: PeakEwma::default(),
             not_ready: None,
             failed_probes: 0,
+            first_timeout: None,
             needs_probe: false,
             good_probes: 0,
             behind_until: None,
@@ -165,7 +168,9 @@ impl Endpoint {
             Outcome::Cancelled => {}
             Outcome::TimedOut | Outcome::Unavailable => {
                 state.last_failure.clone_from(&verdict.text);
-                if state.breaker.record_failure(now) {
+                let is_pause = verdict.outcome == Outcome::TimedOut
+                    && now < *state.first_timeout.get_or_insert(now) + verdict.tolerated_pause;
+                if !is_pause && state.breaker.record_failure(now) {
                     tracing::info!(
                         server = self.server,
                         failure = verdict.text,
@@ -177,6 +182,7 @@ impl Endpoint {
                 }
             }
             Outcome::Answered | Outcome::Stale | Outcome::Refused | Outcome::Overloaded => {
+                state.first_timeout = None;
                 if state.breaker.record_success(now) {
                     tracing::info!(server = self.server, "node in use again");
                     // State from before the failure is outdated.
