@@ -76,6 +76,7 @@ pub struct ModelList {
     /// Whether the cards have the field `parent`, which is null for the base model.
     marks_adapters: bool,
     owner: Option<EngineKind>,
+    longest_sequence: Option<u32>,
 }
 
 impl ModelList {
@@ -83,6 +84,12 @@ impl ModelList {
     #[must_use]
     pub fn first_name(&self) -> Option<&str> {
         self.served.names.first().map(String::as_str)
+    }
+
+    /// Returns the most tokens that a prompt and its answer may have together, if the engine tells it.
+    #[must_use]
+    pub fn longest_sequence(&self) -> Option<u32> {
+        self.longest_sequence
     }
 
     /// Returns names and adapters. `base_names` are all names of the base model if they are known from elsewhere, such
@@ -118,6 +125,7 @@ impl ModelList {
             served: ServedModels::default(),
             marks_adapters: cards.iter().any(|card| card.has_parent.is_some()),
             owner: owner.and_then(|name| name.parse().ok()),
+            longest_sequence: cards.iter().filter_map(ModelCard::longest_sequence).max(),
         };
         for card in cards.into_iter().filter(|card| is_name(&card.id)) {
             let ServedModels { names, adapters } = &mut list.served;
@@ -143,6 +151,16 @@ struct ModelCard {
     /// `None` if the field is missing.
     #[serde(default, rename = "parent", deserialize_with = "is_not_null")]
     has_parent: Option<bool>,
+    /// Of any type, so that an unexpected value does not hide the names.
+    #[serde(default)]
+    max_model_len: serde_json::Value,
+}
+
+impl ModelCard {
+    fn longest_sequence(&self) -> Option<u32> {
+        let tokens = u32::try_from(self.max_model_len.as_u64()?).ok()?;
+        (tokens > 0).then_some(tokens)
+    }
 }
 
 fn is_not_null<'de, D: Deserializer<'de>>(value: D) -> Result<Option<bool>, D::Error> {

@@ -189,3 +189,20 @@ fn other_responses_and_too_many_names_are_refused() {
         Err(DescribeError::TooManyNames)
     );
 }
+
+#[test]
+fn longest_sequence_is_read_only_from_a_positive_number() {
+    let cases = [
+        (json!(4096), Some(4096)),
+        (json!(null), None),
+        (json!(0), None),
+        (json!(-1), None),
+        (json!("auto"), None),
+        (json!(1_u64 << 40), None),
+    ];
+    for (value, expected) in cases {
+        let body = json!({"data": [{"id": "m", "max_model_len": value}, {"id": "adapter"}]});
+        let list = ModelList::parse(body.to_string().as_bytes()).unwrap();
+        assert_eq!(list.longest_sequence(), expected, "{value}");
+    }
+}

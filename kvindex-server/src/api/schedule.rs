@@ -22,7 +22,7 @@ use crate::access::{Caller, Right};
 use crate::cluster::schedule::call_scheduler;
 use crate::hits::QueryContext;
 use crate::schedule::{
-    CandidateError, ModelKey, ModelScheduler, SchedulerCall, SchedulerReply, Submission,
+    CandidateError, ModelKey, ModelScheduler, Report, SchedulerCall, SchedulerReply, Submission,
     SubmittedPrompt,
 };
 
@@ -199,10 +199,7 @@ impl Api {
             .into_iter()
             .map(|((tenant, model), reports)| async move {
                 let key = self.model_key(caller, tenant, model)?;
-                if self.cluster.schedulers.of(&key).is_some() {
-                    call_scheduler(&self.cluster, &key, SchedulerCall::Report(reports), None).await;
-                }
-                Ok(())
+                self.deliver_reports(caller, &key, reports).await
             });
         let delivered: Result<(), ApiError> = join_all(Vec::from_iter(deliveries))
             .await
@@ -216,6 +213,33 @@ impl Api {
         ));
         let _ = tokio::time::timeout(STATISTICS_TIMEOUT, counted).await;
         delivered.map(|()| v1::ReportProgressResponse {})
+    }
+
+    async fn deliver_reports(
+        &self,
+        caller: &Caller,
+        key: &ModelKey,
+        reports: Vec<Report>,
+    ) -> Result<(), ApiError> {
+        if self.cluster.schedulers.of(key).is_none() {
+            return Ok(());
+        }
+        let call = SchedulerCall::Report(caller.claimant(), reports);
+        let (reply, _) = call_scheduler(&self.cluster, key, call, None).await;
+        let SchedulerReply::TooManyReports(ignored) = reply else {
+            return Ok(());
+        };
+        self.access.metrics().record_refusal("rate_reports");
+        // It has no time to retry, because a client would take that for overload, and keep its other reports back.
+        Err(ApiError::for_field(
+            ApiErrorKind::Exhausted,
+            "requests",
+            format!(
+                "{ignored} reports exceed the rate limit of {} and were ignored, the others were recorded; report each \
+                 state of a scheduled request once, and repeat it once a second",
+                caller.claimant()
+            ),
+        ))
     }
 
     pub(super) async fn schedule_status(

@@ -122,7 +122,7 @@ async fn stand_in(cluster: &Cluster, key: &ModelKey, mut call: SchedulerCall) ->
                 .inspect(|model| model.count_unforwarded());
         }
         // Any node may have made the reservation. If it missed the end, it would let requests wait until the lease ends.
-        SchedulerCall::Report(_) => {
+        SchedulerCall::Report(..) => {
             let me = cluster.replica().map(|replica| replica.identity().node);
             let directory = cluster.directory();
             let others = Vec::from_iter(

@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::messages::ModelKey;
+use super::plausible::LengthLimit;
 pub(crate) use super::roster::FleetEngine;
 use super::roster::Roster;
 use crate::node::{EngineReport, Node, StreamCondition, TrustCounts, TrustState};
@@ -37,6 +38,7 @@ pub(crate) struct ModelFleet {
     pub(super) trust_counts: TrustCounts,
     /// Tokens per block, for a prompt that the index has no blocks for yet.
     pub(crate) block_size: u32,
+    pub(super) length_limit: LengthLimit,
     /// `None` before the first reading.
     read_at: Option<Instant>,
 }
@@ -136,6 +138,7 @@ impl ModelFleet {
             block_size: told_block_size(&reports)
                 .or(registered_size)
                 .unwrap_or(DEFAULT_BLOCK_SIZE),
+            length_limit: told_length_limit(&reports),
             roster,
             streams,
             reports,
@@ -250,6 +253,21 @@ impl ModelFleet {
         }
         changes
     }
+}
+
+fn told_length_limit(reports: &[Option<Arc<EngineReport>>]) -> LengthLimit {
+    let mut longest = None;
+    for report in reports {
+        let description = report
+            .as_ref()
+            .and_then(|report| report.description.as_ref());
+        let told = description.and_then(|description| description.models.longest_sequence());
+        if told.is_none() {
+            return LengthLimit(None);
+        }
+        longest = longest.max(told);
+    }
+    LengthLimit(longest)
 }
 
 fn told_block_size(reports: &[Option<Arc<EngineReport>>]) -> Option<u32> {

@@ -31,7 +31,7 @@ pub(crate) enum SchedulerCall {
         wait: Duration,
     },
     Poll(DecisionPoll),
-    Report(Vec<Report>),
+    Report(Claimant, Vec<Report>),
     Status,
 }
 
@@ -41,7 +41,7 @@ impl SchedulerCall {
         match self {
             Self::Await { wait, .. } => *wait,
             Self::Poll(_) => POLL_INTERVAL,
-            Self::Submit(_) | Self::Report(_) | Self::Status => Duration::ZERO,
+            Self::Submit(_) | Self::Report(..) | Self::Status => Duration::ZERO,
         }
     }
 }
@@ -61,6 +61,8 @@ pub(crate) enum SchedulerReply {
     /// The model's node has not answered, and may still have the request or the wait list.
     Unreached,
     Done,
+    /// This many reports have exceeded their caller's rate limit. The others were recorded.
+    TooManyReports(usize),
     /// `None` if the model had no recent request.
     Status(Option<v1::ModelSchedule>),
 }

@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use strum::VariantArray;
 
+use super::claim_faults::ClaimFault;
 use super::model::ModelScheduler;
 use super::statistics::ScheduleStatistics;
 use crate::node::metrics::escape_label;
@@ -129,6 +130,7 @@ pub(crate) fn registry(
         ),
     );
     add_counters(&mut registry, all);
+    add_claim_faults(&mut registry, all);
     for Metric { name, help, read } in HISTOGRAMS {
         // A family creates its histograms itself, so its constructor hands out the existing ones in order.
         let existing = Vec::from_iter(all.iter().map(|model| read(&model.lock().0.statistics)));
@@ -177,6 +179,26 @@ fn add_gauges(registry: &mut Registry, models: &[(Labels, v1::ModelSchedule)]) {
         }
         registry.register(name, help, family);
     }
+}
+
+fn add_claim_faults(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
+    let family = Family::<Labels, Counter>::default();
+    for model in models {
+        let (all, _) = model.lock();
+        for fault in ClaimFault::VARIANTS {
+            let reason: &str = fault.into();
+            let mut labels = labels_of(model);
+            labels.push(("reason", reason.into()));
+            family
+                .get_or_create(&labels)
+                .inc_by(all.faults.total(*fault));
+        }
+    }
+    registry.register(
+        "rejected_claims",
+        "Reservations that were discounted or found the ledger full, and reports above the rate limit",
+        family,
+    );
 }
 
 fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {

@@ -4,8 +4,12 @@
 //! The node that receives a call checks it and hashes the prompt (`api/schedule.rs`). `cluster/schedule.rs` takes it to
 //! the model's node. There `engines.rs` finds the candidates, `offer.rs` their matches, and `model.rs` passes both to
 //! `kvindex-scheduler`.
+//!
+//! Callers may lie. `claims.rs` limits what each can put into the ledger, and `plausible.rs` bounds their numbers.
 
 mod candidates;
+mod claim_faults;
+mod claims;
 mod engines;
 mod expiries;
 mod fleet;
@@ -16,6 +20,7 @@ mod metrics;
 mod model;
 mod offer;
 mod other_engines;
+mod plausible;
 mod progress;
 mod reservations;
 mod response;
@@ -124,9 +129,8 @@ impl Schedulers {
                 model.await_decision(id, wait).await
             }
             (Some(model), SchedulerCall::Poll(poll)) => model.poll(poll).await,
-            (Some(model), SchedulerCall::Report(reports)) => {
-                model.report(&reports);
-                SchedulerReply::Done
+            (Some(model), SchedulerCall::Report(claimant, reports)) => {
+                model.report(&claimant, &reports)
             }
             (Some(model), SchedulerCall::Status) => {
                 SchedulerReply::Status(model.is_active().then(|| model.status()))
@@ -149,6 +153,8 @@ impl Schedulers {
     }
 }
 
+#[cfg(test)]
+mod claims_test;
 #[cfg(test)]
 mod engines_test;
 #[cfg(test)]

@@ -14,6 +14,7 @@ use super::messages::{ModelKey, POLL_INTERVAL, Report, SchedulerReply, Submissio
 use super::progress::HashBudget;
 use super::reservations::{InterimReply, Reservations, Submitter};
 use super::wait_lists::DecisionPoll;
+use crate::access::Claimant;
 use crate::node::Node;
 
 /// For this long after a call, a model is shown.
@@ -118,19 +119,29 @@ impl ModelScheduler {
         self.with_lock(&ask).reply
     }
 
-    pub(super) fn report(&self, reports: &[Report]) {
+    pub(super) fn report(&self, claimant: &Claimant, reports: &[Report]) -> SchedulerReply {
         self.record_call();
         // A node that has just taken over a model may not have read its engines yet.
-        self.fleet();
+        let fleet = self.fleet();
         let placements = Vec::from_iter(reports.iter().map(|report| {
             let named = report.placement.as_ref()?;
             self.engines.resolve(named)
         }));
         let (mut all, now) = self.lock();
+        all.adopt(&fleet);
+        let mut ignored = 0;
         for (report, placement) in reports.iter().zip(placements) {
-            all.report(now, report, placement);
+            if all.allow_report(now, claimant, report) {
+                all.report(now, claimant, report, placement);
+            } else {
+                ignored += 1;
+            }
         }
         all.dispatch(now);
+        match ignored {
+            0 => SchedulerReply::Done,
+            _ => SchedulerReply::TooManyReports(ignored),
+        }
     }
 
     /// Records the page of metrics at an address; `None` if it cannot be read, which excludes no engine.
@@ -167,9 +178,15 @@ impl ModelScheduler {
             self.engines.tick(self);
             let fleet = self.fleet();
             self.check_prefills(&fleet).await;
-            self.with_lock(|all, _| all.statistics.keep_engines_of(&fleet));
+            self.with_lock(|all, _| {
+                all.adopt(&fleet);
+                all.statistics.keep_engines_of(&fleet);
+            });
         }
         self.with_lock(Reservations::tick);
+        for warning in self.with_lock(|all, now| all.faults.take_due_warnings(now)) {
+            warning.log(&self.key);
+        }
     }
 
     async fn check_prefills(&self, fleet: &ModelFleet) {

@@ -11,6 +11,7 @@ use super::fleet::ModelFleet;
 use super::matches::PromptMatches;
 use super::messages::{PromptBlocks, RequestTerms, Submission, SubmittedPrompt};
 use super::response::ResponseDraft;
+use crate::access::Claimant;
 
 /// The engines that a call allows.
 #[derive(Debug)]
@@ -28,6 +29,7 @@ pub(super) struct PreparedRequest {
     pub(super) offer: Offer,
     pub(super) blocks: PromptBlocks,
     pub(super) draft: ResponseDraft,
+    pub(super) claimant: Claimant,
 }
 
 /// What the index has answered for a prompt.
@@ -72,6 +74,7 @@ pub(super) fn prepare(
         ..v1::ScheduleResponse::default()
     };
     PreparedRequest {
+        claimant: submission.claimant,
         request,
         offer: Offer {
             candidates,
@@ -164,8 +167,9 @@ fn request(
         let engine = engines.engine_named(&previous.engine)?;
         Some(Hint::Sent(engine, previous.tokens))
     });
+    let claimed_tokens = fleet.length_limit.bound(terms.tokens, terms.sequences);
     Request {
-        tokens: terms.tokens,
+        tokens: claimed_tokens.max(answer.known_tokens),
         known_tokens: answer.known_tokens,
         prefix: prefix.with_scope(terms.scope),
         sequences: terms.sequences,

@@ -13,13 +13,18 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 
+use super::claim_faults::{ClaimFault, ClaimFaults};
+use super::claims::{ClaimOrigin, ClaimOutcome, Claims};
 use super::expiries::Expiries;
+use super::fleet::ModelFleet;
 use super::messages::{PromptBlocks, Report, RequestState, SchedulerReply};
 use super::offer::PreparedRequest;
+use super::plausible::{Evidence, LengthLimit, PlausibleReport};
 use super::progress::{FollowedPrompt, HashBudget, HashUse};
 use super::response::ResponseDraft;
 use super::statistics::ScheduleStatistics;
 use super::wait_lists::{ClientKey, DecisionPoll, PolledDecisions, WaitLists};
+use crate::access::Claimant;
 
 /// A caller that does not ask for its decision for this long has gone. Clients give up on a node a little earlier.
 pub(super) const MAX_CALLER_SILENCE: Duration = Duration::from_millis(2500);
@@ -53,6 +58,10 @@ pub(super) struct InterimReply {
 pub(super) struct Reservations {
     pub(super) scheduler: Scheduler,
     pub(super) statistics: ScheduleStatistics,
+    pub(super) faults: ClaimFaults,
+    /// The open requests that have an engine.
+    claims: Claims,
+    length_limit: LengthLimit,
     hash_budget: HashBudget,
     open: HashMap<RequestId, OpenRequest>,
     expiries: Expiries<Expiring>,
@@ -73,6 +82,7 @@ enum Expiring {
 #[derive(Debug)]
 struct OpenRequest {
     stage: RequestStage,
+    opened_at: Duration,
     lease: Duration,
     /// `None` if the prefill is not followed in the index, or no longer.
     prompt: Option<Arc<FollowedPrompt>>,
@@ -96,6 +106,7 @@ enum RequestStage {
 #[derive(Debug)]
 struct WaitingStage {
     draft: ResponseDraft,
+    claimant: Claimant,
     /// Its part of [`MAX_DRAFT_BYTES`].
     bytes: usize,
     /// Dropping it wakes the calls that wait for this request.
@@ -143,6 +154,7 @@ impl Reservations {
             offer,
             blocks,
             draft,
+            claimant,
         } = prepared;
         if let Some(reply) = self.repeat(now, submitter, request.queue_timeout) {
             return reply;
@@ -167,11 +179,13 @@ impl Reservations {
         self.draft_bytes += bytes;
         let waiting = WaitingStage {
             draft,
+            claimant,
             bytes,
             end: watch::Sender::default(),
         };
         let open = OpenRequest {
             stage: RequestStage::Waiting(Box::new(waiting)),
+            opened_at: now,
             lease: submitter.lease,
             prompt,
             has_first_token: false,
@@ -248,6 +262,7 @@ impl Reservations {
         };
         self.draft_bytes -= waiting.bytes;
         let tokens = waiting.draft.tokens();
+        let claimant = waiting.claimant.clone();
         open.stage = match decision {
             Ok(decision) => {
                 let response = Box::new(v1::ScheduleResponse {
@@ -266,10 +281,14 @@ impl Reservations {
             }
             Err(NoEngine) => RequestStage::Refused(None),
         };
+        let has_engine = matches!(open.stage, RequestStage::Assigned(_));
         if self.lists.client_of(id).is_some() {
             self.lists.record_decision(id);
             self.expiries
                 .renew(now, Expiring::Request(id), MAX_CALLER_SILENCE);
+        }
+        if has_engine {
+            self.claim(now, id, &claimant, ClaimOrigin::Scheduled);
         }
     }
 
@@ -392,25 +411,108 @@ impl Reservations {
     }
 }
 
+/// Claims.
+impl Reservations {
+    /// Takes the limits that depend on the model's engines. O(1).
+    pub(super) fn adopt(&mut self, fleet: &ModelFleet) {
+        self.claims.set_engine_count(fleet.engines().len());
+        self.length_limit = fleet.length_limit;
+    }
+
+    /// Returns whether a report is within its caller's rate limit, and counts it if so.
+    pub(super) fn allow_report(
+        &mut self,
+        now: Duration,
+        claimant: &Claimant,
+        report: &Report,
+    ) -> bool {
+        let id = report.id;
+        // A waiting request has no claim yet that could pay for its end.
+        if matches!(report.state, RequestState::Ended(_)) && self.open.contains_key(&id) {
+            return true;
+        }
+        let is_allowed = self.claims.allow_report(now, claimant, id, report.state);
+        if !is_allowed {
+            self.faults.record(ClaimFault::OverRate, claimant);
+        }
+        is_allowed
+    }
+
+    /// Enters a request into the ledger, perhaps in place of another. Returns false if it is refused.
+    fn claim(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        claimant: &Claimant,
+        origin: ClaimOrigin,
+    ) -> bool {
+        match self.claims.add(id, claimant, origin) {
+            ClaimOutcome::Added => true,
+            ClaimOutcome::Replaced(replaced, its_claimant) => {
+                self.faults.record(ClaimFault::LedgerFull, &its_claimant);
+                self.close_list_of(now, replaced);
+                self.close(now, replaced, Ending::Cancelled);
+                true
+            }
+            ClaimOutcome::Refused => {
+                self.faults.record(ClaimFault::LedgerFull, claimant);
+                false
+            }
+        }
+    }
+
+    fn evidence(&self, now: Duration, id: RequestId) -> Option<Evidence> {
+        Some(Evidence {
+            origin: self.claims.origin(id)?,
+            standing: self.claims.standing(id)?,
+            age: now.saturating_sub(self.open.get(&id)?.opened_at),
+        })
+    }
+
+    fn review_claims(&mut self, now: Duration) {
+        let scheduler = &self.scheduler;
+        for claimant in self.claims.review(now, |id| scheduler.is_discounted(id)) {
+            self.faults.record(ClaimFault::Discounted, &claimant);
+        }
+    }
+}
+
 /// Reports and ends.
 impl Reservations {
     /// Records a report. `placement` is `None` if the report names no engine that is known.
-    pub(super) fn report(&mut self, now: Duration, report: &Report, placement: Option<Placement>) {
+    pub(super) fn report(
+        &mut self,
+        now: Duration,
+        claimant: &Claimant,
+        report: &Report,
+        placement: Option<Placement>,
+    ) {
         let id = report.id;
         if self.ended.contains(&id) {
             return;
         }
+        let plausible = PlausibleReport::new(report, self.length_limit, self.evidence(now, id));
         // A request goes on although its engine has left the fleet.
         if report.placement.is_some()
             && let Some(placement) = placement.or_else(|| self.scheduler.placement(id))
         {
-            self.record_placement(now, report, placement);
+            if self.is_waiting(id) {
+                // Another node has decided in place of this one.
+                self.close(now, id, Ending::Cancelled);
+            }
+            let goes_on = !matches!(report.state, RequestState::Ended(_));
+            let needs_claim = goes_on && self.claims.standing(id).is_none();
+            if needs_claim && !self.claim(now, id, claimant, ClaimOrigin::Announced) {
+                return;
+            }
+            self.record_placement(now, report, &plausible, placement);
         }
-        if report.output_tokens > 0 {
-            self.scheduler.record_output(now, id, report.output_tokens);
+        if plausible.output_tokens > 0 {
+            self.scheduler
+                .record_output(now, id, plausible.output_tokens);
         }
-        if let RequestState::Ended(ending) = report.state {
-            if let Some(time) = report.per_token {
+        if let RequestState::Ended(ending) = plausible.state {
+            if let Some(time) = plausible.per_token {
                 self.statistics.record_token_time(time);
             }
             self.close(now, id, ending);
@@ -418,17 +520,22 @@ impl Reservations {
         }
     }
 
-    fn record_placement(&mut self, now: Duration, report: &Report, placement: Placement) {
-        let id = report.id;
+    fn is_waiting(&self, id: RequestId) -> bool {
         let stage = self.open.get(&id).map(|open| &open.stage);
-        let is_known = stage.is_some();
-        if matches!(stage, Some(RequestStage::Waiting(_))) {
-            // Another node has decided in place of this one.
-            self.close(now, id, Ending::Cancelled);
-        }
+        matches!(stage, Some(RequestStage::Waiting(_)))
+    }
+
+    fn record_placement(
+        &mut self,
+        now: Duration,
+        report: &Report,
+        plausible: &PlausibleReport,
+        placement: Placement,
+    ) {
+        let id = report.id;
         self.lists.leave(id);
         let request = Request {
-            tokens: report.tokens,
+            tokens: plausible.tokens,
             sequences: report.sequences,
             conversation: report.conversation,
             ..Request::default()
@@ -438,17 +545,18 @@ impl Reservations {
             .renew(now, Expiring::Request(id), report.lease);
         let open = self.open.entry(id).or_insert(OpenRequest {
             stage: RequestStage::Sent,
+            opened_at: now,
             lease: report.lease,
             prompt: None,
             // The previous node has counted the first token of a request that is announced again.
-            has_first_token: !is_known && report.first_token.is_some(),
+            has_first_token: report.first_token.is_some(),
         });
-        if let Some(time) = report.first_token
+        if let Some(time) = plausible.first_token
             && !open.has_first_token
         {
-            open.has_first_token = true;
             self.statistics.record_first_token(placement.prefill, time);
         }
+        open.has_first_token |= report.first_token.is_some();
         if matches!(open.stage, RequestStage::Prefilled) {
             return;
         }
@@ -470,6 +578,7 @@ impl Reservations {
             self.draft_bytes -= waiting.bytes;
         }
         self.scheduler.finish(now, id, ending);
+        self.claims.release(id);
         self.lists.leave(id);
         self.expiries.remove(Expiring::Request(id));
     }
@@ -509,19 +618,24 @@ impl Reservations {
             }
         }
         self.scheduler.tick(now);
+        self.review_claims(now);
         self.dispatch(now);
     }
 
     fn expire_request(&mut self, now: Duration, id: RequestId) {
-        // Its client has not acknowledged the decision, and must not go on polling for it.
-        if let Some(client) = self.lists.client_of(id) {
-            self.close_list(now, client);
-        }
+        self.close_list_of(now, id);
         if self.may_be_sent(id) {
             self.statistics.expired += 1;
             self.close(now, id, Ending::Expired);
         } else {
             self.close(now, id, Ending::Cancelled);
+        }
+    }
+
+    /// If a request's client has not acknowledged the decision, it must not go on polling for it.
+    fn close_list_of(&mut self, now: Duration, id: RequestId) {
+        if let Some(client) = self.lists.client_of(id) {
+            self.close_list(now, client);
         }
     }
 

@@ -3,12 +3,13 @@
 
 use kvindex_proto::v1;
 use kvindex_scheduler::{
-    Cached, Candidate, Ending, EngineId, Offer, Placement, Request, RequestId,
+    Cached, Candidate, Ending, EngineId, EngineReading, Offer, Placement, Request, RequestId,
 };
 use std::sync::Arc;
 use std::time::Duration;
 
 use super::TICK;
+use super::claim_faults::ClaimFault;
 use super::messages::{
     EngineName, NamedPlacement, PromptBlocks, Report, RequestState, SchedulerReply,
 };
@@ -17,6 +18,7 @@ use super::progress::{HashBudget, HashUse};
 use super::reservations::{MAX_CALLER_SILENCE, Reservations, Submitter};
 use super::response::ResponseDraft;
 use super::wait_lists::{ClientKey, DecisionPoll};
+use crate::access::Claimant;
 
 const LEASE: Duration = Duration::from_secs(3);
 /// A prefill of this length does not expire during a test.
@@ -67,6 +69,7 @@ impl Rig {
                 ..Offer::default()
             },
             blocks: PromptBlocks::default(),
+            claimant: Claimant::default(),
             draft: ResponseDraft {
                 response: v1::ScheduleResponse::default(),
                 matches: None,
@@ -146,7 +149,11 @@ impl Rig {
             decode: None,
             cached: Cached::default(),
         };
-        self.all.report(self.now, &report, Some(placement));
+        let claimant = Claimant::default();
+        if self.all.allow_report(self.now, &claimant, &report) {
+            self.all
+                .report(self.now, &claimant, &report, Some(placement));
+        }
         self.all.dispatch(self.now);
     }
 
@@ -359,4 +366,56 @@ fn prefill_is_followed_where_its_caller_has_sent_it_until_it_ends() {
     assert_eq!(rig.all.next_prefills(16)[0].1, other);
     rig.report_at(1, RequestState::Prefilled, other);
     assert!(rig.all.next_prefills(16).is_empty());
+}
+
+#[test]
+fn ledger_that_is_full_of_announced_requests_refuses_no_submission() {
+    let mut rig = Rig::new();
+    for id in 0..5000 {
+        rig.report(id, RequestState::Prefilled);
+    }
+    assert_eq!(rig.counts(), (4096, 0));
+    for id in 10_000..10_010 {
+        let mut impatient = rig.prepared();
+        impatient.request.queue_timeout = Duration::ZERO;
+        assert!(is_decided(&rig.submit_as(id, None, impatient)));
+        assert!(rig.all.scheduler.placement(RequestId(id)).is_some());
+    }
+    assert_eq!(rig.counts(), (4096, 0));
+    assert_eq!(rig.all.faults.total(ClaimFault::LedgerFull), 904 + 10);
+}
+
+#[test]
+fn requests_end_although_their_caller_has_exceeded_its_rate() {
+    let mut rig = Rig::new();
+    rig.submit(1);
+    rig.submit(2);
+    for id in 100..10_000 {
+        rig.report(id, RequestState::Ended(Ending::Cancelled));
+    }
+    assert!(rig.all.faults.total(ClaimFault::OverRate) > 0);
+    assert_eq!(rig.counts(), (1, 1));
+    rig.report(2, RequestState::Ended(Ending::Cancelled));
+    rig.report(1, RequestState::Ended(Ending::Served));
+    assert_eq!(rig.counts(), (0, 0));
+}
+
+#[test]
+fn caller_of_discounted_requests_is_named_once() {
+    let mut rig = Rig::new();
+    let mut warnings = Vec::new();
+    for id in 0..20 {
+        for open in 0..=id {
+            rig.report(open, RequestState::Sent);
+        }
+        let idle = EngineReading::default();
+        rig.all
+            .scheduler
+            .record_reading(rig.now, &[rig.engine], idle);
+        rig.run_for(Duration::from_secs(1));
+        warnings.extend(rig.all.faults.take_due_warnings(rig.now));
+    }
+    assert!(rig.all.faults.total(ClaimFault::Discounted) > 10);
+    let named = Vec::from_iter(warnings.iter().map(|warning| &warning.claimant));
+    assert_eq!(named, [&Claimant::default()]);
 }

@@ -1,0 +1,107 @@
+//! Counts the claims that a scheduler did not believe or accept, and names their callers in the log.
+
+use std::time::Duration;
+use strum::{EnumCount, VariantArray};
+
+use super::messages::ModelKey;
+use crate::access::Claimant;
+
+/// A model logs each kind of fault at most this often, because callers can cause any number of them.
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
+/// What was wrong with a claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, EnumCount, VariantArray, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(super) enum ClaimFault {
+    /// The engine's metrics do not show the request.
+    Discounted,
+    /// The ledger was full, so it has forgotten or refused the request.
+    LedgerFull,
+    /// A report has exceeded the rate limit.
+    OverRate,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct ClaimFaults([FaultCount; ClaimFault::COUNT]);
+
+#[derive(Debug, Default)]
+struct FaultCount {
+    total: u64,
+    /// The faults since the last warning.
+    unlogged: Option<FaultWarning>,
+    next_warning_at: Duration,
+}
+
+/// A line for the log, to be written without the model's lock.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct FaultWarning {
+    fault: ClaimFault,
+    count: u64,
+    /// The caller of most of them, if one caller has caused more than half.
+    pub(super) claimant: Claimant,
+    /// The count of Boyer and Moore's majority vote, which finds that caller without a table of all.
+    lead: u64,
+}
+
+impl ClaimFaults {
+    pub(super) fn record(&mut self, fault: ClaimFault, claimant: &Claimant) {
+        let count = &mut self.0[fault as usize];
+        count.total += 1;
+        let warning = count.unlogged.get_or_insert_with(|| FaultWarning {
+            fault,
+            count: 0,
+            claimant: claimant.clone(),
+            lead: 0,
+        });
+        warning.count += 1;
+        if warning.lead == 0 {
+            warning.claimant.clone_from(claimant);
+        }
+        if warning.claimant == *claimant {
+            warning.lead += 1;
+        } else {
+            warning.lead -= 1;
+        }
+    }
+
+    pub(super) fn total(&self, fault: ClaimFault) -> u64 {
+        self.0[fault as usize].total
+    }
+
+    pub(super) fn take_due_warnings(&mut self, now: Duration) -> Vec<FaultWarning> {
+        let mut due = Vec::new();
+        for count in &mut self.0 {
+            if now >= count.next_warning_at
+                && let Some(warning) = count.unlogged.take()
+            {
+                count.next_warning_at = now + WARNING_INTERVAL;
+                due.push(warning);
+            }
+        }
+        due
+    }
+}
+
+impl FaultWarning {
+    pub(super) fn log(&self, key: &ModelKey) {
+        let text = match self.fault {
+            ClaimFault::Discounted => {
+                "reserved requests are not in their engines' metrics, so they no longer count; check that the caller \
+                 sends its requests and reports their ends"
+            }
+            ClaimFault::LedgerFull => {
+                "too many requests are reserved, so some no longer count; check that the caller reports their ends"
+            }
+            ClaimFault::OverRate => {
+                "reports exceed the rate limit and are ignored; the caller should repeat each only once a second"
+            }
+        };
+        tracing::warn!(
+            tenant = ?key.tenant,
+            model = ?key.model,
+            caller = %self.claimant,
+            count = self.count,
+            "{text}"
+        );
+    }
+}

@@ -1,0 +1,150 @@
+//! Bounds the numbers that callers claim by what the engines can do, and by what this node has seen.
+
+use kvindex_scheduler::Ending;
+use std::time::Duration;
+
+use super::claims::{ClaimOrigin, Standing};
+use super::messages::{Report, RequestState};
+
+/// A router may have a request for this long before the scheduler does, while it reads and tokenizes it.
+const MAX_TIME_BEFORE_SCHEDULING: Duration = Duration::from_secs(10);
+/// Several times the speed of the fastest engines for one answer.
+const MAX_OUTPUT_TOKENS_PER_S: u64 = 10_000;
+
+/// The most tokens that a prompt and its answer may have at any engine of a model.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct LengthLimit(
+    /// `None` unless all engines have told theirs.
+    pub(super) Option<u32>,
+);
+
+impl LengthLimit {
+    /// Bounds the prompt tokens or the output tokens of a request with this many answers.
+    pub(super) fn bound(self, tokens: u32, sequences: u32) -> u32 {
+        match self.0 {
+            Some(longest) => tokens.min(longest.saturating_mul(sequences)),
+            None => tokens,
+        }
+    }
+}
+
+/// What the node knows about a request in its ledger.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Evidence {
+    pub(super) origin: ClaimOrigin,
+    pub(super) standing: Standing,
+    /// The time since the node has first heard of the request.
+    pub(super) age: Duration,
+}
+
+/// The parts of a report that a scheduler or an autoscaler learns from, as far as they can be true.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct PlausibleReport {
+    pub(super) state: RequestState,
+    pub(super) tokens: u32,
+    pub(super) output_tokens: u32,
+    pub(super) first_token: Option<Duration>,
+    pub(super) per_token: Option<Duration>,
+}
+
+impl PlausibleReport {
+    /// `evidence` is `None` if the request is not in the ledger.
+    pub(super) fn new(report: &Report, limit: LengthLimit, evidence: Option<Evidence>) -> Self {
+        let mut plausible = Self {
+            state: report.state,
+            tokens: limit.bound(report.tokens, report.sequences),
+            output_tokens: limit.bound(report.output_tokens, report.sequences),
+            first_token: None,
+            per_token: None,
+        };
+        match evidence {
+            // It has generated all its output since it was scheduled.
+            Some(evidence) if evidence.origin == ClaimOrigin::Scheduled => {
+                let of_one_answer = (evidence.age.as_secs() + 1) * MAX_OUTPUT_TOKENS_PER_S;
+                let most = of_one_answer.saturating_mul(report.sequences.into());
+                plausible.output_tokens = most.min(plausible.output_tokens.into()) as u32;
+            }
+            // Announcing is not charged as a query, so it must not be a way to turn others away from an engine.
+            _ if report.state == RequestState::Ended(Ending::Failed) => {
+                plausible.state = RequestState::Ended(Ending::Cancelled);
+            }
+            _ => {}
+        }
+        if let Some(Evidence { standing, age, .. }) = evidence
+            && standing != Standing::Discounted
+        {
+            let longest = age + MAX_TIME_BEFORE_SCHEDULING;
+            plausible.first_token = report.first_token.filter(|time| *time <= longest);
+            plausible.per_token = report.per_token.filter(|time| *time <= age);
+        }
+        plausible
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvindex_scheduler::RequestId;
+
+    const AGE: Duration = Duration::from_secs(2);
+    const FAILED: RequestState = RequestState::Ended(Ending::Failed);
+    const SCHEDULED: Evidence = Evidence {
+        origin: ClaimOrigin::Scheduled,
+        standing: Standing::Scheduled,
+        age: AGE,
+    };
+
+    fn report(tokens: u32, time: Duration) -> Report {
+        Report {
+            id: RequestId(1),
+            state: FAILED,
+            placement: None,
+            tokens,
+            sequences: 2,
+            output_tokens: tokens,
+            conversation: None,
+            lease: AGE,
+            first_token: Some(time),
+            per_token: Some(time),
+        }
+    }
+
+    #[test]
+    fn true_numbers_stay() {
+        let expected = PlausibleReport {
+            state: FAILED,
+            tokens: 8192,
+            output_tokens: 8192,
+            first_token: Some(AGE),
+            per_token: Some(AGE),
+        };
+        for limit in [None, Some(4096), Some(u32::MAX)].map(LengthLimit) {
+            let plausible = PlausibleReport::new(&report(8192, AGE), limit, Some(SCHEDULED));
+            assert_eq!(plausible, expected);
+        }
+    }
+
+    #[test]
+    fn impossible_lengths_are_cut_and_impossible_times_dropped() {
+        let invented = report(u32::MAX, Duration::MAX);
+        let plausible = PlausibleReport::new(&invented, LengthLimit(Some(4096)), Some(SCHEDULED));
+        assert_eq!((plausible.tokens, plausible.output_tokens), (8192, 8192));
+        assert_eq!((plausible.first_token, plausible.per_token), (None, None));
+        let plausible = PlausibleReport::new(&invented, LengthLimit(None), Some(SCHEDULED));
+        assert_eq!(plausible.output_tokens, 60_000);
+    }
+
+    #[test]
+    fn request_without_evidence_has_no_times_and_blames_no_engine() {
+        let discounted = Evidence {
+            origin: ClaimOrigin::Announced,
+            standing: Standing::Discounted,
+            age: AGE,
+        };
+        for evidence in [None, Some(discounted)] {
+            let plausible = PlausibleReport::new(&report(1, AGE), LengthLimit(None), evidence);
+            assert_eq!((plausible.first_token, plausible.per_token), (None, None));
+            assert_eq!(plausible.state, RequestState::Ended(Ending::Cancelled));
+        }
+    }
+}
