@@ -15,7 +15,7 @@ spec:
         # An engine that leaves takes its cache along.
         scaleDown: {stabilizationWindowSeconds: 900}
   triggers:
-    # Prompt tokens that wait, for each engine.
+    # Prompt tokens that wait, for each engine. The metric has at most 131,072 for each, so keep the threshold far lower.
     - type: prometheus
       metadata:
         serverAddress: http://prometheus.monitoring:9090

@@ -898,6 +898,31 @@ tests:
               description: 'A router uses an old token, or an unauthorized client tries to connect.'
               runbook_url: 'docs/runbook.md#kvindexunauthenticatedcalls'
               summary: '2 calls per second have no valid token'
+  - name: half of one model's reservations are discounted, and a few of another's
+    interval: 1m
+    input_series:
+      - series: 'kvindex_schedule_requests_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="a",reason="best_match"}'
+        values: '0+240x60'
+      - series: 'kvindex_schedule_rejected_claims_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="a",reason="discounted"}'
+        values: '0+120x60'
+      - series: 'kvindex_schedule_requests_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="b",reason="best_match"}'
+        values: '0+6000x60'
+      - series: 'kvindex_schedule_rejected_claims_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="b",reason="discounted"}'
+        values: '0+120x60'
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: KvindexClaimsRejected
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-peers'
+              namespace: 'ai-inference'
+              model: 'a'
+              reason: 'discounted'
+              severity: 'warning'
+            exp_annotations:
+              description: 'A caller reports requests that its engines do not have, or too many. Choices may be worse.'
+              runbook_url: 'docs/runbook.md#kvindexclaimsrejected'
+              summary: 'The scheduler of a rejects 2 claims per second: discounted'
   - name: 20 % of the picks are blind for two reasons; images are not counted
     interval: 1m
     input_series:
@@ -1246,3 +1271,4 @@ tests:
       - {eval_time: 140m, alertname: KvindexDiscoveryInactive, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexAccessFileRefused, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexUnauthenticatedCalls, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexClaimsRejected, exp_alerts: []}

@@ -1,5 +1,6 @@
 //! Authorization over both transports: tokens, tenants, rate limits and quotas.
 
+mod claims;
 mod ended_calls;
 mod engines;
 mod limits;
