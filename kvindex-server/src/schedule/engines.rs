@@ -13,8 +13,7 @@ use super::candidates::{CandidateList, ListId, ResolvedSet};
 use super::fleet::ModelFleet;
 use super::kept_lists::{KeptLists, KnownList};
 use super::messages::{
-    CandidateError, CandidateSource, EngineName, ModelKey, NamedPlacement, SchedulerReply,
-    Submission,
+    CandidateError, CandidateSource, EngineName, ModelKey, NamedPlacement, Submission,
 };
 use super::offer::{self, ChosenSet, PreparedRequest};
 use super::other_engines::OtherEngines;
@@ -132,15 +131,14 @@ impl ModelEngines {
         })
     }
 
-    /// Finds a request's candidates and their matches. The error is the reply to the call.
+    /// Finds a request's candidates and their matches.
     pub(super) fn prepare(
         &self,
         lock: &impl SchedulerLock,
         submission: Submission,
-    ) -> Result<PreparedRequest, SchedulerReply> {
+    ) -> Result<PreparedRequest, CandidateError> {
         let fleet = self.fleet(lock);
-        let chosen = self.chosen_set(lock, &fleet, &submission);
-        let chosen = chosen.map_err(SchedulerReply::BadCandidates)?;
+        let chosen = self.chosen_set(lock, &fleet, &submission)?;
         Ok(offer::prepare(self, &fleet, chosen, submission))
     }
 

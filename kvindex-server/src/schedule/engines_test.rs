@@ -93,6 +93,7 @@ impl EnginesRig {
         let hashed = self.engines.node.hash_prompt(&query, || 4, None).unwrap();
         let submission = Submission {
             id: RequestId(1),
+            client: None,
             claimant: Claimant::default(),
             terms: RequestTerms::default(),
             candidates,

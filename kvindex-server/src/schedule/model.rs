@@ -89,7 +89,7 @@ impl ModelScheduler {
         }
         match self.engines.prepare(self, submission) {
             Ok(prepared) => self.with_lock(|all, now| all.submit(now, submitter, prepared)),
-            Err(reply) => reply,
+            Err(error) => SchedulerReply::BadCandidates(error),
         }
     }
 
