@@ -378,7 +378,7 @@ mod tests {
             )
         };
         let round_robin = run(Routing::Peer(Peer::RoundRobin));
-        let ours = [Routing::Scheduler, Routing::NoHolding, Routing::NoNode(1.0)];
+        let ours = [Routing::Scheduler, Routing::NoQueue, Routing::NoNode];
         for routing in Peer::CACHE_AWARE.map(Routing::Peer).into_iter().chain(ours) {
             let figures = run(routing);
             assert!(

@@ -1,5 +1,7 @@
 //! What the simulation needs from a router.
 
+use std::time::Duration;
+
 use crate::index::LaggingIndex;
 use kvindex_demo::model::EngineModel;
 
@@ -11,6 +13,13 @@ pub(crate) struct World {
     pub(crate) engines: Vec<EngineModel>,
     /// The number of engines that have joined the fleet. They are the first ones.
     pub(crate) joined: usize,
+}
+
+impl World {
+    /// Returns `now` for a scheduler.
+    pub(crate) fn time(&self) -> Duration {
+        Duration::from_secs_f64(self.now)
+    }
 }
 
 /// What a replica sees of a response.

@@ -1,22 +1,29 @@
 //! Drives kvindex's scheduler with the intervals of a node. Reports of each replica arrive in batches, as from a client.
+//!
+//! Engines join in the order of their numbers, so each has the same number in every scheduler.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
 
 use foldhash::HashMap;
-use kvindex_demo::model::{EngineModel, Metrics};
+use kvindex_demo::model::{EngineModel, Metrics, Stages};
 use kvindex_scheduler::{
-    self as scheduler, Cached, Candidate, Ending, EngineId, Hint, Prefix, Reason, RequestId,
+    self as scheduler, Cached, Candidate, Candidates, DEFAULT_QUEUE_TIMEOUT, Decision, Ending,
+    EngineId, EngineReading, FlowId, Hint, Matches, Offer, Precedence, Prefix, Reason, RequestId,
     Scheduler,
 };
 
-use crate::client::{Delivery, Lookup};
+use crate::client::{Delivery, Lookup, Path};
 use crate::router::{Progress, Response, Router, Timer, World};
 use crate::scenario::Scenario;
 use crate::setup::Routing;
 use crate::trace::Request;
 
-/// Seconds between two checks of the prefills' progress, two matches of a held request, and two readings of metrics.
+/// Seconds between two ticks, two readings of metrics, and two reports of a stream's tokens.
 const TICK_S: f64 = 0.05;
-const REFRESH_S: f64 = 0.25;
-const SCRAPE_S: f64 = 1.0;
+const READING_S: f64 = 1.0;
+const OUTPUT_S: f64 = 1.0;
 /// Age of a reading in seconds, when the scheduler gets it.
 const READING_AGE_S: f64 = 0.1;
 /// Seconds that a report takes, and between two batches of a replica.
@@ -28,17 +35,25 @@ pub(crate) struct ScheduledRouter<'a> {
     scenario: &'a Scenario<'a>,
     /// One, or without a node one for each replica.
     schedulers: Vec<Scheduler>,
+    /// The engines that have joined, and their number.
+    candidates: Arc<Candidates>,
+    joined: usize,
     replicas: Vec<Replica>,
     /// The requests whose progress is followed in the index, with their engines.
     prefills: Vec<(usize, usize)>,
     ticks: Timer,
-    refreshes: Timer,
-    scrapes: Timer,
-    /// The metrics of all engines that are on their way, and when they arrive.
-    readings: Option<(f64, Vec<Metrics>)>,
+    reading_timer: Timer,
+    output_timer: Timer,
+    readings: Option<Readings>,
     /// The number of requests that have arrived and not ended.
     open: usize,
     routed: Vec<(usize, usize)>,
+}
+
+/// The metrics of all engines, on their way to the schedulers.
+struct Readings {
+    arrive_at: f64,
+    metrics: Vec<Metrics>,
 }
 
 #[derive(Default)]
@@ -50,187 +65,250 @@ struct Replica {
     last_routes: HashMap<u64, Hint>,
 }
 
-impl<'a> ScheduledRouter<'a> {
-    pub(crate) fn new(routing: Routing, scenario: &'a Scenario<'a>) -> Self {
-        let (count, scrape_s) = match routing {
-            Routing::NoNode(scrape_s) => (scenario.replicas, scrape_s),
-            _ => (1, SCRAPE_S),
-        };
-        let mut schedulers = Vec::from_iter((0..count).map(|_| Scheduler::default()));
-        let caches = scenario
-            .fleet
-            .iter()
-            .map(|member| member.spec.cache_tokens());
-        schedulers[0].set_cache_tokens(caches.min().unwrap_or(0));
-        Self {
-            routing,
-            scenario,
-            schedulers,
-            replicas: (0..scenario.replicas).map(|_| Replica::default()).collect(),
-            readings: None,
-            open: 0,
-            prefills: Vec::new(),
-            ticks: Timer::new(TICK_S),
-            refreshes: Timer::new(REFRESH_S),
-            scrapes: Timer::new(scrape_s),
-            routed: Vec::new(),
-        }
-    }
-
-    fn has_node(&self) -> bool {
-        !matches!(self.routing, Routing::NoNode(_))
-    }
-
-    fn is_matched(&self, request: &Request) -> bool {
-        self.has_node() && request.client.lookup == Lookup::Answered
-    }
-
-    fn scheduler_of(&mut self, replica: usize) -> &mut Scheduler {
-        let position = replica % self.schedulers.len();
-        &mut self.schedulers[position]
-    }
-
-    fn candidates(&self, world: &World, request: &Request) -> Vec<Candidate> {
-        let candidate = |engine| {
-            let tokens = if self.is_matched(request) {
-                indexed_tokens(self.scenario, world, engine, request)
-            } else {
-                0
-            };
-            Candidate {
-                cached: Cached::on_device(tokens),
-                ..Candidate::new(EngineId(engine as u64))
-            }
-        };
-        (0..world.joined).map(candidate).collect()
-    }
-
-    fn describe(&self, world: &World, replica: usize, request: &Request) -> scheduler::Request {
-        let tokens = request.tokens as u32;
-        let matched = scheduler::Request {
-            conversation: Some(request.conversation),
-            is_streamed: request.client.delivery == Delivery::Streamed,
-            ..scheduler::Request::matched(tokens)
-        };
-        if self.is_matched(request) {
-            let max_hold = if self.routing == Routing::Scheduler {
-                scheduler::DEFAULT_MAX_HOLD
-            } else {
-                0.0
-            };
-            return scheduler::Request {
-                prefix: Prefix::new(&request.blocks, self.scenario.block_tokens() as u32, 0),
-                max_hold,
-                ..matched
-            };
-        }
-        if self.has_node() {
-            return scheduler::Request {
-                known_tokens: 0,
-                ..matched
-            };
-        }
-        let agreed =
-            EngineId(fastrand::Rng::with_seed(request.conversation).u64(..world.joined as u64));
-        let by_hash = if request.has_history {
-            Hint::Sent(agreed, tokens)
-        } else {
-            Hint::Agreed(agreed)
-        };
-        let hint = self.replicas[replica]
-            .last_routes
-            .get(&request.conversation)
-            .copied()
-            .unwrap_or(by_hash);
-        scheduler::Request {
-            known_tokens: 0,
-            hint: Some(hint),
-            ..matched
-        }
-    }
-
-    fn dispatch(&mut self, now: f64, replica: usize) {
-        for (id, assignment) in self.scheduler_of(replica).dispatch(now) {
-            let request = &self.scenario.requests[id.0 as usize];
-            let engine = assignment.prefill.engine;
-            self.routed.push((request.number, engine.0 as usize));
-            if self.is_matched(request) {
-                self.prefills.push((request.number, engine.0 as usize));
-            } else if !self.has_node()
-                && matches!(
-                    assignment.reason,
-                    Reason::SameConversation | Reason::ConversationHash
-                )
-            {
-                let hint = Hint::Sent(engine, request.tokens as u32);
-                self.replicas[replica]
-                    .last_routes
-                    .insert(request.conversation, hint);
-            }
-        }
-    }
-
-    fn deliver_reports(&mut self, now: f64, replica: usize) {
-        for report in std::mem::take(&mut self.replicas[replica].reports) {
-            let scheduler = self.scheduler_of(replica);
-            let id = RequestId(report.request as u64);
-            match report.progress {
-                Progress::FirstToken => scheduler.end_prefill(now, id),
-                Progress::End => {
-                    scheduler.finish(now, id, Ending::Served);
-                    self.open -= 1;
-                }
-            }
-        }
-        self.dispatch(now, replica);
-    }
-
-    fn tick(&mut self, world: &World) {
-        self.prefills.retain(|&(request, engine)| {
-            let tokens = indexed_tokens(
-                self.scenario,
-                world,
-                engine,
-                &self.scenario.requests[request],
-            );
-            self.schedulers[0].record_cached(
-                world.now,
-                RequestId(request as u64),
-                EngineId(engine as u64),
-                tokens,
-            )
-        });
-        self.schedulers
-            .iter_mut()
-            .for_each(|scheduler| scheduler.tick(world.now));
-        if self.refreshes.has_fired(world.now) {
-            for (id, _) in Vec::from_iter(self.schedulers[0].held()) {
-                let candidates = self.candidates(world, &self.scenario.requests[id.0 as usize]);
-                self.schedulers[0].refresh(id, candidates);
-            }
-        }
-        self.dispatch(world.now, 0);
-    }
+fn id_of(request: &Request) -> RequestId {
+    RequestId(request.number as u64)
 }
 
 fn indexed_tokens(scenario: &Scenario<'_>, world: &World, engine: usize, request: &Request) -> u32 {
     world.index.prefix(engine, &request.blocks) as u32 * scenario.block_tokens() as u32
 }
 
+impl<'a> ScheduledRouter<'a> {
+    pub(crate) fn new(routing: Routing, scenario: &'a Scenario<'a>) -> Self {
+        let schedulers = if routing == Routing::NoNode {
+            scenario.replicas
+        } else {
+            1
+        };
+        Self {
+            routing,
+            scenario,
+            schedulers: (0..schedulers).map(|_| Scheduler::default()).collect(),
+            candidates: Arc::default(),
+            joined: 0,
+            replicas: (0..scenario.replicas).map(|_| Replica::default()).collect(),
+            prefills: Vec::new(),
+            ticks: Timer::new(TICK_S),
+            reading_timer: Timer::new(READING_S),
+            output_timer: Timer::new(OUTPUT_S),
+            readings: None,
+            open: 0,
+            routed: Vec::new(),
+        }
+    }
+
+    fn is_matched(&self, request: &Request) -> bool {
+        self.routing != Routing::NoNode && request.client.lookup == Lookup::Answered
+    }
+
+    fn scheduler_of(&mut self, request: &Request) -> &mut Scheduler {
+        let position = match self.routing {
+            Routing::NoNode => self.scenario.replica_of(request),
+            _ => 0,
+        };
+        &mut self.schedulers[position]
+    }
+
+    fn add_engines(&mut self, world: &World) {
+        for member in &self.scenario.fleet[self.joined..world.joined] {
+            for scheduler in &mut self.schedulers {
+                let engine = scheduler.add_engine(world.time());
+                scheduler.set_cache_tokens(engine, Some(member.spec.cache_tokens()));
+            }
+        }
+        self.joined = world.joined;
+        let engines = (0..self.joined as u32).map(EngineId);
+        self.candidates = Arc::new(engines.map(Candidate::new).collect());
+    }
+
+    fn offer(&self, world: &World, request: &Request) -> Offer {
+        let match_at = |engine| {
+            let tokens = indexed_tokens(self.scenario, world, engine, request);
+            (EngineId(engine as u32), Cached::on_device(tokens))
+        };
+        let matches = if self.is_matched(request) {
+            (0..self.joined).map(match_at).collect()
+        } else {
+            Matches::default()
+        };
+        Offer {
+            candidates: Arc::clone(&self.candidates),
+            matches,
+            ..Offer::default()
+        }
+    }
+
+    fn describe(&self, replica: usize, request: &Request) -> scheduler::Request {
+        let client = request.client;
+        let mut described = scheduler::Request {
+            tokens: request.tokens as u32,
+            sequences: client.choices,
+            conversation: Some(request.conversation),
+            precedence: Precedence {
+                priority: client.priority,
+                flow: FlowId(client.flow),
+                ..Precedence::default()
+            },
+            is_streamed: client.delivery == Delivery::Streamed,
+            ..scheduler::Request::default()
+        };
+        if self.is_matched(request) {
+            described.known_tokens = described.tokens;
+            described.prefix = Prefix::new(&request.blocks, self.scenario.block_tokens() as u32, 0);
+        }
+        match self.routing {
+            Routing::Scheduler => described.queue_timeout = DEFAULT_QUEUE_TIMEOUT,
+            Routing::NoNode => {
+                // A gateway tells its own scheduler only the hint.
+                described.conversation = None;
+                described.hint = Some(self.hint(replica, request));
+            }
+            Routing::NoQueue | Routing::Peer(_) => {}
+        }
+        described
+    }
+
+    /// Returns a gateway's guess: the conversation's last engine, or else one on which all replicas agree.
+    fn hint(&self, replica: usize, request: &Request) -> Hint {
+        if let Some(last_route) = self.replicas[replica]
+            .last_routes
+            .get(&request.conversation)
+        {
+            return *last_route;
+        }
+        // Rendezvous hashing: an engine that joins moves only the conversations that it gets.
+        let mut scores = fastrand::Rng::with_seed(request.conversation).fork();
+        let agreed = (0..self.joined as u32).max_by_key(|_| scores.u64(..));
+        let agreed = EngineId(agreed.unwrap_or(0));
+        if request.has_history {
+            Hint::Sent(agreed, request.tokens as u32)
+        } else {
+            Hint::Agreed(agreed)
+        }
+    }
+
+    fn follow(&mut self, request: &Request, decision: &Decision) {
+        let Decision::Assigned(assignment) = decision else {
+            unreachable!("no simulated request is sheddable");
+        };
+        let engine = assignment.prefill.engine;
+        self.routed.push((request.number, engine.index()));
+        if self.is_matched(request) {
+            self.prefills.push((request.number, engine.index()));
+        }
+        // A gateway forgets a detour, so that the next turn returns to where the other replicas expect it.
+        let is_detour = matches!(
+            assignment.reason,
+            Reason::BestMatchBusy | Reason::LeastLoaded
+        );
+        if self.routing == Routing::NoNode && !is_detour {
+            let last_routes = &mut self.replicas[self.scenario.replica_of(request)].last_routes;
+            last_routes.insert(
+                request.conversation,
+                Hint::Sent(engine, request.tokens as u32),
+            );
+        }
+    }
+
+    /// Only a node has a queue, and then there is one scheduler.
+    fn dispatch(&mut self, now: Duration) {
+        for (id, decision) in self.schedulers[0].dispatch(now) {
+            let decision = decision.expect("no simulated engine leaves");
+            self.follow(&self.scenario.requests[id.0 as usize], &decision);
+        }
+    }
+
+    fn deliver_reports(&mut self, now: Duration, replica: usize) {
+        for report in std::mem::take(&mut self.replicas[replica].reports) {
+            let request = &self.scenario.requests[report.request];
+            let answer_tokens = match self.scenario.stages() {
+                Stages::Prefill => 1,
+                Stages::PrefillAndDecode => request.output as u32,
+            };
+            let scheduler = self.scheduler_of(request);
+            match report.progress {
+                Progress::FirstToken => scheduler.end_prefill(now, id_of(request)),
+                Progress::End => {
+                    scheduler.record_output(
+                        now,
+                        id_of(request),
+                        answer_tokens * request.client.choices,
+                    );
+                    scheduler.finish(now, id_of(request), Ending::Served);
+                    self.open -= 1;
+                }
+            }
+        }
+    }
+
+    fn report_outputs(&mut self, world: &World) {
+        let mut with_choices = BTreeMap::new();
+        for (job, tokens) in world
+            .engines
+            .iter()
+            .flat_map(|engine| engine.generated(world.now))
+        {
+            let request = self.scenario.request_of(job);
+            if request.client.path != Path::Router || request.client.delivery != Delivery::Streamed
+            {
+                continue;
+            }
+            if request.client.choices > 1 {
+                *with_choices.entry(request.number).or_insert(0) += tokens;
+            } else {
+                self.scheduler_of(request).record_output(
+                    world.time(),
+                    id_of(request),
+                    tokens as u32,
+                );
+            }
+        }
+        for (number, tokens) in with_choices {
+            let request = &self.scenario.requests[number];
+            self.scheduler_of(request)
+                .record_output(world.time(), id_of(request), tokens as u32);
+        }
+    }
+
+    fn deliver_readings(&mut self, now: Duration, readings: &Readings) {
+        for (metrics, engine) in readings.metrics.iter().zip(0..) {
+            let reading = EngineReading {
+                running: metrics.running as u32,
+                waiting: metrics.waiting as u32,
+                kv_usage: Some(metrics.usage),
+            };
+            for scheduler in &mut self.schedulers {
+                scheduler.record_reading(now, &[EngineId(engine)], reading);
+            }
+        }
+    }
+
+    fn tick(&mut self, world: &World) {
+        let now = world.time();
+        self.prefills.retain(|&(number, engine)| {
+            let request = &self.scenario.requests[number];
+            let tokens = indexed_tokens(self.scenario, world, engine, request);
+            self.schedulers[0].record_cached(now, id_of(request), EngineId(engine as u32), tokens)
+        });
+        for scheduler in &mut self.schedulers {
+            scheduler.tick(now);
+        }
+    }
+}
+
 impl Router for ScheduledRouter<'_> {
     fn arrive(&mut self, world: &World, replica: usize, number: usize) {
         let request = &self.scenario.requests[number];
-        let described = self.describe(world, replica, request);
-        let candidates = self.candidates(world, request);
-        let submitted = self.scheduler_of(replica).submit(
-            world.now,
-            RequestId(number as u64),
-            described,
-            candidates,
-        );
+        let described = self.describe(replica, request);
+        let offer = self.offer(world, request);
         self.open += 1;
-        submitted.expect("every simulated engine is a candidate");
-        self.dispatch(world.now, replica);
+        let submitted =
+            self.scheduler_of(request)
+                .submit(world.time(), id_of(request), described, offer);
+        if let Some(decision) = submitted.expect("every simulated engine is a candidate") {
+            self.follow(request, &decision);
+        }
+        self.dispatch(world.time());
     }
 
     fn respond(&mut self, now: f64, response: Response) {
@@ -238,45 +316,50 @@ impl Router for ScheduledRouter<'_> {
         if response.progress == Progress::FirstToken && delivery == Delivery::Whole {
             return;
         }
-        let Replica {
-            reports,
-            reports_at,
-            ..
-        } = &mut self.replicas[response.replica];
-        if reports.is_empty() {
-            *reports_at = now.max(*reports_at + REPORT_PAUSE_S) + REPORT_S;
+        let replica = &mut self.replicas[response.replica];
+        if replica.reports.is_empty() {
+            replica.reports_at = now.max(replica.reports_at + REPORT_PAUSE_S) + REPORT_S;
         }
-        reports.push(response);
+        replica.reports.push(response);
     }
 
     fn advance(&mut self, world: &World) {
-        for replica in 0..self.replicas.len() {
-            if !self.replicas[replica].reports.is_empty()
-                && self.replicas[replica].reports_at <= world.now
-            {
-                self.deliver_reports(world.now, replica);
+        if self.joined < world.joined {
+            self.add_engines(world);
+        }
+        let mut has_news = false;
+        for number in 0..self.replicas.len() {
+            let replica = &self.replicas[number];
+            if !replica.reports.is_empty() && replica.reports_at <= world.now {
+                self.deliver_reports(world.time(), number);
+                has_news = true;
             }
         }
-        if self.readings.is_none() && self.scrapes.has_fired(world.now) {
-            let metrics = world.engines[..world.joined]
-                .iter()
-                .map(EngineModel::metrics);
-            self.readings = Some((world.now + READING_AGE_S, metrics.collect()));
+        if self.output_timer.has_fired(world.now) {
+            self.report_outputs(world);
         }
-        if let Some((_, readings)) = self.readings.take_if(|(at, _)| *at <= world.now) {
-            for (engine, metrics) in (0..).zip(readings) {
-                for scheduler in &mut self.schedulers {
-                    scheduler.record_metrics(
-                        world.now,
-                        &[EngineId(engine)],
-                        metrics.waiting,
-                        metrics.running,
-                    );
-                }
-            }
+        if self.readings.is_none() && self.reading_timer.has_fired(world.now) {
+            self.readings = Some(Readings {
+                arrive_at: world.now + READING_AGE_S,
+                metrics: world.engines[..world.joined]
+                    .iter()
+                    .map(EngineModel::metrics)
+                    .collect(),
+            });
+        }
+        if let Some(readings) = self
+            .readings
+            .take_if(|readings| readings.arrive_at <= world.now)
+        {
+            self.deliver_readings(world.time(), &readings);
+            has_news = true;
         }
         if self.ticks.has_fired(world.now) {
             self.tick(world);
+            has_news = true;
+        }
+        if has_news {
+            self.dispatch(world.time());
         }
     }
 
@@ -284,21 +367,21 @@ impl Router for ScheduledRouter<'_> {
         if self.open == 0 {
             return f64::INFINITY;
         }
-        // Without held requests and prefills, a tick can wait for the next change of the world.
-        let tick = if self.schedulers[0].held().len() > 0 || !self.prefills.is_empty() {
-            self.ticks.next
-        } else {
-            f64::INFINITY
-        };
-        let reading = self
+        let mut next = self
             .readings
             .as_ref()
-            .map_or(self.scrapes.next, |(at, _)| *at);
-        self.replicas
+            .map_or(self.reading_timer.next, |readings| readings.arrive_at);
+        // Without waiting requests and prefills, a tick can wait for the next change of the world.
+        if !self.prefills.is_empty() || self.schedulers[0].queue_load().requests > 0 {
+            next = next.min(self.ticks.next);
+        }
+        let reporting = self
+            .replicas
             .iter()
-            .filter(|it| !it.reports.is_empty())
-            .map(|it| it.reports_at)
-            .fold(tick.min(reading), f64::min)
+            .filter(|replica| !replica.reports.is_empty());
+        reporting
+            .map(|replica| replica.reports_at)
+            .fold(next, f64::min)
     }
 
     fn take_routed(&mut self) -> Vec<(usize, usize)> {

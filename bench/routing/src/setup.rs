@@ -82,10 +82,10 @@ impl Setup {
 pub enum Routing {
     /// One scheduler for all replicas, with the index.
     Scheduler,
-    /// The same with holding turned off.
-    NoHolding,
-    /// A scheduler in each replica, without an index. It reads the engines' metrics at this interval in seconds.
-    NoNode(f64),
+    /// The same, but no request waits in its queue.
+    NoQueue,
+    /// A scheduler in each replica, without an index.
+    NoNode,
     /// Another router.
     Peer(Peer),
 }

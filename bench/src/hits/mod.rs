@@ -20,11 +20,11 @@ use kvindex_routing_bench::replay::{EVENT_LAG_S, Observer, replay};
 use kvindex_routing_bench::setup::{Peer, Routing, Setup};
 use kvindex_routing_bench::trace::{self, Request};
 
-/// None of them holds requests, so requests are routed in the order of the trace.
+/// No request waits in a queue with any of them, so requests are routed in the order of the trace.
 const ROUTINGS: [(&str, Routing); 3] = [
     ("round robin", Routing::Peer(Peer::RoundRobin)),
     ("Dynamo", Routing::Peer(Peer::Dynamo)),
-    ("kvindex", Routing::NoHolding),
+    ("kvindex", Routing::NoQueue),
 ];
 const ENGINES: usize = 8;
 const LOAD: f64 = 0.8;

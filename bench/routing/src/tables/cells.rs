@@ -287,7 +287,7 @@ impl<'a> Cell<'a> {
                 .mean
         };
         [
-            ("no queue", self.run(Routing::NoHolding).mean / mean),
+            ("no queue", self.run(Routing::NoQueue).mean / mean),
             ("4 replicas", replicated.run(Routing::Scheduler).mean / mean),
             ("4, both in bursts", in_bursts(replicated) / in_bursts(self)),
             (

@@ -12,9 +12,6 @@ use crate::scenario::Scenario;
 use crate::setup::{Peer, Routing};
 use crate::trace::Trace;
 
-/// A gateway reads the engines' metrics once a second.
-const NO_NODE: Routing = Routing::NoNode(1.0);
-
 /// The two policies in one generated scenario.
 struct Pair {
     seed: u64,
@@ -34,7 +31,7 @@ impl Pair {
             seed: draft.seed,
             kind: draft.kind.clone(),
             description: draft.describe(),
-            ours: scenario.figures(NO_NODE),
+            ours: scenario.figures(Routing::NoNode),
             sglang: bench.run_peer(&draft.key(), &scenario, Peer::Sglang),
         }
     }
@@ -52,7 +49,7 @@ pub fn add_cells(results: &mut Results, bench: &Bench, traces: &[Trace]) -> anyh
     let cells = Cell::all(bench, traces, CellOptions::default())?;
     let means = bench.measure_all(&cells, |cell| {
         let cell = cell.loaded().with(|setup| setup.replicas = REPLICAS);
-        [NO_NODE, Routing::Peer(Peer::Sglang)].map(|routing| cell.run(routing).mean)
+        [Routing::NoNode, Routing::Peer(Peer::Sglang)].map(|routing| cell.run(routing).mean)
     });
     let mut add_row = |name: String, [ours, sglang]: [f64; 2]| {
         let row = results.row("cells").set("cell", name);

@@ -286,7 +286,7 @@ pub fn show(bench: &Bench, generator: Generator<'_>, seed: u64) -> anyhow::Resul
     let peers = Peer::WITH_INDEX.map(|peer| (peer.name(), Routing::Peer(peer)));
     let ours = [
         (KVINDEX, Routing::Scheduler),
-        ("kvindex without its queue", Routing::NoHolding),
+        ("kvindex without its queue", Routing::NoQueue),
     ];
     for (name, routing) in ours.into_iter().chain(peers) {
         let run = scenario.run(routing);
