@@ -282,7 +282,7 @@ def test_an_empty_or_deleted_pool_gives_503():
 def test_the_second_address_serves_if_the_first_is_dead():
     gateway = Gateway(flags=[*PATIENT, "--fallbacks", 1])
     fallback, best = gateway.engines
-    # The picker's connection for metrics stays open, so the picker does not notice.
+    # The node's connection for metrics stays open, so the picker does not notice.
     best.waiting = 1
     gateway.picker.wait("waiting_requests", 1)
     best.refuse_connections()

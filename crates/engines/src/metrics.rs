@@ -262,14 +262,32 @@ impl EngineMetrics {
         }
     }
 
-    /// Forgets the load if the gauges show requests, but the engine has computed nothing since the `previous` page.
-    /// Lazy gauges then describe the past.
-    pub fn drop_outdated_load(&mut self, previous: &Self) {
-        let shows_requests = self.running > Some(0) || self.waiting > Some(0);
-        let has_stopped = self.progress.is_some() && self.progress == previous.progress;
-        if self.has_lazy_gauges && shows_requests && has_stopped {
-            self.load = PageLoad::default();
+    /// Corrects the load of lazy gauges by what the engine has computed since the `previous` page.
+    ///
+    /// If that is nothing, gauges that show work describe the past, and the load is unknown. Otherwise a rank that works
+    /// has a request, although SGLang counts none while it computes a prompt in chunks.
+    pub fn correct_lazy_gauges(&mut self, previous: &Self) {
+        if !self.has_lazy_gauges || self.progress.is_none() {
+            return;
         }
+        let ranks = self.load.ranks();
+        let shows_work = |load: &RankLoad| {
+            let reading = load.reading;
+            reading.running > 0 || reading.waiting > 0 || reading.kv_usage > Some(0.0)
+        };
+        if self.progress == previous.progress {
+            if ranks.iter().any(shows_work) {
+                self.load = PageLoad::default();
+            }
+            return;
+        }
+        let corrected = ranks.iter().copied().map(|mut load| {
+            if ranks.len() == 1 || shows_work(&load) {
+                load.reading.running = load.reading.running.max(1);
+            }
+            load
+        });
+        self.load = corrected.collect();
     }
 }
 
@@ -487,15 +505,21 @@ sglang:token_usage{dp_rank="10"} 0.5"#,
     }
 
     #[test]
-    fn requests_that_an_idle_sglang_still_shows_are_no_load() {
+    fn step_counter_corrects_the_gauges_of_sglang() {
         let page = |running: u32, steps: u32| {
             read_page(&format!(
                 "sglang:num_running_reqs {running}\nsglang:num_queue_reqs 0\nsglang:realtime_tokens_total {steps}"
             ))
         };
-        for (mut metrics, ranks) in [(page(24, 8), 1), (page(24, 7), 0), (page(0, 7), 1)] {
-            metrics.drop_outdated_load(&page(24, 7));
-            assert_eq!(metrics.load.ranks().len(), ranks, "{metrics:?}");
+        for (mut metrics, expected) in [
+            (page(24, 8), Some(24)),
+            (page(24, 7), None),
+            (page(0, 8), Some(1)),
+            (page(0, 7), Some(0)),
+        ] {
+            metrics.correct_lazy_gauges(&page(24, 7));
+            let load = metrics.load.ranks().first();
+            assert_eq!(load.map(|load| load.reading.running), expected);
         }
     }
 

@@ -111,7 +111,7 @@ impl Fleet {
         let scrape = match self.reader.metrics(asked, time_limit).await {
             Ok((status, mut metrics)) if !status.is_server_error() => {
                 if let Some(previous) = engine.state.health.lock().metrics() {
-                    metrics.drop_outdated_load(previous);
+                    metrics.correct_lazy_gauges(previous);
                 }
                 self.scheduler.record_load(engine, &metrics.load);
                 Scrape::Answered(metrics)

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-use super::readings::{CHANGE_INTERVAL, READ_INTERVAL};
+use super::readings::{CHANGE_INTERVAL, READ_INTERVAL, pages_of};
 use super::turns::{CallQueue, CallTurn};
 use super::{Engines, problems, remedy};
 use crate::cluster::Cluster;
@@ -243,12 +243,7 @@ impl WorkerPoll<'_> {
 
     /// Returns the problem of the first of the worker's pages of metrics that has one.
     fn metrics_problem(&self) -> Option<EngineProblem> {
-        let worker = &self.worker;
-        let streams = worker.streams.iter();
-        let of_ranks = streams.filter_map(|stream| worker.rank_address(stream.dp_rank));
-        let mut addresses = of_ranks.chain([self.address.authority.clone()]);
-        addresses.find_map(|address| {
-            let page = PageKey::new(&worker.spec, address);
+        pages_of(&self.worker).find_map(|page| {
             let reading = self.poller.node.readings().get(&page)?;
             problems::of_metrics_page(&reading.outcome)
         })

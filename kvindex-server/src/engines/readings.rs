@@ -10,6 +10,7 @@ use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::NodeId;
+use kvindex_engines::workers::WorkerDefinition;
 use kvindex_engines::{EngineAddress, MetricsError};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
@@ -190,8 +191,8 @@ impl MetricsReader {
             return PageOutcome::NoResponse;
         };
         let worker = worker.definition;
-        // The id may belong to another tenant by now, and its key must not go to this address.
-        if worker.spec.tenant != page.tenant {
+        // The id may belong to another engine by now, whose API key must not go to this address.
+        if !pages_of(&worker).any(|own| own == *page) {
             return PageOutcome::NoResponse;
         }
         let address = EngineAddress {
@@ -204,7 +205,7 @@ impl MetricsReader {
                 metrics.load.limit_to(source.ranks);
                 let previous = self.node.readings().get(page);
                 if let Some(previous) = previous.as_deref().and_then(PageReading::metrics) {
-                    metrics.drop_outdated_load(previous);
+                    metrics.correct_lazy_gauges(previous);
                 }
                 PageOutcome::Read(metrics)
             }
@@ -247,6 +248,14 @@ impl MetricsReader {
             model.record_page(&page.address, reading.and_then(PageReading::metrics));
         }
     }
+}
+
+/// Returns the pages of a worker: that at its address, and one for each rank with a port of its own.
+pub(super) fn pages_of(worker: &WorkerDefinition) -> impl Iterator<Item = PageKey> {
+    let streams = worker.streams.iter();
+    let of_ranks = streams.filter_map(|stream| worker.rank_address(stream.dp_rank));
+    let addresses = worker.spec.address.clone().into_iter().chain(of_ranks);
+    addresses.map(|address| PageKey::new(&worker.spec, address))
 }
 
 fn add_ranks(

@@ -88,9 +88,11 @@ class EchoHandler(http.server.BaseHTTPRequestHandler):
         engine = self.server.engine
         body = self.read_body()
         if self.path == "/metrics":
-            self.reply(
-                f'{engine.other_metrics}vllm:num_requests_waiting{{engine="0"}} {engine.waiting}.0\n'
-            )
+            page = f'{engine.other_metrics}vllm:num_requests_waiting{{engine="0"}} {engine.waiting}.0\n'
+            # This engine does not count its requests. Without both gauges, its page corrects no reservations.
+            if engine.waiting:
+                page += 'vllm:num_requests_running{engine="0"} 0.0\n'
+            self.reply(page)
         elif self.path.endswith(("/tokenize", "/render")):
             if engine.tokenizer_hangs:
                 engine.release.wait()
