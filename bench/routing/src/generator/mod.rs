@@ -299,6 +299,11 @@ impl Draft {
         }
     }
 
+    /// Returns the capacity by a calculation that may be wrong by a factor of a few.
+    pub(crate) fn rough_capacity(&self) -> f64 {
+        self.size.capacity
+    }
+
     /// Returns the highest level at which a peer is still fast. That means a p90 of the time to first token within 2 s
     /// plus three times that of an idle engine with a perfect cache, and [`MAX_STEPS_PER_TOKEN`].
     pub(crate) fn find_capacity(&self) -> f64 {
@@ -314,8 +319,8 @@ impl Draft {
             figures.p90 <= max_p90 && figures.per_token <= MAX_STEPS_PER_TOKEN * idle_step_s
         };
         let mut peers = [Peer::Lmetric, Peer::LlmdSticky, Peer::Smg, Peer::Llmd];
-        let mut low = self.size.capacity / 8.0;
-        let mut high = self.size.capacity * 2.5;
+        let mut low = self.rough_capacity() / 8.0;
+        let mut high = self.rough_capacity() * 2.5;
         for _ in 0..BISECTIONS {
             let level = f64::sqrt(low * high);
             let scenario = Scenario {

@@ -128,3 +128,7 @@ fn highest(values: impl Iterator<Item = f64>) -> f64 {
 fn distinct<'a>(names: impl Iterator<Item = &'a str>) -> Vec<&'a str> {
     Vec::from_iter(std::collections::BTreeSet::from_iter(names))
 }
+
+#[cfg(test)]
+#[path = "tables_test.rs"]
+mod tests;
