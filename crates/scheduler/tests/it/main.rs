@@ -1,0 +1,21 @@
+//! Tests of the scheduler through its public API.
+//!
+//! [`rig`] drives a scheduler call by call. [`fleet`] adds simulated engines, for behaviour that takes many requests.
+//! The tests assert what users rely on, and leave margins for the tuning of constants.
+#![allow(clippy::unwrap_used)]
+
+mod fleet;
+mod rig;
+
+mod capacity;
+mod choice;
+mod claims;
+mod engines;
+mod large_fleets;
+mod pairs;
+mod policies;
+mod precedence;
+mod random_calls;
+mod sharing;
+mod speeds;
+mod waiting;

@@ -1,0 +1,420 @@
+//! Invariants under random calls, with absurd values and with repeated and unknown ids.
+
+use fastrand::Rng;
+use kvindex_scheduler::{
+    Assignment, Cached, Candidate, Decision, Ending, EngineId, EngineReading, EngineSet, FlowId,
+    Hint, NoEngine, Offer, Placement, Policy, Precedence, QueueLoad, Request, RequestId, Role,
+    Scheduler,
+};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use strum::VariantArray;
+
+use crate::rig::{Prompt, SECOND};
+
+const CALLS: usize = 1500;
+/// Few enough that calls often name a known request.
+const REQUEST_IDS: u64 = 200;
+const ENDINGS: [Ending; 4] = [
+    Ending::Served,
+    Ending::Expired,
+    Ending::Cancelled,
+    Ending::Failed,
+];
+
+/// What a decision about a request is checked against.
+struct Submitted {
+    time: Duration,
+    request: Request,
+    candidates: Vec<Candidate>,
+    excluded: EngineSet,
+}
+
+/// A scheduler, and what its caller knows about it.
+struct Run {
+    random: Rng,
+    /// Whether one value in 20 is absurd. Such values hide the usual states, so half of the runs have none.
+    is_hostile: bool,
+    scheduler: Scheduler,
+    now: Duration,
+    /// All engines that were ever added, by number.
+    engines: Vec<Candidate>,
+    removed: EngineSet,
+    asleep: EngineSet,
+    waiting: BTreeMap<RequestId, Submitted>,
+    decisions: Vec<(RequestId, Result<Decision, NoEngine>)>,
+}
+
+/// Random values.
+impl Run {
+    fn one_in(&mut self, count: u32) -> bool {
+        self.random.u32(..count) == 0
+    }
+
+    fn is_absurd(&mut self) -> bool {
+        self.is_hostile && self.one_in(20)
+    }
+
+    fn number_below(&mut self, limit: u32) -> u32 {
+        if self.is_absurd() {
+            return self.random.choice([0, 1, 1 << 31, u32::MAX]).unwrap();
+        }
+        self.random.u32(..limit)
+    }
+
+    fn any_id(&mut self) -> RequestId {
+        RequestId(self.random.u64(..REQUEST_IDS))
+    }
+
+    /// Returns an engine, which may be one that the scheduler does not know.
+    fn any_engine(&mut self) -> EngineId {
+        EngineId(self.random.u32(..=self.engines.len() as u32))
+    }
+
+    fn any_cached(&mut self) -> Cached {
+        let mut lengths = [(); 3].map(|()| self.number_below(9000));
+        if !self.is_absurd() {
+            lengths.sort_unstable();
+        }
+        let [device, host, all] = lengths;
+        Cached { device, host, all }
+    }
+
+    fn any_precedence(&mut self) -> Precedence {
+        Precedence {
+            priority: self.number_below(2) as i32,
+            flow: FlowId(self.random.u64(..3)),
+            request_priority: self.random.choice([0, 0, 1, i64::MIN, i64::MAX]).unwrap(),
+            crosses_flows: self.one_in(4),
+            is_sheddable: self.one_in(8),
+        }
+    }
+
+    fn any_request(&mut self) -> Request {
+        let system = Prompt::new(self.random.u64(..3), self.random.u32(..3) * 1000);
+        let limit = self.random.choice([500, 40_000]).unwrap();
+        let prompt = system.followed_by(self.random.u64(3..50), self.random.u32(..limit));
+        let hints = [
+            Hint::Agreed(self.any_engine()),
+            Hint::Sent(self.any_engine(), self.number_below(9000)),
+        ];
+        let mut request = Request {
+            sequences: self.number_below(4),
+            max_output_tokens: self.random.bool().then(|| self.number_below(2000)),
+            adapter: self.one_in(5).then(|| self.random.u64(..8)),
+            hint: self.one_in(4).then(|| self.random.choice(hints).unwrap()),
+            precedence: self.any_precedence(),
+            queue_timeout: self.number_below(8) * SECOND,
+            is_streamed: self.random.bool(),
+            always_split: self.one_in(4),
+            fallbacks: self.number_below(4) as usize,
+            ..prompt.request()
+        };
+        if self.one_in(4) {
+            request.policy = *self.random.choice(Policy::VARIANTS).unwrap();
+        }
+        if self.one_in(5) {
+            request.known_tokens = self.number_below(1 + request.tokens);
+        }
+        if self.is_absurd() {
+            request.tokens = self.random.choice([0, 1, u32::MAX]).unwrap();
+        }
+        if self.is_absurd() {
+            request.queue_timeout = Duration::MAX;
+        }
+        request
+    }
+
+    /// Returns each engine with a probability of one in `count`.
+    fn some_engines(&mut self, count: u32) -> Vec<Candidate> {
+        let mut engines = self.engines.clone();
+        engines.retain(|_| self.one_in(count));
+        engines
+    }
+}
+
+/// Calls.
+impl Run {
+    fn new(seed: u64) -> Self {
+        let mut run = Self {
+            random: Rng::with_seed(seed),
+            is_hostile: seed.is_multiple_of(2),
+            scheduler: Scheduler::default(),
+            now: Duration::ZERO,
+            engines: Vec::new(),
+            removed: EngineSet::default(),
+            asleep: EngineSet::default(),
+            waiting: BTreeMap::new(),
+            decisions: Vec::new(),
+        };
+        let size = run.random.choice([1, 2, 5, 40, 150]).unwrap();
+        let has_pairs = run.random.bool();
+        for _ in 0..size {
+            let mut candidate = Candidate::new(run.scheduler.add_engine(run.now));
+            if has_pairs {
+                let roles = [Role::Aggregate, Role::Prefill, Role::Decode];
+                candidate.role = run.random.choice(roles).unwrap();
+                let group = run.random.u32(..=size / 4);
+                candidate.group = (group > 0).then(|| group.to_string().into());
+            }
+            run.engines.push(candidate);
+        }
+        run
+    }
+
+    fn call(&mut self) {
+        let now = self.now;
+        let id = self.any_id();
+        let engine = self.any_engine();
+        let tokens = self.number_below(40_000);
+        match self.random.u32(..100) {
+            0..30 => self.submit(id),
+            30..45 => self.scheduler.end_prefill(now, id),
+            45..60 => self.finish(id),
+            60..65 => self.announce(id),
+            65..70 => {
+                let placement = self.scheduler.placement(id);
+                let engine = placement.map_or(engine, |placement| placement.prefill);
+                self.scheduler.record_cached(now, id, engine, tokens);
+            }
+            70..75 => self.scheduler.record_output(now, id, tokens),
+            75..83 => self.record_reading(engine),
+            83..85 => self.change_engine(engine),
+            _ => {
+                let limit = if self.one_in(100) { 400_000 } else { 300 };
+                self.now += Duration::from_millis(self.random.u64(..limit));
+                self.scheduler.tick(self.now);
+            }
+        }
+    }
+
+    fn submit(&mut self, id: RequestId) {
+        let rarity = self.random.choice([1, 1, 2, 10]).unwrap();
+        let excluded = self.some_engines(8).into_iter();
+        let submitted = Submitted {
+            time: self.now,
+            request: self.any_request(),
+            candidates: self.some_engines(rarity),
+            excluded: excluded.map(|candidate| candidate.engine).collect(),
+        };
+        let matched = self.some_engines(3).into_iter();
+        let matches = matched.map(|candidate| (candidate.engine, self.any_cached()));
+        let offer = Offer {
+            candidates: Arc::new(submitted.candidates.iter().cloned().collect()),
+            excluded: submitted.excluded.clone(),
+            matches: matches.collect(),
+        };
+        let request = submitted.request.clone();
+        let may_wait = request.policy == Policy::Cost && !request.queue_timeout.is_zero();
+        self.waiting.insert(id, submitted);
+        match self
+            .scheduler
+            .submit(self.now, id, request, offer)
+            .transpose()
+        {
+            Some(decision) => self.check_decision(id, decision),
+            None => assert!(may_wait, "{id:?} must not wait"),
+        }
+    }
+
+    fn finish(&mut self, id: RequestId) {
+        let ending = self.random.choice(ENDINGS).unwrap();
+        self.scheduler.finish(self.now, id, ending);
+        self.waiting.remove(&id);
+        assert_eq!(self.scheduler.placement(id), None);
+    }
+
+    fn announce(&mut self, id: RequestId) {
+        let placement = Placement {
+            prefill: self.any_engine(),
+            decode: self.one_in(3).then(|| self.any_engine()),
+            cached: self.any_cached(),
+        };
+        let request = self.any_request();
+        self.scheduler.announce(self.now, id, request, placement);
+        if self.scheduler.placement(id).is_some() {
+            self.waiting.remove(&id);
+        }
+    }
+
+    fn record_reading(&mut self, engine: EngineId) {
+        let mut ranks = vec![engine];
+        if self.one_in(4) {
+            ranks = Vec::from_iter((0..self.random.u32(..4)).map(|_| self.any_engine()));
+        }
+        let mut reading = EngineReading {
+            running: self.number_below(4),
+            waiting: self.number_below(2),
+            kv_usage: self.random.bool().then(|| self.random.f64()),
+        };
+        if self.is_absurd() {
+            reading.kv_usage = self.random.choice([f64::NAN, f64::INFINITY, -1.0, 1e300]);
+        }
+        for _ in 0..self.random.u32(1..4) {
+            self.scheduler.record_reading(self.now, &ranks, reading);
+        }
+    }
+
+    fn change_engine(&mut self, engine: EngineId) {
+        let is_known = engine.index() < self.engines.len();
+        match self.random.u32(..10) {
+            0 => {
+                self.scheduler.remove_engine(self.now, engine);
+                self.removed.extend(is_known.then_some(engine));
+            }
+            1 => {
+                self.scheduler.set_available(engine, false);
+                self.asleep.extend(is_known.then_some(engine));
+            }
+            2..5 => {
+                self.scheduler.set_available(engine, true);
+                self.asleep.remove(engine);
+            }
+            5 => self.add_engine(),
+            6 => self.scheduler.record_restart(self.now, engine),
+            _ => {
+                let tokens = u64::from(self.number_below(200_000));
+                let tokens = self.random.choice([tokens, tokens, u64::MAX, 0]);
+                self.scheduler.set_cache_tokens(engine, tokens);
+            }
+        }
+    }
+
+    fn add_engine(&mut self) {
+        let engine = self.scheduler.add_engine(self.now);
+        if engine.index() == self.engines.len() {
+            self.engines.push(Candidate::new(engine));
+        } else {
+            assert!(self.removed.contains(engine), "{engine:?} is in use");
+        }
+        self.removed.remove(engine);
+        self.asleep.remove(engine);
+    }
+
+    fn dispatch(&mut self) {
+        for (id, decision) in self.scheduler.dispatch(self.now) {
+            self.check_decision(id, decision);
+        }
+        for (id, submitted) in &self.waiting {
+            let waited = self.now - submitted.time;
+            assert!(waited < submitted.request.queue_timeout, "{id:?} is late");
+        }
+        assert_eq!(self.scheduler.queue_load().requests, self.waiting.len());
+    }
+}
+
+/// Invariants.
+impl Run {
+    fn check_decision(&mut self, id: RequestId, decision: Result<Decision, NoEngine>) {
+        let submitted = self.waiting.remove(&id).expect("a request is decided once");
+        let unusable = submitted.excluded.union(&self.removed).union(&self.asleep);
+        let mut usable = submitted.candidates.clone();
+        usable.retain(|candidate| !unusable.contains(candidate.engine));
+        let mut placement = None;
+        match &decision {
+            Ok(Decision::Assigned(assignment)) => {
+                check_assignment(assignment, &submitted.request, &usable);
+                assert_eq!(assignment.waited, self.now - submitted.time);
+                placement = Some(assignment.placement());
+            }
+            Ok(Decision::Refused { retry_after }) => {
+                assert!(submitted.request.precedence.is_sheddable);
+                assert!(!retry_after.is_zero());
+            }
+            Err(NoEngine) => {
+                let can_decode = |candidate: &Candidate| candidate.role != Role::Prefill;
+                assert!(!usable.iter().any(can_decode), "{id:?} had {usable:?}");
+            }
+        }
+        assert_eq!(self.scheduler.placement(id), placement);
+        self.decisions.push((id, decision));
+    }
+
+    fn check_estimates(&self) {
+        for candidate in &self.engines {
+            let load = self.scheduler.load(candidate.engine);
+            let is_valid = |value: f64| value.is_finite() && value >= 0.0;
+            assert!(is_valid(load.occupancy), "{load:?}");
+            assert!(is_valid(load.slowness), "{load:?}");
+        }
+        assert!(!self.scheduler.prefill_time(10_000).is_zero());
+    }
+
+    fn check_that_nothing_is_left(&mut self) {
+        for id in (0..REQUEST_IDS).map(RequestId) {
+            self.finish(id);
+        }
+        let empty = QueueLoad::default();
+        assert_eq!(self.scheduler.queue_load(), empty);
+        for _ in 0..2 {
+            self.now += 3600 * SECOND;
+            self.scheduler.tick(self.now);
+        }
+        assert_eq!(self.scheduler.dispatch(self.now), []);
+        for candidate in &self.engines {
+            let load = self.scheduler.load(candidate.engine);
+            let requests = load.requests + load.waiting_requests + load.discounted_requests;
+            let tokens = load.backlog_tokens + load.context_tokens;
+            assert_eq!(
+                (requests, load.other_requests, tokens),
+                (0, 0, 0),
+                "{load:?}"
+            );
+            assert_eq!((load.backlog, load.occupancy), (Duration::ZERO, 0.0));
+        }
+    }
+}
+
+fn check_assignment(assignment: &Assignment, request: &Request, usable: &[Candidate]) {
+    let find = |engine| {
+        let found = usable.iter().find(|candidate| candidate.engine == engine);
+        found.unwrap_or_else(|| panic!("{engine:?} is not usable: {assignment:?}"))
+    };
+    let first = find(assignment.prefill.engine);
+    if let Some(decode) = assignment.decode {
+        let second = find(decode.engine);
+        assert_eq!((first.role, second.role), (Role::Prefill, Role::Decode));
+        assert_eq!(first.group, second.group);
+        assert_eq!(assignment.fallbacks, []);
+    } else {
+        assert_ne!(first.role, Role::Prefill);
+    }
+    assert!(assignment.prefill.cached.all <= request.tokens);
+    assert!(assignment.fallbacks.len() <= request.fallbacks);
+    let mut seen = EngineSet::from_iter([first.engine]);
+    for fallback in &assignment.fallbacks {
+        assert_ne!(find(*fallback).role, Role::Prefill);
+        assert!(!seen.contains(*fallback), "{assignment:?}");
+        seen.insert(*fallback);
+    }
+}
+
+fn run(seed: u64) -> Run {
+    println!("seed {seed}");
+    let mut run = Run::new(seed);
+    for call in 0..CALLS {
+        run.call();
+        if run.random.bool() {
+            run.dispatch();
+        }
+        if call.is_multiple_of(50) {
+            run.check_estimates();
+        }
+    }
+    run
+}
+
+#[test]
+fn each_request_is_decided_once_in_time_within_its_offer_and_leaves_no_load() {
+    for seed in kvindex_testkit::seeds(60, 2000) {
+        run(seed).check_that_nothing_is_left();
+    }
+}
+
+#[test]
+fn equal_calls_give_equal_decisions() {
+    for seed in kvindex_testkit::seeds(10, 200) {
+        assert!(run(seed).decisions == run(seed).decisions, "seed {seed}");
+    }
+}

@@ -1,0 +1,248 @@
+//! Which requests wait, and what ends their wait.
+
+use kvindex_scheduler::{Decision, Ending, EngineId, Policy, QueueLoad, Request, RequestId};
+use std::time::Duration;
+
+use crate::fleet::{Fleet, Job, USUAL};
+use crate::rig::{Prompt, Rig, SECOND, TICK, cached, empty, only, request};
+
+/// A prompt that keeps an engine busy for longer than any queue timeout of these tests.
+const ENDLESS_TOKENS: u32 = 400_000;
+
+/// Returns one engine that computes request 1, while request 2 waits.
+fn busy_with(tokens: u32) -> Rig {
+    let mut rig = Rig::new(1);
+    rig.send(request(1, tokens), &only(0));
+    rig.enqueue(request(2, 9000), &only(0));
+    rig
+}
+
+#[test]
+fn long_prompts_wait_for_any_free_engine_shortest_first() {
+    let mut rig = Rig::new(2);
+    let all = empty(2);
+    assert_eq!(rig.send(request(1, 50_000), &all), 0);
+    assert_eq!(rig.send(request(2, 50_000), &all), 1);
+    rig.enqueue(request(3, 20_000), &all);
+    let shorter = rig.enqueue(request(4, 10_000), &all);
+    assert_eq!(rig.scheduler.queue_load().requests, 2);
+    assert_eq!(rig.scheduler.queue_load().tokens, 30_000);
+    rig.serve(request(5, 500), &all);
+
+    rig.compute(RequestId(2));
+    assert_eq!(rig.dispatch(), [(4, 1)]);
+
+    // Without a first token, the index shows the end.
+    let engine = EngineId(1);
+    assert!(rig.scheduler.record_cached(rig.now, shorter, engine, 2000));
+    assert_eq!(rig.dispatch(), []);
+    assert_eq!(rig.load(1).backlog_tokens, 8000);
+    assert!(
+        !rig.scheduler
+            .record_cached(rig.now, shorter, engine, 10_000)
+    );
+    assert_eq!(rig.dispatch(), [(3, 1)]);
+}
+
+#[test]
+fn long_prompt_that_is_mostly_cached_does_not_wait() {
+    let mut rig = busy_with(50_000);
+    rig.assign(request(3, 50_000), &cached(&[49_800]));
+}
+
+#[test]
+fn request_waits_for_its_match_although_another_engine_is_free() {
+    let mut rig = Rig::new(2);
+    rig.send(request(1, 10_000), &only(0));
+    rig.enqueue(request(2, 110_000), &cached(&[100_000, 0]));
+    assert_eq!(rig.load(0).waiting_requests, 1);
+    assert_eq!(rig.pass(SECOND / 4), []);
+    rig.end_prefill(RequestId(1));
+    assert_eq!(rig.dispatch(), [(2, 0)]);
+}
+
+#[test]
+fn waiting_request_finds_a_prompt_that_was_sent_meanwhile() {
+    let mut rig = Rig::new(1);
+    let document = Prompt::new(7, 2048 * 16);
+    rig.send(request(1, 20_000), &only(0));
+    for text in [2, 3] {
+        rig.enqueue(document.followed_by(text, 100).request(), &only(0));
+    }
+    rig.compute(RequestId(1));
+    rig.pass(SECOND / 2);
+    assert_eq!(rig.scheduler.queue_load().requests, 0);
+    assert_eq!(rig.load(0).backlog_tokens, u64::from(document.tokens) + 200);
+}
+
+#[test]
+fn wait_ends_with_the_requests_own_timeout() {
+    let mut rig = Rig::new(1);
+    rig.send(request(1, ENDLESS_TOKENS), &only(0));
+    for (text, seconds) in [(2, 30), (3, 5)] {
+        let impatient = Request {
+            queue_timeout: seconds * SECOND,
+            ..request(text, 9000)
+        };
+        rig.enqueue(impatient, &only(0));
+    }
+    assert_eq!(rig.pass(5 * SECOND - TICK), []);
+    assert_eq!(rig.pass(TICK), [(3, 0)]);
+    assert_eq!(rig.pass(25 * SECOND - TICK), []);
+    rig.now += TICK;
+    let decisions = rig.scheduler.dispatch(rig.now);
+    let [(RequestId(2), Ok(Decision::Assigned(assignment)))] = &decisions[..] else {
+        panic!("{decisions:?}");
+    };
+    assert_eq!(assignment.waited, 30 * SECOND);
+}
+
+#[test]
+fn request_does_not_wait_without_a_timeout_or_under_another_policy() {
+    let mut rig = busy_with(ENDLESS_TOKENS);
+    let without_timeout = Request {
+        queue_timeout: Duration::ZERO,
+        ..request(3, 9000)
+    };
+    rig.assign(without_timeout, &only(0));
+    let policies = [Policy::Random, Policy::RoundRobin, Policy::LengthBuckets];
+    for (text, policy) in (4..).zip(policies) {
+        let under_policy = Request {
+            policy,
+            ..request(text, 9000)
+        };
+        rig.assign(under_policy, &only(0));
+    }
+}
+
+#[test]
+fn no_request_waits_behind_a_prompt_whose_end_will_not_be_seen() {
+    for is_streamed in [true, false] {
+        let mut rig = Rig::new(1);
+        let blind = Request {
+            known_tokens: 0,
+            is_streamed,
+            ..request(1, 50_000)
+        };
+        rig.send(blind, &only(0));
+        let waits = rig.submit(request(2, 9000), &only(0)).is_none();
+        assert_eq!(waits, is_streamed);
+    }
+}
+
+#[test]
+fn prompt_whose_end_is_not_seen_leaves_the_backlog_after_its_expected_time() {
+    let mut rig = Rig::new(1);
+    let blind = Request {
+        tokens: 50_000,
+        ..Request::default()
+    };
+    rig.send(blind, &only(0));
+    let expected = rig.load(0).backlog;
+    rig.pass(expected / 2);
+    assert!(rig.load(0).backlog_tokens > 0);
+    rig.pass(expected);
+    assert_eq!(rig.load(0).backlog_tokens, 0);
+    assert_eq!(rig.scheduler.stalled_prefills(), 0);
+}
+
+#[test]
+fn prefill_without_progress_stops_blocking_its_engine() {
+    let mut rig = busy_with(9000);
+    assert_eq!(rig.pass(2 * SECOND), []);
+    assert_eq!(rig.pass(10 * SECOND), [(2, 0)]);
+    assert_eq!(rig.scheduler.stalled_prefills(), 1);
+}
+
+#[test]
+fn slow_prefill_with_progress_does_not_expire() {
+    let mut rig = busy_with(30_000);
+    for second in 1..=20 {
+        assert_eq!(rig.pass(SECOND), []);
+        rig.scheduler
+            .record_cached(rig.now, RequestId(1), EngineId(0), second * 1000);
+    }
+    assert_eq!(rig.scheduler.stalled_prefills(), 0);
+}
+
+#[test]
+fn no_request_waits_for_an_engine_with_other_clients() {
+    for (running, expected) in [(1, vec![]), (3, vec![(2, 0)])] {
+        let mut rig = busy_with(ENDLESS_TOKENS);
+        let mut dispatched = Vec::new();
+        for _ in 0..3 {
+            rig.read(0, running);
+            dispatched.extend(rig.pass(SECOND));
+        }
+        assert_eq!(dispatched, expected);
+    }
+}
+
+#[test]
+fn request_that_leaves_or_is_submitted_again_is_in_the_queue_no_longer() {
+    let mut rig = busy_with(ENDLESS_TOKENS);
+    let again = rig
+        .scheduler
+        .submit(rig.now, RequestId(2), request(2, 12_000), only(0));
+    assert_eq!(again, Ok(None));
+    assert_eq!(rig.scheduler.queue_load().requests, 1);
+    assert_eq!(rig.scheduler.queue_load().tokens, 12_000);
+
+    rig.finish(RequestId(2), Ending::Cancelled);
+    assert_eq!(rig.scheduler.queue_load(), QueueLoad::default());
+    assert_eq!(rig.load(0).waiting_requests, 0);
+    rig.end_prefill(RequestId(1));
+    assert_eq!(rig.pass(40 * SECOND), []);
+}
+
+#[test]
+fn queue_has_a_budget_in_bytes_and_lets_further_requests_pass() {
+    let mut rig = busy_with(ENDLESS_TOKENS);
+    let long = request(3, 200_000);
+    let offer = only(0);
+    while rig.submit(long.clone(), &offer).is_none() {
+        assert!(rig.scheduler.queue_load().bytes <= 128 << 20);
+        assert!(rig.last().0 < 100_000, "the queue has no limit");
+    }
+    let full = rig.scheduler.queue_load();
+    assert!(full.requests > 2000, "{full:?}");
+    assert!(
+        full.bytes / full.requests > 4000,
+        "prefixes count: {full:?}"
+    );
+    assert_eq!(full.overflows, 1);
+
+    rig.finish(RequestId(3), Ending::Cancelled);
+    rig.enqueue(request(4, 100_000), &offer);
+}
+
+/// The timeline in `docs/scheduling.md`.
+#[test]
+fn documented_timeline_holds() {
+    let mut fleet = Fleet::new(&[USUAL; 2]);
+    for (milliseconds, tokens) in [
+        (0, 40_000),
+        (0, 20_000),
+        (500, 30_000),
+        (1000, 10_000),
+        (1500, 200),
+    ] {
+        fleet.run(Duration::from_millis(milliseconds) - fleet.rig.now);
+        let prompt = fleet.prompt(tokens);
+        fleet.submit(Job::new(prompt, 10));
+    }
+    fleet.drain();
+    let tenths = |time: Duration| (time.as_secs_f64() * 10.0).round() as u32;
+    let outcome = |job: &Job| {
+        (
+            job.engine.unwrap(),
+            tenths(job.waited),
+            tenths(job.first_token.unwrap()),
+        )
+    };
+    let outcomes = Vec::from_iter(fleet.jobs.iter().map(outcome));
+    assert_eq!(
+        outcomes,
+        [(0, 0, 40), (1, 0, 20), (1, 25, 61), (1, 10, 31), (1, 0, 21)]
+    );
+}
