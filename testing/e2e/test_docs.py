@@ -88,7 +88,7 @@ def test_site_builds_with_search_and_without_dead_links():
     log = processes.run(tools.MDBOOK / "bin/mdbook", "build", DOCS).stderr
     assert "WARN" not in log and "ERROR" not in log, log
     site = (ROOT / "target/site").resolve()
-    assert "scheduling.html#holding" in next(site.glob("searchindex*.js")).read_text()
+    assert "scheduling.html#waiting" in next(site.glob("searchindex*.js")).read_text()
     files = [file for file in site.rglob("*.html") if file.name != "404.html"]
     assert not (dead := list(dead_links(files, read_html, site))), "\n".join(dead)
 

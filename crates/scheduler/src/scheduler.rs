@@ -531,3 +531,7 @@ impl Scheduler {
         self.ledger.stalled_prefills
     }
 }
+
+#[cfg(test)]
+#[path = "example_test.rs"]
+mod tests;
