@@ -42,9 +42,23 @@ bench *args:
     just _measure fleets cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- fleets
     python3 bench/report.py
 
-# Compares routing policies on traces: `just routing conversation_trace.jsonl`.
+# Compares routing policies on simulated engines: `just routing scenarios`, or `just routing cells --traces conversation_trace.jsonl`.
 routing *args:
     cargo run --release -p kvindex-routing-bench -- {{ args }} | python3 bench/report.py -
+
+# Measures all simulated tables of bench/results/routing.md, on the seeds that are not for tuning; needs the three traces that the page names.
+bench-routing +traces:
+    rm -f target/routing.cache
+    just _routing routing-scenarios "{{ traces }}" scenarios --seeds report --earlier bench/results/routing-earlier.tsv
+    just _routing routing-large "{{ traces }}" scenarios --seeds 1000-1017 --engines 128
+    just _routing routing-saturation "{{ traces }}" saturation
+    just _routing routing-joining "{{ traces }}" joining --seeds report
+    just _routing routing-no-node "{{ traces }}" no-node --seeds report --cells
+    just _routing routing "{{ traces }}" cells --all --earlier bench/results/routing-earlier.tsv
+    python3 bench/report.py
+
+_routing name traces *args:
+    just _measure {{ name }} cargo run --release -p kvindex-routing-bench -- {{ args }} --cache target/routing.cache --traces {{ traces }}
 
 # Compares answers, latency and memory of the server with Dynamo's standalone indexer; writes bench/results/service.json.
 bench-service *args:

@@ -49,19 +49,26 @@ pub fn add_cells(results: &mut Results, bench: &Bench, traces: &[Trace]) -> anyh
     let cells = Cell::all(bench, traces, CellOptions::default())?;
     let means = bench.measure_all(&cells, |cell| {
         let cell = cell.loaded().with(|setup| setup.replicas = REPLICAS);
-        [Routing::NoNode, Routing::Peer(Peer::Sglang)].map(|routing| cell.run(routing).mean)
+        [
+            Routing::NoNode,
+            Routing::Peer(Peer::Sglang),
+            Routing::Scheduler,
+        ]
+        .map(|routing| cell.run(routing).mean)
     });
-    let mut add_row = |name: String, [ours, sglang]: [f64; 2]| {
+    let mut add_row = |name: String, [ours, sglang, with_node]: [f64; 3]| {
         let row = results.row("cells").set("cell", name);
         row.set("kvindex, s", ours)
             .set("SGLang, s", sglang)
-            .set("ratio", ours / sglang);
+            .set("ratio", ours / sglang)
+            .set("kvindex ÷ itself with a node", ours / with_node);
     };
     for (cell, means) in cells.iter().zip(&means) {
         add_row(cell.name(), *means);
     }
     if !cells.is_empty() {
-        let overall = [0, 1].map(|policy| geometric_mean(means.iter().map(|means| means[policy])));
+        let overall =
+            [0, 1, 2].map(|policy| geometric_mean(means.iter().map(|means| means[policy])));
         add_row("geometric mean".to_owned(), overall);
     }
     Ok(())
