@@ -41,7 +41,8 @@ pub struct Request {
     pub hint: Option<Hint>,
     /// Its place in the queue.
     pub precedence: Precedence,
-    /// How long it may wait in the queue. After that, it goes to its best engine.
+    /// How long it may wait in the queue. After that it goes to its best engine, or is refused if it is sheddable.
+    /// More than 300 s counts as that.
     pub queue_timeout: Duration,
     /// Whether the first token will be reported when it appears.
     pub is_streamed: bool,

@@ -16,7 +16,7 @@ use crate::estimate::{
 use crate::ledger::{Ledger, Turn};
 use crate::matches::Cached;
 use crate::policy::Policy;
-use crate::queue::{Patience, Pending, Plan, PlannedLoad, Plans, Queue};
+use crate::queue::{Pending, Plan, PlannedLoad, Plans, Queue, SHEDDING_WAIT, WaitRule};
 use crate::request::Hint;
 use crate::role::Role;
 use crate::scheduler::NoEngine;
@@ -45,7 +45,7 @@ pub(crate) struct Situation<'a> {
     pub(crate) queue: &'a Queue,
     /// The plans of the requests that are ahead in the queue.
     pub(crate) ahead: &'a Plans,
-    pub(crate) patience: Patience,
+    pub(crate) wait_rule: WaitRule,
 }
 
 /// The best way to serve a request now.
@@ -61,8 +61,11 @@ pub(crate) struct Choice {
 }
 
 /// An engine that gets an exact price.
+///
+/// For example, the index cannot answer for a prompt of 8,000 tokens. The engine of its previous turn has `cached` and
+/// `assumed` of 7,000. If there was no such turn, the agreed engine has `cached` of 0 and `assumed` of 4,000.
 #[derive(Debug, Clone, Copy)]
-struct Bidder {
+struct PricedEngine {
     engine: EngineId,
     /// A decode engine without a prefill engine counts as an aggregate one.
     role: Role,
@@ -74,10 +77,11 @@ struct Bidder {
     hinted: Option<Reason>,
 }
 
-/// One engine or a pair, as positions among the bidders.
+/// One engine or a pair, as positions among the priced engines.
 #[derive(Debug, Clone, Copy)]
 struct Route {
-    prefill: usize,
+    /// The engine that gets the request first.
+    first: usize,
     decode: Option<usize>,
     cost: Cost,
     must_wait: bool,
@@ -87,7 +91,7 @@ struct Route {
 
 impl Route {
     fn compare(&self, other: &Self) -> Ordering {
-        let age = |route: &Self| (route.last_chosen, route.prefill);
+        let age = |route: &Self| (route.last_chosen, route.first);
         self.cost
             .total
             .total_cmp(&other.cost.total)
@@ -103,7 +107,7 @@ struct Chooser<'a> {
     /// For the engines that compute prompts, and for the decode engines of pairs.
     costs: CostModel<'a>,
     decode_costs: CostModel<'a>,
-    bidders: Vec<Bidder>,
+    engines: Vec<PricedEngine>,
     /// Length of the prefix that counts as cached everywhere, because it deserves another copy.
     popular_tokens: u32,
 }
@@ -128,13 +132,14 @@ impl Choice {
             last_turn: ledger.last_turn(&pending.request),
             costs: CostModel::new(ledger, estimator, means),
             decode_costs: CostModel::new(ledger, estimator, decode_means),
-            bidders: Vec::new(),
+            engines: Vec::new(),
             popular_tokens: 0,
         };
         // While the fleet is idle, a copy would only be a miss.
-        let may_copy = means.sequences > 0.0;
+        let may_copy = means.is_in_use;
         let is_large = computing.len() + usable.decode.len() > SHORTLIST;
         let listed = if is_large {
+            // The shortlist needs a first guess, which does not see the prompts in flight.
             if may_copy {
                 chooser.find_popular_prefix(&computing);
             }
@@ -142,9 +147,9 @@ impl Choice {
         } else {
             computing.union(&usable.decode)
         };
-        chooser.bidders = listed
+        chooser.engines = listed
             .iter()
-            .map(|engine| chooser.bidder(engine, &usable))
+            .map(|engine| chooser.priced_engine(engine, &usable))
             .collect();
         if may_copy {
             chooser.find_popular_prefix(&computing);
@@ -205,7 +210,7 @@ impl Chooser<'_> {
         listed.intersection(&computing.union(&usable.decode))
     }
 
-    fn bidder(&self, engine: EngineId, usable: &Usable) -> Bidder {
+    fn priced_engine(&self, engine: EngineId, usable: &Usable) -> PricedEngine {
         let Pending {
             request,
             offer,
@@ -223,7 +228,7 @@ impl Chooser<'_> {
         let cached =
             recent_prompts.extend_match(&request.prefix, *arrived, offer.matches.of(engine));
         let cached = cached.map(|tokens| tokens.min(request.tokens));
-        Bidder {
+        PricedEngine {
             engine,
             role,
             cached,
@@ -232,10 +237,10 @@ impl Chooser<'_> {
         }
     }
 
-    fn computing_bidders(&self) -> impl Iterator<Item = &Bidder> + Clone {
-        self.bidders
+    fn computing_engines(&self) -> impl Iterator<Item = &PricedEngine> + Clone {
+        self.engines
             .iter()
-            .filter(|bidder| bidder.role != Role::Decode)
+            .filter(|priced| priced.role != Role::Decode)
     }
 
     fn find_popular_prefix(&mut self, computing: &EngineSet) {
@@ -250,8 +255,8 @@ impl Chooser<'_> {
                 .filter(|(length, _)| *length >= tokens)
                 .map(|(_, count)| count);
             let with_prompts_in_flight = self
-                .computing_bidders()
-                .filter(|bidder| bidder.cached.all >= tokens);
+                .computing_engines()
+                .filter(|priced| priced.cached.all >= tokens);
             with_prompts_in_flight.count().max(in_index.sum())
         };
         let popularity = &self.situation.estimator.popularity;
@@ -286,27 +291,27 @@ impl Chooser<'_> {
         };
         let least =
             longest.saturating_sub(TEMPLATE_BLOCKS.saturating_mul(request.prefix.block_size));
-        let Some(bidder) = self
-            .bidders
+        let Some(priced) = self
+            .engines
             .iter_mut()
-            .find(|bidder| bidder.engine == engine)
+            .find(|priced| priced.engine == engine)
         else {
             return;
         };
-        if extra < 1.0 || bidder.cached.all < least {
+        if extra < 1.0 || priced.cached.all < least {
             return;
         }
-        bidder.assumed = bidder
+        priced.assumed = priced
             .cached
             .map(|tokens| request.tokens.min(tokens.saturating_add(extra as u32)));
-        bidder.hinted = Some(reason);
+        priced.hinted = Some(reason);
         if reason == Reason::SameConversation {
-            bidder.cached = bidder.assumed;
+            priced.cached = priced.assumed;
         }
     }
 
     fn match_range(&self) -> MatchRange {
-        let lengths = self.computing_bidders().map(|bidder| bidder.cached.all);
+        let lengths = self.computing_engines().map(|priced| priced.cached.all);
         MatchRange {
             worst: lengths.clone().min().unwrap_or(0),
             best: lengths.max().unwrap_or(0),
@@ -318,14 +323,19 @@ impl Chooser<'_> {
 impl Chooser<'_> {
     /// Returns the `count` cheapest routes, best first.
     fn best_routes(&self, count: usize) -> Vec<Route> {
-        let positions = 0..self.bidders.len();
+        let positions = 0..self.engines.len();
         let decoders = positions
             .clone()
-            .filter(|position| self.bidders[*position].role == Role::Decode);
+            .filter(|position| self.engines[*position].role == Role::Decode);
         let mut decoders = Vec::from_iter(decoders.map(|position| self.second_half(position)));
         decoders.sort_unstable_by(Route::compare);
         let mut routes =
             Vec::from_iter(positions.filter_map(|position| self.route_from(position, &decoders)));
+        // A sheddable request is refused only if it would wait long everywhere.
+        let is_soon = |route: &Route| duration(route.cost.wait) <= SHEDDING_WAIT;
+        if self.pending.request.precedence.is_sheddable && routes.iter().any(is_soon) {
+            routes.retain(is_soon);
+        }
         if count < routes.len() {
             routes.select_nth_unstable_by(count - 1, Route::compare);
             routes.truncate(count);
@@ -334,26 +344,26 @@ impl Chooser<'_> {
         routes
     }
 
-    /// Returns the route on which this bidder computes the prompt, if there is one. `decoders` are sorted.
+    /// Returns the route on which this engine computes the prompt, if there is one. `decoders` are sorted.
     fn route_from(&self, position: usize, decoders: &[Route]) -> Option<Route> {
         let Pending { request, offer, .. } = self.pending;
-        let bidder = &self.bidders[position];
-        match bidder.role {
+        let priced = &self.engines[position];
+        match priced.role {
             Role::Aggregate => Some(self.whole_route(position, &self.costs)),
             Role::Decode => {
-                let is_short = request.tokens.saturating_sub(bidder.assumed.device) <= SPLIT_TOKENS;
+                let is_short = request.tokens.saturating_sub(priced.assumed.device) <= SPLIT_TOKENS;
                 (is_short && !request.always_split)
                     .then(|| self.whole_route(position, &self.decode_costs))
             }
             Role::Prefill => {
                 let group_of =
-                    |position: usize| offer.candidates.group_number(self.bidders[position].engine);
+                    |position: usize| offer.candidates.group_number(self.engines[position].engine);
                 let decoder = decoders
                     .iter()
-                    .find(|decoder| group_of(decoder.prefill) == group_of(position))?;
+                    .find(|decoder| group_of(decoder.first) == group_of(position))?;
                 let first_half = self.first_half(position, &self.costs);
                 Some(Route {
-                    decode: Some(decoder.prefill),
+                    decode: Some(decoder.first),
                     cost: first_half.cost + decoder.cost,
                     must_wait: first_half.must_wait || decoder.must_wait,
                     ..first_half
@@ -365,7 +375,7 @@ impl Chooser<'_> {
     fn whole_route(&self, position: usize, costs: &CostModel<'_>) -> Route {
         let route = self.first_half(position, costs);
         Route {
-            cost: route.cost + self.answer_cost(self.bidders[position].engine, costs),
+            cost: route.cost + self.answer_cost(self.engines[position].engine, costs),
             ..route
         }
     }
@@ -376,27 +386,27 @@ impl Chooser<'_> {
             estimator,
             queue,
             ahead,
-            patience,
+            wait_rule,
             ..
         } = self.situation;
         let request = &self.pending.request;
-        let bidder = &self.bidders[position];
-        let engine = bidder.engine;
+        let priced = &self.engines[position];
+        let engine = priced.engine;
         let real_work = estimator
             .speeds
-            .seconds(engine, Work::of_prompt(request.tokens, bidder.cached));
-        let must_wait = queue.admission(engine).delays_prompt(patience, real_work);
+            .seconds(engine, Work::of_prompt(request.tokens, priced.cached));
+        let must_wait = queue.admission(engine).delays_prompt(wait_rule, real_work);
         let job = PromptJob {
-            usual_work: self.usual_work(bidder.assumed),
+            usual_work: self.usual_work(priced.assumed),
             queued_ahead: if must_wait {
                 ahead.at(engine).work
             } else {
                 Work::default()
             },
-            own_context: self.own_context(bidder),
+            own_context: self.own_context(priced),
         };
         Route {
-            prefill: position,
+            first: position,
             decode: None,
             cost: costs.of_prompt(engine, job) + costs.of_engine(engine, request.adapter),
             must_wait,
@@ -404,31 +414,31 @@ impl Chooser<'_> {
         }
     }
 
-    /// Prices the moving of a computed prompt to a decode engine, and its answer there.
+    /// Prices the moving of a computed prompt to a decode engine, and its answer there, as a route that begins there.
     fn second_half(&self, position: usize) -> Route {
         let Situation {
             ledger,
             estimator,
             queue,
-            patience,
+            wait_rule,
             ..
         } = self.situation;
         let request = &self.pending.request;
-        let Bidder {
+        let PricedEngine {
             engine, assumed, ..
-        } = self.bidders[position];
+        } = self.engines[position];
         let moved = TRANSFER_SHARE * f64::from(request.tokens.saturating_sub(assumed.device));
         let transfer = estimator
             .speeds
             .usual_seconds(Work::of_tokens(f64::from(SPLIT_TOKENS) + moved));
         let costs = &self.decode_costs;
         Route {
-            prefill: position,
+            first: position,
             decode: None,
             cost: Cost::fixed(transfer)
                 + self.answer_cost(engine, costs)
                 + costs.of_engine(engine, request.adapter),
-            must_wait: queue.admission(engine).delays_answer(patience),
+            must_wait: queue.admission(engine).delays_answer(wait_rule),
             last_chosen: ledger.engine(engine).last_chosen,
         }
     }
@@ -438,11 +448,11 @@ impl Chooser<'_> {
             estimator,
             queue,
             ahead,
-            patience,
+            wait_rule,
             ..
         } = self.situation;
         let request = &self.pending.request;
-        let must_wait = queue.admission(engine).delays_answer(patience);
+        let must_wait = queue.admission(engine).delays_answer(wait_rule);
         let planned = if must_wait {
             ahead.at(engine)
         } else {
@@ -469,16 +479,16 @@ impl Chooser<'_> {
     }
 
     /// Returns the part of an engine's context that is this conversation, which does not crowd itself.
-    fn own_context(&self, bidder: &Bidder) -> Option<f64> {
+    fn own_context(&self, priced: &PricedEngine) -> Option<f64> {
         let request = &self.pending.request;
         match (request.conversation, self.last_turn) {
-            (_, Some(turn)) if turn.engine == bidder.engine => {
+            (_, Some(turn)) if turn.engine == priced.engine => {
                 Some(self.situation.ledger.context_of(turn))
             }
             (Some(_), _) => Some(0.0),
             // Schedulers that share no state have different contexts, and must still agree.
             (None, _) if request.known_tokens == 0 => None,
-            (None, _) => Some(bidder.cached.all.into()),
+            (None, _) => Some(priced.cached.all.into()),
         }
     }
 }
@@ -488,14 +498,14 @@ impl Chooser<'_> {
     /// `others` are the next best routes.
     fn describe(&self, route: Route, others: &[Route]) -> Choice {
         let request = &self.pending.request;
-        let chosen = &self.bidders[route.prefill];
+        let chosen = &self.engines[route.first];
         let is_fallback = |other: &&Route| route.decode.is_none() && other.decode.is_none();
         let fallbacks = others
             .iter()
             .filter(is_fallback)
-            .map(|other| self.bidders[other.prefill].engine);
+            .map(|other| self.engines[other.first].engine);
         let assignment = Assignment {
-            prefill: self.target(route.prefill),
+            prefill: self.target(route.first),
             decode: route.decode.map(|position| self.target(position)),
             fallbacks: fallbacks.collect(),
             best_match: self.best_match(),
@@ -524,7 +534,7 @@ impl Chooser<'_> {
         let Situation {
             ledger, estimator, ..
         } = self.situation;
-        let Bidder { engine, cached, .. } = self.bidders[position];
+        let PricedEngine { engine, cached, .. } = self.engines[position];
         Target {
             engine,
             cached,
@@ -541,20 +551,20 @@ impl Chooser<'_> {
             .groups()
             .filter(|(_, engines)| engines.intersects(&allowed));
         let indexed = groups.map(|(cached, _)| cached.all.min(request.tokens));
-        let priced = self.bidders.iter().map(|bidder| bidder.cached.all);
+        let priced = self.engines.iter().map(|priced| priced.cached.all);
         indexed.chain(priced).max().unwrap_or(0)
     }
 
-    fn reason(&self, chosen: &Bidder) -> Reason {
+    fn reason(&self, chosen: &PricedEngine) -> Reason {
         let request = &self.pending.request;
-        let work_at = |bidder: &Bidder| Work::of_prompt(request.tokens, bidder.cached).tokens;
+        let work_at = |priced: &PricedEngine| Work::of_prompt(request.tokens, priced.cached).tokens;
         match request.policy {
             Policy::Random => Reason::Random,
             Policy::RoundRobin => Reason::RoundRobin,
             Policy::LengthBuckets => Reason::LengthBucket,
             Policy::Cost
                 if self
-                    .computing_bidders()
+                    .computing_engines()
                     .any(|other| work_at(other) < work_at(chosen)) =>
             {
                 Reason::BestMatchBusy

@@ -18,7 +18,7 @@ use crate::request::Request;
 /// Up to this many engines, all get an exact price. It is also the length of a shortlist.
 pub(super) const SHORTLIST: usize = 32;
 /// The table of anchors has at least this many of the last entries, and at most twice as many: about 2,000 prompts.
-const GENERATION: usize = 50_000;
+const TABLE_ENTRIES: usize = 50_000;
 /// Number of engines that a prompt's longest known anchors add to a shortlist.
 const ENGINES_BY_ANCHOR: usize = 4;
 
@@ -154,7 +154,7 @@ impl Shortlister {
         if !is_large(ledger) {
             return;
         }
-        if self.recent_anchors.len() >= GENERATION {
+        if self.recent_anchors.len() >= TABLE_ENTRIES {
             std::mem::swap(&mut self.recent_anchors, &mut self.older_anchors);
             self.recent_anchors.clear();
         }

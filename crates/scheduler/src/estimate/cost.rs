@@ -4,7 +4,7 @@
 //! cost = place + backlog + work                          its own first token
 //!      + usual work × (waiting + weight × fill)          later prompts, and the blocks that it evicts
 //!      + first ÷ whole × (answer + work × decoding)      its answer, and the answers that it stalls
-//!      + first × sequences ÷ (1 + mean sequences)        balance, for what the estimates miss
+//!      + first × sequences ÷ (4 + mean sequences)        balance, for what the estimates miss
 //! ```
 //!
 //! `docs/scheduling.md` works through an example, and decision 0051 shows what each term gains.
@@ -26,6 +26,13 @@ const HISTORY_POWER: i32 = 4;
 const MAX_FILL: f64 = 4.0;
 /// The mean context counts as at least this share of a cache. Less evicts nothing.
 const MIN_MEAN_FILL: f64 = 0.125;
+/// A cache is crowded if its context is more than this share of it.
+const CROWDED_FILL: f64 = 0.5;
+/// The balance compares an engine's sequences with the mean plus this many. A few requests slow no engine down.
+const FEW_SEQUENCES: f64 = 4.0;
+/// Credit for each request that a new engine lacks to its share, in mean times to first token. The requests that lose
+/// least by a miss go there first.
+const NEWCOMER_CREDIT: f64 = 4.0;
 /// Capacity in tokens of a cache if no engine has told its own: a small one.
 const DEFAULT_CACHE_TOKENS: f64 = 32_768.0;
 /// Weight of the wait for a place when the whole fleet is full. A shorter queue then only passes the wait on.
@@ -44,12 +51,14 @@ pub(crate) struct CostModel<'a> {
 /// Means over the engines that a request may use.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FleetMeans {
-    pub(crate) sequences: f64,
+    sequences: f64,
     cache_tokens: f64,
     /// Context ÷ capacity.
     fill: f64,
     /// Whether one more request for each engine would fill the fleet.
     is_saturated: bool,
+    /// Whether an engine has requests, or so many conversations that it will soon evict some.
+    pub(crate) is_in_use: bool,
 }
 
 impl FleetMeans {
@@ -58,7 +67,14 @@ impl FleetMeans {
         let mean_of = |value: fn(&Engine) -> f64| mean(engines().map(value)).unwrap_or(0.0);
         let capacities = engines().filter_map(|engine| Some(engine.cache_tokens? as f64));
         let cache_tokens = mean(capacities).unwrap_or(DEFAULT_CACHE_TOKENS);
+        let is_crowded = |engine: &Engine| {
+            let capacity = engine
+                .cache_tokens
+                .map_or(f64::INFINITY, |tokens| tokens as f64);
+            engine.context > CROWDED_FILL * capacity
+        };
         Self {
+            is_in_use: engines().any(|engine| engine.sequences() > 0.0 || is_crowded(engine)),
             sequences: mean_of(Engine::sequences),
             cache_tokens,
             fill: MIN_MEAN_FILL.max(mean_of(|engine| engine.context) / cache_tokens),
@@ -152,7 +168,8 @@ impl<'a> CostModel<'a> {
         let fill = job
             .own_context
             .map_or(1.0, |own_context| self.fill(engine, own_context));
-        let later_prompts = job.usual_work * (traffic.waiting + fill_weight * fill);
+        let later_prompts =
+            job.usual_work * (self.estimator.later_prompts(id) + fill_weight * fill);
 
         let stalled_answers = self.answer_weight() * work * engine.decoding();
         let repetition = engine.faults * work;
@@ -201,13 +218,21 @@ impl<'a> CostModel<'a> {
     pub(crate) fn of_engine(&self, id: EngineId, adapter: Option<u64>) -> Cost {
         let engine = self.ledger.engine(id);
         let first_token = self.estimator.traffic.first_token.get();
-        let balance = first_token * engine.sequences() / (1.0 + self.means.sequences);
+        let balance = first_token * engine.sequences() / (FEW_SEQUENCES + self.means.sequences);
         let failures = first_token * engine.faults;
         let loading = match adapter {
             Some(adapter) if !engine.has_adapter(adapter) => ADAPTER_SECONDS,
             _ => 0.0,
         };
-        Cost::fixed(balance + failures + loading)
+        // A new engine has no match for anything, and would get nothing until the others are full.
+        let is_less_busy = engine.sequences() < self.means.sequences;
+        let lacking_requests = if is_less_busy {
+            self.ledger.lacking_requests(engine)
+        } else {
+            0.0
+        };
+        let credit = NEWCOMER_CREDIT * first_token * lacking_requests;
+        Cost::fixed(balance + failures + loading - credit)
     }
 
     /// Returns the weight of a second of an answer. A percent of the whole time counts like one of the first token's.

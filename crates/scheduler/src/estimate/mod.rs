@@ -10,7 +10,6 @@ mod traffic;
 
 use std::time::Duration;
 
-use crate::assignment::Placement;
 use crate::engine_set::EngineId;
 use crate::ledger::{Engine, Flight, Ledger, Output};
 use crate::request::Request;
@@ -24,14 +23,26 @@ use traffic::Traffic;
 /// The least time between two samples of an engine's step time, and the least time that one covers.
 const STEP_SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const MIN_STEP_SAMPLE: Duration = Duration::from_millis(500);
+/// The time over which the number of requests without a first token is averaged.
+const WAITING_MEMORY: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct Estimator {
     pub(crate) speeds: Speeds,
     pub(crate) traffic: Traffic,
     pub(crate) popularity: Popularity,
-    /// By engine: the time from which it may give the next sample of its step time.
-    next_step_samples: Vec<Duration>,
+    /// The mean of `waiting` over the fleet.
+    mean_waiting: f64,
+    /// By engine.
+    histories: Vec<EngineHistory>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct EngineHistory {
+    /// The time from which it may give the next sample of its step time.
+    next_step_sample: Duration,
+    /// The recent mean number of its requests without a first token, in its own queue or in the scheduler's.
+    waiting: f64,
 }
 
 /// The shortest and the longest match of a request's candidates, in tokens.
@@ -44,8 +55,9 @@ pub(crate) struct MatchRange {
 impl Estimator {
     pub(crate) fn add_engine(&mut self, engine: EngineId) {
         self.speeds.reset_engine(engine);
-        let count = self.next_step_samples.len().max(engine.index() + 1);
-        self.next_step_samples.resize(count, Duration::ZERO);
+        let count = self.histories.len().max(engine.index() + 1);
+        self.histories.resize(count, EngineHistory::default());
+        self.histories[engine.index()] = EngineHistory::default();
     }
 
     /// Returns the work that is left of an engine's prompts. Those of other clients count as usual ones.
@@ -66,7 +78,6 @@ impl Estimator {
         &mut self,
         ledger: &Ledger,
         request: &Request,
-        placement: Placement,
         matches: MatchRange,
     ) {
         let last_turn = ledger.last_turn(request);
@@ -90,11 +101,15 @@ impl Estimator {
         traffic
             .lacking_tokens
             .add(request.tokens.saturating_sub(matches.worst).into());
+    }
 
-        let work = Work::of_prompt(request.tokens, placement.cached);
+    /// Learns from a prompt that an engine has computed.
+    pub(crate) fn record_prompt(&mut self, flight: &Flight) {
+        let placement = flight.placement;
+        let work = Work::of_prompt(flight.request.tokens, placement.cached);
         let first_token = self.speeds.overhead() + self.speeds.seconds(placement.prefill, work);
-        traffic.first_token.add_claim(first_token);
-        traffic.computed_tokens.add_claim(work.tokens.max(1.0));
+        self.traffic.first_token.add_claim(first_token);
+        self.traffic.computed_tokens.add_claim(work.tokens.max(1.0));
     }
 
     /// Learns an engine's step time from the growth of an answer. `flight` still has the report before.
@@ -107,7 +122,7 @@ impl Estimator {
         let engine = ledger.engine(id);
         let elapsed = output.at.saturating_sub(before.at);
         let steps = output.tokens.saturating_sub(before.tokens) / flight.request.sequences;
-        let next_sample = &mut self.next_step_samples[id.index()];
+        let next_sample = &mut self.histories[id.index()].next_step_sample;
         // A prefill makes the steps longer.
         if steps == 0
             || elapsed < MIN_STEP_SAMPLE
@@ -132,6 +147,9 @@ impl Estimator {
         flight: &Flight,
         arrived: Duration,
     ) -> Option<f64> {
+        if flight.prefilled_at.is_none() {
+            self.record_prompt(flight);
+        }
         let whole = now.saturating_sub(arrived).as_secs_f64();
         self.traffic
             .whole
@@ -150,16 +168,32 @@ impl Estimator {
         Some(answer_tokens * sequences)
     }
 
-    /// Lets `elapsed` pass, while `queued` requests wait in the scheduler. O(engines).
-    pub(crate) fn age(&mut self, ledger: &Ledger, elapsed: Duration, queued: usize) {
+    /// Lets `elapsed` pass. `queued_for` counts the requests that wait for an engine in the scheduler. O(engines).
+    pub(crate) fn age(
+        &mut self,
+        ledger: &Ledger,
+        elapsed: Duration,
+        queued_for: impl Fn(EngineId) -> usize,
+    ) {
         self.speeds.update_factors(elapsed);
-        let engines = ledger.available();
-        let at_engines: f64 = engines
-            .iter()
-            .map(|id| ledger.engine(id))
-            .map(|engine| engine.prefills.len() as f64 + engine.other_waiting())
-            .sum();
-        let per_engine = (queued as f64 + at_engines) / engines.len().max(1) as f64;
-        self.traffic.record_waiting(elapsed, per_engine);
+        let weight = elapsed.div_duration_f64(WAITING_MEMORY).min(1.0);
+        let mut sum = 0.0;
+        for id in ledger.available().iter() {
+            let engine = ledger.engine(id);
+            let waiting = (queued_for(id) + engine.prefills.len()) as f64 + engine.other_waiting();
+            let history = &mut self.histories[id.index()];
+            history.waiting += weight * (waiting - history.waiting);
+            sum += history.waiting;
+        }
+        self.mean_waiting = sum / ledger.available().len().max(1) as f64;
+    }
+
+    /// Returns the number of later prompts that some work at an engine delays.
+    ///
+    /// The engine's own prompts are delayed at once. Those of the fleet are too, if they would have come here.
+    fn later_prompts(&self, engine: EngineId) -> f64 {
+        self.histories[engine.index()]
+            .waiting
+            .midpoint(self.mean_waiting)
     }
 }

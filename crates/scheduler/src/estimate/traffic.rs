@@ -1,15 +1,11 @@
 //! What the usual request of a model is like.
 
-use std::time::Duration;
-
 use crate::request::Request;
 
 /// About this many of the last requests count in a mean.
 const MEAN_MEMORY: f64 = 500.0;
 /// One request counts as at most this many times the mean, so that a false report does little harm.
 const MAX_OUTLIER: f64 = 100.0;
-/// The time over which the number of requests without a first token is averaged.
-const WAITING_MEMORY: Duration = Duration::from_secs(10);
 
 /// The mean of the last values. The prior counts as one.
 #[derive(Debug, Clone, Copy)]
@@ -54,8 +50,6 @@ pub(crate) struct Traffic {
     /// Tokens that the engine with the worst match lacks, and those of them that are earlier turns at the best one.
     pub(super) lacking_tokens: Mean,
     pub(super) history_tokens: Mean,
-    /// Requests without a first token, for each engine of the fleet.
-    pub(super) waiting: f64,
 }
 
 impl Default for Traffic {
@@ -68,7 +62,6 @@ impl Default for Traffic {
             whole: Mean::new(6.0),
             lacking_tokens: Mean::new(1000.0),
             history_tokens: Mean::new(0.0),
-            waiting: 0.0,
         }
     }
 }
@@ -87,10 +80,5 @@ impl Traffic {
     /// Returns the share of the prompts that is earlier turns: near 1 for agents, and near 0 without conversations.
     pub(super) fn history_share(&self) -> f64 {
         self.history_tokens.get() / self.lacking_tokens.get().max(1.0)
-    }
-
-    pub(super) fn record_waiting(&mut self, elapsed: Duration, per_engine: f64) {
-        let weight = elapsed.div_duration_f64(WAITING_MEMORY).min(1.0);
-        self.waiting += weight * (per_engine - self.waiting);
     }
 }

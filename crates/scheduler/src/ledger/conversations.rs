@@ -7,9 +7,9 @@ use crate::engine_set::EngineId;
 
 /// The time in which a conversation loses two thirds of its weight in its engine's context. Most users and agents that
 /// return do so within a few minutes.
-const CONTEXT_MEMORY: Duration = Duration::from_secs(180);
+pub(super) const CONTEXT_MEMORY: Duration = Duration::from_secs(180);
 /// At least this many conversations are remembered, and at most twice as many. They take up to 11 MiB.
-const GENERATION: usize = 100_000;
+const TABLE_ENTRIES: usize = 100_000;
 
 /// Returns the share of a context that is left after `elapsed`.
 pub(super) fn context_left(elapsed: Duration) -> f64 {
@@ -50,7 +50,7 @@ impl Conversations {
     /// Sets the last turn, and returns the one before.
     pub(super) fn replace(&mut self, key: u64, turn: Option<Turn>) -> Option<Turn> {
         let before = self.recent.remove(&key).or_else(|| self.older.remove(&key));
-        if self.recent.len() >= GENERATION {
+        if self.recent.len() >= TABLE_ENTRIES {
             self.older = std::mem::take(&mut self.recent);
         }
         self.recent.extend(turn.map(|turn| (key, turn)));

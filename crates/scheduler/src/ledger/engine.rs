@@ -54,8 +54,19 @@ pub(crate) struct Engine {
     pub(super) discounted: Discounted,
     pub(super) places: Places,
     pub(super) measured: Measured,
+    /// Set while it is new in a fleet that had requests before.
+    pub(super) newcomer: Option<Newcomer>,
     /// Most recent first.
     adapters: Vec<u64>,
+}
+
+/// Counts the requests of an engine that has joined.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Newcomer {
+    pub(super) until: Duration,
+    /// The fleet's `even_share` when it joined.
+    pub(super) even_share_before: f64,
+    pub(super) requests: f64,
 }
 
 #[derive(Debug)]
@@ -83,6 +94,7 @@ pub(super) struct Measured {
     /// Tokens in the KV cache, less those that the ledger expects there.
     memory_correction: f64,
     has_queue: bool,
+    had_other_clients: bool,
     /// Own sequences that the last reading should have shown, and did not.
     pub(super) missing_sequences: u32,
     valid_until: Duration,
@@ -206,6 +218,9 @@ impl Engine {
             output_tokens: 0,
         });
         self.recent_prompts.add(id, request);
+        if let Some(newcomer) = &mut self.newcomer {
+            newcomer.requests += 1.0;
+        }
         if let Some(adapter) = request.adapter {
             self.adapters.retain(|other| *other != adapter);
             self.adapters.insert(0, adapter);
@@ -265,9 +280,11 @@ impl Engine {
         self.measured.other_waiting = rank.surplus * f64::from(reading.waiting) / shown.max(1.0);
         self.measured.has_queue = reading.waiting > 0;
         self.measured.valid_until = now + READING_MEMORY;
-        if rank.has_other_clients {
+        // One reading may still show a request that was just aborted, or one that is not announced yet.
+        if rank.has_other_clients && self.measured.had_other_clients {
             self.measured.shared_until = now + READING_MEMORY;
         }
+        self.measured.had_other_clients = rank.has_other_clients;
         self.correct_memory(reading);
         let bottleneck = self.bottleneck(reading);
         self.places.record(reading.running, bottleneck);
@@ -325,6 +342,7 @@ impl Engine {
     /// Lets `elapsed` pass.
     pub(super) fn age(&mut self, now: Duration, elapsed: Duration) {
         self.context *= context_left(elapsed);
+        self.newcomer.take_if(|newcomer| newcomer.until <= now);
         if self.faults >= MIN_FAULTS {
             self.faults *= 0.5_f64.powf(elapsed.div_duration_f64(FAULT_HALF_LIFE));
         } else {

@@ -20,15 +20,19 @@ use crate::engine_set::{EngineId, EngineSet};
 use crate::reports::Ending;
 use crate::request::{Request, RequestId};
 use crate::work::Work;
-use conversations::Conversations;
 pub(crate) use conversations::Turn;
+use conversations::{CONTEXT_MEMORY, Conversations};
 pub(crate) use engine::Engine;
+use engine::Newcomer;
 pub(crate) use flight::{Flight, Origin, Output};
 use prefills::PrefillProgress;
 pub(crate) use prefills::PrefillSample;
 
 /// The number of a removed engine stays unused for this long, because waiting requests may still name it.
 const REUSE_DELAY: Duration = Duration::from_secs(600);
+/// An engine that has joined should get this part of an even share of the requests, until its cache is as warm as the
+/// others'.
+const NEWCOMER_SHARE: f64 = 0.75;
 
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
@@ -44,6 +48,8 @@ pub(crate) struct Ledger {
     flights: HashMap<RequestId, Flight>,
     conversations: Conversations,
     reservations: u64,
+    /// The requests that each engine would have got so far, if all had got equally many.
+    even_share: f64,
     /// The time that contexts refer to.
     aged_at: Duration,
     pub(crate) stalled_prefills: u64,
@@ -66,7 +72,26 @@ impl Ledger {
         });
         self.present.insert(id);
         self.set_available(id, true);
+        self.mark_as_new(now, id);
         id
+    }
+
+    fn mark_as_new(&mut self, now: Duration, id: EngineId) {
+        let newcomer = Newcomer {
+            until: now + CONTEXT_MEMORY,
+            even_share_before: self.even_share,
+            requests: 0.0,
+        };
+        self.engine_mut(id).newcomer = (self.reservations > 0).then_some(newcomer);
+    }
+
+    /// Returns the number of requests that a new engine lacks to its share.
+    pub(crate) fn lacking_requests(&self, engine: &Engine) -> f64 {
+        let Some(newcomer) = engine.newcomer else {
+            return 0.0;
+        };
+        let share = NEWCOMER_SHARE * (self.even_share - newcomer.even_share_before);
+        (share - newcomer.requests).max(0.0)
     }
 
     fn reuse_number(&mut self, now: Duration) -> Option<EngineId> {
@@ -118,6 +143,7 @@ impl Ledger {
     pub(crate) fn restart_engine(&mut self, now: Duration, id: EngineId) {
         if self.exists(id) {
             self.engine_mut(id).restart(now);
+            self.mark_as_new(now, id);
         }
     }
 
@@ -191,6 +217,7 @@ impl Ledger {
         origin: Origin,
     ) {
         self.reservations += 1;
+        self.even_share += placement.engines().count() as f64 / self.available.len().max(1) as f64;
         let number = self.reservations;
         for engine in placement.engines() {
             let engine = self.engine_mut(engine);

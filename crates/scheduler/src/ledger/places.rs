@@ -9,9 +9,9 @@ const SIGHTINGS: u32 = 2;
 /// Why sequences wait in an engine's own queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Bottleneck {
-    /// None waits, or the engine is computing other prompts first.
+    /// None waits, or the ledger explains it: by other prompts, or by the tokens in the cache.
     None,
-    /// The KV cache is full.
+    /// The KV cache is full, and its capacity is unknown.
     Memory,
     /// Nothing else explains it.
     Places,
@@ -39,7 +39,7 @@ impl Places {
         match bottleneck {
             _ if running == 0 => {}
             Bottleneck::Places if running == self.peak => {
-                self.sightings = SIGHTINGS.min(self.sightings + 1)
+                self.sightings = SIGHTINGS.min(self.sightings + 1);
             }
             Bottleneck::Memory => self.by_memory = Some(running),
             Bottleneck::None | Bottleneck::Places => {}

@@ -19,7 +19,7 @@ const TRANSIT_TIME: Duration = Duration::from_secs(1);
 /// For this long after the index has shown progress, a request is at its engine, whatever the metrics say.
 const PROOF_TIME: Duration = Duration::from_secs(3);
 /// More sequences than any engine has. Keeps sums from overflowing.
-const MAX_SEQUENCES: u32 = 1_000_000;
+const MAX_SHOWN: u32 = 1_000_000;
 
 /// A request that a reading should show.
 struct ExpectedRequest {
@@ -43,8 +43,8 @@ impl Ledger {
         if ranks.is_empty() {
             return;
         }
-        let running = reading.running.min(MAX_SEQUENCES);
-        let waiting = reading.waiting.min(MAX_SEQUENCES);
+        let running = reading.running.min(MAX_SHOWN);
+        let waiting = reading.waiting.min(MAX_SHOWN);
         let shown = running + waiting;
         self.discount_missing(now, &ranks, shown);
 

@@ -9,12 +9,14 @@
 use std::time::Duration;
 
 use crate::engine_set::EngineId;
-use crate::estimate::Speeds;
+use crate::estimate::{Batch, Speeds};
 use crate::ledger::Engine;
 
-/// A prompt with more seconds of work left is long. The rest of one is enough to keep an engine busy until the next
-/// arrives.
-const LONG_SECONDS: f64 = 0.15;
+/// A prompt is long if it has more work left than this many times the time in which the next prompt reaches the engine.
+/// One at a time, shorter prompts would leave the engine's steps half empty.
+const LONG_REFILLS: f64 = 3.0;
+/// A prompt with fewer seconds of work left is never long. Its order matters too little.
+const MIN_LONG_SECONDS: f64 = 0.15;
 /// An engine is full of prompts if this many seconds of work wait behind its longest one.
 const FULL_BACKLOG_SECONDS: f64 = 0.3;
 /// An engine is full of requests if this many wait in its own queue. They take each place as soon as it is free, and
@@ -22,17 +24,19 @@ const FULL_BACKLOG_SECONDS: f64 = 0.3;
 const SPARE_SEQUENCES: u32 = 2;
 
 /// What keeps an engine from taking requests.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Admission {
+    /// A prompt with more seconds of work left is long at this engine.
+    long_seconds: f64,
     has_long_prompt: bool,
     is_full: bool,
 }
 
 /// What decides whether a request waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Patience {
+pub(crate) enum WaitRule {
     /// It goes to its best engine at once.
-    None,
+    Never,
     /// It waits if it is long, and its engine has a long prompt.
     BehindLongPrompts,
     /// It has a rival, so it also waits if its engine is full.
@@ -46,6 +50,8 @@ impl Admission {
             return Self::default();
         }
         let prefills = &engine.prefills;
+        let refill_seconds = speeds.overhead() + speeds.step_seconds(id, Batch::of(engine));
+        let long_seconds = MIN_LONG_SECONDS.max(LONG_REFILLS * refill_seconds);
         let is_full_of_prompts = prefills.sequences > SPARE_SEQUENCES
             && speeds.seconds(id, prefills.observed - prefills.longest) > FULL_BACKLOG_SECONDS;
         let is_full_of_requests = engine
@@ -53,20 +59,21 @@ impl Admission {
             .is_some_and(|limit| engine.sequences() >= f64::from(limit + SPARE_SEQUENCES));
         let is_full_of_kv = prefills.sequences >= SPARE_SEQUENCES && engine.memory_use(0.0) > 1.0;
         Self {
-            has_long_prompt: speeds.seconds(id, prefills.longest) > LONG_SECONDS,
+            long_seconds,
+            has_long_prompt: speeds.seconds(id, prefills.longest) > long_seconds,
             is_full: is_full_of_prompts || is_full_of_requests || is_full_of_kv,
         }
     }
 
     /// Returns true if a prompt with this many seconds of work waits for the engine.
-    pub(crate) fn delays_prompt(self, patience: Patience, work_seconds: f64) -> bool {
-        let is_behind_long_prompt = self.has_long_prompt && work_seconds > LONG_SECONDS;
-        self.delays_answer(patience) || (is_behind_long_prompt && patience != Patience::None)
+    pub(crate) fn delays_prompt(self, wait_rule: WaitRule, work_seconds: f64) -> bool {
+        let is_behind_long_prompt = self.has_long_prompt && work_seconds > self.long_seconds;
+        self.delays_answer(wait_rule) || (is_behind_long_prompt && wait_rule != WaitRule::Never)
     }
 
     /// Returns true if a request waits for a place at the engine.
-    pub(crate) fn delays_answer(self, patience: Patience) -> bool {
-        self.is_full && patience == Patience::UntilPlaceIsFree
+    pub(crate) fn delays_answer(self, wait_rule: WaitRule) -> bool {
+        self.is_full && wait_rule == WaitRule::UntilPlaceIsFree
     }
 
     /// Returns true if some requests wait for the engine.

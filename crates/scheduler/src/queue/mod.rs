@@ -15,8 +15,8 @@ use crate::engine_set::{EngineId, EngineSet};
 use crate::policy::Policy;
 use crate::reports::QueueLoad;
 use crate::request::{Precedence, Request, RequestId};
-pub(crate) use admission::{Admission, Patience};
-use order::{Order, Ticket};
+pub(crate) use admission::{Admission, WaitRule};
+use order::{Order, OrderKey};
 pub(crate) use plans::{Plan, PlannedLoad, Plans};
 
 /// Memory for the waiting requests: about 7,000 prompts of 100,000 tokens. Further requests do not wait.
@@ -56,6 +56,7 @@ impl Pending {
             excluded,
             matches,
         } = &self.offer;
+        // A set of candidates that the caller keeps anyway costs the queue nothing.
         let is_shared = Arc::strong_count(candidates) > 1;
         let candidate_bytes = if is_shared {
             0
@@ -79,9 +80,19 @@ pub(crate) struct RequestSize {
 #[derive(Debug)]
 struct Entry {
     pending: Pending,
-    ticket: Ticket,
+    key: OrderKey,
     plan: Plan,
     bytes: usize,
+}
+
+/// Orders the requests of each engine by priority, and then as in a flow.
+type EngineKey = (EngineId, Reverse<i32>, OrderKey);
+
+impl Entry {
+    fn engine_key(&self) -> EngineKey {
+        let priority = self.pending.request.precedence.priority;
+        (self.plan.engine, Reverse(priority), self.key)
+    }
 }
 
 #[derive(Debug, Default)]
@@ -90,6 +101,8 @@ pub(crate) struct Queue {
     order: Order,
     deadlines: BTreeSet<(Duration, RequestId)>,
     plans: Plans,
+    /// The requests by the engine of their plan.
+    by_engine: BTreeSet<EngineKey>,
     bytes: usize,
     overflows: u64,
     /// By engine: its state when it last changed.
@@ -100,11 +113,19 @@ pub(crate) struct Queue {
     passed_at: Duration,
 }
 
-/// Why the waiting requests are priced again.
+/// One look at the waiting requests.
 #[derive(Debug)]
+pub(crate) struct Pass {
+    pub(crate) cause: PassCause,
+    /// The engines that have begun to take more requests since the last pass.
+    pub(crate) opened: EngineSet,
+}
+
+/// Why the waiting requests are priced again.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PassCause {
-    /// These engines take requests again. The pass ends when they no longer do.
-    Opened(EngineSet),
+    /// Engines take requests again. The pass ends when they no longer do.
+    Opened,
     /// Engines have changed, so requests may prefer others.
     Changed,
 }
@@ -116,50 +137,54 @@ impl Queue {
     }
 
     /// Returns what a request would wait for.
-    pub(crate) fn patience(&self, now: Duration, pending: &Pending) -> Patience {
+    pub(crate) fn wait_rule(&self, now: Duration, pending: &Pending) -> WaitRule {
         if pending.request.policy != Policy::Cost || pending.request.queue_timeout.is_zero() {
-            Patience::None
+            WaitRule::Never
         } else if self.order.has_rival(now, pending.request.precedence) {
-            Patience::UntilPlaceIsFree
+            WaitRule::UntilPlaceIsFree
         } else {
-            Patience::BehindLongPrompts
+            WaitRule::BehindLongPrompts
         }
     }
 
-    /// Returns true if the queue has memory for a request. Counts an overflow otherwise.
-    pub(crate) fn check_memory(&mut self, pending: &Pending) -> bool {
-        let fits = self.bytes + pending.bytes() <= MAX_BYTES;
-        self.overflows += u64::from(!fits);
-        fits
+    pub(crate) fn has_memory_for(&self, pending: &Pending) -> bool {
+        self.bytes + pending.bytes() <= MAX_BYTES
+    }
+
+    /// Counts a request that should have waited, but did not fit.
+    pub(crate) fn count_overflow(&mut self) {
+        self.overflows += 1;
     }
 
     pub(crate) fn insert(&mut self, pending: Pending, size: RequestSize, plan: Plan) {
         let precedence = pending.request.precedence;
-        let ticket = Ticket {
+        let key = OrderKey {
             request_priority: Reverse(precedence.request_priority),
             due: pending.arrived + size.prefill_time,
             id: pending.id,
         };
         let bytes = pending.bytes();
-        self.order.insert(precedence, ticket, size.tokens);
+        self.order.insert(precedence, key, size.tokens);
         self.deadlines.insert((pending.deadline(), pending.id));
         self.plans.add(plan);
         self.bytes += bytes;
         let entry = Entry {
             pending,
-            ticket,
+            key,
             plan,
             bytes,
         };
-        self.entries.insert(ticket.id, entry);
+        self.by_engine.insert(entry.engine_key());
+        self.entries.insert(key.id, entry);
     }
 
     pub(crate) fn remove(&mut self, id: RequestId) -> Option<Pending> {
         let entry = self.entries.remove(&id)?;
         self.order
-            .remove(entry.pending.request.precedence, entry.ticket);
+            .remove(entry.pending.request.precedence, entry.key);
         self.deadlines.remove(&(entry.pending.deadline(), id));
         self.plans.remove(entry.plan);
+        self.by_engine.remove(&entry.engine_key());
         self.bytes -= entry.bytes;
         Some(entry.pending)
     }
@@ -176,10 +201,24 @@ impl Queue {
     }
 
     pub(crate) fn set_plan(&mut self, id: RequestId, plan: Plan) {
-        if let Some(entry) = self.entries.get_mut(&id) {
-            self.plans.remove(std::mem::replace(&mut entry.plan, plan));
-            self.plans.add(plan);
+        let Some(entry) = self.entries.get_mut(&id) else {
+            return;
+        };
+        let old_key = entry.engine_key();
+        let old_plan = std::mem::replace(&mut entry.plan, plan);
+        self.plans.remove(old_plan);
+        self.plans.add(plan);
+        if old_plan.engine != plan.engine {
+            self.by_engine.remove(&old_key);
+            self.by_engine.insert(entry.engine_key());
         }
+    }
+
+    /// Returns the most urgent of the requests whose plan is this engine.
+    pub(crate) fn first_planned_at(&self, engine: EngineId) -> Option<RequestId> {
+        let lowest = (engine, Reverse(i32::MAX), OrderKey::FIRST);
+        let (planned, _, key) = self.by_engine.range(lowest..).next()?;
+        (*planned == engine).then_some(key.id)
     }
 
     pub(crate) fn plans(&self) -> &Plans {
@@ -241,18 +280,22 @@ impl Queue {
         }
     }
 
-    /// Returns the cause of a pass over the waiting requests, if one is due.
-    pub(crate) fn begin_pass(&mut self, now: Duration) -> Option<PassCause> {
+    /// Returns a pass over the waiting requests, if one is due.
+    pub(crate) fn begin_pass(&mut self, now: Duration) -> Option<Pass> {
         let opened = std::mem::take(&mut self.opened);
         if self.entries.is_empty() {
             return None;
         }
-        if self.has_changes && now >= self.passed_at + REPRICING_INTERVAL {
+        let cause = if self.has_changes && now >= self.passed_at + REPRICING_INTERVAL {
             self.has_changes = false;
             self.passed_at = now;
-            return Some(PassCause::Changed);
-        }
-        (!opened.is_empty()).then_some(PassCause::Opened(opened))
+            PassCause::Changed
+        } else if opened.is_empty() {
+            return None;
+        } else {
+            PassCause::Opened
+        };
+        Some(Pass { cause, opened })
     }
 
     /// Forgets idle flows, and returns the arrival of the oldest request. O(flows + requests).

@@ -20,11 +20,19 @@ const ACTIVE_TIME: Duration = Duration::from_secs(10);
 
 /// A request's place among those of its flow. Lower goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Ticket {
+pub(super) struct OrderKey {
     pub(super) request_priority: Reverse<i64>,
     /// Its arrival plus its prefill time. So only requests that arrive within its prefill time can pass it.
     pub(super) due: Duration,
     pub(super) id: RequestId,
+}
+
+impl OrderKey {
+    pub(super) const FIRST: Self = Self {
+        request_priority: Reverse(i64::MAX),
+        due: Duration::ZERO,
+        id: RequestId(0),
+    };
 }
 
 /// The priority that applies across flows. Lower goes first.
@@ -62,7 +70,7 @@ struct Level {
 struct Flow {
     served_tokens: u64,
     /// With the tokens that each will be charged.
-    waiting: BTreeMap<Ticket, u64>,
+    waiting: BTreeMap<OrderKey, u64>,
     active_until: Duration,
     /// The highest request priority that is active, and the time at which that ends.
     top_priority: i64,
@@ -76,24 +84,24 @@ struct Position {
     served_tokens: u64,
     due: Duration,
     flow: FlowId,
-    ticket: Ticket,
+    key: OrderKey,
 }
 
 impl Position {
-    fn new(flow: FlowId, served_tokens: u64, ticket: Ticket) -> Self {
+    fn new(flow: FlowId, served_tokens: u64, key: OrderKey) -> Self {
         Self {
             served_tokens,
-            due: ticket.due,
+            due: key.due,
             flow,
-            ticket,
+            key,
         }
     }
 }
 
 impl Flow {
     fn head(&self, id: FlowId) -> Option<Position> {
-        let (ticket, _) = self.waiting.first_key_value()?;
-        Some(Position::new(id, self.served_tokens, *ticket))
+        let (key, _) = self.waiting.first_key_value()?;
+        Some(Position::new(id, self.served_tokens, *key))
     }
 }
 
@@ -116,16 +124,12 @@ impl Level {
         while front.len() < count
             && let Some(Reverse(position)) = next.pop()
         {
-            front.push(position.ticket.id);
+            front.push(position.key.id);
             let waiting = &self.flows[&position.flow].waiting;
-            let served_tokens = position.served_tokens + waiting[&position.ticket];
-            let mut behind = waiting.range((Bound::Excluded(position.ticket), Bound::Unbounded));
-            if let Some((ticket, _)) = behind.next() {
-                next.push(Reverse(Position::new(
-                    position.flow,
-                    served_tokens,
-                    *ticket,
-                )));
+            let served_tokens = position.served_tokens + waiting[&position.key];
+            let mut behind = waiting.range((Bound::Excluded(position.key), Bound::Unbounded));
+            if let Some((key, _)) = behind.next() {
+                next.push(Reverse(Position::new(position.flow, served_tokens, *key)));
             }
         }
     }
@@ -161,15 +165,15 @@ impl Order {
             || level.flows.get(&precedence.flow).is_some_and(is_outranked)
     }
 
-    pub(super) fn insert(&mut self, precedence: Precedence, ticket: Ticket, tokens: u64) {
+    pub(super) fn insert(&mut self, precedence: Precedence, key: OrderKey, tokens: u64) {
         self.level(precedence).change(precedence.flow, |flow| {
-            flow.waiting.insert(ticket, tokens);
+            flow.waiting.insert(key, tokens);
         });
     }
 
-    pub(super) fn remove(&mut self, precedence: Precedence, ticket: Ticket) {
+    pub(super) fn remove(&mut self, precedence: Precedence, key: OrderKey) {
         self.level(precedence).change(precedence.flow, |flow| {
-            flow.waiting.remove(&ticket);
+            flow.waiting.remove(&key);
         });
     }
 
@@ -199,7 +203,7 @@ impl Order {
                 (tokens + computed / flows).saturating_sub(charged / flows)
             };
             level.change(precedence.flow, |flow| {
-                flow.served_tokens = corrected(flow.served_tokens, 1)
+                flow.served_tokens = corrected(flow.served_tokens, 1);
             });
             level.clock = corrected(level.clock, level.heads.len() as u64);
         }

@@ -240,3 +240,15 @@ fn reading_of_an_engine_with_several_ranks_covers_them_all() {
         assert_eq!((load.discounted_requests, load.other_requests), (0, 0));
     }
 }
+
+#[test]
+fn cancelled_prompts_do_not_change_later_choices() {
+    let mut rig = Rig::new(2);
+    for text in 100..120 {
+        rig.send(request(text, 128_000), &empty(2));
+        rig.finish(rig.last(), Ending::Cancelled);
+    }
+    rig.send(request(1, 100), &only(0));
+    rig.compute(rig.last());
+    assert_eq!(rig.send(request(2, 20_100), &cached(&[20_000, 0])), 0);
+}

@@ -310,3 +310,12 @@ fn sheddable_request_that_others_keep_passing_is_refused_and_not_forced_on_an_en
     }
     assert!(fleet.jobs[job].retry_after.is_some());
 }
+
+#[test]
+fn sheddable_request_is_not_refused_while_an_engine_is_idle() {
+    let mut rig = Rig::new(2);
+    rig.send(request(1, 50_000), &only(0));
+    let long_match = cached(&[100_000, 0]);
+    let decision = rig.submit(request_with(sheddable(), 2, 100_100), &long_match);
+    assert!(!matches!(decision, Some(Decision::Refused { .. })));
+}

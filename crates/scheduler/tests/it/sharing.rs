@@ -92,3 +92,26 @@ fn conversations_with_one_system_prompt_spread_over_a_busy_fleet_and_stay() {
     let spread = fleet.spread_from(16);
     assert!(spread.iter().all(|count| *count <= 6), "{spread:?}");
 }
+
+#[test]
+fn conversations_with_one_system_prompt_spread_and_stay() {
+    // The fleet is idle at each arrival, but one cache is too small for all conversations.
+    let small_cache = Hardware {
+        cache_tokens: 50_000,
+        ..USUAL
+    };
+    let mut fleet = Fleet::new(&[small_cache; 4]);
+    let system = fleet.prompt(12_000);
+    let mut counts = [0; 4];
+    for _ in 0..16 {
+        let first_turn = fleet.question(&system, 6000);
+        let engines = [first_turn.clone(), first_turn.continued(100)].map(|prompt| {
+            let job = fleet.submit(Job::new(prompt, 10));
+            fleet.drain();
+            fleet.jobs[job].engine.unwrap()
+        });
+        assert_eq!(engines[0], engines[1]);
+        counts[engines[0]] += 1;
+    }
+    assert!(counts.iter().all(|count| *count <= 6), "{counts:?}");
+}

@@ -246,3 +246,17 @@ fn documented_timeline_holds() {
         [(0, 0, 40), (1, 0, 20), (1, 25, 61), (1, 10, 31), (1, 0, 21)]
     );
 }
+
+#[test]
+fn request_that_waits_for_one_engine_does_not_block_another() {
+    let mut rig = Rig::new(2);
+    for engine in 0..2 {
+        rig.send(request(engine.into(), 50_000), &only(engine));
+    }
+    for text in 10..310 {
+        rig.enqueue(request(text, 9000), &only(0));
+    }
+    let other = rig.enqueue(request(3, 30_000), &only(1));
+    rig.compute(RequestId(2));
+    assert_eq!(rig.pass(SECOND / 2), [(other.0, 1)]);
+}

@@ -1,5 +1,7 @@
 //! Joins the ledger, the estimate and the queue.
 
+mod dispatch;
+
 use std::fmt;
 use std::time::Duration;
 
@@ -10,17 +12,13 @@ use crate::engine_set::EngineId;
 use crate::estimate::{Estimator, duration};
 use crate::ledger::{Ledger, Origin, Output};
 use crate::matches::Cached;
-use crate::queue::{
-    Admission, PassCause, Patience, Pending, Plans, Queue, RequestSize, SHEDDING_WAIT,
-};
+use crate::queue::{Admission, Pending, Plans, Queue, RequestSize, SHEDDING_WAIT, WaitRule};
 use crate::reports::{Ending, EngineLoad, EngineReading, QueueLoad};
 use crate::request::{Request, RequestId};
 use crate::work::Work;
 
 /// Time between two updates of contexts, speeds and means.
 const AGEING_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of waiting requests that one pass prices. Bounds its time, however long the queue is.
-const PASS_LENGTH: usize = 128;
 /// Limits of the time after which a refused request should be sent again.
 const MIN_RETRY_AFTER: Duration = Duration::from_secs(1);
 const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
@@ -28,9 +26,6 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 const MAX_SEQUENCES: u32 = 16_384;
 /// More tokens each second than any engine generates for one sequence. Bounds what a caller can claim.
 const MAX_TOKENS_PER_SECOND: f64 = 5000.0;
-
-/// The decisions of one call of [`Scheduler::dispatch`].
-type Decisions = Vec<(RequestId, Result<Decision, NoEngine>)>;
 
 /// None of a request's candidates can generate a response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -124,13 +119,17 @@ impl Scheduler {
         self.other_policies.narrow(&self.ledger, &mut pending)?;
         self.queue.record_arrival(now, pending.request.precedence);
         self.absorb_changes(now);
-        let patience = self.queue.patience(now, &pending);
-        let choice = Choice::new(self.situation(now, self.queue.plans(), patience), &pending)?;
+        let wait_rule = self.queue.wait_rule(now, &pending);
+        let choice = Choice::new(self.situation(now, self.queue.plans(), wait_rule), &pending)?;
         if pending.request.precedence.is_sheddable && choice.expected_wait > SHEDDING_WAIT {
             return Ok(Some(refusal(&choice)));
         }
         let tokens = self.expected_tokens(&pending.request, &choice);
-        if choice.must_wait && self.queue.check_memory(&pending) {
+        let fits = self.queue.has_memory_for(&pending);
+        if choice.must_wait && !fits {
+            self.queue.count_overflow();
+        }
+        if choice.must_wait && fits {
             let least_work = Work::of_prompt(
                 pending.request.tokens,
                 Cached::on_device(choice.matches.best),
@@ -157,8 +156,8 @@ impl Scheduler {
     pub fn dispatch(&mut self, now: Duration) -> Vec<(RequestId, Result<Decision, NoEngine>)> {
         let mut decisions = Vec::new();
         self.absorb_changes(now);
-        if let Some(cause) = self.queue.begin_pass(now) {
-            self.pass(now, cause, &mut decisions);
+        if let Some(pass) = self.queue.begin_pass(now) {
+            self.run_pass(now, &pass, &mut decisions);
         }
         while let Some(id) = self.queue.overdue(now) {
             self.end_wait(now, id, &mut decisions);
@@ -167,7 +166,7 @@ impl Scheduler {
     }
 
     /// Lets time pass: ends prefills that make no progress, and updates the estimates. Call it at least once a second,
-    /// and every 50 ms while requests wait. O(engines).
+    /// and every 50 ms while requests wait. O(engines + waiting requests).
     pub fn tick(&mut self, now: Duration) {
         let speeds = &self.estimator.speeds;
         let expected = |engine, work| speeds.expected_time(engine, work);
@@ -180,8 +179,8 @@ impl Scheduler {
         self.aged_at = now;
         let oldest_match = self.queue.age(now).unwrap_or(now);
         self.ledger.age(now, oldest_match);
-        self.estimator
-            .age(&self.ledger, elapsed, self.queue.load().requests);
+        let queued_for = |engine| self.queue.plans().at(engine).requests;
+        self.estimator.age(&self.ledger, elapsed, queued_for);
     }
 }
 
@@ -202,7 +201,7 @@ impl Scheduler {
         &'a self,
         now: Duration,
         ahead: &'a Plans,
-        patience: Patience,
+        wait_rule: WaitRule,
     ) -> Situation<'a> {
         Situation {
             now,
@@ -211,110 +210,7 @@ impl Scheduler {
             shortlister: &self.shortlister,
             queue: &self.queue,
             ahead,
-            patience,
-        }
-    }
-
-    /// Prices the first waiting requests in their order, and assigns those whose best engine takes them.
-    fn pass(&mut self, now: Duration, mut cause: PassCause, decisions: &mut Decisions) {
-        let mut ahead = Plans::default();
-        let mut still_waiting = 0;
-        loop {
-            let front = self.queue.front(PASS_LENGTH);
-            let Some(unseen) = front
-                .get(still_waiting..)
-                .filter(|unseen| !unseen.is_empty())
-            else {
-                return;
-            };
-            for &id in unseen {
-                let Some(pending) = self.queue.get(id) else {
-                    continue;
-                };
-                let patience = self.queue.patience(now, pending);
-                let choice = match Choice::new(self.situation(now, &ahead, patience), pending) {
-                    Ok(choice) if choice.must_wait => {
-                        ahead.add(choice.plan);
-                        self.queue.set_plan(id, choice.plan);
-                        still_waiting += 1;
-                        continue;
-                    }
-                    choice => choice,
-                };
-                let engines = Vec::from_iter(
-                    choice
-                        .iter()
-                        .flat_map(|choice| choice.assignment.placement().engines()),
-                );
-                self.take_from_queue(now, id, choice, decisions);
-                if let PassCause::Opened(opened) = &mut cause {
-                    let closed = engines
-                        .into_iter()
-                        .filter(|engine| self.queue.admission(*engine).is_closed());
-                    closed.for_each(|engine| opened.remove(engine));
-                    if opened.is_empty() {
-                        return;
-                    }
-                }
-            }
-        }
-    }
-
-    /// Decides about a request whose time is over.
-    fn end_wait(&mut self, now: Duration, id: RequestId, decisions: &mut Decisions) {
-        let Some(pending) = self.queue.get(id) else {
-            return;
-        };
-        let precedence = pending.request.precedence;
-        if precedence.is_sheddable {
-            let choice = self.choose_now(now, id);
-            self.queue.remove(id);
-            decisions.push((id, choice.map(|choice| refusal(&choice))));
-            return;
-        }
-        // It passes the whole queue. So that other flows keep their share, they may send as much.
-        let mut allowance = self.queue.planned_tokens(id);
-        for first in self.queue.front(PASS_LENGTH) {
-            let is_rival = self
-                .queue
-                .get(first)
-                .is_some_and(|other| other.request.precedence != precedence);
-            if !is_rival || allowance == 0 {
-                break;
-            }
-            allowance = allowance.saturating_sub(self.queue.planned_tokens(first).max(1));
-            self.take_from_queue(now, first, self.choose_now(now, first), decisions);
-        }
-        self.take_from_queue(now, id, self.choose_now(now, id), decisions);
-    }
-
-    /// Prices a waiting request as one that cannot wait.
-    fn choose_now(&self, now: Duration, id: RequestId) -> Result<Choice, NoEngine> {
-        let pending = self.queue.get(id).ok_or(NoEngine)?;
-        Choice::new(
-            self.situation(now, self.queue.plans(), Patience::None),
-            pending,
-        )
-    }
-
-    fn take_from_queue(
-        &mut self,
-        now: Duration,
-        id: RequestId,
-        choice: Result<Choice, NoEngine>,
-        decisions: &mut Decisions,
-    ) {
-        let mut tokens = 0;
-        if let (Some(pending), Ok(choice)) = (self.queue.get(id), &choice) {
-            tokens = self.expected_tokens(&pending.request, choice);
-            self.queue.charge(pending.request.precedence, tokens);
-        }
-        if let Some(pending) = self.queue.remove(id) {
-            decisions.push((
-                id,
-                choice.map(|choice| self.reserve(now, pending, choice, tokens)),
-            ));
-            self.absorb_changes(now);
+            wait_rule,
         }
     }
 
@@ -339,7 +235,7 @@ impl Scheduler {
         } = pending;
         let placement = choice.assignment.placement();
         self.estimator
-            .record_choice(&self.ledger, &request, placement, choice.matches);
+            .record_choice(&self.ledger, &request, choice.matches);
         self.shortlister
             .record_prompt(&self.ledger, &request, placement.prefill);
         self.ledger.reserve(
@@ -416,6 +312,12 @@ impl Scheduler {
 
     /// Records that a prompt has just been computed. Releases the prefill engine of a pair.
     pub fn end_prefill(&mut self, now: Duration, id: RequestId) {
+        if let Some(flight) = self.ledger.flight(id)
+            && flight.arrival().is_some()
+            && flight.prefilled_at.is_none()
+        {
+            self.estimator.record_prompt(flight);
+        }
         let speeds = &mut self.estimator.speeds;
         if let Some((engine, sample)) = self.ledger.end_prefill(now, id, speeds.max_sample()) {
             speeds.record_prefill(engine, sample);
@@ -533,5 +435,4 @@ impl Scheduler {
 }
 
 #[cfg(test)]
-#[path = "example_test.rs"]
-mod tests;
+mod example_test;

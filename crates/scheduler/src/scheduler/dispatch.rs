@@ -1,0 +1,118 @@
+//! Takes requests out of the queue: when their engine takes them, and when their time is over.
+
+use std::time::Duration;
+
+use super::{NoEngine, Scheduler, refusal};
+use crate::assignment::Decision;
+use crate::choice::Choice;
+use crate::queue::{Pass, PassCause, Plans, WaitRule};
+use crate::request::RequestId;
+
+/// Number of requests at the front of the queue that a pass prices. Bounds its time, however long the queue is.
+const FRONT_LENGTH: usize = 128;
+
+/// The decisions of one call of [`Scheduler::dispatch`].
+type Decisions = Vec<(RequestId, Result<Decision, NoEngine>)>;
+
+impl Scheduler {
+    /// Prices waiting requests in their order, and assigns those whose best engine takes them.
+    pub(super) fn run_pass(&mut self, now: Duration, pass: &Pass, decisions: &mut Decisions) {
+        let mut ahead = Plans::default();
+        let mut open = Vec::from_iter(pass.opened.iter());
+        for id in self.queue.front(FRONT_LENGTH) {
+            self.price_again(now, id, &mut ahead, decisions);
+            while open
+                .last()
+                .is_some_and(|engine| self.queue.admission(*engine).is_closed())
+            {
+                open.pop();
+            }
+            if open.is_empty() && pass.cause == PassCause::Opened {
+                return;
+            }
+        }
+        // The front prefers other engines, or may not use these. Requests further back need not wait for it.
+        for engine in open {
+            while !self.queue.admission(engine).is_closed()
+                && let Some(id) = self.queue.first_planned_at(engine)
+            {
+                self.price_again(now, id, &mut ahead, decisions);
+                if self.queue.first_planned_at(engine) == Some(id) {
+                    break;
+                }
+            }
+        }
+    }
+
+    /// Assigns a waiting request, or adds its new plan to those that are `ahead` of the next requests.
+    fn price_again(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        ahead: &mut Plans,
+        decisions: &mut Decisions,
+    ) {
+        let Some(pending) = self.queue.get(id) else {
+            return;
+        };
+        let wait_rule = self.queue.wait_rule(now, pending);
+        match Choice::new(self.situation(now, ahead, wait_rule), pending) {
+            Ok(choice) if choice.must_wait => {
+                ahead.add(choice.plan);
+                self.queue.set_plan(id, choice.plan);
+            }
+            choice => self.take_from_queue(now, id, choice, decisions),
+        }
+    }
+
+    /// Decides about a request whose time is over.
+    pub(super) fn end_wait(&mut self, now: Duration, id: RequestId, decisions: &mut Decisions) {
+        let Some(pending) = self.queue.get(id) else {
+            return;
+        };
+        let precedence = pending.request.precedence;
+        if precedence.is_sheddable {
+            let choice = self.choose_now(now, id);
+            self.queue.remove(id);
+            decisions.push((id, choice.map(|choice| refusal(&choice))));
+            return;
+        }
+        // It passes the whole queue. The other flows and priorities at the front may send as much, to keep their share.
+        let mut allowance = self.queue.planned_tokens(id);
+        for first in self.queue.front(FRONT_LENGTH) {
+            let first_precedence = self.queue.get(first).map(|other| other.request.precedence);
+            if first_precedence == Some(precedence) || allowance == 0 {
+                break;
+            }
+            allowance = allowance.saturating_sub(self.queue.planned_tokens(first).max(1));
+            self.take_from_queue(now, first, self.choose_now(now, first), decisions);
+        }
+        self.take_from_queue(now, id, self.choose_now(now, id), decisions);
+    }
+
+    /// Prices a waiting request as one that cannot wait.
+    fn choose_now(&self, now: Duration, id: RequestId) -> Result<Choice, NoEngine> {
+        let pending = self.queue.get(id).ok_or(NoEngine)?;
+        let situation = self.situation(now, self.queue.plans(), WaitRule::Never);
+        Choice::new(situation, pending)
+    }
+
+    fn take_from_queue(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        choice: Result<Choice, NoEngine>,
+        decisions: &mut Decisions,
+    ) {
+        let mut tokens = 0;
+        if let (Some(pending), Ok(choice)) = (self.queue.get(id), &choice) {
+            tokens = self.expected_tokens(&pending.request, choice);
+            self.queue.charge(pending.request.precedence, tokens);
+        }
+        if let Some(pending) = self.queue.remove(id) {
+            let decision = choice.map(|choice| self.reserve(now, pending, choice, tokens));
+            decisions.push((id, decision));
+            self.absorb_changes(now);
+        }
+    }
+}
