@@ -336,12 +336,24 @@ impl Chooser<'_> {
         if self.pending.request.precedence.is_sheddable && routes.iter().any(is_soon) {
             routes.retain(is_soon);
         }
+        if self.situation.wait_rule == WaitRule::UntilPlaceIsFree {
+            self.drop_needless_waits(&mut routes);
+        }
         if count < routes.len() {
             routes.select_nth_unstable_by(count - 1, Route::compare);
             routes.truncate(count);
         }
         routes.sort_unstable_by(Route::compare);
         routes
+    }
+
+    /// A request with a rival loses its turn if it lets an open engine pass. Only a better match is worth that.
+    fn drop_needless_waits(&self, routes: &mut Vec<Route>) {
+        let work_on = |route: &Route| self.usual_work(self.engines[route.first].assumed);
+        let open = routes.iter().filter(|route| !route.must_wait);
+        if let Some(least_work) = open.map(work_on).reduce(f64::min) {
+            routes.retain(|route| !route.must_wait || work_on(route) < least_work);
+        }
     }
 
     /// Returns the route on which this engine computes the prompt, if there is one. `decoders` are sorted.

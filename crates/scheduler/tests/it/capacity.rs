@@ -137,6 +137,24 @@ fn engine_that_joins_a_busy_fleet_gets_half_an_even_share_at_least() {
 }
 
 #[test]
+fn engine_that_joins_gets_its_share_although_no_prefix_is_popular() {
+    let mut fleet = Fleet::new(&[USUAL; 3]);
+    let documents = Vec::from_iter((0..60).map(|_| fleet.prompt(4000)));
+    let mut next_documents = documents.iter().cycle();
+    let mut submit = |fleet: &mut Fleet, count| {
+        fleet.submit_every(Duration::from_millis(200), count, |fleet| {
+            Job::new(fleet.question(next_documents.next().unwrap(), 200), 200)
+        });
+    };
+    submit(&mut fleet, 300);
+    fleet.add_engine(USUAL);
+    submit(&mut fleet, 200);
+    fleet.drain();
+    let spread = fleet.spread_from(300);
+    assert!((25..=100).contains(&spread[3]), "{spread:?}");
+}
+
+#[test]
 fn request_with_several_answers_counts_as_that_many() {
     let mut rig = Rig::new(2);
     let with_answers = |text, sequences| Request {

@@ -6,7 +6,7 @@ use kvindex_scheduler::{
 use std::time::Duration;
 
 use crate::fleet::{Fleet, Job, USUAL};
-use crate::rig::{Rig, SECOND, empty, in_groups, only, request};
+use crate::rig::{Rig, SECOND, cached, empty, in_groups, only, request};
 
 fn announce(rig: &mut Rig, id: RequestId, engine: u32, tokens: u32) {
     let placement = Placement {

@@ -4,7 +4,7 @@ use kvindex_scheduler::{Decision, Ending, FlowId, Precedence, QueueLoad, Request
 use std::time::Duration;
 
 use crate::fleet::{Fleet, Hardware, Job, USUAL};
-use crate::rig::{Rig, SECOND, TICK, only, request};
+use crate::rig::{Rig, SECOND, TICK, cached, only, request};
 
 fn of_flow(flow: u64) -> Precedence {
     Precedence {
