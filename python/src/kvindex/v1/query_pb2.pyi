@@ -654,24 +654,66 @@ class TokenizeResponse(_message.Message):
     def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., estimate: _Optional[str] = ...) -> None: ...
 
 class ListWorkersRequest(_message.Message):
-    __slots__ = ("model", "tenant")
+    __slots__ = ("model", "tenant", "with_engine_states")
     MODEL_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
+    WITH_ENGINE_STATES_FIELD_NUMBER: _ClassVar[int]
     model: str
     tenant: str
-    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ...) -> None: ...
+    with_engine_states: bool
+    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., with_engine_states: bool = ...) -> None: ...
 
 class ListWorkersResponse(_message.Message):
-    __slots__ = ("workers", "pools", "list_version", "hashings")
+    __slots__ = ("workers", "pools", "list_version", "hashings", "engine_states")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     POOLS_FIELD_NUMBER: _ClassVar[int]
     LIST_VERSION_FIELD_NUMBER: _ClassVar[int]
     HASHINGS_FIELD_NUMBER: _ClassVar[int]
+    ENGINE_STATES_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[Worker]
     pools: _containers.RepeatedCompositeFieldContainer[Pool]
     list_version: ListVersion
     hashings: _containers.RepeatedCompositeFieldContainer[BlockHashing]
-    def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., list_version: _Optional[_Union[ListVersion, _Mapping]] = ..., hashings: _Optional[_Iterable[_Union[BlockHashing, _Mapping]]] = ...) -> None: ...
+    engine_states: _containers.RepeatedCompositeFieldContainer[EngineState]
+    def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., list_version: _Optional[_Union[ListVersion, _Mapping]] = ..., hashings: _Optional[_Iterable[_Union[BlockHashing, _Mapping]]] = ..., engine_states: _Optional[_Iterable[_Union[EngineState, _Mapping]]] = ...) -> None: ...
+
+class EngineState(_message.Message):
+    __slots__ = ("tenant", "model", "address", "reading_id", "age_ms", "readable", "asleep", "progress", "running", "waiting", "ranks")
+    TENANT_FIELD_NUMBER: _ClassVar[int]
+    MODEL_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    READING_ID_FIELD_NUMBER: _ClassVar[int]
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    READABLE_FIELD_NUMBER: _ClassVar[int]
+    ASLEEP_FIELD_NUMBER: _ClassVar[int]
+    PROGRESS_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    RANKS_FIELD_NUMBER: _ClassVar[int]
+    tenant: str
+    model: str
+    address: str
+    reading_id: int
+    age_ms: int
+    readable: bool
+    asleep: bool
+    progress: int
+    running: int
+    waiting: int
+    ranks: _containers.RepeatedCompositeFieldContainer[RankGauges]
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., address: _Optional[str] = ..., reading_id: _Optional[int] = ..., age_ms: _Optional[int] = ..., readable: bool = ..., asleep: bool = ..., progress: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., ranks: _Optional[_Iterable[_Union[RankGauges, _Mapping]]] = ...) -> None: ...
+
+class RankGauges(_message.Message):
+    __slots__ = ("rank", "running", "waiting", "kv_usage")
+    RANK_FIELD_NUMBER: _ClassVar[int]
+    RUNNING_FIELD_NUMBER: _ClassVar[int]
+    WAITING_FIELD_NUMBER: _ClassVar[int]
+    KV_USAGE_FIELD_NUMBER: _ClassVar[int]
+    rank: int
+    running: int
+    waiting: int
+    kv_usage: float
+    def __init__(self, rank: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., kv_usage: _Optional[float] = ...) -> None: ...
 
 class ListVersion(_message.Message):
     __slots__ = ("cluster_id", "shards", "origin", "recoveries")
