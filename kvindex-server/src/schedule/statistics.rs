@@ -164,7 +164,7 @@ impl ScheduleStatistics {
         let mut plausible = 0;
         for (engine, backlog_tokens) in backlogs {
             if !self.is_idle(now, engine) {
-                claimed = claimed.saturating_add(backlog_tokens);
+                claimed = claimed.saturating_add(backlog_tokens.min(MAX_DEMAND_PER_ENGINE));
                 plausible += MAX_DEMAND_PER_ENGINE;
             }
         }
@@ -252,6 +252,11 @@ mod tests {
         let statistics = &mut ScheduleStatistics::default();
         assert_eq!(demand(statistics, now, 1000), 3000);
         assert_eq!(demand(statistics, now, u64::MAX), 2 * MAX_DEMAND_PER_ENGINE);
+        let one_invented = [(first, u64::MAX), (second, 0)].into_iter();
+        assert_eq!(
+            statistics.demand_tokens(now, 0, one_invented),
+            MAX_DEMAND_PER_ENGINE
+        );
 
         statistics.record_reading(now, &[first, second], idle);
         assert_eq!(demand(statistics, now, u64::MAX), 0);
