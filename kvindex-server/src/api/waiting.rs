@@ -7,15 +7,16 @@ use kvindex_proto::v1;
 use kvindex_scheduler::RequestId;
 use prost::Message;
 use std::time::Duration;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, timeout_at};
 
 use super::Api;
 use super::arrived::Arrived;
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Resource};
 use crate::cluster::schedule::call_scheduler;
+use crate::cluster::waiting_calls::WaitNews;
 use crate::schedule::{
-    ClientKey, DecisionPoll, HashCharge, HashUse, ModelKey, POLL_INTERVAL, SchedulerCall,
+    ClientKey, DecisionPoll, HashCharge, HashUse, ModelKey, SchedulerCall,
     SchedulerReply, Submission,
 };
 
@@ -25,8 +26,6 @@ const MIN_DEADLINE_MARGIN: Duration = Duration::from_millis(200);
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_secs(1);
 /// The time that a scheduler has to end a wait by itself, before the call does it: two of its ticks.
 const DISPATCH_TIME: Duration = Duration::from_millis(100);
-/// After this many unanswered calls in a row, the model's node counts as gone. They take one to two seconds.
-const MAX_UNANSWERED: u32 = 4;
 /// A request that nodes have lost this often waits no longer.
 const MAX_LOSSES: u32 = 3;
 
@@ -71,11 +70,9 @@ impl WaitingCall<'_> {
             return first;
         }
         self.release_body();
-        match self.ask(id, wait).await {
-            // The caller's next call finds that out.
-            SchedulerReply::Waiting(_) | SchedulerReply::Lost | SchedulerReply::Unreached => first,
-            decided => decided,
-        }
+        let decided = Box::pin(self.decision_by(id, Instant::now() + wait)).await;
+        // If the request is lost, the caller's next call submits it again.
+        decided.unwrap_or(first)
     }
 
     async fn until_decided(&self, mut submission: Submission) -> SchedulerReply {
@@ -93,10 +90,12 @@ impl WaitingCall<'_> {
         let mut losses = 0;
         while matches!(reply, SchedulerReply::Waiting(_)) {
             let end = began + queue_timeout + DISPATCH_TIME;
-            reply = match self.ask_until(submission.id, end).await {
+            reply = match self.decision_by(submission.id, end).await {
                 Some(decided) => decided,
                 None => {
                     losses += 1;
+                    let turns = &self.api.cluster.waiting_calls.turns;
+                    let _turn = timeout_at(end, turns.acquire()).await;
                     // Without a timeout, the request also replaces its copy that still waits.
                     submission.terms.queue_timeout = if losses < MAX_LOSSES {
                         queue_timeout.saturating_sub(began.elapsed())
@@ -114,37 +113,32 @@ impl WaitingCall<'_> {
         reply
     }
 
-    /// Returns `None` if the request is lost, or has no decision at `end`.
-    async fn ask_until(&self, id: RequestId, end: Instant) -> Option<SchedulerReply> {
-        let mut unanswered = 0;
-        while unanswered < MAX_UNANSWERED && Instant::now() < end {
-            let round_end = end.min(Instant::now() + POLL_INTERVAL);
-            let wait = round_end.saturating_duration_since(Instant::now());
-            match self.ask(id, wait).await {
-                SchedulerReply::Waiting(_) => unanswered = 0,
-                SchedulerReply::Unreached => {
-                    unanswered += 1;
-                    sleep_until(round_end).await;
-                }
-                SchedulerReply::Lost => return None,
+    /// Returns `None` if the request is lost, all its engines have gone, or it has no decision at `end`.
+    async fn decision_by(&self, id: RequestId, end: Instant) -> Option<SchedulerReply> {
+        let calls = &self.api.cluster.waiting_calls;
+        let mut watched = calls.watch(&self.key, id);
+        loop {
+            let turn = timeout_at(end, calls.turns.acquire()).await.ok()?;
+            let reply = self.call(SchedulerCall::Ask(id)).await;
+            drop(turn);
+            match reply {
+                SchedulerReply::Waiting(_) | SchedulerReply::Unreached => {}
+                SchedulerReply::Lost | SchedulerReply::NoEngine => return None,
                 decided => return Some(decided),
             }
+            match timeout_at(end, watched.next_news()).await.ok()? {
+                WaitNews::Ended => {}
+                WaitNews::SchedulerIsGone => return None,
+            }
         }
-        None
     }
 
     async fn submit(&self, submission: Submission) -> SchedulerReply {
-        let call = SchedulerCall::Submit(Box::new(submission));
-        let wait_limit = self.arrived.remote_wait_limit();
-        call_scheduler(&self.api.cluster, &self.key, call, wait_limit)
-            .await
-            .0
+        self.call(SchedulerCall::Submit(Box::new(submission))).await
     }
 
-    async fn ask(&self, id: RequestId, wait: Duration) -> SchedulerReply {
-        let call = SchedulerCall::Await { id, wait };
-        let time_left = self.arrived.time_left();
-        let wait_limit = time_left.map(|left| left.saturating_sub(wait) / 2);
+    async fn call(&self, call: SchedulerCall) -> SchedulerReply {
+        let wait_limit = self.arrived.remote_wait_limit();
         call_scheduler(&self.api.cluster, &self.key, call, wait_limit)
             .await
             .0

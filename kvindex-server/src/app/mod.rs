@@ -192,6 +192,10 @@ impl App {
             "schedulers",
             async move { scheduling.schedulers.run().await },
         );
+        let watching = Arc::clone(&cluster);
+        tasks.spawn("waiting calls", async move {
+            crate::cluster::waiting_calls::run(&watching).await;
+        });
         let calls = compat::calls(&config.dialects);
         let api = Arc::new(Api::new(
             &config,

@@ -38,6 +38,7 @@ mod succession;
 mod transport;
 mod upgrade;
 mod verdict;
+pub(crate) mod waiting_calls;
 
 pub use changes::{ClusterError, PushError, WorkerError};
 pub use directory::{Directory, DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
@@ -212,6 +213,7 @@ pub struct Cluster {
     /// Number of times that this node has copied a shard because it differed.
     shard_copies: AtomicU64,
     pub(crate) schedulers: Schedulers,
+    pub(crate) waiting_calls: waiting_calls::WaitingCalls,
 }
 
 /// Interval of the check whether this node has failed.
@@ -259,6 +261,7 @@ impl Cluster {
             claims: stream_claims::OpenClaims::default(),
             shard_copies: AtomicU64::new(0),
             schedulers: Schedulers::new(Arc::clone(&node)),
+            waiting_calls: waiting_calls::WaitingCalls::new(),
             settings,
             node,
             storage,

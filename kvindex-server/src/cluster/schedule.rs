@@ -139,12 +139,13 @@ async fn stand_in(cluster: &Cluster, key: &ModelKey, mut call: SchedulerCall) ->
             .await;
         }
         // This node has the request only if it was the model's node until a moment ago.
-        SchedulerCall::Await { .. } | SchedulerCall::Poll(_) => {
+        SchedulerCall::Ask(_) | SchedulerCall::Poll(_) => {
             return match cluster.schedulers.call(key, call).await {
                 SchedulerReply::Lost => SchedulerReply::Unreached,
                 reply => reply,
             };
         }
+        SchedulerCall::Watch(_) => return SchedulerReply::Unreached,
         SchedulerCall::Status => {}
     }
     cluster.schedulers.call(key, call).await

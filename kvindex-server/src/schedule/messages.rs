@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::candidates::{CandidateList, ListId};
+use super::wait_ends::{EndedWaits, WaitWatch};
 use super::wait_lists::{ClientKey, DecisionPoll, PolledDecisions};
 use crate::access::Claimant;
 use crate::pool::PoolReach;
@@ -25,11 +26,9 @@ pub(crate) struct ModelKey {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) enum SchedulerCall {
     Submit(Box<Submission>),
-    /// Waits up to `wait` for the decision about a submitted request.
-    Await {
-        id: RequestId,
-        wait: Duration,
-    },
+    /// Asks for the state of a submitted request.
+    Ask(RequestId),
+    Watch(WaitWatch),
     Poll(DecisionPoll),
     Report(Claimant, Vec<Report>),
     Status,
@@ -39,9 +38,8 @@ impl SchedulerCall {
     /// Returns how long the scheduler may wait before it replies.
     pub(crate) fn wait(&self) -> Duration {
         match self {
-            Self::Await { wait, .. } => *wait,
-            Self::Poll(_) => POLL_INTERVAL,
-            Self::Submit(_) | Self::Report(..) | Self::Status => Duration::ZERO,
+            Self::Watch(_) | Self::Poll(_) => POLL_INTERVAL,
+            Self::Submit(_) | Self::Ask(_) | Self::Report(..) | Self::Status => Duration::ZERO,
         }
     }
 }
@@ -56,6 +54,7 @@ pub(crate) enum SchedulerReply {
     /// The request's caller has reported that it is placed, or has ended.
     Settled,
     Decisions(PolledDecisions),
+    Ended(EndedWaits),
     /// The scheduler does not have the request or the wait list. It is new, or their caller was silent for too long.
     Lost,
     /// The model's node has not answered, and may still have the request or the wait list.

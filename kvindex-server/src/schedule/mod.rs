@@ -26,6 +26,7 @@ mod reservations;
 mod response;
 mod roster;
 mod statistics;
+mod wait_ends;
 mod wait_lists;
 
 use parking_lot::RwLock;
@@ -43,6 +44,7 @@ pub(crate) use messages::{
 pub(crate) use metrics::registry;
 pub(crate) use model::ModelScheduler;
 pub(crate) use progress::{HashBudget, HashCharge, HashUse};
+pub(crate) use wait_ends::WaitWatch;
 pub(crate) use wait_lists::{ClientKey, DecisionPoll};
 
 /// Time between two checks of deadlines and of the prefills' progress.
@@ -122,12 +124,11 @@ impl Schedulers {
             self.of(key)
         };
         match (model, call) {
-            (None, SchedulerCall::Await { .. } | SchedulerCall::Poll(_)) => SchedulerReply::Lost,
+            (None, SchedulerCall::Ask(_) | SchedulerCall::Watch(_) | SchedulerCall::Poll(_)) => SchedulerReply::Lost,
             (None, _) => SchedulerReply::NoEngine,
             (Some(model), SchedulerCall::Submit(submission)) => model.submit(*submission),
-            (Some(model), SchedulerCall::Await { id, wait }) => {
-                model.await_decision(id, wait).await
-            }
+            (Some(model), SchedulerCall::Ask(id)) => model.ask(id),
+            (Some(model), SchedulerCall::Watch(watch)) => model.watch(watch).await,
             (Some(model), SchedulerCall::Poll(poll)) => model.poll(poll).await,
             (Some(model), SchedulerCall::Report(claimant, reports)) => {
                 model.report(&claimant, &reports)

@@ -13,6 +13,7 @@ use super::fleet::ModelFleet;
 use super::messages::{ModelKey, POLL_INTERVAL, Report, SchedulerReply, Submission};
 use super::progress::HashBudget;
 use super::reservations::{InterimReply, Reservations, Submitter};
+use super::wait_ends::WaitWatch;
 use super::wait_lists::DecisionPoll;
 use crate::access::Claimant;
 use crate::node::Node;
@@ -93,9 +94,25 @@ impl ModelScheduler {
         }
     }
 
-    /// Returns the decision about a request as soon as there is one, or that it still waits after `wait`.
-    pub(super) async fn await_decision(&self, id: RequestId, wait: Duration) -> SchedulerReply {
-        self.reply_within(wait, |all, now| all.ask(now, id)).await
+    pub(super) fn ask(&self, id: RequestId) -> SchedulerReply {
+        self.with_lock(|all, now| all.reply(now, id))
+    }
+
+    /// Returns the requests that have left the queue as soon as there is one, or none after [`POLL_INTERVAL`].
+    pub(super) async fn watch(&self, watch: WaitWatch) -> SchedulerReply {
+        let gone = self.with_lock(|all, now| all.keep_waiting(now, &watch.waiting));
+        let wait = if gone.is_empty() {
+            POLL_INTERVAL
+        } else {
+            Duration::ZERO
+        };
+        let mut reply = self
+            .reply_within(wait, |all, _| all.ended_waits(watch.after))
+            .await;
+        if let SchedulerReply::Ended(ended) = &mut reply {
+            ended.requests.extend(gone);
+        }
+        reply
     }
 
     /// Returns the decisions of a wait list as soon as there is one, or none after [`POLL_INTERVAL`].

@@ -23,6 +23,7 @@ use super::plausible::{Evidence, LengthLimit, PlausibleReport};
 use super::progress::{FollowedPrompt, HashBudget, HashUse};
 use super::response::ResponseDraft;
 use super::statistics::ScheduleStatistics;
+use super::wait_ends::WaitEnds;
 use super::wait_lists::{ClientKey, DecisionPoll, PolledDecisions, WaitLists};
 use crate::access::Claimant;
 
@@ -66,6 +67,7 @@ pub(super) struct Reservations {
     open: HashMap<RequestId, OpenRequest>,
     expiries: Expiries<Expiring>,
     lists: WaitLists,
+    wait_ends: WaitEnds,
     /// The prompts that are being computed, least recently checked first. Their requests own them.
     prefills: VecDeque<Weak<FollowedPrompt>>,
     draft_bytes: usize,
@@ -109,8 +111,6 @@ struct WaitingStage {
     claimant: Claimant,
     /// Its part of [`MAX_DRAFT_BYTES`].
     bytes: usize,
-    /// Dropping it wakes the calls that wait for this request.
-    end: watch::Sender<()>,
 }
 
 /// Submissions and decisions.
@@ -181,7 +181,6 @@ impl Reservations {
             draft,
             claimant,
             bytes,
-            end: watch::Sender::default(),
         };
         let open = OpenRequest {
             stage: RequestStage::Waiting(Box::new(waiting)),
@@ -198,15 +197,26 @@ impl Reservations {
         self.reply_to(now, submitter)
     }
 
-    /// Returns the state of a request to its submitter, who is thereby known to be alive.
-    pub(super) fn ask(&mut self, now: Duration, id: RequestId) -> InterimReply {
-        let change = match self.open.get(&id).map(|open| &open.stage) {
-            Some(RequestStage::Waiting(waiting)) => Some(waiting.end.subscribe()),
-            _ => None,
-        };
+    /// Records that the callers of these requests are alive. Returns the requests that are not in the queue.
+    pub(super) fn keep_waiting(&mut self, now: Duration, ids: &[RequestId]) -> Vec<RequestId> {
+        let mut gone = Vec::new();
+        for &id in ids {
+            if !self.is_waiting(id) {
+                gone.push(id);
+            } else if self.lists.client_of(id).is_none() {
+                self.expiries
+                    .renew(now, Expiring::Request(id), MAX_CALLER_SILENCE);
+            }
+        }
+        gone
+    }
+
+    /// Returns the requests that have left the queue after the first `count`.
+    pub(super) fn ended_waits(&self, count: u64) -> InterimReply {
+        let ended = self.wait_ends.after(count);
         InterimReply {
-            reply: self.reply(now, id),
-            change,
+            change: ended.requests.is_empty().then(|| self.wait_ends.next_end()),
+            reply: SchedulerReply::Ended(ended),
         }
     }
 
@@ -243,6 +253,7 @@ impl Reservations {
     /// Takes the decisions about the requests that need not wait any longer.
     pub(super) fn dispatch(&mut self, now: Duration) {
         for (id, decision) in self.scheduler.dispatch(now) {
+            self.wait_ends.record(id);
             self.record_decision(now, id, decision);
         }
     }
@@ -308,7 +319,8 @@ impl Reservations {
         reply
     }
 
-    fn reply(&mut self, now: Duration, id: RequestId) -> SchedulerReply {
+    /// Returns the state of a request to its submitter, who is thereby known to be alive.
+    pub(super) fn reply(&mut self, now: Duration, id: RequestId) -> SchedulerReply {
         let is_listed = self.lists.client_of(id).is_some();
         match self.open.get(&id).map(|open| &open.stage) {
             None if self.ended.contains(&id) => SchedulerReply::Settled,

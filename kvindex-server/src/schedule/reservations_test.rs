@@ -246,7 +246,7 @@ fn silent_callers_lose_their_place_and_their_reservation() {
     rig.run_for(TICK);
     assert_eq!(rig.counts(), (1, 0));
     assert_eq!(
-        rig.all.ask(rig.now, RequestId(2)).reply,
+        rig.all.reply(rig.now, RequestId(2)),
         SchedulerReply::Lost
     );
     assert_eq!(rig.poll(poll), None);
@@ -269,6 +269,35 @@ fn pause_of_the_node_ends_nothing() {
     rig.run_for(TICK);
     assert_eq!(rig.counts(), (1, 2));
     assert_eq!(rig.poll(poll), Some(Vec::new()));
+}
+
+#[test]
+fn one_watch_keeps_the_requests_that_it_names_and_learns_of_their_ends() {
+    let mut rig = Rig::new();
+    for id in 1..=3 {
+        rig.submit(id);
+    }
+    for _ in 0..3 {
+        rig.run_for(MAX_CALLER_SILENCE / 2);
+        rig.report(1, RequestState::Sent);
+        let gone = rig.all.keep_waiting(rig.now, &[RequestId(2), RequestId(9)]);
+        assert_eq!(gone, [RequestId(9)]);
+    }
+    assert_eq!(rig.counts(), (1, 1));
+
+    let next_end = rig.all.ended_waits(0).change.unwrap();
+    rig.report(1, RequestState::Ended(Ending::Served));
+    assert!(next_end.has_changed().unwrap());
+    // The last count is that of another node.
+    for (count, expected) in [(0, 1), (1, 0), (7, 1)] {
+        let SchedulerReply::Ended(ended) = rig.all.ended_waits(count).reply else {
+            panic!("no ends after {count}");
+        };
+        assert_eq!(ended.requests, vec![RequestId(2); expected]);
+    }
+    // The watch has told no caller, so a caller that has left gets no lease.
+    rig.run_for(MAX_CALLER_SILENCE);
+    assert_eq!((rig.counts(), rig.all.statistics.expired), ((0, 0), 0));
 }
 
 #[test]

@@ -83,6 +83,24 @@ async fn plain_call_gets_an_engine_at_its_deadline() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn plain_call_whose_engines_have_gone_gets_a_new_one() {
+    let (node, _) = busy_node().await;
+    let call = node.server.request("POST", "/v1/schedule").bearer("root");
+    let call = call.header("grpc-timeout", "300S").json(&long(2, 32));
+    let replace_engine = async {
+        until_waiting(&node, 1).await;
+        for (call, request) in [
+            ("register", json!({"worker_id": "new", "model": "m"})),
+            ("unregister", json!({"worker_id": "w"})),
+        ] {
+            node.call(Way::Grpc, "root", call, request).await.unwrap();
+        }
+    };
+    let (response, ()) = tokio::join!(call.send(), replace_engine);
+    assert_eq!(response.json()["engine"]["worker_id"], "new", "{response:?}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn plain_calls_keep_no_body_and_lose_their_places_when_they_leave() {
     const TOKENS: usize = 50_000;
     let (node, _) = busy_node().await;
