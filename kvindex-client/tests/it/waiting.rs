@@ -134,6 +134,24 @@ async fn request_that_a_node_has_lost_waits_at_the_next() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn waiting_request_avoids_an_engine_that_is_drained_meanwhile() {
+    let (_node, client) = node::start().await;
+    let mut running = Vec::new();
+    for (name, text) in [("a", 1), ("b", 2)] {
+        store(&client, name, 1).await;
+        running.push(client.schedule(long(text)).await.unwrap().1);
+    }
+    let waiting = enqueue(&client, 3).await;
+    client.drain("b").await.unwrap();
+    while let Some(reservation) = running.pop() {
+        reservation.cancel();
+        client.flush().await.unwrap();
+    }
+    let (choice, _reservation) = waiting.await.unwrap().unwrap();
+    assert_eq!(choice.engine.unwrap().worker_id, "a");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn shed_request_is_no_failure_of_the_call() {
     let (_node, client) = node::start().await;
     store(&client, "a", 1).await;

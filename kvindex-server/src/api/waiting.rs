@@ -16,8 +16,8 @@ use crate::access::{Caller, Resource};
 use crate::cluster::schedule::call_scheduler;
 use crate::cluster::waiting_calls::WaitNews;
 use crate::schedule::{
-    ClientKey, DecisionPoll, HashCharge, HashUse, ModelKey, SchedulerCall,
-    SchedulerReply, Submission,
+    ClientKey, DecisionPoll, HashCharge, HashUse, ModelKey, SchedulerCall, SchedulerReply,
+    Submission,
 };
 
 /// The part of a caller's timeout that is kept for the last choice and its response, within the bounds below.

@@ -124,7 +124,9 @@ impl Schedulers {
             self.of(key)
         };
         match (model, call) {
-            (None, SchedulerCall::Ask(_) | SchedulerCall::Watch(_) | SchedulerCall::Poll(_)) => SchedulerReply::Lost,
+            (None, SchedulerCall::Ask(_) | SchedulerCall::Watch(_) | SchedulerCall::Poll(_)) => {
+                SchedulerReply::Lost
+            }
             (None, _) => SchedulerReply::NoEngine,
             (Some(model), SchedulerCall::Submit(submission)) => model.submit(*submission),
             (Some(model), SchedulerCall::Ask(id)) => model.ask(id),

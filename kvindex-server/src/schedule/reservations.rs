@@ -425,10 +425,11 @@ impl Reservations {
 
 /// Claims.
 impl Reservations {
-    /// Takes the limits that depend on the model's engines. O(1).
+    /// Takes the limits that depend on the model's engines, and the engines that waiting requests should avoid.
     pub(super) fn adopt(&mut self, fleet: &ModelFleet) {
         self.claims.set_engine_count(fleet.engines().len());
         self.length_limit = fleet.length_limit;
+        self.scheduler.set_unwanted(&fleet.unusable);
     }
 
     /// Returns whether a report is within its caller's rate limit, and counts it if so.

@@ -245,10 +245,7 @@ fn silent_callers_lose_their_place_and_their_reservation() {
     assert_eq!(rig.counts(), (1, 2));
     rig.run_for(TICK);
     assert_eq!(rig.counts(), (1, 0));
-    assert_eq!(
-        rig.all.reply(rig.now, RequestId(2)),
-        SchedulerReply::Lost
-    );
+    assert_eq!(rig.all.reply(rig.now, RequestId(2)), SchedulerReply::Lost);
     assert_eq!(rig.poll(poll), None);
     rig.run_for(LEASE - MAX_CALLER_SILENCE);
     assert_eq!(rig.counts(), (0, 0));

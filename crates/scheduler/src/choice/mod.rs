@@ -118,11 +118,7 @@ impl Choice {
         let Situation {
             ledger, estimator, ..
         } = situation;
-        let usable = Usable::new(
-            &pending.offer,
-            ledger.available(),
-            pending.request.always_split,
-        )?;
+        let usable = Usable::of(pending, ledger)?;
         let computing = usable.computing();
         let means = FleetMeans::of(ledger, &sample_of(&computing));
         let decode_means = FleetMeans::of(ledger, &sample_of(&usable.decode));

@@ -1,7 +1,11 @@
 //! Sorts the engines that a request may use by what they can do for it.
 
+use std::sync::Arc;
+
 use crate::candidates::{Candidates, Offer};
 use crate::engine_set::EngineSet;
+use crate::ledger::Ledger;
+use crate::queue::Pending;
 use crate::scheduler::NoEngine;
 
 #[derive(Debug, Default)]
@@ -14,6 +18,17 @@ pub(super) struct Usable {
 }
 
 impl Usable {
+    /// Leaves out the engines that have become unwanted while the request has waited, unless it has no others.
+    pub(super) fn of(pending: &Pending, ledger: &Ledger) -> Result<Self, NoEngine> {
+        let among =
+            |engines: &EngineSet| Self::new(&pending.offer, engines, pending.request.always_split);
+        if Arc::ptr_eq(&pending.unwanted, ledger.unwanted()) {
+            return among(ledger.available());
+        }
+        let withdrawn = ledger.unwanted().difference(&pending.unwanted);
+        among(&ledger.available().difference(&withdrawn)).or_else(|_| among(ledger.available()))
+    }
+
     /// With `always_split`, a decode engine without a prefill engine is used only if no other engine can decode.
     pub(super) fn new(
         offer: &Offer,

@@ -13,6 +13,7 @@ mod recent_prompts;
 
 use foldhash::HashMap;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::assignment::Placement;
@@ -41,6 +42,8 @@ pub(crate) struct Ledger {
     present: EngineSet,
     /// The present engines that take new requests.
     available: EngineSet,
+    /// The engines that are drained or probably down. Each waiting request keeps the set of its arrival.
+    unwanted: Arc<EngineSet>,
     /// Oldest first, each with the time of its removal.
     removed: VecDeque<(EngineId, Duration)>,
     /// The engines that have changed since `take_changed`.
@@ -131,6 +134,19 @@ impl Ledger {
             self.available.remove(id);
         }
         self.changed.insert(id);
+    }
+
+    pub(crate) fn set_unwanted(&mut self, engines: &EngineSet) {
+        if *self.unwanted == *engines {
+            return;
+        }
+        let affected = self.unwanted.union(engines).intersection(&self.present);
+        self.changed.extend(affected.iter());
+        self.unwanted = Arc::new(engines.clone());
+    }
+
+    pub(crate) fn unwanted(&self) -> &Arc<EngineSet> {
+        &self.unwanted
     }
 
     pub(crate) fn set_cache_tokens(&mut self, id: EngineId, tokens: Option<u64>) {

@@ -38,6 +38,8 @@ pub(crate) struct Pending {
     pub(crate) offer: Offer,
     /// Also the time of its matches.
     pub(crate) arrived: Duration,
+    /// The unwanted engines at its arrival. Its offer has decided about these.
+    pub(crate) unwanted: Arc<EngineSet>,
 }
 
 impl Pending {
@@ -50,21 +52,14 @@ impl Pending {
         self.arrived + self.request.queue_timeout.min(limit)
     }
 
+    /// Returns its memory without the candidates, which many requests share.
     fn bytes(&self) -> usize {
-        let Offer {
-            candidates,
-            excluded,
-            matches,
-        } = &self.offer;
-        // A set of candidates that the caller keeps anyway costs the queue nothing.
-        let is_shared = Arc::strong_count(candidates) > 1;
-        let candidate_bytes = if is_shared {
-            0
-        } else {
-            candidates.heap_bytes()
-        };
-        let offer_bytes = candidate_bytes + excluded.heap_bytes() + matches.heap_bytes();
+        let offer_bytes = self.offer.excluded.heap_bytes() + self.offer.matches.heap_bytes();
         size_of::<Entry>() + TABLE_BYTES + self.request.prefix.heap_bytes() + offer_bytes
+    }
+
+    fn candidates_address(&self) -> usize {
+        Arc::as_ptr(&self.offer.candidates).addr()
     }
 }
 
@@ -103,6 +98,8 @@ pub(crate) struct Queue {
     plans: Plans,
     /// The requests by the engine of their plan.
     by_engine: BTreeSet<EngineKey>,
+    /// The number of requests that share each set of candidates, by its address. Each set counts once in `bytes`.
+    candidate_users: HashMap<usize, usize>,
     bytes: usize,
     overflows: u64,
     /// By engine: its state when it last changed.
@@ -148,7 +145,19 @@ impl Queue {
     }
 
     pub(crate) fn has_memory_for(&self, pending: &Pending) -> bool {
-        self.bytes + pending.bytes() <= MAX_BYTES
+        self.bytes + pending.bytes() + self.unshared_bytes(pending) <= MAX_BYTES
+    }
+
+    /// Returns the memory of a request's candidates, unless a request in the queue has them too.
+    fn unshared_bytes(&self, pending: &Pending) -> usize {
+        if self
+            .candidate_users
+            .contains_key(&pending.candidates_address())
+        {
+            0
+        } else {
+            pending.offer.candidates.heap_bytes()
+        }
     }
 
     /// Counts a request that should have waited, but did not fit.
@@ -167,7 +176,11 @@ impl Queue {
         self.order.insert(precedence, key, size.tokens);
         self.deadlines.insert((pending.deadline(), pending.id));
         self.plans.add(plan);
-        self.bytes += bytes;
+        self.bytes += bytes + self.unshared_bytes(&pending);
+        *self
+            .candidate_users
+            .entry(pending.candidates_address())
+            .or_default() += 1;
         let entry = Entry {
             pending,
             key,
@@ -185,7 +198,13 @@ impl Queue {
         self.deadlines.remove(&(entry.pending.deadline(), id));
         self.plans.remove(entry.plan);
         self.by_engine.remove(&entry.engine_key());
-        self.bytes -= entry.bytes;
+        let address = entry.pending.candidates_address();
+        if let Some(users) = self.candidate_users.remove(&address)
+            && users > 1
+        {
+            self.candidate_users.insert(address, users - 1);
+        }
+        self.bytes -= entry.bytes + self.unshared_bytes(&entry.pending);
         Some(entry.pending)
     }
 

@@ -3,12 +3,13 @@
 mod dispatch;
 
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::assignment::{Decision, Placement};
 use crate::candidates::Offer;
 use crate::choice::{Choice, OtherPolicies, Shortlister, Situation};
-use crate::engine_set::EngineId;
+use crate::engine_set::{EngineId, EngineSet};
 use crate::estimate::{Estimator, duration};
 use crate::ledger::{Ledger, Origin, Output};
 use crate::matches::Cached;
@@ -73,6 +74,12 @@ impl Scheduler {
         self.ledger.set_available(engine, is_available);
     }
 
+    /// Sets the engines that are drained or probably down. A waiting request avoids those that have become so since its
+    /// arrival, unless it has no others. For a new request, only its offer counts.
+    pub fn set_unwanted(&mut self, engines: &EngineSet) {
+        self.ledger.set_unwanted(engines);
+    }
+
     /// Sets the capacity of an engine's KV cache. An engine without one is never full of KV.
     pub fn set_cache_tokens(&mut self, engine: EngineId, tokens: Option<u64>) {
         self.ledger.set_cache_tokens(engine, tokens);
@@ -115,6 +122,7 @@ impl Scheduler {
             request: with_bounds(request),
             offer,
             arrived: now,
+            unwanted: Arc::clone(self.ledger.unwanted()),
         };
         self.other_policies.narrow(&self.ledger, &mut pending)?;
         self.queue.record_arrival(now, pending.request.precedence);

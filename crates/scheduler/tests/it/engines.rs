@@ -1,6 +1,6 @@
 //! Engines that sleep, restart or are removed.
 
-use kvindex_scheduler::{Ending, EngineId, NoEngine, Reason, Request, RequestId};
+use kvindex_scheduler::{Ending, EngineId, EngineSet, NoEngine, Reason, Request, RequestId};
 use std::time::Duration;
 
 use crate::rig::{Rig, SECOND, cached, empty, only, request};
@@ -51,6 +51,27 @@ fn waiting_request_is_told_when_its_last_engine_has_gone() {
         assert_eq!(rig.scheduler.dispatch(rig.now), [(waiting, Err(NoEngine))]);
         assert_eq!(rig.scheduler.queue_load().requests, 0);
     }
+}
+
+#[test]
+fn waiting_request_avoids_an_engine_for_as_long_as_that_is_unwanted() {
+    let mut rig = Rig::new(2);
+    rig.send(request(1, 50_000), &only(0));
+    rig.send(request(2, 50_000), &only(1));
+    rig.enqueue(request(3, 9000), &empty(2));
+    let without_other = rig.enqueue(request(4, 20_000), &only(1));
+    rig.scheduler
+        .set_unwanted(&EngineSet::from_iter([EngineId(1)]));
+    rig.finish(RequestId(2), Ending::Cancelled);
+    assert_eq!(rig.pass(REACTION_TIME), [(4, 1)]);
+    rig.finish(without_other, Ending::Cancelled);
+    assert_eq!(rig.pass(REACTION_TIME), []);
+
+    let offered_anyway = rig.send(request(5, 9000), &empty(2));
+    assert_eq!(offered_anyway, 1);
+    rig.finish(rig.last(), Ending::Cancelled);
+    rig.scheduler.set_unwanted(&EngineSet::default());
+    assert_eq!(rig.pass(REACTION_TIME), [(3, 1)]);
 }
 
 #[test]

@@ -216,6 +216,24 @@ fn queue_has_a_budget_in_bytes_and_lets_further_requests_pass() {
     rig.enqueue(request(4, 100_000), &offer);
 }
 
+#[test]
+fn each_set_of_candidates_counts_once_in_the_queue_whoever_else_has_it() {
+    let mut rig = Rig::new(4000);
+    rig.send(request(1, ENDLESS_TOKENS), &only(3999));
+    let [one, other] = [only(3999), only(3999)];
+    let growth = [&one, &one, &other].map(|offer| {
+        let before = rig.scheduler.queue_load().bytes;
+        rig.enqueue(request(2, 9000), offer);
+        rig.scheduler.queue_load().bytes - before
+    });
+    assert_eq!(growth[0], growth[1] + one.candidates.heap_bytes());
+    assert_eq!(growth[2], growth[0]);
+    for id in 2..=4 {
+        rig.finish(RequestId(id), Ending::Cancelled);
+    }
+    assert_eq!(rig.scheduler.queue_load().bytes, 0);
+}
+
 /// The timeline in `docs/scheduling.md`.
 #[test]
 fn documented_timeline_holds() {

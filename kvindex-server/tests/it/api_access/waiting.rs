@@ -97,7 +97,11 @@ async fn plain_call_whose_engines_have_gone_gets_a_new_one() {
         }
     };
     let (response, ()) = tokio::join!(call.send(), replace_engine);
-    assert_eq!(response.json()["engine"]["worker_id"], "new", "{response:?}");
+    assert_eq!(
+        response.json()["engine"]["worker_id"],
+        "new",
+        "{response:?}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
