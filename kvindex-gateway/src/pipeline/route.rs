@@ -19,6 +19,8 @@ use crate::refusal::Refusal;
 
 /// The most fallbacks that a node returns.
 const MAX_FALLBACKS: usize = 16;
+/// A request whose chosen engine has left this often waits no longer, so that its prompt is sent a bounded number of times.
+const MAX_DEPARTURES: u32 = 2;
 
 /// The engines for one request.
 #[derive(Debug)]
@@ -99,6 +101,8 @@ struct Routing<'a> {
     prompt: &'a mut PreparedPrompt,
     engines: EligibleEngines,
     options: RouteOptions,
+    /// The number of its earlier choices whose engine has left while it waited.
+    departures: u32,
 }
 
 /// Why a node has returned no route.
@@ -125,29 +129,32 @@ impl Pipeline {
             prompt,
             engines: eligible()?,
             options,
+            departures: 0,
         };
-        let (mut route, reservations) = routing.choose(&eligible).await?;
-        // An engine may have left while the request waited.
-        let engines = match eligible() {
-            Ok(engines) => engines,
-            Err(refusal) => {
-                reservations.cancel();
-                return Err(refusal);
+        let mut waited = Duration::ZERO;
+        loop {
+            let (mut route, reservations) = routing.choose(&eligible).await?;
+            route.waited += waited;
+            // An engine may have left while the request waited.
+            let engines = match eligible() {
+                Ok(engines) => engines,
+                Err(refusal) => {
+                    reservations.cancel();
+                    return Err(refusal);
+                }
+            };
+            let is_eligible = |target: &RouteTarget| engines.contains(&target.engine);
+            if route.targets().all(is_eligible) || routing.departures == MAX_DEPARTURES {
+                route.fallbacks.retain(|engine| engines.contains(engine));
+                return Ok((route, reservations));
             }
-        };
-        if route
-            .targets()
-            .all(|target| engines.contains(&target.engine))
-        {
-            route.fallbacks.retain(|engine| engines.contains(engine));
-            return Ok((route, reservations));
+            // It waits again. That engine looks idle, so the whole queue would otherwise leave by way of it.
+            reservations.cancel();
+            waited = route.waited;
+            routing.engines = engines;
+            routing.departures += 1;
+            routing.options.is_retry |= routing.departures == MAX_DEPARTURES;
         }
-        reservations.cancel();
-        routing.engines = engines;
-        routing.options.is_retry = true;
-        let (mut second, reservations) = routing.choose(&eligible).await?;
-        second.waited = route.waited;
-        Ok((second, reservations))
     }
 }
 
@@ -301,7 +308,7 @@ impl Routing<'_> {
                 tokens,
             }),
             unmatched: unmatched.unwrap_or_default().into(),
-            skip_hits: self.options.is_retry,
+            skip_hits: self.options.is_retry || self.departures > 0,
             priority: local.precedence.priority,
             flow: format!("{:016x}", local.precedence.flow.0),
             request_priority: local.precedence.request_priority,

@@ -114,6 +114,37 @@ async fn local_choice_after_a_wait_avoids_an_engine_that_has_left() {
     join_all(FRONTS.map(|front| run(front, Release::NodeStops))).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn request_whose_engine_has_left_waits_for_another() {
+    let run = async |front| {
+        let rig = Rig::start(front, patient_options()).await;
+        let at_first = occupy_only_engine(&rig).await;
+        let meanwhile = async {
+            until_waiting(&rig, 1).await;
+            drain_only(&rig, 0).await;
+            let long = v1::ScheduleRequest {
+                total_tokens: 500_000,
+                streamed: true,
+                ..(&PromptTokens::new("m", &[2; 32])).into()
+            };
+            let (_, at_second) = rig.client.schedule(long).await.unwrap();
+            at_first.cancel();
+            wait::until("it waits for the second engine", async || {
+                let engines = status(&rig).await.engines;
+                engines.iter().any(|engine| {
+                    engine.worker_id == rig.engines[1].address && engine.waiting_requests == 1
+                })
+            })
+            .await;
+            at_second.cancel();
+        };
+        let request = prompt(&"a".repeat(5000));
+        let (reply, ()) = tokio::join!(rig.post("Bearer key", &request), meanwhile);
+        assert_eq!(reply.header(ENGINE), rig.engines[1].address, "{front:?}");
+    };
+    join_all(FRONTS.map(run)).await;
+}
+
 /// How the later of two equal requests claims to be urgent.
 #[derive(Debug, Clone, Copy)]
 enum Urgency {
