@@ -8,7 +8,7 @@ use futures_util::stream::FuturesUnordered;
 use kvindex_proto::v1;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, oneshot};
@@ -25,6 +25,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_SILENCE: Duration = Duration::from_secs(2);
 /// Number of lost requests that are submitted at the same time. A whole queue at once would overload the next node.
 const CONCURRENT_RESUBMISSIONS: usize = 8;
+/// Number of remembered requests whose callers have left the queue. The reservation of an older one ends with its lease.
+const MAX_ABANDONED: usize = 4096;
 
 /// Returns the timeout of a poll. Its answer may be late by one interval, or by as much as any routing call.
 pub(crate) fn poll_timeout(routing_timeout: Duration) -> Duration {
@@ -63,6 +65,8 @@ struct WaitTable {
     lists: HashMap<u64, BTreeSet<(Instant, u64)>>,
     /// The first polls of the lists whose poller has not started.
     new_lists: Vec<v1::PollDecisionsRequest>,
+    /// The requests whose callers have left, newest first. If a cancellation is lost, the polls keep its request alive.
+    abandoned: VecDeque<u64>,
 }
 
 #[derive(Debug)]
@@ -137,9 +141,16 @@ impl WaitLists {
         members.insert((request.arrived, request_id));
     }
 
-    fn deliver(&self, decisions: Vec<v1::WaitDecision>) {
+    /// Returns the reservations that nobody wants.
+    fn deliver(&self, decisions: Vec<v1::WaitDecision>) -> Vec<v1::Reservation> {
         let mut table = self.table();
+        let mut unwanted = Vec::new();
         for decision in decisions {
+            let id = decision.request_id;
+            if !table.requests.contains_key(&id) && table.abandoned.contains(&id) {
+                unwanted.extend(decision.response.and_then(|response| response.reservation));
+                continue;
+            }
             let end = match decision.response {
                 Some(response) => WaitEnd::Decided(Box::new(response)),
                 None => WaitEnd::Failed(CallError::Refused {
@@ -147,8 +158,9 @@ impl WaitLists {
                     message: "candidates: all have gone while the request waited".into(),
                 }),
             };
-            table.end_wait(decision.request_id, end);
+            table.end_wait(id, end);
         }
+        unwanted
     }
 
     /// Forgets a list if no request waits in it. Returns true if it did.
@@ -204,7 +216,12 @@ impl ExpectedDecision<'_> {
 
 impl Drop for ExpectedDecision<'_> {
     fn drop(&mut self) {
-        self.lists.table().remove(self.request_id);
+        let mut table = self.lists.table();
+        let request = table.remove(self.request_id);
+        if request.is_some_and(|request| request.list_id.is_some()) {
+            table.abandoned.truncate(MAX_ABANDONED - 1);
+            table.abandoned.push_front(self.request_id);
+        }
     }
 }
 
@@ -251,7 +268,15 @@ impl Poller<'_> {
             if let Some(last) = decisions.last() {
                 // The next poll acknowledges them, even if no request is left.
                 self.request.acknowledged = last.number;
-                lists.deliver(decisions);
+                for reservation in lists.deliver(decisions) {
+                    let request_id = reservation.request_id;
+                    let cancellation = v1::Progress {
+                        reservation: Some(reservation),
+                        state: v1::ProgressState::Cancelled.into(),
+                        ..v1::Progress::default()
+                    };
+                    self.balancer.reports.end(request_id, cancellation);
+                }
             } else if lists.close_if_empty(list_id) {
                 return;
             }
@@ -264,10 +289,12 @@ impl Poller<'_> {
         let timeout = poll_timeout(self.config.routing_timeout);
         // Counts timeouts instead of reading the clock, so that a pause of this process is not blamed on the node.
         let mut silence = Duration::ZERO;
+        let mut tried = Vec::new();
         let mut silent = Vec::new();
         let mut down = Vec::new();
         loop {
             let endpoint = self.last_endpoint.take();
+            let endpoint = endpoint.or_else(|| balancer.pick(Health::Good, &tried));
             let endpoint = endpoint.or_else(|| balancer.pick(Health::Open, &silent));
             let endpoint = endpoint.or_else(|| balancer.pick(Health::Open, &down));
             let endpoint =
@@ -288,6 +315,7 @@ impl Poller<'_> {
             if !verdict.is_endpoint_failure() {
                 return Err(WaitEnd::Failed(error));
             }
+            tried.push(Arc::clone(&endpoint));
             match error {
                 CallError::TimedOut { after } => {
                     silence += after;
@@ -303,8 +331,8 @@ impl Poller<'_> {
                 }
                 // The node is overloaded, or does not reach the model's node.
                 CallError::Refused { .. } => {
-                    silence += 2 * POLL_INTERVAL;
                     sleep_until(began + POLL_INTERVAL).await;
+                    silence += began.elapsed().min(2 * POLL_INTERVAL);
                 }
             }
             if silence >= MAX_SILENCE || balancer.pick(Health::Open, &down).is_none() {
@@ -352,6 +380,28 @@ mod tests {
         let end = expected.wait(waiting_in(7)).now_or_never().unwrap();
         assert!(matches!(end, WaitEnd::Decided(_)), "{end:?}");
         assert!(lists.table().new_lists.is_empty());
+    }
+
+    #[test]
+    fn decision_is_cancelled_only_if_its_caller_has_left_the_queue() {
+        let lists = WaitLists::new();
+        let expected = lists.expect_decision(1, Instant::now());
+        assert!(expected.wait(waiting_in(7)).now_or_never().is_none());
+        // `Schedule` has returned the decision about this one.
+        drop(lists.expect_decision(2, Instant::now()));
+        let reservation = |request_id| v1::Reservation {
+            request_id,
+            ..Default::default()
+        };
+        let decisions = [1, 2].map(|request_id| v1::WaitDecision {
+            number: request_id,
+            request_id,
+            response: Some(v1::ScheduleResponse {
+                reservation: Some(reservation(request_id)),
+                ..Default::default()
+            }),
+        });
+        assert_eq!(lists.deliver(decisions.into()), [reservation(1)]);
     }
 
     #[test]
