@@ -56,6 +56,11 @@ pub(crate) fn scheduled_here(cluster: &Cluster) -> Vec<Arc<ModelScheduler>> {
     models
 }
 
+/// Returns true if this node is known to schedule a model.
+pub(crate) fn is_scheduling_node(cluster: &Cluster, key: &ModelKey) -> bool {
+    scheduling_node(cluster, key) == SchedulingNode::This
+}
+
 /// Returns the node that schedules a model; `None` if that is this one, or is not known.
 pub(crate) fn other_scheduling_node(cluster: &Cluster, key: &ModelKey) -> Option<NodeId> {
     match scheduling_node(cluster, key) {

@@ -20,7 +20,7 @@ use tokio::time::{Instant, sleep, sleep_until};
 use super::Engines;
 use super::turns::{CallQueue, CallTurn};
 use crate::cluster::Cluster;
-use crate::cluster::schedule::{fetch_readings, other_scheduling_node};
+use crate::cluster::schedule::{fetch_readings, is_scheduling_node, other_scheduling_node};
 use crate::node::{Node, PageKey, PageOutcome, PageReading};
 use crate::schedule::ModelKey;
 
@@ -245,6 +245,9 @@ impl MetricsReader {
     /// A node that does not schedule the model may have a scheduler too, to stand in or to take over.
     fn update_scheduler(&self, page: &PageKey, reading: Option<&PageReading>) {
         if let Some(model) = self.cluster.schedulers.existing(&model_of(page)) {
+            if !is_scheduling_node(&self.cluster, &model.key) {
+                model.stand_by();
+            }
             model.record_page(&page.address, reading.and_then(PageReading::metrics));
         }
     }

@@ -186,6 +186,11 @@ impl ModelScheduler {
         });
     }
 
+    /// Records that this node does not schedule the model at the moment.
+    pub(crate) fn stand_by(&self) {
+        self.with_lock(|all, now| all.scheduler.stand_by(now));
+    }
+
     pub(crate) fn count_unforwarded(&self) {
         self.reservations.lock().statistics.unforwarded += 1;
     }

@@ -273,6 +273,11 @@ impl Engine {
         std::mem::replace(&mut self.peak_sequences, self.own_sequences)
     }
 
+    pub(super) fn forget_other_clients(&mut self) {
+        self.measured.had_other_clients = false;
+        self.measured.shared_until = Duration::ZERO;
+    }
+
     pub(super) fn record_reading(&mut self, now: Duration, rank: RankReading) {
         let reading = rank.reading;
         let shown = f64::from(reading.running) + f64::from(reading.waiting);

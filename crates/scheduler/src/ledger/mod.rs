@@ -55,6 +55,8 @@ pub(crate) struct Ledger {
     even_share: f64,
     /// The time that contexts refer to.
     aged_at: Duration,
+    /// Until this time, requests that the ledger lacks may be those of another scheduler.
+    incomplete_until: Duration,
     pub(crate) stalled_prefills: u64,
 }
 

@@ -18,6 +18,8 @@ use crate::request::RequestId;
 const TRANSIT_TIME: Duration = Duration::from_secs(1);
 /// For this long after the index has shown progress, a request is at its engine, whatever the metrics say.
 const PROOF_TIME: Duration = Duration::from_secs(3);
+/// The time in which callers announce their open requests to a scheduler that has taken over. They do so once a second.
+const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(3);
 /// More sequences than any engine has. Keeps sums from overflowing.
 const MAX_SHOWN: u32 = 1_000_000;
 
@@ -31,6 +33,10 @@ struct ExpectedRequest {
 }
 
 impl Ledger {
+    pub(crate) fn expect_announcements(&mut self, now: Duration) {
+        self.incomplete_until = now + ANNOUNCEMENT_TIME;
+    }
+
     /// O(requests of these ranks).
     pub(crate) fn record_reading(
         &mut self,
@@ -70,6 +76,9 @@ impl Ledger {
         };
         for rank in ranks {
             self.engine_mut(rank).record_reading(now, part);
+            if now < self.incomplete_until {
+                self.engine_mut(rank).forget_other_clients();
+            }
         }
     }
 

@@ -90,6 +90,12 @@ impl Scheduler {
         self.ledger.restart_engine(now, engine);
     }
 
+    /// Records that another scheduler is in charge. Call it before each reading for as long as that is so. Its requests
+    /// then count as load, but not as other clients, so that requests can wait here right after a fail-over.
+    pub fn stand_by(&mut self, now: Duration) {
+        self.ledger.expect_announcements(now);
+    }
+
     /// Records the metrics of an engine with these ranks. Call it about once a second, and only with numbers that the
     /// engine has really published: they correct the ledger.
     ///

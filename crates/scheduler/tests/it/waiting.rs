@@ -179,6 +179,25 @@ fn no_request_waits_for_an_engine_with_other_clients() {
 }
 
 #[test]
+fn requests_of_the_previous_scheduler_are_no_other_clients() {
+    let mut rig = Rig::new(1);
+    for _ in 0..5 {
+        rig.scheduler.stand_by(rig.now);
+        rig.read(0, 3);
+        rig.pass(SECOND);
+    }
+    rig.send(request(1, ENDLESS_TOKENS), &only(0));
+    rig.enqueue(request(2, 9000), &only(0));
+    // Nobody announces them, so they were other clients after all.
+    let mut dispatched = Vec::new();
+    for _ in 0..5 {
+        rig.read(0, 3);
+        dispatched.push(rig.pass(SECOND).len());
+    }
+    assert_eq!(dispatched, [0, 0, 0, 1, 0]);
+}
+
+#[test]
 fn request_that_leaves_or_is_submitted_again_is_in_the_queue_no_longer() {
     let mut rig = busy_with(ENDLESS_TOKENS);
     let again = rig
