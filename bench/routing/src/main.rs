@@ -7,10 +7,13 @@ use clap::builder::RangedU64ValueParser;
 use clap::{Args, Parser, Subcommand};
 use kvindex_bench_output::Results;
 use kvindex_routing_bench::MAX_ENGINES;
+use kvindex_routing_bench::generator::variation::Variation;
 use kvindex_routing_bench::generator::{Generator, REPORT_SEEDS, TUNING_SEEDS};
 use kvindex_routing_bench::store::Store;
 use kvindex_routing_bench::tables::cells::{CellOptions, Extent};
-use kvindex_routing_bench::tables::{Bench, cells, joining, no_node, saturation, scenarios};
+use kvindex_routing_bench::tables::{
+    Bench, cells, joining, no_node, saturation, scenarios, variations,
+};
 use kvindex_routing_bench::trace::Trace;
 
 /// Compares routing policies on simulated engines
@@ -40,6 +43,14 @@ struct Cli {
 enum Command {
     /// Compares the scheduler with the best peer of each generated scenario
     Scenarios(Selection),
+    /// Compares the scheduler with least requests under loads and conditions that no seed draws
+    Variations {
+        #[command(flatten)]
+        selection: Selection,
+        /// Names of variations, with commas between them [default: all]
+        #[arg(long, value_delimiter = ',', value_parser = parse_variation)]
+        only: Option<Vec<Variation>>,
+    },
     /// Shows the figures of each policy in one generated scenario
     Seed {
         /// The scenario's seed
@@ -100,10 +111,13 @@ impl FleetSize {
     }
 }
 
-type SeedTables = fn(&Bench, Generator<'_>, RangeInclusive<u64>, usize) -> Results;
-
 impl Selection {
-    fn measure(&self, tables: SeedTables, bench: &Bench, traces: &[Trace]) -> Results {
+    fn measure(
+        &self,
+        tables: impl Fn(&Bench, Generator<'_>, RangeInclusive<u64>, usize) -> Results,
+        bench: &Bench,
+        traces: &[Trace],
+    ) -> Results {
         if traces.is_empty() {
             eprintln!("the seeds that replay a trace are left out; name the files with --traces");
         }
@@ -139,6 +153,16 @@ fn parse_seeds(text: &str) -> Result<RangeInclusive<u64>, &'static str> {
         .ok_or("must be FIRST-LAST, such as 0-99, or `report`")
 }
 
+fn parse_variation(name: &str) -> Result<Variation, String> {
+    let found = Variation::ALL
+        .iter()
+        .find(|variation| variation.name == name);
+    found.copied().ok_or_else(|| {
+        let names = Variation::ALL.map(|variation| variation.name);
+        format!("must be one of: {}", names.join(", "))
+    })
+}
+
 fn main() -> anyhow::Result<()> {
     let cli = Cli::parse();
     let traces = cli.traces.iter().map(|path| Trace::read(path));
@@ -164,6 +188,16 @@ fn main() -> anyhow::Result<()> {
     };
     let results = match cli.command {
         Command::Scenarios(selection) => selection.measure(scenarios::compare, &bench, &traces),
+        Command::Variations { selection, only } => {
+            let chosen = only.unwrap_or_else(|| Variation::ALL.to_vec());
+            selection.measure(
+                |bench, generator, seeds, worst| {
+                    variations::compare(bench, generator, &chosen, seeds, worst)
+                },
+                &bench,
+                &traces,
+            )
+        }
         Command::Seed { seed, fleet } => scenarios::show(&bench, fleet.generator(&traces), seed)?,
         Command::Cells { engines, runs, all } => {
             anyhow::ensure!(

@@ -11,15 +11,14 @@ pub use crate::index::EVENT_LAG_S;
 use crate::index::LaggingIndex;
 use crate::peers::PeerRouter;
 use crate::router::{Progress, Response, Router, World};
-use crate::scenario::{Patience, Scenario};
+use crate::scenario::{Patience, Scenario, SpeedChange};
 use crate::scheduled::ScheduledRouter;
 use crate::setup::{Routing, Setup};
 use crate::trace::{Request, block_count};
 use crate::traffic::{Start, Traffic};
 
-/// Seconds from a router to an engine's queue, and for each token of the prompt.
+/// Seconds from a router to an engine's queue, without the time for the prompt's tokens.
 const HOP_S: f64 = 0.005;
-const HOP_TOKEN_S: f64 = 1e-6;
 
 /// Follows a replay.
 pub trait Observer {
@@ -65,6 +64,8 @@ struct Replay<'a> {
     /// The arrivals that depend on no answer, the next one last. They would only slow down the heap.
     starts: Vec<Arrival>,
     arrivals: BinaryHeap<Reverse<Arrival>>,
+    /// Those that are still to come.
+    speed_changes: &'a [SpeedChange],
     /// By request.
     arrived: Vec<Option<Arrived>>,
     open: usize,
@@ -118,6 +119,7 @@ pub(crate) fn run(
         observer,
         starts,
         arrivals: BinaryHeap::new(),
+        speed_changes: &scenario.speed_changes,
         arrived: vec![None; scenario.requests.len()],
         open: 0,
         late: 0,
@@ -194,6 +196,7 @@ impl Replay<'_> {
             .iter()
             .take_while(|member| member.joins_at_s <= now)
             .count();
+        self.change_speeds();
         self.world.index.advance(now);
         self.router.advance(&self.world);
         if step_ends_at == now {
@@ -216,6 +219,16 @@ impl Replay<'_> {
             self.send(request, engine);
         }
         true
+    }
+
+    fn change_speeds(&mut self) {
+        while let Some((change, later)) = self.speed_changes.split_first()
+            && change.at_s <= self.world.now
+        {
+            let usual = self.scenario.fleet[change.engine].spec.slowness;
+            self.world.engines[change.engine].set_slowness(usual * change.slowness);
+            self.speed_changes = later;
+        }
     }
 
     fn arrive(&mut self, request: &Request) {
@@ -242,7 +255,8 @@ impl Replay<'_> {
     }
 
     fn send(&mut self, request: &Request, engine: usize) {
-        let time = self.world.now + HOP_S + HOP_TOKEN_S * request.tokens as f64;
+        let tokens_s = self.scenario.conditions.hop_token_s * request.tokens as f64;
+        let time = self.world.now + HOP_S + tokens_s;
         self.arrivals.push(Reverse(Arrival {
             time: time.to_bits(),
             request: request.number,

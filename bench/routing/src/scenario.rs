@@ -20,6 +20,54 @@ pub(crate) struct Scenario<'a> {
     pub(crate) patience: Patience,
     /// Seed of ties, and of the choice of a replica.
     pub(crate) seed: u64,
+    pub(crate) conditions: Conditions,
+    /// In the order of their times.
+    pub(crate) speed_changes: Vec<SpeedChange>,
+}
+
+/// What the scheduler is told, and how late.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Conditions {
+    /// Whether callers name the conversation of a request.
+    pub(crate) has_keys: bool,
+    pub(crate) telemetry: Telemetry,
+    /// The size that an engine tells for its cache ÷ the tokens that fit into it.
+    pub(crate) told_cache: Option<f64>,
+    /// Age of a reading in seconds, when the scheduler gets it.
+    pub(crate) reading_age_s: f64,
+    /// Seconds that a report takes.
+    pub(crate) report_s: f64,
+    /// Seconds for each token of a prompt, from a router to an engine's queue.
+    pub(crate) hop_token_s: f64,
+}
+
+impl Default for Conditions {
+    fn default() -> Self {
+        Self {
+            has_keys: true,
+            telemetry: Telemetry::RequestsAndMemory,
+            told_cache: Some(1.0),
+            reading_age_s: 0.1,
+            report_s: 0.001,
+            hop_token_s: 1e-6,
+        }
+    }
+}
+
+/// What the engines' metrics show.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Telemetry {
+    None,
+    Requests,
+    RequestsAndMemory,
+}
+
+/// From this time on, an engine takes `slowness` times as long as its specification says.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SpeedChange {
+    pub(crate) at_s: f64,
+    pub(crate) engine: usize,
+    pub(crate) slowness: f64,
 }
 
 /// An engine of the fleet.
@@ -69,6 +117,8 @@ impl<'a> Scenario<'a> {
             balancing: Balancing::Random,
             patience: Patience::Endless,
             seed: 1,
+            conditions: Conditions::default(),
+            speed_changes: Vec::new(),
         }
     }
 

@@ -16,7 +16,7 @@ use kvindex_scheduler::{
 
 use crate::client::{Delivery, Lookup, Path};
 use crate::router::{Progress, Response, Router, Timer, World};
-use crate::scenario::Scenario;
+use crate::scenario::{Scenario, Telemetry};
 use crate::setup::Routing;
 use crate::trace::Request;
 
@@ -24,10 +24,7 @@ use crate::trace::Request;
 const TICK_S: f64 = 0.05;
 const READING_S: f64 = 1.0;
 const OUTPUT_S: f64 = 1.0;
-/// Age of a reading in seconds, when the scheduler gets it.
-const READING_AGE_S: f64 = 0.1;
-/// Seconds that a report takes, and between two batches of a replica.
-const REPORT_S: f64 = 0.001;
+/// Seconds between two batches of reports of a replica.
 const REPORT_PAUSE_S: f64 = 0.005;
 
 pub(crate) struct ScheduledRouter<'a> {
@@ -111,9 +108,11 @@ impl<'a> ScheduledRouter<'a> {
 
     fn add_engines(&mut self, world: &World) {
         for member in &self.scenario.fleet[self.joined..world.joined] {
+            let told_cache = self.scenario.conditions.told_cache;
+            let told = told_cache.map(|factor| (factor * member.spec.cache_tokens() as f64) as u64);
             for scheduler in &mut self.schedulers {
                 let engine = scheduler.add_engine(world.time());
-                scheduler.set_cache_tokens(engine, Some(member.spec.cache_tokens()));
+                scheduler.set_cache_tokens(engine, told);
             }
         }
         self.joined = world.joined;
@@ -143,7 +142,11 @@ impl<'a> ScheduledRouter<'a> {
         let mut described = scheduler::Request {
             tokens: request.tokens as u32,
             sequences: client.choices,
-            conversation: Some(request.conversation),
+            conversation: self
+                .scenario
+                .conditions
+                .has_keys
+                .then_some(request.conversation),
             precedence: Precedence {
                 priority: client.priority,
                 flow: FlowId(client.flow),
@@ -271,11 +274,15 @@ impl<'a> ScheduledRouter<'a> {
     }
 
     fn deliver_readings(&mut self, now: Duration, readings: &Readings) {
+        let telemetry = self.scenario.conditions.telemetry;
+        if telemetry == Telemetry::None {
+            return;
+        }
         for (metrics, engine) in readings.metrics.iter().zip(0..) {
             let reading = EngineReading {
                 running: metrics.running as u32,
                 waiting: metrics.waiting as u32,
-                kv_usage: Some(metrics.usage),
+                kv_usage: (telemetry == Telemetry::RequestsAndMemory).then_some(metrics.usage),
             };
             for scheduler in &mut self.schedulers {
                 scheduler.record_reading(now, &[EngineId(engine)], reading);
@@ -318,7 +325,8 @@ impl Router for ScheduledRouter<'_> {
         }
         let replica = &mut self.replicas[response.replica];
         if replica.reports.is_empty() {
-            replica.reports_at = now.max(replica.reports_at + REPORT_PAUSE_S) + REPORT_S;
+            replica.reports_at =
+                now.max(replica.reports_at + REPORT_PAUSE_S) + self.scenario.conditions.report_s;
         }
         replica.reports.push(response);
     }
@@ -340,7 +348,7 @@ impl Router for ScheduledRouter<'_> {
         }
         if self.readings.is_none() && self.reading_timer.has_fired(world.now) {
             self.readings = Some(Readings {
-                arrive_at: world.now + READING_AGE_S,
+                arrive_at: world.now + self.scenario.conditions.reading_age_s,
                 metrics: world.engines[..world.joined]
                     .iter()
                     .map(EngineModel::metrics)

@@ -7,6 +7,7 @@ pub(crate) mod clients;
 pub(crate) mod dice;
 pub(crate) mod fleet;
 pub(crate) mod load;
+pub mod variation;
 
 use std::ops::RangeInclusive;
 
@@ -21,6 +22,7 @@ use clients::ClientMix;
 use dice::Dice;
 use fleet::{Fleet, MAX_STEPS_PER_TOKEN, MIN_PLACES};
 use load::{Kind, Load, Pacing, Session};
+use variation::Variation;
 
 /// The seeds on which the policy may be tuned.
 pub const TUNING_SEEDS: RangeInclusive<u64> = 0..=999;
@@ -57,6 +59,7 @@ pub struct Generator<'a> {
     traces: &'a [Trace],
     engines: Option<usize>,
     max_requests: usize,
+    variation: Option<Variation>,
 }
 
 /// A scenario without its level.
@@ -90,6 +93,7 @@ impl<'a> Generator<'a> {
             traces,
             engines: None,
             max_requests: MAX_REQUESTS,
+            variation: None,
         }
     }
 
@@ -108,6 +112,13 @@ impl<'a> Generator<'a> {
     pub fn with_max_requests(self, max_requests: usize) -> Self {
         Self {
             max_requests,
+            ..self
+        }
+    }
+
+    pub(crate) fn with_variation(self, variation: Variation) -> Self {
+        Self {
+            variation: Some(variation),
             ..self
         }
     }
@@ -134,6 +145,9 @@ impl<'a> Generator<'a> {
                 Load::of_trace(&trace.requests, count(pacing), &mut dice.fork()),
             )
         };
+        if let Some(variation) = self.variation {
+            variation.change_load(&mut load, &mut Dice::new(!seed));
+        }
         let needs_answers = matches!(generated, Some(Kind::LongAnswers | Kind::Groups));
         let stages = if dice.chance(0.15) && !needs_answers {
             Stages::Prefill
@@ -152,6 +166,9 @@ impl<'a> Generator<'a> {
             load.truncate(size.requests);
         }
         clients.apply(&mut load.requests, fleet.early_engines());
+        if let Some(variation) = self.variation {
+            variation.change_requests(&mut load.requests);
+        }
         Some(Draft {
             seed,
             kind: kind.to_owned(),
@@ -304,9 +321,14 @@ impl Draft {
         self.size.capacity
     }
 
+    /// Returns the capacity with the best peer.
+    pub(crate) fn find_capacity(&self) -> f64 {
+        self.capacity_of(&mut [Peer::Lmetric, Peer::LlmdSticky, Peer::Smg, Peer::Llmd])
+    }
+
     /// Returns the highest level at which a peer is still fast. That means a p90 of the time to first token within 2 s
     /// plus three times that of an idle engine with a perfect cache, and [`MAX_STEPS_PER_TOKEN`].
-    pub(crate) fn find_capacity(&self) -> f64 {
+    pub(crate) fn capacity_of(&self, peers: &mut [Peer]) -> f64 {
         let slowest = self.fleet.spec(1);
         let matched = self.load.requests.iter().zip(self.load.ideal_matches());
         let idle = sorted(matched.map(|(request, cached)| {
@@ -318,7 +340,6 @@ impl Draft {
         let is_fast = |figures: Figures| {
             figures.p90 <= max_p90 && figures.per_token <= MAX_STEPS_PER_TOKEN * idle_step_s
         };
-        let mut peers = [Peer::Lmetric, Peer::LlmdSticky, Peer::Smg, Peer::Llmd];
         let mut low = self.rough_capacity() / 8.0;
         let mut high = self.rough_capacity() * 2.5;
         for _ in 0..BISECTIONS {

@@ -5,6 +5,7 @@ pub mod joining;
 pub mod no_node;
 pub mod saturation;
 pub mod scenarios;
+pub mod variations;
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicUsize, Ordering};

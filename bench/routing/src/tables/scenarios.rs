@@ -74,13 +74,13 @@ pub(crate) struct Comparison {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Ratios {
     pub(crate) mean: f64,
-    p99: f64,
+    pub(super) p99: f64,
     pub(crate) to_end: f64,
-    completed: f64,
+    pub(super) completed: f64,
 }
 
 impl Ratios {
-    fn new(own: &Figures, others: &[Figures]) -> Self {
+    pub(super) fn new(own: &Figures, others: &[Figures]) -> Self {
         let ratio = |figure: fn(&Figures) -> f64| time_ratio(figure(own), lowest(others, figure));
         Self {
             mean: ratio(|figures| figures.mean),

@@ -142,6 +142,11 @@ impl EngineModel {
         }
     }
 
+    /// Changes the factor on all times, from the next steps on.
+    pub fn set_slowness(&mut self, slowness: f64) {
+        self.spec.slowness = slowness;
+    }
+
     /// Returns the number of leading blocks of a prompt that are cached.
     #[must_use]
     pub fn prefix(&self, blocks: &[u64]) -> usize {
