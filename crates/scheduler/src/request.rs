@@ -104,6 +104,22 @@ pub struct Precedence {
     pub is_sheddable: bool,
 }
 
+/// Both priorities of a request, whatever its flow. Higher goes first.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Urgency {
+    priority: i32,
+    request_priority: i64,
+}
+
+impl Precedence {
+    pub(crate) fn urgency(self) -> Urgency {
+        Urgency {
+            priority: self.priority,
+            request_priority: self.request_priority,
+        }
+    }
+}
+
 /// A reason to prefer an engine that the index cannot give.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hint {

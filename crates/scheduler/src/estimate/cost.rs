@@ -208,8 +208,18 @@ impl<'a> CostModel<'a> {
         } else {
             1.0
         };
+        // The engine begins a request with its first sequence. The others are its own work, and no reason to shed it.
+        let first_sequence = AnswerJob {
+            sequences: 1.0,
+            ..job
+        };
+        let wait = if job.sequences > 1.0 {
+            (occupancy_with(engine, first_sequence) - 1.0).max(0.0) * usual_answer
+        } else {
+            place
+        };
         Cost {
-            wait: place,
+            wait,
             total: place_weight * place + self.answer_weight() * own_answer,
         }
     }

@@ -112,6 +112,10 @@ impl Fit {
         self.engines[engine.index()].factor
     }
 
+    pub(super) fn has_samples(&self) -> bool {
+        self.samples > 0
+    }
+
     pub(super) fn is_settled(&self) -> bool {
         self.samples > SETTLED_SAMPLES
     }

@@ -88,6 +88,15 @@ impl Speeds {
         }
     }
 
+    /// Returns how many times longer than expected a prompt may take, because none has been timed yet.
+    pub(crate) fn first_uncertainty(&self) -> f64 {
+        if self.prefill.has_samples() {
+            1.0
+        } else {
+            PRIOR_UNCERTAINTY.into()
+        }
+    }
+
     /// Returns the seconds between two tokens of an answer.
     pub(crate) fn step_seconds(&self, engine: EngineId, batch: Batch) -> f64 {
         let usual = self.decode.constant() + self.decode.variable(batch.sequences, batch.tokens);

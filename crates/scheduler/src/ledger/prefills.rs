@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::assignment::Placement;
 use crate::matches::Cached;
-use crate::request::{Request, RequestId};
+use crate::request::{Request, RequestId, Urgency};
 use crate::work::Work;
 
 /// Number of prefills that count in an engine's backlog. Bounds the time of each change.
@@ -58,6 +58,7 @@ struct Prefill {
     /// Length of the longest match that the index can show.
     visible_tokens: u32,
     total: Work,
+    urgency: Urgency,
     end: EndSignal,
 }
 
@@ -103,6 +104,10 @@ impl Prefills {
         self.list.is_empty()
     }
 
+    pub(crate) fn highest_urgency(&self) -> Option<Urgency> {
+        self.list.iter().map(|prefill| prefill.urgency).max()
+    }
+
     pub(super) fn begin(
         &mut self,
         now: Duration,
@@ -138,6 +143,7 @@ impl Prefills {
             complete_at,
             visible_tokens: request.prefix.whole_blocks(request.known_tokens),
             total: Work::of_prompt(request.tokens, cached),
+            urgency: request.precedence.urgency(),
             end,
         });
         self.add_up();

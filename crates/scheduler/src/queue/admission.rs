@@ -5,12 +5,16 @@
 //!
 //! - It computes one long prompt at a time.
 //! - While it is full, it gets no request that has a *rival*: a higher priority or another flow, which may need the place.
+//!
+//! Requests whose time is over still pile up at an engine. A more urgent one does not wait for them all: the engine may
+//! order by priority itself, and otherwise the wait gains nothing.
 
 use std::time::Duration;
 
 use crate::engine_set::EngineId;
 use crate::estimate::{Batch, Speeds};
 use crate::ledger::Engine;
+use crate::request::Urgency;
 
 /// A prompt is long if it has more work left than this many times the time in which the next prompt reaches the engine.
 /// One at a time, shorter prompts would leave the engine's steps half empty.
@@ -29,6 +33,8 @@ pub(crate) struct Admission {
     /// A prompt with more seconds of work left is long at this engine.
     long_seconds: f64,
     has_long_prompt: bool,
+    /// Set if it has more than one long prompt's work: the highest urgency of its prompts.
+    overrun_by: Option<Urgency>,
     is_full: bool,
 }
 
@@ -37,8 +43,8 @@ pub(crate) struct Admission {
 pub(crate) enum WaitRule {
     /// It goes to its best engine at once.
     Never,
-    /// It waits if it is long, and its engine has a long prompt.
-    BehindLongPrompts,
+    /// It waits if it is long, and its engine has a long prompt, unless less urgent prompts have piled up there.
+    BehindLongPrompts(Urgency),
     /// It has a rival, so it also waits if its engine is full.
     UntilPlaceIsFree,
 }
@@ -51,9 +57,13 @@ impl Admission {
         }
         let prefills = &engine.prefills;
         let refill_seconds = speeds.overhead() + speeds.step_seconds(id, Batch::of(engine));
-        let long_seconds = MIN_LONG_SECONDS.max(LONG_REFILLS * refill_seconds);
-        let is_full_of_prompts = prefills.sequences > SPARE_SEQUENCES
-            && speeds.seconds(id, prefills.observed - prefills.longest) > FULL_BACKLOG_SECONDS;
+        // A flood cannot be taken back, so an engine counts as slow until a prompt has been timed.
+        let long_seconds =
+            MIN_LONG_SECONDS.max(LONG_REFILLS * refill_seconds) / speeds.first_uncertainty();
+        let behind_longest = speeds.seconds(id, prefills.observed - prefills.longest);
+        let is_full_of_prompts =
+            prefills.sequences > SPARE_SEQUENCES && behind_longest > FULL_BACKLOG_SECONDS;
+        let is_overrun = behind_longest > long_seconds;
         let is_full_of_requests = engine
             .sequence_limit()
             .is_some_and(|limit| engine.sequences() >= f64::from(limit + SPARE_SEQUENCES));
@@ -61,6 +71,7 @@ impl Admission {
         Self {
             long_seconds,
             has_long_prompt: speeds.seconds(id, prefills.longest) > long_seconds,
+            overrun_by: is_overrun.then(|| prefills.highest_urgency()).flatten(),
             is_full: is_full_of_prompts || is_full_of_requests || is_full_of_kv,
         }
     }
@@ -68,7 +79,13 @@ impl Admission {
     /// Returns true if a prompt with this many seconds of work waits for the engine.
     pub(crate) fn delays_prompt(self, wait_rule: WaitRule, work_seconds: f64) -> bool {
         let is_behind_long_prompt = self.has_long_prompt && work_seconds > self.long_seconds;
-        self.delays_answer(wait_rule) || (is_behind_long_prompt && wait_rule != WaitRule::Never)
+        match wait_rule {
+            WaitRule::Never => false,
+            WaitRule::BehindLongPrompts(urgency) => {
+                is_behind_long_prompt && self.overrun_by.is_none_or(|highest| urgency <= highest)
+            }
+            WaitRule::UntilPlaceIsFree => is_behind_long_prompt || self.is_full,
+        }
     }
 
     /// Returns true if a request waits for a place at the engine.

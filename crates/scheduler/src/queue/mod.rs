@@ -140,7 +140,7 @@ impl Queue {
         } else if self.order.has_rival(now, pending.request.precedence) {
             WaitRule::UntilPlaceIsFree
         } else {
-            WaitRule::BehindLongPrompts
+            WaitRule::BehindLongPrompts(pending.request.precedence.urgency())
         }
     }
 

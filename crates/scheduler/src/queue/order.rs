@@ -2,7 +2,8 @@
 //!
 //! Shares follow start-time fair queueing (Goyal, Vin and Cheng, 1996), with tokens for bytes. Each flow counts the
 //! tokens that were computed for it, and the flow with the lowest count goes next. A flow that had nothing waiting
-//! starts at the level's *clock*, so it can neither save up a share nor be punished for using an idle fleet.
+//! starts at the level's *clock*, which follows that lowest count. So it can neither save up a share, nor be punished
+//! for using an idle fleet, nor start far behind the flows that wait.
 //!
 //! For example, flow A has 30 prompts of 5,000 tokens waiting, and its count and the clock are at 100,000. Flow B
 //! arrives with one prompt, and starts at 100,000. At most one prompt of A goes before it.
@@ -17,6 +18,9 @@ use crate::request::{FlowId, Precedence, RequestId};
 
 /// A flow or a priority counts as active for this long after its last request.
 const ACTIVE_TIME: Duration = Duration::from_secs(10);
+/// A refund takes a flow at most this many tokens below the clock: the answers of a few dozen requests. It would
+/// otherwise gain from charges that the clock has since forgiven.
+const MAX_CREDIT_TOKENS: u64 = 16_384;
 
 /// A request's place among those of its flow. Lower goes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -59,7 +63,7 @@ pub(super) struct Order {
 /// The flows of one priority.
 #[derive(Debug, Default)]
 struct Level {
-    /// The tokens that a flow would have got if it had always had a waiting request.
+    /// The lowest count of the waiting flows at the last charge. If none waited, the count of the charged flow.
     clock: u64,
     flows: HashMap<FlowId, Flow>,
     /// The next request of each flow that has one.
@@ -109,9 +113,11 @@ impl Level {
     /// Changes a flow, and keeps `heads` in step.
     fn change(&mut self, id: FlowId, change: impl FnOnce(&mut Flow)) {
         let flow = self.flows.entry(id).or_default();
+        let lowest = self.heads.first().map(|head| head.served_tokens);
+        let start = lowest.unwrap_or(u64::MAX).min(self.clock);
         match flow.head(id) {
             Some(head) => drop(self.heads.remove(&head)),
-            None => flow.served_tokens = flow.served_tokens.max(self.clock),
+            None => flow.served_tokens = flow.served_tokens.max(start),
         }
         change(flow);
         self.heads.extend(flow.head(id));
@@ -180,15 +186,9 @@ impl Order {
     /// Charges a flow for a request that goes to an engine. If it has waited, call this before `remove`.
     pub(super) fn charge(&mut self, precedence: Precedence, tokens: u64) {
         let level = self.level(precedence);
-        let mut has_waiting = false;
-        level.change(precedence.flow, |flow| {
-            has_waiting = !flow.waiting.is_empty();
-            flow.served_tokens += tokens;
-        });
-        // A request that passes the queue must not move the clock away from the flows that wait.
-        if has_waiting || level.heads.is_empty() {
-            level.clock += tokens / level.heads.len().max(1) as u64;
-        }
+        let lowest = level.heads.first().map(|head| head.served_tokens);
+        level.change(precedence.flow, |flow| flow.served_tokens += tokens);
+        level.clock = lowest.unwrap_or(level.flows[&precedence.flow].served_tokens);
     }
 
     /// Replaces a charge by the tokens that were really computed.
@@ -199,13 +199,11 @@ impl Order {
         // The count of a flow that does not wait says nothing about shares.
         let flow = level.flows.get(&precedence.flow);
         if flow.is_some_and(|flow| !flow.waiting.is_empty()) {
-            let corrected = |tokens: u64, flows: u64| {
-                (tokens + computed / flows).saturating_sub(charged / flows)
-            };
+            let floor = level.clock.saturating_sub(MAX_CREDIT_TOKENS);
             level.change(precedence.flow, |flow| {
-                flow.served_tokens = corrected(flow.served_tokens, 1);
+                let corrected = (flow.served_tokens + computed).saturating_sub(charged);
+                flow.served_tokens = corrected.max(floor.min(flow.served_tokens));
             });
-            level.clock = corrected(level.clock, level.heads.len() as u64);
         }
     }
 

@@ -379,7 +379,8 @@ impl Scheduler {
                     .record_end(now, &self.ledger, &flight, arrived);
                 answers.map_or(charge, |answers| u64::from(prompt) + answers as u64)
             }
-            (Ending::Cancelled | Ending::Failed, _) => 0,
+            (Ending::Failed, _) => 0,
+            // A client that leaves has still made its engine compute.
             _ => charge,
         };
         self.queue

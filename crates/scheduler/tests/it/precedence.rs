@@ -319,3 +319,135 @@ fn sheddable_request_is_not_refused_while_an_engine_is_idle() {
     let decision = rig.submit(request_with(sheddable(), 2, 100_100), &long_match);
     assert!(!matches!(decision, Some(Decision::Refused { .. })));
 }
+
+#[test]
+fn sheddable_request_is_not_refused_for_its_own_number_of_sequences() {
+    for sequences in [2, 16, 1000] {
+        let mut fleet = full_engine();
+        fleet.drain();
+        let request = Request {
+            sequences,
+            ..request_with(sheddable(), 1000, 100)
+        };
+        fleet.rig.assign(request, &only(0));
+    }
+}
+
+/// Computes prompts, from `computing` on, until `awaited` leaves the queue. Returns how many have left before it.
+fn departures_before(rig: &mut Rig, mut computing: RequestId, awaited: RequestId) -> usize {
+    let mut count = 0;
+    loop {
+        rig.end_prefill(computing);
+        computing = RequestId(rig.dispatch()[0].0);
+        if computing == awaited {
+            return count;
+        }
+        count += 1;
+    }
+}
+
+/// Lets 20 prompts of flow 1 wait behind another request, which is returned.
+fn flood_behind(rig: &mut Rig, first: Request) -> RequestId {
+    rig.send(first, &only(0));
+    let first = rig.last();
+    for text in 100..120 {
+        rig.enqueue(request_with(of_flow(1), text, 30_000), &only(0));
+    }
+    first
+}
+
+#[test]
+fn huge_request_of_one_flow_does_not_put_later_flows_behind_a_flood() {
+    for (tokens, sequences) in [(500_000, 1), (30_000, 16_384)] {
+        let mut rig = Rig::new(1);
+        let first = flood_behind(&mut rig, request_with(of_flow(1), 1, 30_000));
+        let huge = Request {
+            sequences,
+            ..request_with(of_flow(2), 2, tokens)
+        };
+        let huge = rig.enqueue(huge, &only(0));
+        departures_before(&mut rig, first, huge);
+        let late = rig.enqueue(request_with(of_flow(3), 3, 30_000), &only(0));
+        assert!(departures_before(&mut rig, huge, late) <= 1);
+    }
+}
+
+#[test]
+fn flow_gains_nothing_by_requests_that_do_not_end_as_expected() {
+    for ending in [Ending::Cancelled, Ending::Failed, Ending::Served] {
+        let mut rig = Rig::new(1);
+        let huge = Request {
+            sequences: 16_384,
+            ..request_with(of_flow(1), 1, 30_000)
+        };
+        let huge = flood_behind(&mut rig, huge);
+        let other = rig.enqueue(request_with(of_flow(2), 2, 30_000), &only(0));
+        rig.scheduler.record_output(rig.now, huge, 1);
+        rig.finish(huge, ending);
+        let next = RequestId(rig.dispatch()[0].0);
+        assert!(next == other || departures_before(&mut rig, next, other) == 0);
+    }
+}
+
+#[test]
+fn flow_whose_clients_leave_before_the_first_token_pays_for_their_prompts() {
+    let mut rig = Rig::new(1);
+    let mut computing = flood_behind(&mut rig, request_with(of_flow(1), 1, 30_000));
+    let last_of_flood = rig.last();
+    for text in 200..220 {
+        rig.enqueue(request_with(of_flow(2), text, 30_000), &only(0));
+    }
+    let mut of_flood = 0;
+    for _ in 0..20 {
+        if computing <= last_of_flood {
+            rig.finish(computing, Ending::Cancelled);
+            of_flood += 1;
+        } else {
+            rig.end_prefill(computing);
+        }
+        computing = RequestId(rig.dispatch()[0].0);
+    }
+    assert!((9..=11).contains(&of_flood), "{of_flood}");
+}
+
+#[test]
+fn urgent_prompt_does_not_wait_for_less_urgent_ones_that_have_piled_up_at_an_engine() {
+    let within_flow = Precedence {
+        request_priority: 1,
+        ..Precedence::default()
+    };
+    for urgent in [with_priority(1), within_flow] {
+        let mut rig = Rig::new(1);
+        for text in 1..=5 {
+            let overdue = Request {
+                queue_timeout: Duration::ZERO,
+                ..request(text, 20_000)
+            };
+            rig.send(overdue, &only(0));
+        }
+        rig.enqueue(request(6, 20_000), &only(0));
+        rig.send(request_with(urgent, 7, 20_000), &only(0));
+        rig.enqueue(request_with(urgent, 8, 20_000), &only(0));
+    }
+}
+
+#[test]
+fn first_flood_at_slow_engines_does_not_delay_another_flow() {
+    let slow = Hardware {
+        prompt_token_time: Duration::from_micros(250),
+        ..USUAL
+    };
+    for tokens in [1500, 3000, 5000] {
+        let mut fleet = Fleet::new(&[slow; 2]);
+        fleet.keep_open(30, of_flow(1), tokens);
+        fleet.run(SECOND);
+        let prompt = fleet.prompt(tokens);
+        let other = fleet.submit(Job::new(prompt, 1).with(of_flow(2)));
+        let submitted = Some(fleet.rig.now);
+        fleet.drain();
+        let meanwhile = submitted..fleet.jobs[other].first_token;
+        let is_earlier = |job: &&Job| meanwhile.contains(&job.first_token);
+        let earlier = fleet.jobs.iter().filter(is_earlier).count();
+        assert!(earlier <= 6, "{tokens} tokens: {earlier}");
+    }
+}
