@@ -3,10 +3,13 @@
 
 use axum::http::HeaderMap;
 use kvindex_engines::{HIDDEN_FIELDS, RequestBody};
+use kvindex_scheduler::FlowId;
 use quick_cache::sync::Cache;
 use sha2::{Digest, Sha256};
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::queueing::flow_of_credential;
 
 /// Headers that carry a credential.
 pub(crate) const CREDENTIAL_HEADERS: [&str; 3] = ["authorization", "x-api-key", "api-key"];
@@ -21,6 +24,8 @@ pub(crate) struct Caller {
     /// Credential, model name, adapter and salt. Part of the key of everything that is remembered about a prompt.
     /// Equal in all replicas.
     pub(crate) scope: u64,
+    /// The flow of its key, whatever its further headers and its model are.
+    key: FlowId,
 }
 
 /// The credentials that engines have accepted.
@@ -28,6 +33,7 @@ pub(crate) struct Caller {
 pub(crate) struct Callers {
     hasher: RandomState,
     accepted: Cache<u64, ()>,
+    accepted_keys: Cache<FlowId, ()>,
     /// Whether an engine has ever refused a credential.
     are_checked: AtomicBool,
 }
@@ -37,6 +43,7 @@ impl Callers {
         Self {
             hasher: RandomState::new(),
             accepted: Cache::new(REMEMBERED),
+            accepted_keys: Cache::new(REMEMBERED),
             are_checked: false.into(),
         }
     }
@@ -61,6 +68,7 @@ impl Callers {
         }
         Caller {
             credential,
+            key: flow_of_credential(credentials),
             scope: scope
                 .finalize()
                 .first_chunk()
@@ -75,12 +83,22 @@ impl Callers {
         self.are_checked.load(Ordering::Relaxed) && self.accepted.get(&caller.credential).is_none()
     }
 
+    /// Returns true if an engine has accepted the caller's key in some request. The caller then waits in the queue
+    /// although it is unverified, so that it cannot skip the queue by changing a header that engines ignore.
+    pub(crate) fn has_accepted_key(&self, caller: Caller) -> bool {
+        self.accepted_keys.get(&caller.key).is_some()
+    }
+
     /// Records the status of an engine's response to a prompt.
     pub(crate) fn record_status(&self, caller: Caller, status: u16) {
         match status {
-            200..300 => self.accepted.insert(caller.credential, ()),
+            200..300 => {
+                self.accepted.insert(caller.credential, ());
+                self.accepted_keys.insert(caller.key, ());
+            }
             401 | 403 => {
                 self.accepted.remove(&caller.credential);
+                self.accepted_keys.remove(&caller.key);
                 if !self.are_checked.swap(true, Ordering::Relaxed) {
                     tracing::info!(
                         "an engine refused a credential; new credentials are routed by load until accepted"

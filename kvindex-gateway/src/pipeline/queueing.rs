@@ -111,9 +111,7 @@ impl Objectives {
         let priority = objective
             .and_then(|name| self.priority_of(name))
             .unwrap_or(0);
-        // Only one header counts, so that a further one with any value makes no new flow.
-        let credential = first_value(headers, &CREDENTIAL_HEADERS).unwrap_or_default();
-        let of_credential = || flow_of("credential", credential);
+        let of_credential = || flow_of_credential(headers);
         match author {
             HeaderAuthor::Gateway => TrafficClass {
                 priority,
@@ -139,6 +137,13 @@ impl QueueOptions {
             ResponseForm::Streamed => self.timeout.min(MAX_STREAM_WAIT.saturating_sub(age)),
         }
     }
+}
+
+/// Returns the flow of a request's key. Neither a further header nor another spelling of `Bearer` makes a new one.
+pub(super) fn flow_of_credential(headers: &HeaderMap) -> FlowId {
+    let credential = first_value(headers, &CREDENTIAL_HEADERS).unwrap_or_default();
+    let key = credential.rsplit(u8::is_ascii_whitespace).next();
+    flow_of("credential", key.unwrap_or_default())
 }
 
 /// Returns the value of the first of these headers that has one.
@@ -200,6 +205,9 @@ mod tests {
         assert_eq!(flow(Gateway, &[key]), of_key);
         assert_ne!(flow(EndUser, &[other_key]), of_key);
         assert_eq!(flow(EndUser, &[key, ("x-api-key", "any")]), of_key);
+        for spelling in ["Bearer a", "bEARER a", "Bearer \t a"] {
+            assert_eq!(flow(EndUser, &[("authorization", spelling)]), of_key);
+        }
         for header in FAIRNESS_HEADERS {
             let id = (header, "a");
             assert_eq!(flow(EndUser, &[key, id]), of_key);

@@ -103,6 +103,8 @@ struct Routing<'a> {
     options: RouteOptions,
     /// The number of its earlier choices whose engine has left while it waited.
     departures: u32,
+    /// The time that those choices have spent in the queue.
+    waited: Duration,
 }
 
 /// Why a node has returned no route.
@@ -130,11 +132,11 @@ impl Pipeline {
             engines: eligible()?,
             options,
             departures: 0,
+            waited: Duration::ZERO,
         };
-        let mut waited = Duration::ZERO;
         loop {
             let (mut route, reservations) = routing.choose(&eligible).await?;
-            route.waited += waited;
+            route.waited += routing.waited;
             // An engine may have left while the request waited.
             let engines = match eligible() {
                 Ok(engines) => engines,
@@ -150,7 +152,7 @@ impl Pipeline {
             }
             // It waits again. That engine looks idle, so the whole queue would otherwise leave by way of it.
             reservations.cancel();
-            waited = route.waited;
+            routing.waited = route.waited;
             routing.engines = engines;
             routing.departures += 1;
             routing.options.is_retry |= routing.departures == MAX_DEPARTURES;
@@ -191,15 +193,18 @@ impl Routing<'_> {
             shared: None,
             unannounced: self.record(&route),
         };
-        if !self.is_unverified() {
+        if !self.is_from_stranger() {
             let record = reservations.unannounced.take();
             reservations.shared = record.map(|record| self.pipeline.client.announce(record));
         }
         Ok((route, reservations))
     }
 
-    fn is_unverified(&self) -> bool {
+    /// Returns true if the request may come from someone without a key, who must not cost a node anything.
+    fn is_from_stranger(&self) -> bool {
+        let has_accepted_key = |caller| self.pipeline.callers.has_accepted_key(caller);
         self.prompt.outcome == Outcome::Blind(BlindReason::NewCredential)
+            && !self.prompt.caller.is_some_and(has_accepted_key)
     }
 
     fn has_alternatives(&self) -> bool {
@@ -246,10 +251,10 @@ impl Routing<'_> {
     fn queue_timeout(&self) -> Duration {
         let pipeline = self.pipeline;
         let age = self.request.arrived.elapsed();
-        let time_left = pipeline
-            .options
-            .queue
-            .time_left(self.request.response_form(), age);
+        let queue = &pipeline.options.queue;
+        let time_left = queue
+            .time_left(self.request.response_form(), age)
+            .min(queue.timeout.saturating_sub(self.waited));
         if self.options.is_retry || time_left.is_zero() {
             return Duration::ZERO;
         }
@@ -274,7 +279,7 @@ impl Routing<'_> {
             .engines
             .engines()
             .any(|engine| engine.role != Role::Prefill);
-        if !self.request.computes || !can_decode || self.is_unverified() {
+        if !self.request.computes || !can_decode || self.is_from_stranger() {
             return None;
         }
         let prompt = &*self.prompt;

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-use super::rig::{ENGINE, FRONTS, Front, PATH, Rig, gateway_options, prompt, with};
+use super::rig::{ENGINE, FRONTS, Front, PATH, Rig, WRONG_KEY, gateway_options, prompt, with};
 use crate::budget::CLIENT_TIMEOUT;
 use crate::{GatewayOptions, QueueOptions};
 
@@ -141,6 +141,23 @@ async fn request_whose_engine_has_left_waits_for_another() {
         let request = prompt(&"a".repeat(5000));
         let (reply, ()) = tokio::join!(rig.post("Bearer key", &request), meanwhile);
         assert_eq!(reply.header(ENGINE), rig.engines[1].address, "{front:?}");
+    };
+    join_all(FRONTS.map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn accepted_key_cannot_skip_the_queue_by_a_header_that_engines_ignore() {
+    let run = async |front| {
+        let rig = Rig::start(front, patient_options()).await;
+        assert_eq!(rig.post(WRONG_KEY, &prompt("a")).await.status, 401);
+        assert_eq!(rig.post("Bearer key", &prompt("a")).await.status, 200);
+        let _running = occupy_only_engine(&rig).await;
+        let long = prompt(&"a".repeat(LONG));
+        let headers = [("authorization", "Bearer key"), ("x-api-key", "any")];
+        tokio::select! {
+            reply = rig.post_beside_others(PATH, &headers, &long) => panic!("{front:?}: {reply:?}"),
+            () = until_waiting(&rig, 1) => {}
+        }
     };
     join_all(FRONTS.map(run)).await;
 }
