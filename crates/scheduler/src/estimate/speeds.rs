@@ -14,6 +14,8 @@ const PREFILL_PRIOR: [f64; 3] = [0.03, 40e-6, 1.2e-9];
 const DECODE_PRIOR: [f64; 3] = [0.012, 40e-6, 20e-9];
 /// Until the prefill time is learnt, an engine may be this many times slower than the prior.
 const PRIOR_UNCERTAINTY: u32 = 5;
+/// The same for the queue, until the first sample. It is lower, so that prompts of 1,000 tokens still count as short.
+const FIRST_UNCERTAINTY: f64 = 3.0;
 /// A sample of prefill time ends after this long, although prompts are left. The first samples are needed sooner.
 const MAX_SAMPLE: Duration = Duration::from_secs(5);
 const MAX_FIRST_SAMPLE: Duration = Duration::from_millis(500);
@@ -93,7 +95,7 @@ impl Speeds {
         if self.prefill.has_samples() {
             1.0
         } else {
-            PRIOR_UNCERTAINTY.into()
+            FIRST_UNCERTAINTY
         }
     }
 

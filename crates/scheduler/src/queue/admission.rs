@@ -4,6 +4,7 @@
 //! neither. So an engine gets only as much as keeps it busy:
 //!
 //! - It computes one long prompt at a time.
+//! - Once prompts have piled up there, it gets only very short ones.
 //! - While it is full, it gets no request that has a *rival*: a higher priority or another flow, which may need the place.
 //!
 //! Requests whose time is over still pile up at an engine. A more urgent one does not wait for them all: the engine may
@@ -33,9 +34,16 @@ pub(crate) struct Admission {
     /// A prompt with more seconds of work left is long at this engine.
     long_seconds: f64,
     has_long_prompt: bool,
-    /// Set if it has more than one long prompt's work: the highest urgency of its prompts.
-    overrun_by: Option<Urgency>,
+    pile: Option<Pile>,
     is_full: bool,
+}
+
+/// More prompts than an engine needs to stay busy.
+#[derive(Debug, Clone, Copy, PartialEq)]
+struct Pile {
+    /// A prompt with more seconds of work does not join it.
+    max_seconds: f64,
+    highest_urgency: Urgency,
 }
 
 /// What decides whether a request waits.
@@ -43,7 +51,7 @@ pub(crate) struct Admission {
 pub(crate) enum WaitRule {
     /// It goes to its best engine at once.
     Never,
-    /// It waits if it is long, and its engine has a long prompt, unless less urgent prompts have piled up there.
+    /// It waits behind a long prompt or a pile, unless it is too short for that, or more urgent than the pile.
     BehindLongPrompts(Urgency),
     /// It has a rival, so it also waits if its engine is full.
     UntilPlaceIsFree,
@@ -57,13 +65,18 @@ impl Admission {
         }
         let prefills = &engine.prefills;
         let refill_seconds = speeds.overhead() + speeds.step_seconds(id, Batch::of(engine));
-        // A flood cannot be taken back, so an engine counts as slow until a prompt has been timed.
-        let long_seconds =
-            MIN_LONG_SECONDS.max(LONG_REFILLS * refill_seconds) / speeds.first_uncertainty();
+        let long_seconds = MIN_LONG_SECONDS.max(LONG_REFILLS * refill_seconds);
         let behind_longest = speeds.seconds(id, prefills.observed - prefills.longest);
         let is_full_of_prompts =
             prefills.sequences > SPARE_SEQUENCES && behind_longest > FULL_BACKLOG_SECONDS;
-        let is_overrun = behind_longest > long_seconds;
+        // A flood cannot be taken back, so an engine counts as slow until a prompt has been timed.
+        let uncertainty = speeds.first_uncertainty();
+        let has_pile = uncertainty * behind_longest > FULL_BACKLOG_SECONDS.max(long_seconds);
+        let highest_urgency = has_pile.then(|| prefills.highest_urgency()).flatten();
+        let pile = highest_urgency.map(|highest_urgency| Pile {
+            max_seconds: MIN_LONG_SECONDS / uncertainty,
+            highest_urgency,
+        });
         let is_full_of_requests = engine
             .sequence_limit()
             .is_some_and(|limit| engine.sequences() >= f64::from(limit + SPARE_SEQUENCES));
@@ -71,7 +84,7 @@ impl Admission {
         Self {
             long_seconds,
             has_long_prompt: speeds.seconds(id, prefills.longest) > long_seconds,
-            overrun_by: is_overrun.then(|| prefills.highest_urgency()).flatten(),
+            pile,
             is_full: is_full_of_prompts || is_full_of_requests || is_full_of_kv,
         }
     }
@@ -79,12 +92,16 @@ impl Admission {
     /// Returns true if a prompt with this many seconds of work waits for the engine.
     pub(crate) fn delays_prompt(self, wait_rule: WaitRule, work_seconds: f64) -> bool {
         let is_behind_long_prompt = self.has_long_prompt && work_seconds > self.long_seconds;
+        let is_behind_pile = self
+            .pile
+            .is_some_and(|pile| work_seconds > pile.max_seconds);
+        let is_behind_prompts = is_behind_long_prompt || is_behind_pile;
         match wait_rule {
             WaitRule::Never => false,
             WaitRule::BehindLongPrompts(urgency) => {
-                is_behind_long_prompt && self.overrun_by.is_none_or(|highest| urgency <= highest)
+                is_behind_prompts && self.pile.is_none_or(|pile| urgency <= pile.highest_urgency)
             }
-            WaitRule::UntilPlaceIsFree => is_behind_long_prompt || self.is_full,
+            WaitRule::UntilPlaceIsFree => is_behind_prompts || self.is_full,
         }
     }
 
@@ -95,11 +112,13 @@ impl Admission {
 
     /// Returns true if some requests wait for the engine.
     pub(crate) fn is_closed(self) -> bool {
-        self.has_long_prompt || self.is_full
+        self.has_long_prompt || self.pile.is_some() || self.is_full
     }
 
     /// Returns true if the engine takes a request that it did not take `before`.
     pub(super) fn has_opened_since(self, before: Self) -> bool {
-        (before.has_long_prompt && !self.has_long_prompt) || (before.is_full && !self.is_full)
+        (before.has_long_prompt && !self.has_long_prompt)
+            || (before.pile.is_some() && self.pile.is_none())
+            || (before.is_full && !self.is_full)
     }
 }

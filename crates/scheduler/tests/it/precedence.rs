@@ -337,7 +337,7 @@ fn sheddable_request_is_not_refused_for_its_own_number_of_sequences() {
 fn departures_before(rig: &mut Rig, mut computing: RequestId, awaited: RequestId) -> usize {
     let mut count = 0;
     loop {
-        rig.end_prefill(computing);
+        rig.finish(computing, Ending::Served);
         computing = RequestId(rig.dispatch()[0].0);
         if computing == awaited {
             return count;
@@ -358,7 +358,7 @@ fn flood_behind(rig: &mut Rig, first: Request) -> RequestId {
 
 #[test]
 fn huge_request_of_one_flow_does_not_put_later_flows_behind_a_flood() {
-    for (tokens, sequences) in [(500_000, 1), (30_000, 16_384)] {
+    for (tokens, sequences) in [(500_000, 1), (30_000, 1000)] {
         let mut rig = Rig::new(1);
         let first = flood_behind(&mut rig, request_with(of_flow(1), 1, 30_000));
         let huge = Request {
@@ -377,7 +377,7 @@ fn flow_gains_nothing_by_requests_that_do_not_end_as_expected() {
     for ending in [Ending::Cancelled, Ending::Failed, Ending::Served] {
         let mut rig = Rig::new(1);
         let huge = Request {
-            sequences: 16_384,
+            sequences: 1000,
             ..request_with(of_flow(1), 1, 30_000)
         };
         let huge = flood_behind(&mut rig, huge);
@@ -403,7 +403,7 @@ fn flow_whose_clients_leave_before_the_first_token_pays_for_their_prompts() {
             rig.finish(computing, Ending::Cancelled);
             of_flood += 1;
         } else {
-            rig.end_prefill(computing);
+            rig.finish(computing, Ending::Served);
         }
         computing = RequestId(rig.dispatch()[0].0);
     }
