@@ -14,6 +14,7 @@ import threading
 import time
 import unittest
 from array import array
+from concurrent import futures
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -210,6 +211,35 @@ class WithANode(unittest.TestCase):
         self.assertEqual(
             [call.args[0] for call in calls.call_args_list], [_calls.SCHEDULE] * 3
         )
+
+    def test_decision_is_cancelled_if_the_cancellation_of_its_request_was_lost(
+        self,
+    ) -> None:
+        scheduling = self.client._scheduling
+        with ThreadPoolExecutor() as pool:
+            first = self.schedule_long(1)
+            patient = pool.submit(self.schedule_long, 2, priority=-1)
+            self.until_waiting(1)
+            caller = threading.current_thread()
+            wait = futures.wait
+
+            def give_up(*arguments: Any) -> Any:
+                return (
+                    None if threading.current_thread() is caller else wait(*arguments)
+                )
+
+            with (
+                mock.patch.object(scheduling.reporter, "report"),
+                mock.patch.object(futures, "wait", give_up),
+            ):
+                self.assertFalse(self.schedule_long(3))
+            self.until_waiting(2)
+            with mock.patch.object(
+                scheduling.wait_lists, "_cancel", wraps=scheduling.reporter.cancel
+            ) as cancel:
+                first.end()
+                self.assertTrue(patient.result(SOON))
+            cancel.assert_called_once()
 
     def test_sheddable_request_is_refused_with_a_time_to_retry(self) -> None:
         with self.schedule_long(1):

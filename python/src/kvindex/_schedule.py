@@ -67,6 +67,12 @@ class Reporter:
                     target=self._run, name="kvindex-reports", daemon=True
                 ).start()
 
+    def cancel(self, record: schedule_pb2.Reservation) -> None:
+        progress = schedule_pb2.Progress(
+            reservation=record, state="PROGRESS_STATE_CANCELLED"
+        )
+        self.report(progress, is_open=False)
+
     def close(self) -> None:
         with self._condition:
             self._closed = True
@@ -227,7 +233,7 @@ class Scheduling:
 
     def __init__(self, settings: Settings, token: Token) -> None:
         self.reporter = Reporter(settings, token)
-        self.wait_lists = WaitLists(settings, token)
+        self.wait_lists = WaitLists(settings, token, self.reporter.cancel)
         self._routing_timeout = settings.routing_timeout
         self._prefill_tokens_per_s: dict[tuple[str, str], int] = {}
 
@@ -352,6 +358,7 @@ class ScheduleCall:
         """Gives up the request's place after an error or a cancellation. Only the cancellation is raised."""
         self._scheduling.wait_lists.leave(self._lease["request_id"])
         if error is not None:
+            self._scheduling.wait_lists.abandon(self._lease["request_id"])
             self.reservation.cancel()
         if isinstance(error, Exception):
             self.reservation.unknown = unknown(error)

@@ -9,8 +9,9 @@ from __future__ import annotations
 import secrets
 import threading
 import time
+from collections import deque
 from concurrent.futures import Future
-from typing import Any, NamedTuple, Optional
+from typing import Any, Callable, NamedTuple, Optional
 
 import grpc
 
@@ -27,6 +28,8 @@ _MIN_POLL_MARGIN_S = 0.25
 _GIVE_UP_S = 1.5
 #: Pause after a failed poll or a lost list, so that a node with a lasting fault is not called in a loop.
 _RETRY_PAUSE_S = 0.05
+#: Number of remembered requests whose callers have left. The reservation of an older one ends with its lease.
+_MAX_ABANDONED = 4096
 
 
 class ListName(NamedTuple):
@@ -41,10 +44,18 @@ class WaitLists:
     The future of a request gets its decision, or `None` if its list is lost and it must be submitted again.
     """
 
-    def __init__(self, settings: Settings, token: Token) -> None:
+    def __init__(
+        self,
+        settings: Settings,
+        token: Token,
+        cancel: Callable[[schedule_pb2.Reservation], None],
+    ) -> None:
         self.client_id = secrets.randbits(64) or 1
         self._settings = settings
         self._token = token
+        self._cancel = cancel
+        #: If the cancellation of one of these is lost, the polls keep its request alive.
+        self._abandoned: deque[int] = deque(maxlen=_MAX_ABANDONED)
         self._lock = threading.Lock()
         self._futures: dict[int, Future[Optional[schedule_pb2.ScheduleResponse]]] = {}
         #: The ids of the requests on each list. A list is here as long as its thread runs.
@@ -89,6 +100,11 @@ class WaitLists:
             for members in self._lists.values():
                 members.discard(request_id)
             return self._futures.pop(request_id, None)
+
+    def abandon(self, request_id: int) -> None:
+        """Records that a request is cancelled, so that a later decision about it is cancelled too."""
+        with self._lock:
+            self._abandoned.append(request_id)
 
     def close(self) -> None:
         with self._lock:
@@ -136,6 +152,10 @@ class WaitLists:
     def _deliver(self, decision: schedule_pb2.WaitDecision) -> None:
         future = self.leave(decision.request_id)
         if future is None:
+            with self._lock:
+                is_abandoned = decision.request_id in self._abandoned
+            if is_abandoned and decision.response.HasField("engine"):
+                self._cancel(decision.response.reservation)
             return
         if decision.HasField("response"):
             future.set_result(decision.response)
