@@ -1,5 +1,8 @@
 //! A caller that invents requests, at the same address and with the same token as an honest one.
 
+use futures_util::future::join_all;
+use kvindex_testkit::http::Response;
+use kvindex_testkit::wait;
 use serde_json::{Value, json};
 
 use super::rig::{ALL, Guarded, WAYS, Way, token};
@@ -29,6 +32,21 @@ fn invented(batch: u64, state: &str, worker: &str) -> Value {
     json!({"requests": Vec::from_iter((1..=BATCH).map(report))})
 }
 
+/// Sends invented reports until a call gets status 429, and returns its body.
+async fn flood(node: &Guarded, state: &str, worker: &str) -> String {
+    // The caller has saved nine batches, and earns one a second. They are prepared first, so that a busy machine
+    // sends them faster than that.
+    let batches = Vec::from_iter((0..12).map(|batch| invented(batch, state, worker).to_string()));
+    wait::until("the reports are limited", async || {
+        let send =
+            |batch: &String| node.raw("router", "POST", "/v1/report_progress", batch.clone());
+        let responses = join_all(batches.iter().map(send)).await;
+        let refused = responses.iter().find(|response| response.status == 429);
+        refused.map(Response::text)
+    })
+    .await
+}
+
 async fn schedule(node: &Guarded, way: Way) -> Value {
     let request = json!({"prompt": {"model": "m", "token_ids": [1, 2, 3]}, "queue_timeout_ms": 0,
         "lease_ms": 600_000});
@@ -41,24 +59,12 @@ async fn flood_of_reports_is_limited_and_takes_nothing_from_scheduled_requests()
     for (way, (state, worker)) in WAYS.into_iter().cycle().zip(cases) {
         let node = node_with_a_worker().await;
         let first = schedule(&node, way).await;
-        // The caller earns about one batch a second, so no stall changes the outcome.
-        let mut refusal = None;
-        for batch in 0..1000 {
-            let reports = invented(batch, state, worker);
-            refusal = node
-                .call(way, "router", "report_progress", reports)
-                .await
-                .err();
-            if refusal.is_some() {
-                break;
-            }
-        }
-        let refusal = refusal.unwrap();
-        assert_eq!(refusal.code, "resource_exhausted", "{refusal:?}");
+        let refusal = flood(&node, state, worker).await;
         assert!(
-            refusal.message.contains("token \"router\" at "),
-            "{refusal:?}"
+            refusal.contains("reports exceed the rate limit"),
+            "{refusal}"
         );
+        assert!(refusal.contains(r#"token \"router\" at "#), "{refusal}");
 
         let end = json!({"requests": [{"reservation": first["reservation"], "state": "ended"}]});
         node.call(way, "router", "report_progress", end)

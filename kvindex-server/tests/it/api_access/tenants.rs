@@ -348,7 +348,11 @@ async fn tenants_get_only_the_states_of_their_own_engines() {
 async fn tenants_see_and_end_only_their_own_reservations() {
     for way in WAYS {
         let node = node_with_a_and_b().await;
-        let request = json!({"prompt": prompt(&json!({})), "candidates": [{"names": ["a/w"], "role": "aggregate"}], "lease_ms": 600_000});
+        // The worker has the role prefill, so it needs a partner.
+        let candidates =
+            json!([{"names": ["a/w"]}, {"names": ["partner"], "role": "decode", "pd_group": "g"}]);
+        let request = json!({"prompt": prompt(&json!({})), "candidates": candidates, "always_split": true,
+            "lease_ms": 600_000});
         let own = node
             .call(way, "a", "schedule", request.clone())
             .await
