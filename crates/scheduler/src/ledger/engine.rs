@@ -9,6 +9,7 @@ use super::recent_prompts::RecentPrompts;
 use crate::prefix::Prefix;
 use crate::reports::EngineReading;
 use crate::request::{Request, RequestId};
+use crate::work::Work;
 
 /// The share of a KV cache that running requests can use. Their answers need the rest.
 const USABLE_CACHE: f64 = 0.92;
@@ -94,6 +95,8 @@ pub(super) struct Measured {
     /// Tokens in the KV cache, less those that the ledger expects there.
     memory_correction: f64,
     has_queue: bool,
+    /// Whether nothing waited, although the ledger had several prompts.
+    was_ahead_of_estimate: bool,
     had_other_clients: bool,
     /// Own sequences that the last reading should have shown, and did not.
     pub(super) missing_sequences: u32,
@@ -144,6 +147,16 @@ impl Engine {
     /// Returns true if other clients have used the engine recently.
     pub(crate) fn is_shared(&self, now: Duration) -> bool {
         now < self.measured.shared_until
+    }
+
+    /// Returns the work of its prompts. Those whose end cannot be seen count only while its metrics could contradict
+    /// the estimate, and do not. A wrong estimate could otherwise keep it idle.
+    pub(crate) fn credible_backlog(&self, now: Duration) -> Work {
+        if now < self.measured.valid_until && !self.measured.was_ahead_of_estimate {
+            self.prefills.left
+        } else {
+            self.prefills.observed
+        }
     }
 
     /// Returns the tokens that each of its steps reads.
@@ -284,6 +297,7 @@ impl Engine {
         self.measured.other_sequences = rank.surplus;
         self.measured.other_waiting = rank.surplus * f64::from(reading.waiting) / shown.max(1.0);
         self.measured.has_queue = reading.waiting > 0;
+        self.measured.was_ahead_of_estimate = reading.waiting == 0 && self.prefills.len() > 1;
         self.measured.valid_until = now + READING_MEMORY;
         // One reading may still show a request that was just aborted, or one that is not announced yet.
         if rank.has_other_clients && self.measured.had_other_clients {

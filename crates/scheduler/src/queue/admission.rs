@@ -67,8 +67,9 @@ impl Admission {
         let refill_seconds = speeds.overhead() + speeds.step_seconds(id, Batch::of(engine));
         let long_seconds = MIN_LONG_SECONDS.max(LONG_REFILLS * refill_seconds);
         let behind_longest = speeds.seconds(id, prefills.observed - prefills.longest);
-        let is_full_of_prompts =
-            prefills.sequences > SPARE_SEQUENCES && behind_longest > FULL_BACKLOG_SECONDS;
+        let is_full_of_prompts = prefills.sequences > SPARE_SEQUENCES
+            && speeds.seconds(id, engine.credible_backlog(now) - prefills.longest)
+                > FULL_BACKLOG_SECONDS;
         // A flood cannot be taken back, so an engine counts as slow until a prompt has been timed.
         let uncertainty = speeds.first_uncertainty();
         let has_pile = uncertainty * behind_longest > FULL_BACKLOG_SECONDS.max(long_seconds);

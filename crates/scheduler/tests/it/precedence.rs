@@ -451,3 +451,22 @@ fn first_flood_at_slow_engines_does_not_delay_another_flow() {
         assert!(earlier <= 6, "{tokens} tokens: {earlier}");
     }
 }
+
+#[test]
+fn flood_without_match_or_streaming_waits_for_a_rival_unless_the_engine_keeps_up() {
+    let mut rig = Rig::new(1);
+    rig.read(0, 0);
+    rig.serve(request_with(of_flow(2), 1, 100), &only(0));
+    let unseen = Request {
+        tokens: 20_000,
+        queue_timeout: 30 * SECOND,
+        precedence: of_flow(1),
+        ..Request::default()
+    };
+    for _ in 0..10 {
+        rig.submit(unseen.clone(), &only(0));
+    }
+    assert_eq!(rig.scheduler.queue_load().requests, 7);
+    rig.read(0, 3);
+    assert_eq!(rig.dispatch().len(), 7);
+}
