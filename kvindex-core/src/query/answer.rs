@@ -5,7 +5,6 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::doubt::Doubts;
-use super::length_groups::{LengthGroup, StreamNumbering, group};
 use crate::ids::{DpRank, StreamId, StreamRef, Tier, WorkerId};
 use crate::index::workers::models::StreamIds;
 use crate::index::workers::stream::{STANDARD_TIERS, StreamStamp};
@@ -138,17 +137,6 @@ impl Lengths {
                     stamp: stamped.stamp,
                 }),
         )
-    }
-
-    /// Returns the streams of each shard that have a match, grouped as the tree has measured them. O(streams ÷ 16) if
-    /// their matches are equal. Ignores [`min_blocks`](crate::Query::min_blocks).
-    pub fn grouped(&self) -> impl Iterator<Item = (StreamNumbering, Vec<LengthGroup>)> {
-        let mut start = 0;
-        self.shards.iter().map(move |(end, ids)| {
-            let groups = group(&self.all[start..*end]);
-            start = *end;
-            (StreamNumbering(Arc::clone(ids)), groups)
-        })
     }
 
     fn of_tier(

@@ -15,11 +15,11 @@ pub struct PromptKeys {
     tokens: usize,
     /// As in the query.
     block_size: Option<u32>,
-    form: KeyForm,
+    form: KeyedPrompt,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-enum KeyForm {
+enum KeyedPrompt {
     /// One entry for each way in which the model's workers hash.
     Tokens(Vec<HashedBlocks>),
     Sequence(Vec<SequenceHash>),
@@ -38,8 +38,8 @@ impl PromptKeys {
     pub(crate) fn new(mut hashed: HashedQuery<'_>, usual_block_size: impl FnOnce() -> u32) -> Self {
         let query = hashed.query;
         let form = match query.prompt {
-            Prompt::SequenceHashes(hashes) => KeyForm::Sequence(hashes.to_vec()),
-            Prompt::EngineHashes(hashes) => KeyForm::Engine(hashes.to_vec()),
+            Prompt::SequenceHashes(hashes) => KeyedPrompt::Sequence(hashes.to_vec()),
+            Prompt::EngineHashes(hashes) => KeyedPrompt::Engine(hashes.to_vec()),
             Prompt::Tokens { .. } => {
                 if !hashed.has_hashing() {
                     hashed.add_own(BlockHashing {
@@ -56,7 +56,7 @@ impl PromptKeys {
                     scheme: hashing.scheme,
                     hashes,
                 });
-                KeyForm::Tokens(blocks.collect())
+                KeyedPrompt::Tokens(blocks.collect())
             }
         };
         Self {
@@ -76,9 +76,9 @@ impl PromptKeys {
     #[must_use]
     pub fn hash_count(&self) -> usize {
         match &self.form {
-            KeyForm::Tokens(all) => all.iter().map(|blocks| blocks.hashes.len()).sum(),
-            KeyForm::Sequence(hashes) => hashes.len(),
-            KeyForm::Engine(hashes) => hashes.len(),
+            KeyedPrompt::Tokens(all) => all.iter().map(|blocks| blocks.hashes.len()).sum(),
+            KeyedPrompt::Sequence(hashes) => hashes.len(),
+            KeyedPrompt::Engine(hashes) => hashes.len(),
         }
     }
 
@@ -88,9 +88,9 @@ impl PromptKeys {
     pub fn into_hashes(self) -> (u32, Vec<SequenceHash>) {
         let block_size = self.block_size.unwrap_or(0);
         match self.form {
-            KeyForm::Sequence(hashes) => (block_size, hashes),
-            KeyForm::Engine(_) => (block_size, Vec::new()),
-            KeyForm::Tokens(all) => match all.into_iter().next() {
+            KeyedPrompt::Sequence(hashes) => (block_size, hashes),
+            KeyedPrompt::Engine(_) => (block_size, Vec::new()),
+            KeyedPrompt::Tokens(all) => match all.into_iter().next() {
                 Some(first) => (first.block_size, first.hashes),
                 None => (block_size, Vec::new()),
             },
@@ -100,9 +100,9 @@ impl PromptKeys {
     /// Returns a query that describes no stream. If the prompt had tokens, only [`hashed`](Self::hashed) has its content.
     pub(crate) fn query<'a>(&'a self, model: &'a str) -> Query<'a> {
         let prompt = match &self.form {
-            KeyForm::Sequence(hashes) => Prompt::SequenceHashes(hashes),
-            KeyForm::Engine(hashes) => Prompt::EngineHashes(hashes),
-            KeyForm::Tokens(_) => Prompt::Tokens {
+            KeyedPrompt::Sequence(hashes) => Prompt::SequenceHashes(hashes),
+            KeyedPrompt::Engine(hashes) => Prompt::EngineHashes(hashes),
+            KeyedPrompt::Tokens(_) => Prompt::Tokens {
                 tokens: Tokens::Ids(&[]),
                 salt: None,
                 items: &[],
@@ -117,7 +117,7 @@ impl PromptKeys {
     pub(crate) fn hashed<'q>(&'q self, query: &'q Query<'q>) -> HashedQuery<'q> {
         let mut hashed = HashedQuery::new(query);
         hashed.prompt_tokens = self.tokens;
-        if let KeyForm::Tokens(all) = &self.form {
+        if let KeyedPrompt::Tokens(all) = &self.form {
             for blocks in all {
                 let hashing = BlockHashing {
                     block_size: blocks.block_size,

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::answer::Length;
+use super::answer::{Length, Lengths};
 use crate::ids::StreamId;
 use crate::index::workers::models::StreamIds;
 use crate::tree::owner_set::{FIRST_TIER, TIERS_PER_STREAM, Word};
@@ -74,8 +74,21 @@ impl LengthGroup {
     }
 }
 
+impl Lengths {
+    /// Returns the streams of each shard that have a match, grouped as the tree has measured them. O(streams ÷ 16) if
+    /// their matches are equal. Ignores [`min_blocks`](crate::Query::min_blocks).
+    pub fn grouped(&self) -> impl Iterator<Item = (StreamNumbering, Vec<LengthGroup>)> {
+        let mut start = 0;
+        self.shards.iter().map(move |(end, ids)| {
+            let groups = group(&self.all[start..*end]);
+            start = *end;
+            (StreamNumbering(Arc::clone(ids)), groups)
+        })
+    }
+}
+
 /// Groups the streams of one shard that have a match. `lengths` has every tier of every stream once.
-pub(super) fn group(lengths: &[Length]) -> Vec<LengthGroup> {
+fn group(lengths: &[Length]) -> Vec<LengthGroup> {
     let mut groups = Vec::with_capacity(lengths.len());
     // The lengths of the streams whose tiers differ.
     let mut tiered = Vec::new();
