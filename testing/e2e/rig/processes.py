@@ -145,3 +145,9 @@ def until(what, condition, seconds=60, process=None):
             )
         time.sleep(0.05)
     raise TimeoutError(f"waited {seconds} s until {what}; last result: {last!r}")
+
+
+def cpu_seconds(process):
+    """Returns the CPU time of the threads of a running process. The benchmarks use it."""
+    files = Path(f"/proc/{process.pid}/task").glob("*/schedstat")
+    return sum(int(file.read_text().split()[0]) for file in files) / 1e9
