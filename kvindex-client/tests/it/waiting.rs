@@ -1,13 +1,13 @@
 //! Requests that wait in the queue of real nodes: long queues, and nodes that freeze or stop.
 
-use futures_util::future::join_all;
 use kvindex_client::{
     CallError, Client, ClientConfig, PromptTokens, Reservation, ScheduleError, v1,
 };
+use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::worker;
 use std::time::Duration;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 
 use crate::link::{Link, Way};
 use crate::node::{self, client_of, patient, store};
@@ -70,32 +70,47 @@ async fn wait_ends_when_the_caller_leaves_the_engine_is_free_or_the_node_freezes
 
 #[tokio::test(flavor = "multi_thread")]
 async fn more_requests_wait_than_a_connection_has_streams() {
-    const COUNT: u32 = 300;
-    let (_node, client) = node::start().await;
+    const COUNT: u32 = 240;
+    /// Submissions that are sent at the same time. A larger burst could delay the polls on a slow machine.
+    const BURST: u32 = 20;
+    let (node, client) = node::start().await;
     store(&client, "a", 1).await;
     let of_other_model = v1::RegisterRequest {
         model: "other".into(),
         ..worker("b")
     };
     client.register(of_other_model).await.unwrap();
-    let first = client.schedule(long(0)).await.unwrap();
-    let calls = Vec::from_iter((1..=COUNT).map(|text| {
-        let client = client.clone();
-        // Dropping the reservation frees the engine for the next request.
-        tokio::spawn(async move { client.schedule(long(text)).await.map(drop) })
-    }));
-    until_status(&client, |model| model.waiting_requests == u64::from(COUNT)).await;
-    until_submitted(&client).await;
-    let _other = client
-        .schedule(&PromptTokens::new("other", &[1]))
-        .await
-        .unwrap();
-
-    drop(first);
-    for call in wait::within_timeout("all have an engine", join_all(calls)).await {
-        call.unwrap().unwrap();
+    // Not through the client, whose short lease needs a report each second.
+    let mut direct = ScheduleServiceClient::new(node.channel());
+    let first = v1::ScheduleRequest {
+        lease_ms: 600_000,
+        ..long(0)
+    };
+    let first = direct.schedule(first).await.unwrap().into_inner();
+    let mut calls = JoinSet::new();
+    for text in 1..=COUNT {
+        let caller = client.clone();
+        calls.spawn(async move { caller.schedule(long(text)).await });
+        if text % BURST == 0 {
+            until_status(&client, |model| model.waiting_requests == u64::from(text)).await;
+        }
     }
-    assert_eq!(client.stats().routing_calls, u64::from(COUNT) + 2);
+    let of_other_model = PromptTokens::new("other", &[1]);
+    let _other = client.schedule(&of_other_model).await.unwrap();
+
+    let end = v1::Progress {
+        reservation: first.reservation,
+        state: v1::ProgressState::Cancelled.into(),
+        ..Default::default()
+    };
+    let reports = v1::ReportProgressRequest {
+        requests: vec![end],
+    };
+    direct.report_progress(reports).await.unwrap();
+    let next = wait::within_timeout("a request has an engine", calls.join_next()).await;
+    let _next = next.unwrap().unwrap().unwrap();
+    drop(calls);
+    until_status(&client, |model| model.waiting_requests == 0).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

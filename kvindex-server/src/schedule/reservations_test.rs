@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::TICK;
 use super::claim_faults::ClaimFault;
 use super::messages::{
-    EngineName, NamedPlacement, PromptBlocks, Report, RequestState, SchedulerReply,
+    EngineName, NamedPlacement, POLL_INTERVAL, PromptBlocks, Report, RequestState, SchedulerReply,
 };
 use super::offer::PreparedRequest;
 use super::progress::{HashBudget, HashUse};
@@ -250,10 +250,10 @@ fn silent_callers_lose_their_place_and_their_reservation() {
     rig.run_for(LEASE - MAX_CALLER_SILENCE);
     assert_eq!(rig.counts(), (0, 0));
 
-    rig.report(1, RequestState::Sent);
-    assert!(is_waiting(&rig.submit(2)));
+    assert!(is_decided(&rig.submit(2)));
     assert_ne!(rig.enlist(3, client(1)).list_id, poll.list_id);
-    assert_eq!((rig.counts(), rig.all.statistics.expired), ((1, 2), 1));
+    rig.report(1, RequestState::Prefilled);
+    assert_eq!((rig.counts(), rig.all.statistics.expired), ((2, 1), 1));
 }
 
 #[test]
@@ -327,7 +327,7 @@ fn decision_is_repeated_until_it_is_acknowledged() {
         } else {
             rig.report(1, RequestState::Prefilled);
         }
-        rig.run_for(TICK);
+        rig.run_for(POLL_INTERVAL);
         assert!(change.has_changed().unwrap());
 
         let decisions = rig.poll(poll).unwrap();

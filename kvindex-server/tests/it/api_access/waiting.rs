@@ -9,12 +9,12 @@ use super::rig::{ALL, Guarded, WAYS, Way, token};
 
 /// Memory for request bodies, of which one account gets half.
 const BODY_BYTES: usize = 1 << 20;
-/// The burst of the token `router`, which earns further queries too slowly to matter.
+/// The burst of the token `router`, which earns one further query a second.
 const BURST: usize = 8;
 
 /// Starts a node whose only engine is busy for longer than a test. Returns the reservation that occupies it.
 async fn busy_node() -> (Guarded, Value) {
-    let limit = format!("queries_per_s = 0.001\nburst = {BURST}");
+    let limit = format!("queries_per_s = 1\nburst = {BURST}");
     let tokens = [
         token("root", ALL, "*", ""),
         token("router", ALL, "*", &limit),
@@ -147,7 +147,7 @@ async fn polls_need_the_same_token_and_only_useless_ones_count_as_queries() {
         assert_eq!(decision["response"]["engine"]["worker_id"], "w");
         // Without an acknowledgement the decision is sent again, but not without a limit.
         assert_eq!(poll_as("router").await.unwrap(), decided);
-        let repeats = join_all((0..2 * BURST).map(|_| poll_as("router"))).await;
+        let repeats = join_all((0..16 * BURST).map(|_| poll_as("router"))).await;
         assert!(repeats.iter().any(Result::is_err), "{repeats:?}");
     }
 }
