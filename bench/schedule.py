@@ -4,7 +4,8 @@ cargo build --release -p kvindex-cli
 KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/schedule.py
 
 Each row has a node of its own. All engines have the prompt's system prompt, and the caller names them as a gateway does:
-once, and then by id, with one exclusion. The time includes the reports, and all that the node does in the background.
+once, and then by id, with one exclusion. The time includes the report that cancels the request, and all
+that the node does in the background.
 """
 
 import contextlib
@@ -99,7 +100,7 @@ def microseconds(node, call):
 
 
 def measure(engines, waiting):
-    """Returns the CPU time of one call, in µs."""
+    """Returns the CPU time of one call in µs, and the number of requests that still wait at the end."""
     node = Node()
     names = [f"engine-{number}" for number in range(engines)]
     for name in names:
@@ -116,13 +117,14 @@ def measure(engines, waiting):
                 streamed=True,
                 queue_timeout_ms=0,
             ) as reservation:
-                reservation.first_token()
-                return bool(reservation)
+                # A prefill that ends at once would teach the scheduler that no request needs to wait.
+                is_scheduled = bool(reservation)
+                reservation.cancel()
+                return is_scheduled
 
         assert waiting_requests(node) == waiting
         cost = microseconds(node, schedule)
-        assert waiting_requests(node) == waiting, "the queue has not lasted"
-    return cost
+        return cost, waiting_requests(node)
 
 
 def main():
@@ -133,12 +135,13 @@ def main():
         (FEW_ENGINES, WAITING, 3),
     ]:
         with processes.scope(f"schedule-{engines}-{waiting}"):
-            cost = measure(engines, waiting)
+            cost, still_waiting = measure(engines, waiting)
         ratio = cost / rows[0]["Schedule, µs"] if rows else None
         rows.append(
             {
                 "engines": engines,
                 "waiting requests": waiting,
+                "waiting requests (at the end)": still_waiting,
                 "Schedule, µs": cost,
                 "÷ first row": ratio,
                 "target": target,
