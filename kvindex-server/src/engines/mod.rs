@@ -1,6 +1,7 @@
 //! The node's HTTP calls to engines: it completes definitions that have only an address, and keeps up to date what
 //! each engine serves, and its metrics.
 
+mod frozen;
 mod poller;
 mod problems;
 mod readings;

@@ -11,13 +11,14 @@ use futures_util::stream::FuturesUnordered;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::NodeId;
 use kvindex_engines::workers::WorkerDefinition;
-use kvindex_engines::{EngineAddress, MetricsError};
+use kvindex_engines::{EngineAddress, MetricsError, PageLoad};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::Engines;
+use super::frozen::{FreezeWatch, SignsOfWork};
 use super::turns::{CallQueue, CallTurn};
 use crate::cluster::Cluster;
 use crate::cluster::schedule::{fetch_readings, is_scheduling_node, other_scheduling_node};
@@ -164,11 +165,30 @@ impl MetricsReader {
     async fn read_forever(&self, page: &PageKey, source: &PageSource) {
         let mut queue = CallQueue::Healthy;
         let mut interval = READ_INTERVAL;
+        let mut watch = FreezeWatch::default();
         loop {
             let turn = self.engines.turns.take_for_page(&page.tenant, queue).await;
             let began = Instant::now();
-            let outcome = self.read(page, source, &turn).await;
+            let mut outcome = self.read(page, source, &turn).await;
             drop(turn);
+            if let PageOutcome::Read(metrics) = &mut outcome {
+                let was_frozen = watch.is_frozen();
+                watch.record(SignsOfWork {
+                    progress: metrics.progress,
+                    events: self.event_mark(page, source),
+                });
+                if watch.is_frozen() {
+                    metrics.load = PageLoad::default();
+                }
+                if watch.is_frozen() && !was_frozen {
+                    tracing::info!(
+                        worker = %source.worker,
+                        address = %page.address,
+                        "the engine sends events, but its metrics stand still, so its load is ignored; if that \
+                         lasts, check that no proxy caches /metrics"
+                    );
+                }
+            }
             queue = match outcome {
                 PageOutcome::Read(_) => CallQueue::Healthy,
                 _ => CallQueue::Failing,
@@ -184,6 +204,24 @@ impl MetricsReader {
             self.apply(&reading);
             sleep_until(began + interval).await;
         }
+    }
+
+    /// Returns a value that changes with each batch of events from the ranks behind a page.
+    fn event_mark(&self, page: &PageKey, source: &PageSource) -> u64 {
+        let Some(worker) = self.node.registered_worker(&source.worker) else {
+            return 0;
+        };
+        let Some(indexed) = self.node.index().worker_streams(&source.worker) else {
+            return 0;
+        };
+        let mut mark = 0_u64;
+        for (rank, stamp, _) in &indexed.streams {
+            let own_port = worker.definition.rank_address(*rank);
+            if own_port.is_none_or(|address| address == page.address) {
+                mark = mark.wrapping_add(stamp.applied_at_ms);
+            }
+        }
+        mark
     }
 
     async fn read(&self, page: &PageKey, source: &PageSource, turn: &CallTurn) -> PageOutcome {

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::announcements::Announcements;
 use super::conversations::context_left;
 use super::places::{Bottleneck, Places};
 use super::prefills::Prefills;
@@ -53,6 +54,7 @@ pub(crate) struct Engine {
     peak_sequences: u32,
     /// Reservations that the metrics do not show.
     pub(super) discounted: Discounted,
+    pub(super) announcements: Announcements,
     pub(super) places: Places,
     pub(super) measured: Measured,
     /// Set while it is new in a fleet that had requests before.
@@ -348,6 +350,7 @@ impl Engine {
     pub(super) fn restart(&mut self, now: Duration) {
         self.incarnation = self.incarnation.wrapping_add(1);
         self.context = 0.0;
+        self.announcements = Announcements::default();
         self.places = Places::default();
         self.measured = Measured {
             valid_until: now,
@@ -369,6 +372,7 @@ impl Engine {
         }
         if now >= self.measured.valid_until {
             self.measured = Measured::default();
+            self.announcements = Announcements::default();
             self.places.forget_reading();
         }
     }

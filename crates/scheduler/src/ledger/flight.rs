@@ -25,6 +25,8 @@ pub(crate) struct Flight {
     pub(crate) request: Request,
     pub(crate) placement: Placement,
     pub(crate) origin: Origin,
+    /// Whether its caller has announced it, or has moved it from the engines that this scheduler chose.
+    pub(super) is_placed_by_caller: bool,
     pub(crate) reserved_at: Duration,
     /// When its prompt was seen to be computed.
     pub(crate) prefilled_at: Option<Duration>,

@@ -3,6 +3,7 @@
 //! Callers' reports fill it, the index shows the progress of prefills, and the engines' metrics correct it
 //! (`readings.rs`). It counts tokens and sequences; the estimate turns them into seconds.
 
+mod announcements;
 mod conversations;
 mod engine;
 mod flight;
@@ -269,6 +270,7 @@ impl Ledger {
             request,
             placement,
             origin,
+            is_placed_by_caller: false,
             reserved_at: now,
             prefilled_at: None,
             confirmed_at: None,
@@ -278,6 +280,25 @@ impl Ledger {
             previous_turn,
         };
         self.flights.insert(id, flight);
+    }
+
+    /// Reserves the engines that a caller has named, unless the metrics of one have made such claims incredible.
+    pub(crate) fn announce(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        request: Request,
+        placement: Placement,
+        origin: Origin,
+    ) {
+        let mut engines = placement.engines();
+        if !engines.all(|engine| self.engines[engine.index()].announcements.admit(now)) {
+            return;
+        }
+        self.reserve(now, id, request, placement, origin);
+        if let Some(flight) = self.flights.get_mut(&id) {
+            flight.is_placed_by_caller = true;
+        }
     }
 
     /// Records the tokens of a prompt that the index shows on an engine's device.

@@ -1,15 +1,19 @@
 //! Compares an engine's metrics with the ledger. Measurements outrank claims.
 //!
 //! If the engine shows more sequences than the ledger, other clients use it, and they count as load. If it shows fewer,
-//! a caller has invented or abandoned a reservation. The metrics do not tell which one, so the largest are *discounted*:
-//! they stay reserved until their callers end them, but count nowhere. If that hits a real request, the engine's
-//! metrics still count it.
+//! a caller has invented or abandoned a reservation. The metrics do not tell which one, so those with the least
+//! evidence are *discounted*: they stay reserved until their callers end them, but count nowhere. If that hits a real
+//! request, the engine's metrics still count it.
+//!
+//! A caller could evade that by replacing or moving its announced requests before they are due. So an engine at which
+//! they are missing again and again takes no more announcements (`announcements.rs`).
 
 use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::Ledger;
 use super::engine::RankReading;
+use super::flight::Flight;
 use crate::engine_set::{EngineId, EngineSet};
 use crate::reports::EngineReading;
 use crate::request::RequestId;
@@ -29,7 +33,28 @@ struct ExpectedRequest {
     engine: EngineId,
     tokens: u32,
     sequences: u32,
-    is_proven: bool,
+    evidence: Evidence,
+}
+
+/// What speaks for a request, weakest first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Evidence {
+    /// Only its caller says where it is.
+    Announced,
+    Scheduled,
+    /// The index shows that its engine is computing it, or has done so and the answer still grows.
+    Proven,
+}
+
+impl Evidence {
+    fn of(flight: &Flight, now: Duration) -> Self {
+        let output_at = flight.output.map_or(Duration::ZERO, |output| output.at);
+        match flight.confirmed_at {
+            Some(at) if now < at.max(output_at) + PROOF_TIME => Self::Proven,
+            None if flight.is_placed_by_caller => Self::Announced,
+            _ => Self::Scheduled,
+        }
+    }
 }
 
 impl Ledger {
@@ -53,6 +78,7 @@ impl Ledger {
         let waiting = reading.waiting.min(MAX_SHOWN);
         let shown = running + waiting;
         self.discount_missing(now, &ranks, shown);
+        self.check_announcements(now, &ranks, shown);
 
         // The peak, because the metrics may be older than the end of a request.
         let mut own = 0_u32;
@@ -79,6 +105,60 @@ impl Ledger {
             if now < self.incomplete_until {
                 self.engine_mut(rank).forget_other_clients();
             }
+            if surplus > 0 {
+                self.engine_mut(rank).announcements.record_shown();
+            }
+            if self.engine(rank).is_shared(now) {
+                self.drop_unproven_prompts(now, rank);
+            }
+        }
+    }
+
+    /// Other clients' requests would hide an invented one from the count. So beside them, a prompt stays in the backlog
+    /// only for a short time on its caller's word alone.
+    fn drop_unproven_prompts(&mut self, now: Duration, engine: EngineId) {
+        for request in self.expected_requests(now, &[engine]) {
+            let is_old = self.flights[&request.id].reserved_at + PROOF_TIME <= now;
+            if request.evidence == Evidence::Announced && is_old {
+                self.engine_mut(engine).prefills.remove(now, request.id);
+            }
+        }
+    }
+
+    /// Compares a reading with the announced requests that are too young to be expected one by one.
+    fn check_announcements(&mut self, now: Duration, ranks: &[EngineId], shown: u32) {
+        let mut young = Vec::new();
+        let mut unexplained = shown;
+        for &engine in ranks {
+            for running in &self.engine(engine).requests {
+                let flight = &self.flights[&running.id];
+                match flight.expected_since(engine) {
+                    // Some of its answers may have ended.
+                    Some(since) if since + TRANSIT_TIME <= now => {
+                        unexplained = unexplained.saturating_sub(1);
+                    }
+                    Some(_) if flight.is_placed_by_caller => young.push((running.id, engine)),
+                    _ => {}
+                }
+            }
+        }
+        if young.is_empty() {
+            return;
+        }
+        // A few are always on their way, or have just ended.
+        let are_shown = 2 * unexplained as usize >= young.len();
+        for &rank in ranks {
+            let announcements = &mut self.engine_mut(rank).announcements;
+            if are_shown {
+                announcements.record_shown();
+            } else {
+                announcements.record_missing(now);
+            }
+        }
+        for (id, engine) in young {
+            if self.engine(engine).announcements.are_doubted(now) {
+                self.discount(now, id, engine);
+            }
         }
     }
 
@@ -91,18 +171,17 @@ impl Ledger {
         let mut unexplained = certain;
         if unexplained > 0 {
             // The answers of one request end at different times, and no caller reports that.
-            expected.sort_by_key(|request| Reverse(request.sequences));
+            expected.sort_by_key(|request| (request.evidence, Reverse(request.sequences)));
             for request in &expected {
                 let ended = unexplained.min(request.sequences - 1);
-                if ended == 0 {
-                    break;
+                if ended > 0 {
+                    self.engine_mut(request.engine)
+                        .end_sequences(request.id, ended);
+                    unexplained -= ended;
                 }
-                self.engine_mut(request.engine)
-                    .end_sequences(request.id, ended);
-                unexplained -= ended;
             }
-            expected.retain(|request| !request.is_proven);
-            expected.sort_by_key(|request| Reverse(request.tokens));
+            expected.retain(|request| request.evidence != Evidence::Proven);
+            expected.sort_by_key(|request| (request.evidence, Reverse(request.tokens)));
             for request in expected.iter().take(unexplained as usize) {
                 self.discount(now, request.id, request.engine);
                 unexplained -= 1;
@@ -123,7 +202,7 @@ impl Ledger {
                         engine,
                         tokens: flight.request.tokens,
                         sequences: running.sequences,
-                        is_proven: flight.confirmed_at.is_some_and(|at| now < at + PROOF_TIME),
+                        evidence: Evidence::of(flight, now),
                     });
                 }
             }

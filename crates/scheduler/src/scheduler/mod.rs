@@ -278,7 +278,8 @@ fn refusal(choice: &Choice) -> Decision {
 
 /// Reports.
 impl Scheduler {
-    /// Records a request that was placed without this scheduler, or moves a known one to other engines.
+    /// Records a request that was placed without this scheduler, or moves a known one to other engines. Repeat it once
+    /// a second: an engine ignores it while its metrics contradict such claims.
     pub fn announce(
         &mut self,
         now: Duration,
@@ -305,7 +306,7 @@ impl Scheduler {
         };
         self.queue.remove(id);
 
-        self.ledger.reserve(now, id, request, placement, origin);
+        self.ledger.announce(now, id, request, placement, origin);
     }
 
     /// Records how many tokens of a prompt the index shows on its engine's device. The prefill ends with the last block.

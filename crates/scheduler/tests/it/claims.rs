@@ -77,6 +77,72 @@ fn invented_request_does_not_hide_among_real_ones() {
 }
 
 #[test]
+fn invented_requests_that_are_replaced_or_moved_stop_counting() {
+    for is_moved in [false, true] {
+        let mut rig = Rig::new(2);
+        for step in 0..120 {
+            if is_moved {
+                announce(&mut rig, RequestId(100), step % 2, 400_000);
+            } else {
+                rig.finish(RequestId(99 + u64::from(step)), Ending::Cancelled);
+                announce(&mut rig, RequestId(100 + u64::from(step)), 0, 400_000);
+            }
+            rig.pass(SECOND / 3);
+            if step % 3 == 0 {
+                rig.read(0, 0);
+                rig.read(1, 0);
+            }
+            let requests = rig.load(0).requests + rig.load(1).requests;
+            assert!(step < 20 || requests == 0, "{is_moved} at step {step}");
+        }
+        // A real request ends the doubt.
+        rig.read(0, 5);
+        announce(&mut rig, RequestId(1000), 0, 9000);
+        assert_eq!(rig.load(0).requests, 1);
+    }
+}
+
+#[test]
+fn small_invented_requests_are_discounted_in_place_of_a_long_real_one() {
+    let mut rig = Rig::new(1);
+    rig.send(request(1, 400_000), &only(0));
+    for id in 100..110 {
+        announce(&mut rig, RequestId(id), 0, 100);
+    }
+    observe(&mut rig, 0, 1);
+    assert_eq!(rig.load(0).discounted_requests, 10);
+    assert!(!rig.scheduler.is_discounted(rig.last()));
+}
+
+#[test]
+fn invented_prompt_does_not_hide_among_other_clients() {
+    let mut rig = Rig::new(1);
+    observe(&mut rig, 0, 1);
+    announce(&mut rig, RequestId(100), 0, 4_000_000);
+    observe(&mut rig, 0, 1);
+    assert_eq!(rig.load(0).backlog_tokens, 0);
+}
+
+#[test]
+fn growing_answer_outranks_the_metrics_only_if_the_index_has_shown_its_prompt() {
+    for shown_tokens in [0, 8000] {
+        let mut rig = Rig::new(1);
+        rig.send(request(1, 8000), &only(0));
+        let id = rig.last();
+        rig.scheduler
+            .record_cached(rig.now, id, EngineId(0), shown_tokens);
+        for second in 1..=10 {
+            rig.pass(SECOND);
+            rig.scheduler.record_output(rig.now, id, 50 * second);
+            rig.read(0, 0);
+        }
+        assert_eq!(rig.scheduler.is_discounted(id), shown_tokens == 0);
+        observe(&mut rig, 0, 0);
+        assert!(rig.scheduler.is_discounted(id));
+    }
+}
+
+#[test]
 fn abandoned_reservation_does_not_stall_an_idle_engine() {
     let mut rig = Rig::new(1);
     rig.send(request(1, 400_000), &only(0));
