@@ -188,7 +188,7 @@ impl ModelScheduler {
 
     /// Records that this node does not schedule the model at the moment.
     pub(crate) fn stand_by(&self) {
-        self.with_lock(|all, now| all.scheduler.stand_by(now));
+        self.with_lock(Reservations::stand_by);
     }
 
     pub(crate) fn count_unforwarded(&self) {

@@ -29,6 +29,8 @@ use crate::access::Claimant;
 
 /// A caller that does not ask for its decision for this long has gone. Clients give up on a node a little earlier.
 pub(super) const MAX_CALLER_SILENCE: Duration = Duration::from_millis(2500);
+/// A node counts as standing by for this long after it was told so, which happens before each reading.
+const STAND_BY_TIME: Duration = Duration::from_secs(2);
 /// Bounds the time for which a tick holds the lock.
 const EXPIRIES_PER_TICK: usize = 512;
 /// Number of ended requests whose late calls are ignored.
@@ -62,6 +64,8 @@ pub(super) struct Reservations {
     pub(super) faults: ClaimFaults,
     /// The open requests that have an engine.
     claims: Claims,
+    /// Until this time, another node counts as scheduling the model.
+    standing_by_until: Duration,
     length_limit: LengthLimit,
     hash_budget: HashBudget,
     open: HashMap<RequestId, OpenRequest>,
@@ -482,9 +486,22 @@ impl Reservations {
         })
     }
 
+    /// Records that another node schedules the model.
+    pub(super) fn stand_by(&mut self, now: Duration) {
+        self.scheduler.stand_by(now);
+        self.standing_by_until = now + STAND_BY_TIME;
+    }
+
     fn review_claims(&mut self, now: Duration) {
         let scheduler = &self.scheduler;
-        for claimant in self.claims.review(now, |id| scheduler.is_discounted(id)) {
+        // An announcement that the scheduler has ignored has no placement.
+        let is_discounted = |id| scheduler.is_discounted(id) || scheduler.placement(id).is_none();
+        let discounted = self.claims.review(now, is_discounted);
+        // The ends of the requests that this node has placed go to the scheduling node, so their callers are not to blame.
+        if now < self.standing_by_until {
+            return;
+        }
+        for claimant in discounted {
             self.faults.record(ClaimFault::Discounted, &claimant);
         }
     }

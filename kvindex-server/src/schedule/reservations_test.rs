@@ -427,6 +427,22 @@ fn requests_end_although_their_caller_has_exceeded_its_rate() {
 }
 
 #[test]
+fn node_that_stands_by_blames_no_caller() {
+    let mut rig = Rig::new();
+    for _ in 0..10 {
+        rig.report(1, RequestState::Sent);
+        rig.all.stand_by(rig.now);
+        let idle = EngineReading::default();
+        rig.all
+            .scheduler
+            .record_reading(rig.now, &[rig.engine], idle);
+        rig.run_for(Duration::from_secs(1));
+    }
+    assert_eq!(rig.all.scheduler.load(rig.engine).discounted_requests, 1);
+    assert_eq!(rig.all.faults.total(ClaimFault::Discounted), 0);
+}
+
+#[test]
 fn caller_of_discounted_requests_is_named_once() {
     let mut rig = Rig::new();
     let mut warnings = Vec::new();
