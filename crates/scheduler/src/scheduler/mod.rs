@@ -304,9 +304,10 @@ impl Scheduler {
             Some(flight) if flight.discounted_by.is_none() => (flight.request, flight.origin),
             _ => (with_bounds(request), Origin::Announced),
         };
-        self.queue.remove(id);
-
         self.ledger.announce(now, id, request, placement, origin);
+        if self.ledger.flight(id).is_some() {
+            self.queue.remove(id);
+        }
     }
 
     /// Records how many tokens of a prompt the index shows on its engine's device. The prefill ends with the last block.
