@@ -69,12 +69,21 @@ struct PricedEngine {
     engine: EngineId,
     /// A decode engine without a prefill engine counts as an aggregate one.
     role: Role,
+    /// The part of its match that only prompts in flight have.
+    in_flight: InFlight,
     /// Its match, with prompts in flight and the previous turn.
     cached: Cached,
     /// The match that the cost assumes. It is longer at an agreed engine.
     assumed: Cached,
     /// Set if a hint has made `assumed` longer.
     hinted: Option<Reason>,
+}
+
+/// The matches of an engine without and with its prompts in flight.
+#[derive(Debug, Clone, Copy)]
+struct InFlight {
+    from: Cached,
+    to: Cached,
 }
 
 /// One engine or a pair, as positions among the priced engines.
@@ -221,12 +230,16 @@ impl Chooser<'_> {
             Role::Aggregate
         };
         let recent_prompts = &self.situation.ledger.engine(engine).recent_prompts;
-        let cached =
-            recent_prompts.extend_match(&request.prefix, *arrived, offer.matches.of(engine));
+        let indexed = offer.matches.of(engine);
+        let cached = recent_prompts.extend_match(&request.prefix, *arrived, indexed);
         let cached = cached.map(|tokens| tokens.min(request.tokens));
         PricedEngine {
             engine,
             role,
+            in_flight: InFlight {
+                from: indexed,
+                to: cached,
+            },
             cached,
             assumed: cached,
             hinted: None,
@@ -404,7 +417,9 @@ impl Chooser<'_> {
             .speeds
             .seconds(engine, Work::of_prompt(request.tokens, priced.cached));
         let must_wait = queue.admission(engine).delays_prompt(wait_rule, real_work);
+        let InFlight { from, to } = priced.in_flight;
         let job = PromptJob {
+            shared_work: self.usual_work(from) - self.usual_work(to),
             usual_work: self.usual_work(priced.assumed),
             queued_ahead: if must_wait {
                 ahead.at(engine).work

@@ -37,6 +37,10 @@ const NEWCOMER_CREDIT: f64 = 4.0;
 const DEFAULT_CACHE_TOKENS: f64 = 32_768.0;
 /// Weight of the wait for a place when the whole fleet is full. A shorter queue then only passes the wait on.
 const SATURATED_WEIGHT: f64 = 0.15;
+/// Credit for each second of backlog that computes the request's own prefix. Another engine would need as long for that
+/// prefix, and the fleet would compute it twice. A busy fleet needs no credit, because its waiting prompts give
+/// work a price.
+const SHARING_CREDIT: f64 = 0.5;
 /// Seconds for loading an adapter into the GPU.
 const ADAPTER_SECONDS: f64 = 0.1;
 
@@ -98,6 +102,8 @@ fn mean(values: impl Iterator<Item = f64>) -> Option<f64> {
 pub(crate) struct PromptJob {
     /// Seconds of work at the usual engine.
     pub(crate) usual_work: f64,
+    /// Seconds of the engine's backlog that compute the beginning of this prompt.
+    pub(crate) shared_work: f64,
     /// The work of the waiting requests that will go to the engine first.
     pub(crate) queued_ahead: Work,
     /// The part of the engine's context that is this conversation. `None` if contexts must not count.
@@ -172,10 +178,17 @@ impl<'a> CostModel<'a> {
             job.usual_work * (self.estimator.later_prompts(id) + fill_weight * fill);
 
         let stalled_answers = self.answer_weight() * work * engine.decoding();
+        let is_fleet_quiet = self.means.sequences < 1.0;
+        let shared_work = if is_fleet_quiet {
+            job.shared_work.min(backlog)
+        } else {
+            0.0
+        };
+        let sharing = SHARING_CREDIT * shared_work;
         let repetition = engine.faults * work;
         Cost {
             wait: backlog,
-            total: backlog + work + later_prompts + stalled_answers + repetition,
+            total: backlog + work + later_prompts + stalled_answers + repetition - sharing,
         }
     }
 

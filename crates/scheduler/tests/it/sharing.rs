@@ -7,6 +7,18 @@ use crate::fleet::{Fleet, Hardware, Job, USUAL};
 use crate::rig::{Rig, SECOND, cached, request};
 
 #[test]
+fn equal_prompts_are_computed_once_by_an_idle_fleet() {
+    for tokens in [1600, 5000, 20_000] {
+        let mut fleet = Fleet::new(&[USUAL; 2]);
+        let prompt = fleet.prompt(tokens);
+        let jobs = [(); 2].map(|()| fleet.submit(Job::new(prompt.clone(), 10)));
+        fleet.drain();
+        let [first, second] = jobs.map(|job| fleet.jobs[job].engine);
+        assert_eq!(first, second, "{tokens} tokens");
+    }
+}
+
+#[test]
 fn popular_system_prompt_spreads_to_all_engines() {
     for system_tokens in [1000, 8000, 30_000] {
         let mut fleet = Fleet::new(&[USUAL; 4]);
