@@ -103,10 +103,17 @@ def test_alerts_name_only_reasons_that_the_picker_has():
     reasons = "|".join(
         re.findall(r'kvindex_picker_\w+\{reason[=!]~"(.*?)"', expressions)
     ).split("|")
-    text = sources("kvindex-gateway")
-    assert [
-        reason for reason in reasons if not reason or f'"{reason}"' not in text
-    ] == []
+    # A reason is the name of a variant, in snake case.
+    enums = re.findall(
+        r"enum (?:Blind|Refusal)Reason \{(.*?)^\}",
+        sources("kvindex-gateway"),
+        re.M | re.S,
+    )
+    known = {
+        re.sub(r"\B([A-Z])", r"_\1", variant).lower()
+        for variant in re.findall(r"^ +(\w+),$", "".join(enums), re.M)
+    }
+    assert [reason for reason in reasons if reason not in known] == []
 
 
 class Prometheus:
