@@ -25,9 +25,8 @@ impl LaggingIndex {
         }
     }
 
-    pub(crate) fn publish(&mut self, now: f64, engine: usize, event: EngineEvent) {
-        self.in_transit
-            .push_back((now + EVENT_LAG_S, engine, event));
+    pub(crate) fn publish(&mut self, arrives_at: f64, engine: usize, event: EngineEvent) {
+        self.in_transit.push_back((arrives_at, engine, event));
     }
 
     pub(crate) fn advance(&mut self, now: f64) {

@@ -285,7 +285,8 @@ impl Replay<'_> {
             .handle_event(now, engine, &event, &self.world.engines);
         match event {
             EngineEvent::Stored { .. } | EngineEvent::Removed(_) => {
-                self.world.index.publish(now, engine, event);
+                let arrives_at = now + self.scenario.conditions.event_lag_s;
+                self.world.index.publish(arrives_at, engine, event);
             }
             EngineEvent::FirstToken { request, saved } => {
                 self.begin_choice(self.scenario.request_of(request), engine, saved);

@@ -3,6 +3,7 @@
 use kvindex_demo::model::{EngineSpec, Stages};
 
 use crate::figures::{Figures, Run};
+use crate::index::EVENT_LAG_S;
 use crate::replay;
 use crate::setup::Routing;
 use crate::trace::Request;
@@ -35,6 +36,8 @@ pub(crate) struct Conditions {
     pub(crate) told_cache: Option<f64>,
     /// Age of a reading in seconds, when the scheduler gets it.
     pub(crate) reading_age_s: f64,
+    /// Seconds from an event to the index.
+    pub(crate) event_lag_s: f64,
     /// Seconds that a report takes.
     pub(crate) report_s: f64,
     /// Seconds for each token of a prompt, from a router to an engine's queue.
@@ -48,6 +51,7 @@ impl Default for Conditions {
             telemetry: Telemetry::RequestsAndMemory,
             told_cache: Some(1.0),
             reading_age_s: 0.1,
+            event_lag_s: EVENT_LAG_S,
             report_s: 0.001,
             hop_token_s: 1e-6,
         }

@@ -142,6 +142,9 @@ impl<'a> ScheduledRouter<'a> {
         let mut described = scheduler::Request {
             tokens: request.tokens as u32,
             sequences: client.choices,
+            // Embeddings and the requests of a prefill pool say so. No other request has a limit.
+            max_output_tokens: (self.scenario.stages() == Stages::Prefill || request.output == 1)
+                .then_some(1),
             conversation: self
                 .scenario
                 .conditions

@@ -77,6 +77,11 @@ impl Default for Request {
 }
 
 impl Request {
+    /// Returns true if nothing is generated after the first token, as for embeddings.
+    pub(crate) fn ends_with_prefill(&self) -> bool {
+        self.max_output_tokens.is_some_and(|limit| limit <= 1)
+    }
+
     /// Returns a streamed request whose whole prompt the index has answered for. It does not wait.
     #[must_use]
     pub fn matched(tokens: u32) -> Self {

@@ -6,12 +6,12 @@ use crate::client::{Delivery, Lookup};
 use crate::scenario::{Conditions, Scenario, SpeedChange, Telemetry};
 use crate::trace::{Request, block_count};
 
-/// One difference from the scenario of a seed.
+/// A difference from the scenario of a seed.
 #[derive(Debug, Clone, Copy)]
 pub struct Variation {
     /// Its name in tables and on the command line.
     pub name: &'static str,
-    change: Change,
+    changes: &'static [Change],
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -28,115 +28,94 @@ enum Change {
 
 impl Variation {
     /// All variations.
-    pub const ALL: [Self; 22] = [
-        Self::new("none", Change::Level(1.0)),
-        Self::new("low load", Change::Level(0.1)),
-        Self::new("tiny prompts", Change::Load(shorten)),
-        Self::new("some huge prompts", Change::Load(add_huge_prompts)),
-        Self::new("uneven answers", Change::Load(make_answers_uneven)),
-        Self::new("load changes", Change::Load(trade_prompts_for_answers)),
-        Self::new("embeddings", Change::Load(add_embeddings)),
+    pub const ALL: [Self; 27] = [
+        Self::new("none", &[]),
+        Self::new("low load", &[Change::Level(0.1)]),
+        Self::new("tiny prompts", &[Change::Load(shorten)]),
+        Self::new("some huge prompts", &[Change::Load(add_huge_prompts)]),
+        Self::new("uneven answers", &[Change::Load(make_answers_uneven)]),
+        Self::new("load changes", &[Change::Load(trade_prompts_for_answers)]),
+        Self::new("embeddings", &[Change::Load(add_embeddings)]),
+        Self::new("neither streams nor matches", &[UNSTREAMED, UNMATCHED]),
+        Self::new("one key without matches", &[ONE_KEY, UNMATCHED]),
+        Self::new("no keys", &[NO_KEYS]),
+        Self::new("no metrics", &[NO_METRICS]),
+        Self::new("no KV usage", &[NO_USAGE]),
+        Self::new("old metrics", &[OLD_METRICS]),
+        Self::new("no cache size", &[NO_CACHE_SIZE]),
+        Self::new("cache larger than told", &[LARGER_CACHE]),
+        Self::new("cache smaller than told", &[SMALLER_CACHE]),
+        Self::new("slow reports", &[SLOW_REPORTS]),
+        Self::new("slow tokenizer", &[SLOW_TOKENIZER]),
+        Self::new("late events without streams", &[LATE_EVENTS, UNSTREAMED]),
+        Self::new("no events", &[NO_EVENTS]),
+        Self::new("no events without streams", &[NO_EVENTS, UNSTREAMED]),
+        Self::new("cold start", &[Change::Scenario(measure_warm_up)]),
+        Self::new("an engine slows down", &[SLOWDOWN]),
+        Self::new("slowdown without streams", &[SLOWDOWN, UNSTREAMED]),
+        Self::new("an engine recovers", &[Change::Scenario(start_slowly)]),
         Self::new(
-            "neither streams nor matches",
-            Change::Request(|request| {
-                request.client.delivery = Delivery::Whole;
-                request.client.lookup = Lookup::Missing;
-            }),
+            "an engine crawls",
+            &[Change::Level(0.5), Change::Scenario(crawl)],
         ),
-        Self::new(
-            "one key without matches",
-            Change::Request(|request| {
-                request.conversation = 0;
-                request.client.lookup = Lookup::Missing;
-            }),
-        ),
-        Self::new(
-            "no keys",
-            Change::Conditions(|conditions| conditions.has_keys = false),
-        ),
-        Self::new(
-            "no metrics",
-            Change::Conditions(|conditions| conditions.telemetry = Telemetry::None),
-        ),
-        Self::new(
-            "no KV usage",
-            Change::Conditions(|conditions| conditions.telemetry = Telemetry::Requests),
-        ),
-        Self::new(
-            "old metrics",
-            Change::Conditions(|conditions| conditions.reading_age_s = 3.0),
-        ),
-        Self::new(
-            "no cache size",
-            Change::Conditions(|conditions| conditions.told_cache = None),
-        ),
-        Self::new(
-            "cache larger than told",
-            Change::Conditions(|conditions| conditions.told_cache = Some(0.125)),
-        ),
-        Self::new(
-            "cache smaller than told",
-            Change::Conditions(|conditions| conditions.told_cache = Some(4.0)),
-        ),
-        Self::new(
-            "slow reports",
-            Change::Conditions(|conditions| conditions.report_s = 0.2),
-        ),
-        Self::new(
-            "slow tokenizer",
-            Change::Conditions(|conditions| conditions.hop_token_s = 10e-6),
-        ),
-        Self::new(
-            "cold start",
-            Change::Scenario(|scenario| {
-                scenario.traffic.measured = 0.0..scenario.traffic.measured.start;
-            }),
-        ),
-        Self::new(
-            "an engine slows down",
-            Change::Scenario(|scenario| change_speed(scenario, 0.3, 4.0)),
-        ),
-        Self::new(
-            "an engine recovers",
-            Change::Scenario(|scenario| {
-                change_speed(scenario, 0.0, 4.0);
-                change_speed(scenario, 0.2, 1.0);
-            }),
-        ),
-        Self::new("noisy speeds", Change::Scenario(add_noise)),
+        Self::new("noisy speeds", &[Change::Scenario(add_noise)]),
     ];
 
-    const fn new(name: &'static str, change: Change) -> Self {
-        Self { name, change }
+    const fn new(name: &'static str, changes: &'static [Change]) -> Self {
+        Self { name, changes }
     }
 
     pub(super) fn change_load(self, load: &mut Load, dice: &mut Dice) {
-        if let Change::Load(change) = self.change {
-            change(load, dice);
+        for change in self.changes {
+            if let Change::Load(change) = change {
+                change(load, dice);
+            }
         }
     }
 
     pub(super) fn change_requests(self, requests: &mut [Request]) {
-        if let Change::Request(change) = self.change {
-            requests.iter_mut().for_each(change);
+        for change in self.changes {
+            if let Change::Request(change) = change {
+                requests.iter_mut().for_each(change);
+            }
         }
     }
 
     pub(crate) fn level_factor(self) -> f64 {
-        match self.change {
-            Change::Level(factor) => factor,
+        let factor_of = |change: &Change| match change {
+            Change::Level(factor) => *factor,
             _ => 1.0,
-        }
+        };
+        self.changes.iter().map(factor_of).product()
     }
 
     pub(crate) fn change_scenario(self, scenario: &mut Scenario<'_>) {
-        match self.change {
-            Change::Scenario(change) => change(scenario),
-            Change::Conditions(change) => change(&mut scenario.conditions),
-            Change::Load(_) | Change::Request(_) | Change::Level(_) => {}
+        for change in self.changes {
+            match change {
+                Change::Scenario(change) => change(scenario),
+                Change::Conditions(change) => change(&mut scenario.conditions),
+                Change::Load(_) | Change::Request(_) | Change::Level(_) => {}
+            }
         }
     }
 }
+
+const UNSTREAMED: Change = Change::Request(|request| request.client.delivery = Delivery::Whole);
+const UNMATCHED: Change = Change::Request(|request| request.client.lookup = Lookup::Missing);
+const ONE_KEY: Change = Change::Request(|request| request.conversation = 0);
+const SLOWDOWN: Change = Change::Scenario(|scenario| change_speed(scenario, 0.3, 4.0));
+const NO_KEYS: Change = Change::Conditions(|conditions| conditions.has_keys = false);
+const NO_METRICS: Change = Change::Conditions(|conditions| conditions.telemetry = Telemetry::None);
+const NO_USAGE: Change =
+    Change::Conditions(|conditions| conditions.telemetry = Telemetry::Requests);
+const OLD_METRICS: Change = Change::Conditions(|conditions| conditions.reading_age_s = 3.0);
+const NO_CACHE_SIZE: Change = Change::Conditions(|conditions| conditions.told_cache = None);
+const LARGER_CACHE: Change = Change::Conditions(|conditions| conditions.told_cache = Some(0.125));
+const SMALLER_CACHE: Change = Change::Conditions(|conditions| conditions.told_cache = Some(4.0));
+const SLOW_REPORTS: Change = Change::Conditions(|conditions| conditions.report_s = 0.2);
+const SLOW_TOKENIZER: Change = Change::Conditions(|conditions| conditions.hop_token_s = 10e-6);
+const LATE_EVENTS: Change = Change::Conditions(|conditions| conditions.event_lag_s = 1.0);
+const NO_EVENTS: Change = Change::Conditions(|conditions| conditions.event_lag_s = f64::INFINITY);
 
 fn cut_prompt(request: &mut Request, tokens: u64, block_tokens: u64) {
     request.tokens = request.tokens.min(tokens);
@@ -203,6 +182,20 @@ fn change_speed(scenario: &mut Scenario<'_>, at: f64, slowness: f64) {
         engine: 0,
         slowness,
     });
+}
+
+fn measure_warm_up(scenario: &mut Scenario<'_>) {
+    scenario.traffic.measured = 0.0..scenario.traffic.measured.start;
+}
+
+fn start_slowly(scenario: &mut Scenario<'_>) {
+    change_speed(scenario, 0.0, 4.0);
+    change_speed(scenario, 0.2, 1.0);
+}
+
+fn crawl(scenario: &mut Scenario<'_>) {
+    change_speed(scenario, 0.4, 30.0);
+    change_speed(scenario, 0.6, 1.0);
 }
 
 /// About every second, one engine gets another speed.

@@ -5,10 +5,12 @@ use std::ops::Range;
 use super::joining::Joined;
 use super::saturation::{BOTTLENECKS, CONTESTS};
 use super::scenarios::Comparison;
+use super::variations::Varied;
 use super::*;
 use crate::client::{Delivery, Lookup, Path};
 use crate::figures::geometric_mean;
 use crate::generator::load::Pacing;
+use crate::generator::variation::Variation;
 use crate::trace::Request;
 
 /// Tuning seeds with two loads of each generated kind.
@@ -90,6 +92,22 @@ fn scheduler_keeps_up_with_the_best_peer_and_least_requests() {
         mean <= 1.03 && to_end <= 1.03,
         "{mean} to the first token, {to_end} to the end"
     );
+}
+
+/// These seeds have little sharing, and seed 4 has many flows.
+#[test]
+fn scheduler_keeps_up_with_least_requests_in_every_variation() {
+    let bench = Bench::default();
+    for variation in Variation::ALL {
+        let generator = Generator::new(&[]).with_max_requests(REQUESTS);
+        for seed in [4, 11] {
+            let draft = generator.with_variation(variation).draw(seed).unwrap();
+            let varied = Varied::measure(&bench, &draft, variation);
+            println!("seed {seed}: {:.2?} {}", varied.ratios, varied.description);
+            assert!(varied.ratios.to_end <= 1.3, "seed {seed}");
+            assert!(varied.ratios.mean <= 2.0, "seed {seed}");
+        }
+    }
 }
 
 #[test]

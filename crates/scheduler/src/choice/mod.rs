@@ -170,10 +170,16 @@ impl Choice {
 impl Chooser<'_> {
     /// The scheduler's own memory wins, because it has seen the turns of all replicas.
     fn hint(&self) -> Option<Hint> {
-        let remembered = self
-            .last_turn
-            .map(|turn| Hint::Sent(turn.engine, turn.tokens));
-        remembered.or(self.pending.request.hint)
+        let request = &self.pending.request;
+        let Some(turn) = self.last_turn else {
+            return request.hint;
+        };
+        // Unrelated prompts may share a key, and would pile up at one engine. One that comes before the last is answered
+        // is no next turn. It is a variant of that prompt only if it is about as long.
+        let shorter = f64::from(turn.tokens.min(request.tokens));
+        let is_as_long = shorter >= SENT_SHARE * f64::from(turn.tokens.max(request.tokens));
+        let is_related = is_as_long || !self.situation.ledger.is_unanswered(turn);
+        is_related.then_some(Hint::Sent(turn.engine, turn.tokens))
     }
 
     fn shortlist(&self, usable: &Usable, computing: &EngineSet) -> EngineSet {

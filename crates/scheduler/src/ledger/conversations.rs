@@ -4,6 +4,7 @@ use foldhash::HashMap;
 use std::time::Duration;
 
 use crate::engine_set::EngineId;
+use crate::request::RequestId;
 
 /// The time in which a conversation loses two thirds of its weight in its engine's context. Most users and agents that
 /// return do so within a few minutes.
@@ -19,6 +20,7 @@ pub(super) fn context_left(elapsed: Duration) -> f64 {
 /// A request of a conversation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Turn {
+    pub(super) request: RequestId,
     pub(crate) engine: EngineId,
     /// The engine's incarnation. An engine that has restarted has lost the conversation.
     pub(super) incarnation: u32,

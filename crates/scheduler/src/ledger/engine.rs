@@ -22,6 +22,8 @@ const LOADED_ADAPTERS: usize = 4;
 const READING_MEMORY: Duration = Duration::from_secs(10);
 /// The share of the running sequences that must be past their prefill, before a wait counts as one for a place.
 const DECODING_SHARE: f64 = 0.9;
+/// A busy engine may have this many prompts although none waits: one that ends, and one on its way.
+const OVERLAPPING_PROMPTS: usize = 2;
 /// Weight of a new reading in the correction of the memory. A reading is older than the ledger, so single ones mislead.
 const CORRECTION_WEIGHT: f64 = 0.3;
 /// The time in which a failure loses half of its weight, and the weight below which it is forgotten.
@@ -309,7 +311,10 @@ impl Engine {
         self.correct_memory(reading);
         let bottleneck = self.bottleneck(reading);
         self.places.record(reading.running, bottleneck);
-        if bottleneck != Bottleneck::None || rank.has_other_clients {
+        // If the index is late, the engine seems busy without a pause, and its speed would be that of the arrivals.
+        let may_have_paused =
+            reading.waiting == 0 && self.prefills.awaiting_index() > OVERLAPPING_PROMPTS;
+        if bottleneck != Bottleneck::None || rank.has_other_clients || may_have_paused {
             self.prefills.discard_sample();
         }
     }

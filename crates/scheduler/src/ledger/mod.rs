@@ -35,6 +35,8 @@ const REUSE_DELAY: Duration = Duration::from_secs(600);
 /// An engine that has joined should get this part of an even share of the requests, until its cache is as warm as the
 /// others'.
 const NEWCOMER_SHARE: f64 = 0.75;
+/// A request that is served within this time may end before the index shows its prompt.
+const INDEX_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
@@ -198,6 +200,11 @@ impl Ledger {
         self.is_current(turn).then_some(turn)
     }
 
+    /// Returns true if a turn's prompt is not computed yet, so that nothing can be a reply to its answer.
+    pub(crate) fn is_unanswered(&self, turn: Turn) -> bool {
+        self.engine(turn.engine).prefills.contains(turn.request)
+    }
+
     /// Returns a turn's part of its engine's context.
     pub(crate) fn context_of(&self, turn: Turn) -> f64 {
         turn.context(self.aged_at)
@@ -257,6 +264,7 @@ impl Ledger {
         let capacity = engine.cache_tokens.unwrap_or(u64::MAX);
         let context_tokens = u64::from(context_tokens).min(capacity) as u32;
         let turn = Turn {
+            request: id,
             engine: placement.prefill,
             incarnation: engine.incarnation,
             tokens: request.tokens,
@@ -319,10 +327,17 @@ impl Ledger {
         if engine.prefills.left != backlog {
             self.changed.insert(engine_id);
         }
-        if progress != PrefillProgress::Unchanged
-            && let Some(flight) = self.flights.get_mut(&id)
-        {
-            flight.confirmed_at = Some(now);
+        if let Some(flight) = self.flights.get_mut(&id) {
+            // The prefill may have counted as ended already.
+            let is_first_sign = flight.confirmed_at.is_none()
+                && flight.placement.prefill == engine_id
+                && tokens > flight.placement.cached.device;
+            if is_first_sign {
+                engine.prefills.record_shown();
+            }
+            if is_first_sign || progress != PrefillProgress::Unchanged {
+                flight.confirmed_at = Some(now);
+            }
         }
         IndexProgress {
             is_complete: progress == PrefillProgress::Complete,
@@ -376,6 +391,13 @@ impl Ledger {
                 .sequences
                 .saturating_sub(flight.request.sequences);
             return Some(flight);
+        }
+        if ending == Ending::Served
+            && flight.confirmed_at.is_none()
+            && now > flight.reserved_at + INDEX_DELAY
+        {
+            let engine = self.engine_mut(flight.placement.prefill);
+            engine.prefills.record_missed(id);
         }
         self.unload(now, id, &flight);
         if matches!(ending, Ending::Cancelled | Ending::Failed) {

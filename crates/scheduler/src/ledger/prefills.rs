@@ -12,6 +12,8 @@ const MAX_PREFILLS: usize = 1024;
 /// A prefill expires when its engine has shown no progress for this long, plus `STALL_FACTOR` times the backlog.
 const STALL_TIME: Duration = Duration::from_secs(2);
 const STALL_FACTOR: u32 = 3;
+/// After the index has missed a prompt, it must show this many before requests wait for its word again.
+const PROMPTS_TO_REGAIN_TRUST: u32 = 20;
 
 /// A time in which an engine has computed prompts without a pause, and their work.
 ///
@@ -44,6 +46,8 @@ pub(crate) struct Prefills {
     advanced_at: Duration,
     /// `None` if the time since the last pause includes anything but the computing of known prompts.
     period: Option<BusyPeriod>,
+    /// The prompts that the index has yet to show, before it counts as a signal of their ends.
+    owed_prompts: u32,
 }
 
 #[derive(Debug)]
@@ -65,7 +69,7 @@ struct Prefill {
 /// How the end of a prefill becomes known.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum EndSignal {
-    /// The caller reports the first token, unless the index shows the last block earlier.
+    /// The caller reports the first token, or an end that comes with it, unless the index shows the last block earlier.
     FirstToken,
     /// The index shows the last block.
     Index,
@@ -108,6 +112,16 @@ impl Prefills {
         self.list.iter().map(|prefill| prefill.urgency).max()
     }
 
+    /// Returns the number of prefills whose end only the index can show.
+    pub(super) fn awaiting_index(&self) -> usize {
+        let ends = self.list.iter().map(|prefill| prefill.end);
+        ends.filter(|end| *end == EndSignal::Index).count()
+    }
+
+    pub(super) fn contains(&self, id: RequestId) -> bool {
+        self.position(id).is_some()
+    }
+
     pub(super) fn begin(
         &mut self,
         now: Duration,
@@ -125,9 +139,12 @@ impl Prefills {
         }
         let cached = placement.cached;
         let complete_at = request.prefix.whole_blocks(request.tokens);
-        let end = if request.is_streamed {
+        let end = if request.is_streamed || request.ends_with_prefill() {
             EndSignal::FirstToken
-        } else if !request.prefix.is_empty() && request.known_tokens >= complete_at {
+        } else if self.owed_prompts == 0
+            && !request.prefix.is_empty()
+            && request.known_tokens >= complete_at
+        {
             EndSignal::Index
         } else {
             EndSignal::Estimate
@@ -226,6 +243,28 @@ impl Prefills {
         self.add_up();
     }
 
+    /// Records that a prompt is overdue in the index. The engine may send no events, or have other tokens than the caller.
+    /// Requests would then wait for ends that never show, so those are estimated instead.
+    pub(super) fn record_missed(&mut self, id: RequestId) {
+        let position = self.position(id);
+        if position.is_none_or(|position| self.list[position].end != EndSignal::Index) {
+            return;
+        }
+        self.owed_prompts = PROMPTS_TO_REGAIN_TRUST;
+        for prefill in &mut self.list {
+            if prefill.end == EndSignal::Index {
+                prefill.end = EndSignal::Estimate;
+            }
+        }
+        self.discard_sample();
+        self.add_up();
+    }
+
+    /// Records that the index has shown new blocks of one more prompt.
+    pub(super) fn record_shown(&mut self) {
+        self.owed_prompts = self.owed_prompts.saturating_sub(1);
+    }
+
     /// Keeps the present busy period from becoming a sample.
     pub(super) fn discard_sample(&mut self) {
         self.period = None;
@@ -265,6 +304,7 @@ impl Prefills {
             return None;
         }
         let id = first.id;
+        self.record_missed(id);
         self.remove(now, id);
         Some(id)
     }

@@ -66,13 +66,14 @@ impl Admission {
         let prefills = &engine.prefills;
         let refill_seconds = speeds.overhead() + speeds.step_seconds(id, Batch::of(engine));
         let long_seconds = MIN_LONG_SECONDS.max(LONG_REFILLS * refill_seconds);
+        // The later the end of a prompt is seen, the more must wait behind it to keep the engine busy.
+        let full_seconds = FULL_BACKLOG_SECONDS.max(long_seconds);
         let behind_longest = speeds.seconds(id, prefills.observed - prefills.longest);
         let is_full_of_prompts = prefills.sequences > SPARE_SEQUENCES
-            && speeds.seconds(id, engine.credible_backlog(now) - prefills.longest)
-                > FULL_BACKLOG_SECONDS;
+            && speeds.seconds(id, engine.credible_backlog(now) - prefills.longest) > full_seconds;
         // A flood cannot be taken back, so an engine counts as slow until a prompt has been timed.
         let uncertainty = speeds.first_uncertainty();
-        let has_pile = uncertainty * behind_longest > FULL_BACKLOG_SECONDS.max(long_seconds);
+        let has_pile = uncertainty * behind_longest > full_seconds;
         let highest_urgency = has_pile.then(|| prefills.highest_urgency()).flatten();
         let pile = highest_urgency.map(|highest_urgency| Pile {
             max_seconds: MIN_LONG_SECONDS / uncertainty,

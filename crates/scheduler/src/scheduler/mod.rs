@@ -363,6 +363,12 @@ impl Scheduler {
 
     /// Ends a request that waits or is in flight.
     pub fn finish(&mut self, now: Duration, id: RequestId, ending: Ending) {
+        if ending == Ending::Served
+            && let Some(flight) = self.ledger.flight(id)
+            && flight.request.ends_with_prefill()
+        {
+            self.end_prefill(now, id);
+        }
         let Some(flight) = self.ledger.release(now, id, ending) else {
             self.queue.remove(id);
             return;

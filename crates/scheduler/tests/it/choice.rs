@@ -175,6 +175,16 @@ fn blind_request_follows_its_conversation_whatever_the_caller_remembers() {
 }
 
 #[test]
+fn concurrent_prompts_with_one_key_stay_together_only_if_they_are_about_as_long() {
+    for (tokens, is_related) in [(3000, false), (8900, true), (20_000, false)] {
+        let mut rig = Rig::new(3);
+        rig.send(request(1, tokens), &only(1));
+        let assignment = rig.assign(blind(1, None), &only(1));
+        assert_eq!(assignment.prefill.cached.all > 0, is_related, "{tokens}");
+    }
+}
+
+#[test]
 fn blind_request_of_an_unknown_conversation_follows_its_hint() {
     for (hint, reason) in [
         (Hint::Agreed(EngineId(2)), Reason::ConversationHash),

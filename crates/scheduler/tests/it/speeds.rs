@@ -1,6 +1,6 @@
 //! What the scheduler learns about the speed of engines.
 
-use kvindex_scheduler::{Ending, RequestId};
+use kvindex_scheduler::{Ending, Request, RequestId};
 use std::time::Duration;
 
 use crate::fleet::{Fleet, Hardware, Job, USUAL};
@@ -35,6 +35,31 @@ fn equal_engines_with_different_prompts_are_equally_fast() {
             assert!(is_equal, "{microseconds} µs, {lengths:?}: {ratio}");
         }
     }
+}
+
+/// Serves an embedding of 10,000 tokens at each engine, which needs that many seconds. It has no match.
+fn serve_embeddings(rig: &mut Rig, seconds: [u32; 2]) {
+    for (engine, seconds) in (0..).zip(seconds) {
+        let embedding = Request {
+            tokens: 10_000,
+            max_output_tokens: Some(1),
+            ..Request::default()
+        };
+        rig.send(embedding, &only(engine));
+        rig.now += seconds * SECOND;
+        rig.finish(rig.last(), Ending::Served);
+        rig.pass(SECOND);
+    }
+}
+
+#[test]
+fn embeddings_show_that_an_engine_is_slow() {
+    let mut rig = Rig::new(2);
+    for _ in 0..100 {
+        serve_embeddings(&mut rig, [6, 2]);
+    }
+    let ratio = rig.load(0).slowness / rig.load(1).slowness;
+    assert!(ratio > 1.8, "{ratio}");
 }
 
 #[test]

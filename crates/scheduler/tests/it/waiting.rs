@@ -147,6 +147,31 @@ fn prompt_whose_end_is_not_seen_leaves_the_backlog_after_its_expected_time() {
 }
 
 #[test]
+fn no_request_waits_for_an_index_that_misses_prompts_until_it_shows_them_again() {
+    let unstreamed = |text| Request {
+        is_streamed: false,
+        ..request(text, 9000)
+    };
+    for is_served in [true, false] {
+        let mut rig = Rig::new(1);
+        rig.send(unstreamed(0), &only(0));
+        rig.pass(if is_served { SECOND } else { 20 * SECOND });
+        rig.finish(rig.last(), Ending::Served);
+
+        // `send` fails if a request waits.
+        for text in 1..=20 {
+            rig.send(unstreamed(text), &only(0));
+        }
+        rig.pass(20 * SECOND);
+        for id in (2..=21).map(RequestId) {
+            rig.scheduler.record_cached(rig.now, id, EngineId(0), 9000);
+        }
+        rig.send(unstreamed(21), &only(0));
+        rig.enqueue(unstreamed(22), &only(0));
+    }
+}
+
+#[test]
 fn prefill_without_progress_stops_blocking_its_engine() {
     let mut rig = busy_with(9000);
     assert_eq!(rig.pass(2 * SECOND), []);
