@@ -80,6 +80,12 @@ class Gateway:
             self.json(body, **options)["engine"]
         )
 
+    def served_alone(self, body=CHAT, **options):
+        """Like `served`, and waits until the node knows the end. One request in flight can outweigh STORY's match."""
+        position = self.served(body, **options)
+        self.wait_at_node("requests", 0)
+        return position
+
     def wait_at_node(self, field, total):
         """Waits for a sum over the engines' load. The node learns it later than the client gets its response."""
 
@@ -139,14 +145,9 @@ def test_streamed_chat_goes_to_the_engine_with_the_prefix_and_is_not_buffered(no
 def test_a_prompt_returns_to_its_engine_until_the_queue_there_is_long():
     gateway = Gateway()
     prompt = chat("new " + STORY)
-    engines = set()
-    for _ in range(3):
-        engines.add(gateway.served(prompt))
-        gateway.wait_at_node("requests", 0)
-    assert len(engines) == 1
-    assert (
-        gateway.served() == gateway.served({"input": STORY}, path="/v1/responses") == 1
-    )
+    assert len({gateway.served_alone(prompt) for _ in range(3)}) == 1
+    assert gateway.served_alone() == 1
+    assert gateway.served_alone({"input": STORY}, path="/v1/responses") == 1
     assert gateway.explain() == ("best_match", None)
     gateway.engines[1].waiting = 20
     gateway.wait_at_node("other_requests", 20)
@@ -164,6 +165,7 @@ def test_header_and_metadata_have_the_same_address(by):
         assert (
             echo["engine"] == echo["headers"][DESTINATION] == gateway.engines[1].address
         )
+        gateway.wait_at_node("requests", 0)
     assert gateway.picker.metric('served_total{by="pick"}') == (
         4 if by == "metadata" else 0
     )
@@ -196,7 +198,7 @@ def test_the_rank_with_the_prefix_is_picked(node):
     )
     # Two ports of a pod are two endpoints.
     gateway = Gateway([first, EchoEngine(first.host, 8001)], node)
-    assert [gateway.served(chat(rank * 512)) for rank in "1100"] == [1, 1, 0, 0]
+    assert [gateway.served_alone(chat(rank * 512)) for rank in "1100"] == [1, 1, 0, 0]
     # Behind one port, a header names the rank, until that rank is busy.
     gateway = Gateway([first], node)
     held = [gateway.send(chat("1" * 512), headers=HOLD) for _ in range(30)]
@@ -283,6 +285,7 @@ def test_the_second_address_serves_if_the_first_is_dead():
     gateway = Gateway(flags=[*PATIENT, "--fallbacks", 1])
     fallback, best = gateway.engines
     # The node's connection for metrics stays open, so the picker does not notice.
+    best.shows_load = False
     best.waiting = 1
     gateway.picker.wait("waiting_requests", 1)
     best.refuse_connections()
@@ -522,6 +525,7 @@ def test_the_decode_pod_is_the_destination_and_headers_name_the_pair(pods):
             prefill,
             decode,
         ]
+        gateway.wait_at_node("requests", 0)
     assert PAIR_HEADERS[0] not in gateway.json(None, path="/v1/models")["headers"]
 
 

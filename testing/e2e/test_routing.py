@@ -49,9 +49,9 @@ class Fleet:
         for engine in self.engines:
             Observer(engine, self.node).catch_up()
 
-    def cache_prefix(self, engine):
-        """Returns a new message of about 250 tokens that only this engine has cached."""
-        prefix = message("system", text(next(seeds), 200))
+    def cache_prefix(self, engine, words=200):
+        """Returns a new message that only this engine has cached. By default it has about 250 tokens."""
+        prefix = message("system", text(next(seeds), words))
         observer = Observer(engine, self.node)
         observer.send(*question(prefix))
         observer.catch_up()
@@ -326,8 +326,10 @@ def test_a_sleeping_engine_gets_no_requests(fleet, fronts):
 def test_a_drained_engine_finishes_its_answers_and_keeps_its_blocks(fleet, fronts):
     engine = fleet.engines[0]
     observer = Observer(fleet.engines[0], fleet.node)
+    # A short match would not outweigh a request that the engine already has.
     before, during, after = (
-        {front: fleet.cache_prefix(engine) for front in FRONTS} for _ in range(3)
+        {front: fleet.cache_prefix(engine, words=1000) for front in FRONTS}
+        for _ in range(3)
     )
     running = [
         fronts.send(front, *question(before[front], max_tokens=3000, ignore_eos=True))

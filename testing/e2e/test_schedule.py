@@ -21,8 +21,8 @@ pytestmark = pytest.mark.needs(tools.ENVOY)
 numbers = count(1000)
 # A prefill of this length does not expire during a test.
 LONG = 100_000
-# Long enough to wait for its engine.
-WAITING = 3000
+# Long enough to wait for its engine: a new scheduler expects 0.46 s for it, and a prompt is long from 0.15 s on.
+WAITING = 10_000
 
 
 def completion(tokens):

@@ -49,6 +49,8 @@ class EchoEngine(Endpoint):
     def __init__(self, *arguments, **options):
         super().__init__(*arguments, **options)
         self.waiting = 0
+        # Whether a scheduler counts `waiting` as load.
+        self.shows_load = True
         self.other_metrics = ""
         self.tokenizer_hangs = False
         self.fault = None
@@ -90,7 +92,7 @@ class EchoHandler(http.server.BaseHTTPRequestHandler):
         if self.path == "/metrics":
             page = f'{engine.other_metrics}vllm:num_requests_waiting{{engine="0"}} {engine.waiting}.0\n'
             # This engine does not count its requests. Without both gauges, its page corrects no reservations.
-            if engine.waiting:
+            if engine.waiting and engine.shows_load:
                 page += 'vllm:num_requests_running{engine="0"} 0.0\n'
             self.reply(page)
         elif self.path.endswith(("/tokenize", "/render")):
