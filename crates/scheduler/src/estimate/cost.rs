@@ -7,7 +7,8 @@
 //!      + first × sequences ÷ (4 + mean sequences)        balance, for what the estimates miss
 //! ```
 //!
-//! `docs/scheduling.md` works through an example, and decision 0051 shows what each term gains.
+//! Failures and adapters add to it. A new engine and a prefix in flight get a credit. `docs/scheduling.md` works through
+//! an example, and decision 0051 has the measurements.
 
 use super::Estimator;
 use super::speeds::Batch;

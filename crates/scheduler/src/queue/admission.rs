@@ -112,6 +112,10 @@ impl Admission {
         self.is_full && wait_rule == WaitRule::UntilPlaceIsFree
     }
 
+    pub(super) fn has_pile(self) -> bool {
+        self.pile.is_some()
+    }
+
     /// Returns true if some requests wait for the engine.
     pub(crate) fn is_closed(self) -> bool {
         self.has_long_prompt || self.pile.is_some() || self.is_full

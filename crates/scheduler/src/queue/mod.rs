@@ -78,6 +78,8 @@ struct Entry {
     key: OrderKey,
     plan: Plan,
     bytes: usize,
+    /// Whether a short prompt has passed it after its time, and has joined a pile.
+    is_passed: bool,
 }
 
 /// Orders the requests of each engine by priority, and then as in a flow.
@@ -139,8 +141,36 @@ impl Queue {
             WaitRule::Never
         } else if self.order.has_rival(now, pending.request.precedence) {
             WaitRule::UntilPlaceIsFree
+        } else if self
+            .entries
+            .get(&pending.id)
+            .is_some_and(|entry| entry.is_passed)
+        {
+            WaitRule::Never
         } else {
             WaitRule::BehindLongPrompts(pending.request.precedence.urgency())
+        }
+    }
+
+    /// Records that a new request goes to an engine at once.
+    ///
+    /// Short prompts could keep a pile alive for ever. So each that joins one lets the first request for that engine go
+    /// too, if that is of the same flow and priority, and has waited for longer than its own prefill time.
+    pub(crate) fn record_passing(
+        &mut self,
+        now: Duration,
+        precedence: Precedence,
+        engine: EngineId,
+    ) {
+        if !self.admission(engine).has_pile() {
+            return;
+        }
+        let first = self.first_planned_at(engine);
+        if let Some(entry) = first.and_then(|id| self.entries.get_mut(&id))
+            && entry.pending.request.precedence == precedence
+            && entry.key.due < now
+        {
+            entry.is_passed = true;
         }
     }
 
@@ -186,6 +216,7 @@ impl Queue {
             key,
             plan,
             bytes,
+            is_passed: false,
         };
         self.by_engine.insert(entry.engine_key());
         self.entries.insert(key.id, entry);

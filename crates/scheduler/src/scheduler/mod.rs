@@ -159,7 +159,10 @@ impl Scheduler {
             );
             return Ok(None);
         }
-        self.queue.charge(pending.request.precedence, tokens);
+        let precedence = pending.request.precedence;
+        self.queue
+            .record_passing(now, precedence, choice.plan.engine);
+        self.queue.charge(precedence, tokens);
         Ok(Some(self.reserve(now, pending, choice, tokens)))
     }
 

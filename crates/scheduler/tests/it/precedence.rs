@@ -190,6 +190,27 @@ fn later_requests_delay_a_long_prompt_by_a_few_times_its_prefill() {
 }
 
 #[test]
+fn short_prompts_do_not_starve_a_longer_one_of_their_flow() {
+    for tokens in [2000, 5000, 40_000] {
+        let mut fleet = Fleet::new(&[USUAL; 2]);
+        let run_batch_job = |fleet: &mut Fleet, seconds: u32| {
+            for _ in 0..seconds * 20 {
+                fleet.keep_open(32, of_flow(1), 1000);
+                fleet.run(TICK);
+            }
+        };
+        run_batch_job(&mut fleet, 10);
+        let prompt = fleet.prompt(tokens);
+        let longer = fleet.submit(Job::new(prompt, 1).with(of_flow(1)));
+        run_batch_job(&mut fleet, 40);
+        // The 32 earlier requests take 1.6 s.
+        let in_order_of_arrival = 2 * SECOND + USUAL.prompt_token_time * tokens;
+        let time = fleet.jobs[longer].time_to_first_token();
+        assert!(time < 2 * in_order_of_arrival, "{tokens} tokens: {time:?}");
+    }
+}
+
+#[test]
 fn high_priority_waits_half_as_long_at_most_when_the_engines_are_saturated() {
     let few_places = Hardware { places: 8, ..USUAL };
     // Both loads ask for about 1.2 times the capacity: of prefill, and of places.
