@@ -213,6 +213,7 @@ metadata:
 rules:
   - {apiGroups: [""], resources: ["pods"], verbs: ["get", "list", "watch"]}
   - {apiGroups: ["inference.networking.k8s.io"], resources: ["inferencepools"], verbs: ["get", "list", "watch"]}
+  - {apiGroups: ["inference.networking.x-k8s.io", "llm-d.ai"], resources: ["inferenceobjectives"], verbs: ["get", "list", "watch"]}
 ---
 # Source: kvindex/templates/rbac.yaml
 apiVersion: rbac.authorization.k8s.io/v1

@@ -922,6 +922,17 @@ spec:
             summary: "{{ $value | humanize }} calls per second have no valid token"
             description: "A router uses an old token, or an unauthorized client tries to connect."
             runbook_url: https://runbooks.example/kvindex#kvindexunauthenticatedcalls
+        - alert: KvindexClaimsRejected
+          expr: |
+            sum by (namespace, job, model, reason) (rate(kvindex_schedule_rejected_claims_total[5m]))
+              > on (namespace, job, model) group_left () 0.1 + 0.1 * sum by (namespace, job, model) (rate(kvindex_schedule_requests_total[5m]))
+          for: 10m
+          labels:
+            severity: warning
+          annotations:
+            summary: "The scheduler of {{ $labels.model }} rejects {{ $value | humanize }} claims per second: {{ $labels.reason }}"
+            description: "A caller reports requests that its engines do not have, or too many. Choices may be worse."
+            runbook_url: https://runbooks.example/kvindex#kvindexclaimsrejected
     - name: kvindex picker
       rules:
         - alert: KvindexPicksBlind
