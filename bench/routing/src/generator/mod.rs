@@ -1,6 +1,6 @@
 //! Draws a fleet and a load from a seed.
 //!
-//! The seed gives the load as a share of the fleet's capacity, which is found by running peers. So a [`Draft`] becomes
+//! The seed gives the load as a share of the fleet's capacity, which is found by running peers. So a `Draft` becomes
 //! a scenario only with a *level*: requests per second, or in a closed loop the number of concurrent sessions.
 
 pub(crate) mod clients;

@@ -101,7 +101,10 @@ fn scheduler_keeps_up_with_least_requests_in_every_variation() {
     for variation in Variation::ALL {
         let generator = Generator::new(&[]).with_max_requests(REQUESTS);
         for seed in [4, 11] {
-            let draft = generator.with_variation(variation).draw(seed).unwrap();
+            let draft = generator
+                .with_variation(variation)
+                .draw(seed)
+                .expect("the seed needs no trace");
             let varied = Varied::measure(&bench, &draft, variation);
             println!("seed {seed}: {:.2?} {}", varied.ratios, varied.description);
             assert!(varied.ratios.to_end <= 1.3, "seed {seed}");
