@@ -1,6 +1,6 @@
 //! All that a run needs, except its policy.
 
-use kvindex_demo::model::{EngineSpec, Stages};
+use kvindex_demo::model::{ModelSpec, Stages};
 
 use crate::figures::{Figures, Run};
 use crate::index::EVENT_LAG_S;
@@ -77,12 +77,12 @@ pub(crate) struct SpeedChange {
 /// An engine of the fleet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Member {
-    pub(crate) spec: EngineSpec,
+    pub(crate) spec: ModelSpec,
     pub(crate) joins_at_s: f64,
 }
 
 impl Member {
-    pub(crate) fn from_start(spec: EngineSpec) -> Self {
+    pub(crate) fn from_start(spec: ModelSpec) -> Self {
         Self {
             spec,
             joins_at_s: 0.0,

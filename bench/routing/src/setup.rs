@@ -1,6 +1,6 @@
 //! The policies, and the conditions for replaying a whole trace.
 
-use kvindex_demo::model::{EngineSpec, Stages};
+use kvindex_demo::model::{ModelSpec, Stages};
 
 use crate::scenario::{Member, Patience, Scenario};
 use crate::trace::{BLOCK_TOKENS, Request};
@@ -50,13 +50,13 @@ impl Default for Setup {
 }
 
 impl Setup {
-    pub(crate) fn spec(&self) -> EngineSpec {
+    pub(crate) fn spec(&self) -> ModelSpec {
         let stages = if self.decodes {
             Stages::PrefillAndDecode
         } else {
             Stages::Prefill
         };
-        EngineSpec::new(self.cache_blocks, BLOCK_TOKENS, stages)
+        ModelSpec::new(self.cache_blocks, BLOCK_TOKENS, stages)
     }
 
     pub(crate) fn scenario<'a>(&self, requests: &'a [Request]) -> Scenario<'a> {

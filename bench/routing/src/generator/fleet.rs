@@ -1,6 +1,6 @@
 //! The engines of a scenario.
 
-use kvindex_demo::model::{AnswerMemory, EngineSpec, Stages};
+use kvindex_demo::model::{AnswerMemory, ModelSpec, Stages};
 
 use super::dice::Dice;
 use super::load::Load;
@@ -18,7 +18,7 @@ pub(crate) struct Fleet {
     /// The number of engines that join during the run. They are the last ones.
     pub(crate) late_engines: usize,
     /// The faster sort, with the smaller cache and the fewer places of the two.
-    pub(crate) base: EngineSpec,
+    pub(crate) base: ModelSpec,
     /// The factor on the times of every second engine.
     pub(crate) slowness: f64,
     pub(crate) caches: Inequality,
@@ -66,7 +66,7 @@ impl Fleet {
         let min_cache_tokens = 2 * lengths.max().unwrap_or(0);
         let cache_tokens = min_cache_tokens.max(dice.scale(200e3..3e6) as u64);
         let has_linear_attention = dice.chance(0.15);
-        let base = EngineSpec {
+        let base = ModelSpec {
             answer_memory: AnswerMemory::Growing,
             places: dice.one_of(&[MIN_PLACES, 32, 64, 128, 256, 512]),
             step_tokens: dice.one_of(&[4096, 8192, 8192, 16_384]),
@@ -78,7 +78,7 @@ impl Fleet {
             } else {
                 dice.scale(8192.0..65_536.0)
             },
-            ..EngineSpec::new(
+            ..ModelSpec::new(
                 (cache_tokens / load.block_tokens) as usize,
                 load.block_tokens,
                 stages,
@@ -99,9 +99,9 @@ impl Fleet {
         }
     }
 
-    pub(crate) fn spec(&self, engine: usize) -> EngineSpec {
+    pub(crate) fn spec(&self, engine: usize) -> ModelSpec {
         let sort = engine % 2;
-        EngineSpec {
+        ModelSpec {
             cache_blocks: self.base.cache_blocks * self.caches.0[sort],
             places: self.base.places * self.places.0[sort],
             slowness: [1.0, self.slowness][sort],

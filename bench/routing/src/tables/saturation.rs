@@ -4,7 +4,7 @@
 //! below the queue's timeout. No two prompts share a block.
 
 use kvindex_bench_output::Results;
-use kvindex_demo::model::{AnswerMemory, EngineSpec, Stages};
+use kvindex_demo::model::{AnswerMemory, ModelSpec, Stages};
 
 use super::Bench;
 use crate::client::Client;
@@ -148,10 +148,10 @@ impl Bottleneck {
 
     /// Each flow has its own replica.
     fn run(&self, requests: &[Request], routing: Routing, dice: &mut Dice) -> Run {
-        let spec = EngineSpec {
+        let spec = ModelSpec {
             places: self.places,
             answer_memory: AnswerMemory::Growing,
-            ..EngineSpec::new(CACHE_BLOCKS, BLOCK_TOKENS, Stages::PrefillAndDecode)
+            ..ModelSpec::new(CACHE_BLOCKS, BLOCK_TOKENS, Stages::PrefillAndDecode)
         };
         let start = |request| Start {
             at_s: dice.uniform(0.0..RAMP_S),

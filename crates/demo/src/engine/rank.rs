@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::EngineOptions;
 use super::events::{Event, Events};
-use crate::model::{EngineEvent, EngineModel, EngineSpec, Job, Stages};
+use crate::model::{EngineEvent, EngineModel, ModelSpec, Job, Stages};
 
 const DEVICE: &str = "GPU";
 
@@ -37,7 +37,7 @@ impl Rank {
         let block_size = options.block_size.max(1);
         let (prompts, received) = mpsc::channel(1);
         // The response paces its own tokens, so that it ends when its client leaves.
-        let spec = EngineSpec::new(options.blocks, block_size as u64, Stages::Prefill);
+        let spec = ModelSpec::new(options.blocks, block_size as u64, Stages::Prefill);
         let model = EngineModel::new(spec.with_slowness(options.slowness));
         tokio::spawn(
             RankTask {

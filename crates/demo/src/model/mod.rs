@@ -1,5 +1,5 @@
 //! A simulated engine that schedules steps like vLLM: one token of each answer, then chunks of prompts in order of
-//! arrival, within a budget of tokens. An [`EngineSpec`] has its sizes and speeds.
+//! arrival, within a budget of tokens. An [`ModelSpec`] has its sizes and speeds.
 
 mod cache;
 mod spec;
@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 pub use cache::BlockCache;
-pub use spec::{AnswerMemory, EngineSpec, Stages};
+pub use spec::{AnswerMemory, ModelSpec, Stages};
 
 /// Growing answers take the memory for at most this many steps at once, so that blocks are not evicted much too early.
 const MAX_STEPS_AHEAD: u64 = 64;
@@ -92,7 +92,7 @@ struct Prefill {
     stored_blocks: usize,
 }
 
-struct Answer {
+struct RunningAnswer {
     sequence: Sequence,
     /// The step that has ended its prefill.
     first_step: u64,
@@ -108,12 +108,12 @@ struct Steps {
 
 /// State of an engine. All times are simulated seconds.
 pub struct EngineModel {
-    spec: EngineSpec,
+    spec: ModelSpec,
     cache: BlockCache,
     waiting: VecDeque<Sequence>,
     prefills: VecDeque<Prefill>,
     /// By their last step and their number.
-    answers: BTreeMap<(u64, usize), Answer>,
+    answers: BTreeMap<(u64, usize), RunningAnswer>,
     context_tokens: u64,
     /// Tokens that the answers have added since their prefill, and the blocks that growing answers share for them.
     added_tokens: u64,
@@ -126,7 +126,7 @@ pub struct EngineModel {
 impl EngineModel {
     /// Creates an idle engine.
     #[must_use]
-    pub fn new(spec: EngineSpec) -> Self {
+    pub fn new(spec: ModelSpec) -> Self {
         Self {
             spec,
             cache: BlockCache::new(spec.cache_blocks),
@@ -239,7 +239,7 @@ impl EngineModel {
         }
         self.context_tokens += sequence.tokens();
         let first_step = self.steps_done;
-        let answer = Answer {
+        let answer = RunningAnswer {
             sequence,
             first_step,
         };
@@ -399,7 +399,7 @@ impl EngineModel {
         (sequence.tokens() + output).div_ceil(self.spec.block_tokens) as usize
     }
 
-    fn release_answer(&mut self, answer: &Answer) {
+    fn release_answer(&mut self, answer: &RunningAnswer) {
         let added = self.steps_done - answer.first_step;
         self.added_tokens -= added;
         self.context_tokens -= answer.sequence.tokens() + added;

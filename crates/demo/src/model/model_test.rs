@@ -14,7 +14,7 @@ fn request(number: usize, tokens: u64, output: u64, first: u64) -> Job {
 }
 
 /// Submits the requests at time 0. Returns all events with their times in milliseconds.
-fn run(spec: EngineSpec, requests: &[Job]) -> Vec<(u64, EngineEvent)> {
+fn run(spec: ModelSpec, requests: &[Job]) -> Vec<(u64, EngineEvent)> {
     let mut engine = EngineModel::new(spec);
     requests
         .iter()
@@ -30,7 +30,7 @@ fn run(spec: EngineSpec, requests: &[Job]) -> Vec<(u64, EngineEvent)> {
 #[test]
 fn long_prompt_is_computed_in_chunks_and_shares_its_last_step() {
     let seen = run(
-        EngineSpec::new(100, 512, Stages::Prefill),
+        ModelSpec::new(100, 512, Stages::Prefill),
         &[request(0, 10_240, 9, 0), request(1, 1100, 9, 0)],
     );
     // 12 ms + 8,192 × 1.125 × 55 µs. Then 12 ms + (11,840 − 9,216 + 78) × 55 µs.
@@ -75,7 +75,7 @@ fn prompt_delays_a_running_answer() {
     // A prompt takes 57.2 ms, and a step with one answer 12.08 ms.
     assert_eq!(
         run(
-            EngineSpec::new(100, 512, Stages::PrefillAndDecode),
+            ModelSpec::new(100, 512, Stages::PrefillAndDecode),
             &requests[..1]
         )
         .last(),
@@ -83,7 +83,7 @@ fn prompt_delays_a_running_answer() {
     );
     assert_eq!(
         run(
-            EngineSpec::new(100, 512, Stages::PrefillAndDecode),
+            ModelSpec::new(100, 512, Stages::PrefillAndDecode),
             &requests
         )
         .last(),
@@ -91,7 +91,7 @@ fn prompt_delays_a_running_answer() {
     );
     assert_eq!(
         run(
-            EngineSpec::new(100, 512, Stages::PrefillAndDecode).with_slowness(2.0),
+            ModelSpec::new(100, 512, Stages::PrefillAndDecode).with_slowness(2.0),
             &requests[..1]
         )
         .last(),
@@ -102,7 +102,7 @@ fn prompt_delays_a_running_answer() {
 #[test]
 fn prompt_waits_for_memory_and_evicts_the_end_of_another() {
     let seen = run(
-        EngineSpec::new(4, 512, Stages::PrefillAndDecode),
+        ModelSpec::new(4, 512, Stages::PrefillAndDecode),
         &[request(0, 1024, 11, 0), request(1, 1024, 1, 50)],
     );
     for event in [
@@ -133,9 +133,9 @@ fn first_token(request: usize) -> EngineEvent {
 
 #[test]
 fn request_waits_for_a_place() {
-    let spec = EngineSpec {
+    let spec = ModelSpec {
         places: 1,
-        ..EngineSpec::new(100, 512, Stages::PrefillAndDecode)
+        ..ModelSpec::new(100, 512, Stages::PrefillAndDecode)
     };
     let seen = run(spec, &[request(0, 1024, 11, 0), request(1, 1024, 2, 50)]);
     assert_eq!(
@@ -146,9 +146,9 @@ fn request_waits_for_a_place() {
 
 #[test]
 fn newest_answer_is_preempted_when_memory_runs_out() {
-    let growing = |cache_blocks| EngineSpec {
+    let growing = |cache_blocks| ModelSpec {
         answer_memory: AnswerMemory::Growing,
-        ..EngineSpec::new(cache_blocks, 512, Stages::PrefillAndDecode)
+        ..ModelSpec::new(cache_blocks, 512, Stages::PrefillAndDecode)
     };
     let requests = [request(0, 1024, 2000, 0), request(1, 1024, 1900, 50)];
     assert_eq!(
@@ -164,7 +164,7 @@ fn newest_answer_is_preempted_when_memory_runs_out() {
 
 #[test]
 fn generated_tokens_grow_within_steps_that_are_simulated_together() {
-    let mut engine = EngineModel::new(EngineSpec::new(100, 512, Stages::PrefillAndDecode));
+    let mut engine = EngineModel::new(ModelSpec::new(100, 512, Stages::PrefillAndDecode));
     engine.submit(0.0, request(7, 1024, 100, 0));
     let first_token_at = engine.next_time();
     engine.end_steps();

@@ -21,7 +21,7 @@ pub enum AnswerMemory {
 
 /// The sizes and speeds of an engine.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct EngineSpec {
+pub struct ModelSpec {
     /// Size of the KV cache in blocks.
     pub cache_blocks: usize,
     /// Tokens in a block.
@@ -46,7 +46,7 @@ pub struct EngineSpec {
     pub slowness: f64,
 }
 
-impl EngineSpec {
+impl ModelSpec {
     /// Returns an engine with about the times of a dense model with 32 B parameters on two H100.
     #[must_use]
     pub fn new(cache_blocks: usize, block_tokens: u64, stages: Stages) -> Self {
