@@ -8,8 +8,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use super::messages::{ModelKey, PromptBlocks};
 
-/// Memory for the block hashes that a node keeps, for all models. That is 134 million tokens in blocks of 16.
-const MAX_HASH_BYTES: usize = 64 << 20;
+/// Memory for the block hashes that a node keeps, for all models. That is 67 million tokens in blocks of 16.
+const MAX_HASH_BYTES: usize = 32 << 20;
 
 /// The request for which hashes are kept.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

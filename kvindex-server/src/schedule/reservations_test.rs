@@ -359,7 +359,7 @@ fn decision_that_no_caller_has_learnt_leaves_no_reservation() {
 
 #[test]
 fn all_models_share_one_budget_for_hashes() {
-    const HASHES: usize = 1 << 20;
+    const HASHES: usize = 1 << 19;
     let budget = HashBudget::default();
     let mut rigs = [(); 2].map(|()| Rig::sharing(budget.clone()));
     for rig in &mut rigs {
