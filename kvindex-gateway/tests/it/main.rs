@@ -203,13 +203,14 @@ async fn repeated_prompt_returns_to_its_data_parallel_rank() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn equal_prompts_share_an_engine_before_its_first_event() {
-    // The prompt takes about an hour, so both requests are routed before any event.
+    // The prompt takes hours, so both requests are routed before any event.
     let options = EngineOptions {
         slowness: 100_000.0,
         ..EngineOptions::default()
     };
     let stage = Testbed::start(&ONE_AND_TWO, options).await.unwrap();
-    let chat = stage.chat(&story("Hans"));
+    // A prompt of a few milliseconds would rather go to the idle engine.
+    let chat = stage.chat(&story("Hans").repeat(30));
     let tokens = stage.tokens(&chat).await.unwrap();
     let prompt = PromptTokens::new(chat["model"].as_str().unwrap(), &tokens);
     let decisions = async |count: usize| {

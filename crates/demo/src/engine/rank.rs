@@ -9,7 +9,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::EngineOptions;
 use super::events::{Event, Events};
-use crate::model::{EngineEvent, EngineModel, ModelSpec, Job, Stages};
+use crate::model::{EngineEvent, EngineModel, Job, ModelSpec, Stages};
 
 const DEVICE: &str = "GPU";
 

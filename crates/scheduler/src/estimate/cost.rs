@@ -242,8 +242,9 @@ impl<'a> CostModel<'a> {
     pub(crate) fn of_engine(&self, id: EngineId, adapter: Option<u64>) -> Cost {
         let engine = self.ledger.engine(id);
         let first_token = self.estimator.traffic.first_token.get();
-        let balance = first_token * engine.sequences() / (FEW_SEQUENCES + self.means.sequences);
-        let failures = first_token * engine.faults;
+        // An engine that fails at once must not look idle, so each failure counts like the mean load.
+        let sequences = engine.sequences() + engine.faults * self.means.sequences;
+        let balance = first_token * sequences / (FEW_SEQUENCES + self.means.sequences);
         let loading = match adapter {
             Some(adapter) if !engine.has_adapter(adapter) => ADAPTER_SECONDS,
             _ => 0.0,
@@ -256,7 +257,7 @@ impl<'a> CostModel<'a> {
             0.0
         };
         let credit = NEWCOMER_CREDIT * first_token * lacking_requests;
-        Cost::fixed(balance + failures + loading - credit)
+        Cost::fixed(balance + loading - credit)
     }
 
     /// Returns the weight of a second of an answer. A percent of the whole time counts like one of the first token's.

@@ -90,6 +90,11 @@ impl Speeds {
         }
     }
 
+    /// Returns true if enough prompts have been timed to tell the parts of their time apart.
+    pub(crate) fn is_settled(&self) -> bool {
+        self.prefill.is_settled()
+    }
+
     /// Returns how many times longer than expected a prompt may take, because none has been timed yet.
     pub(crate) fn first_uncertainty(&self) -> f64 {
         if self.prefill.has_samples() {

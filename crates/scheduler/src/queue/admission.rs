@@ -65,7 +65,12 @@ impl Admission {
         }
         let prefills = &engine.prefills;
         let refill_seconds = speeds.overhead() + speeds.step_seconds(id, Batch::of(engine));
-        let long_seconds = MIN_LONG_SECONDS.max(LONG_REFILLS * refill_seconds);
+        // The first samples may be of short prompts, which tell the time for a step but not that for a token.
+        let long_seconds = if speeds.is_settled() {
+            MIN_LONG_SECONDS.max(LONG_REFILLS * refill_seconds)
+        } else {
+            MIN_LONG_SECONDS
+        };
         // The later the end of a prompt is seen, the more must wait behind it to keep the engine busy.
         let full_seconds = FULL_BACKLOG_SECONDS.max(long_seconds);
         let behind_longest = speeds.seconds(id, prefills.observed - prefills.longest);
