@@ -204,6 +204,9 @@ def converse(fleet, path, replicas):
     for picker in pickers:
         picker.wait("indexed_endpoints", len(fleet.engines))
     conversations = [Conversation(path) for _ in range(CONVERSATIONS)]
+    # After a first turn of a tenth of the second, the scheduler would rightly prefer an empty engine.
+    for conversation in conversations:
+        conversation.grow(FINAL_TOKENS / TURNS)
     rounds = []
     while min(it.tokens for it in conversations) < FINAL_TOKENS:
         replica = len(rounds) % replicas
@@ -211,7 +214,7 @@ def converse(fleet, path, replicas):
             [take_turn(it, pickers[replica], envoys[replica]) for it in conversations]
         )
         for conversation in conversations:
-            conversation.grow(FINAL_TOKENS / (TURNS - 1))
+            conversation.grow(FINAL_TOKENS / TURNS)
         # The time in which an agent runs its tool.
         fleet.catch_up()
     return rounds
@@ -434,7 +437,8 @@ def send_load(fronts, prefixes, seconds):
 def mixed_prefixes(fleet, faulty, seconds):
     """Returns prefixes of all engines. Once a second, there is a new one that only the faulty engine has."""
     usual = [fleet.cache_prefix(engine) for engine in fleet.engines]
-    new = [fleet.cache_prefix(faulty) for _ in range(seconds)]
+    # The match must outweigh the cost of recent failures, or the scheduler avoids the engine before it is ejected.
+    new = [fleet.cache_prefix(faulty, words=1000) for _ in range(seconds)]
     return (new[i // RATE] if i % RATE == 0 else usual[i % len(usual)] for i in count())
 
 
