@@ -437,8 +437,7 @@ def send_load(fronts, prefixes, seconds):
 def mixed_prefixes(fleet, faulty, seconds):
     """Returns prefixes of all engines. Once a second, there is a new one that only the faulty engine has."""
     usual = [fleet.cache_prefix(engine) for engine in fleet.engines]
-    # The match must outweigh the cost of recent failures, or the scheduler avoids the engine before it is ejected.
-    new = [fleet.cache_prefix(faulty, words=1000) for _ in range(seconds)]
+    new = [fleet.cache_prefix(faulty) for _ in range(seconds)]
     return (new[i // RATE] if i % RATE == 0 else usual[i % len(usual)] for i in count())
 
 
