@@ -141,7 +141,7 @@ impl WaitLists {
         members.insert((request.arrived, request_id));
     }
 
-    /// Returns the reservations that nobody wants.
+    /// Passes decisions to their requests. Returns the reservations of requests that no longer wait.
     fn deliver(&self, decisions: Vec<v1::WaitDecision>) -> Vec<v1::Reservation> {
         let mut table = self.table();
         let mut unwanted = Vec::new();

@@ -126,7 +126,7 @@ impl Reservations {
         }
     }
 
-    /// Answers a submission whose request is known. Returns `None` if the request must be submitted.
+    /// Returns the reply to a submission whose request is known; `None` if the request must be submitted.
     ///
     /// A repetition whose `queue_timeout` is zero replaces a waiting request, so that a caller can end the wait.
     pub(super) fn repeat(

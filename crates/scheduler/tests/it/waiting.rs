@@ -213,7 +213,7 @@ fn requests_of_the_previous_scheduler_are_no_other_clients() {
     }
     rig.send(request(1, ENDLESS_TOKENS), &only(0));
     rig.enqueue(request(2, 9000), &only(0));
-    // Nobody announces them, so they were other clients after all.
+    // No caller announces these requests, so they belong to other clients.
     let mut dispatched = Vec::new();
     for _ in 0..5 {
         rig.read(0, 3);
