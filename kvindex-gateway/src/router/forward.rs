@@ -187,9 +187,18 @@ impl Attempt<'_> {
             body: prefill_request(api, body.clone()),
             ..self.call.clone()
         };
-        let computed = self
-            .send(&self.route.prefill, call, ResponseForm::Whole)
-            .await?;
+        let computing = self.send(&self.route.prefill, call, ResponseForm::Whole);
+        let computed = match self.response_form {
+            ResponseForm::Whole => computing.await?,
+            ResponseForm::Streamed => {
+                let mut headers = HeaderMap::new();
+                insert(&mut headers, "content-type", "text/event-stream");
+                let headers = self.explained(headers);
+                self.keep_alive
+                    .during(computing, headers, self.silent_until)
+                    .await?
+            }
+        };
         if !computed.status().is_success() {
             return Ok(Some(computed));
         }
@@ -197,6 +206,14 @@ impl Attempt<'_> {
         self.call.body = body.to_bytes();
         self.flight.end_prefill();
         Ok(None)
+    }
+
+    /// Adds the headers that explain the choice.
+    fn explained(&self, mut headers: HeaderMap) -> HeaderMap {
+        for (name, value) in self.explanation {
+            insert(&mut headers, name, value);
+        }
+        headers
     }
 
     async fn send(
@@ -235,10 +252,7 @@ impl Attempt<'_> {
             let mut rest = Body::new(body).into_data_stream();
             let (start, fault) = if head.status.is_success() {
                 if form == ResponseForm::Streamed {
-                    let mut headers = head.headers.clone();
-                    for (name, value) in self.explanation {
-                        insert(&mut headers, name, value);
-                    }
+                    let headers = self.explained(head.headers.clone());
                     self.keep_alive.record_headers(headers, self.silent_until);
                 }
                 read_until_output(&mut rest, form, self.keep_alive)

@@ -2,7 +2,8 @@
 //!
 //! The router keeps the start of a stream back until its first output. If that takes until [`MAX_SILENCE`] after the
 //! request's arrival, the client gets the headers of the engine that has accepted the request. From then on it gets a
-//! comment whenever an engine sends anything but output. Neither ties the request to that engine.
+//! comment whenever an engine sends anything but output. Neither ties the request to that engine. While the prefill
+//! engine of a pair computes the prompt, the router sends both itself.
 //!
 //! [`MAX_SILENCE`]: crate::pipeline::MAX_SILENCE
 
@@ -10,11 +11,15 @@ use axum::body::{Body, to_bytes};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
+use std::pin::pin;
+use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// An empty comment of a stream of server-sent events.
 const COMMENT: &str = ":\n\n";
+/// Time between the router's own comments, as the standard for server-sent events suggests.
+const COMMENT_INTERVAL: Duration = Duration::from_secs(15);
 /// The longest error that becomes an event. Those of engines have a few hundred bytes.
 const MAX_ERROR_BYTES: usize = 64 << 10;
 
@@ -57,6 +62,23 @@ impl KeepAlive {
                 accepted.has_filler = true;
             }
         });
+    }
+
+    /// Keeps the stream alive during `call`, which is not streamed and so brings neither headers nor comments.
+    pub(super) async fn during<T>(
+        &self,
+        call: impl Future<Output = T>,
+        headers: HeaderMap,
+        due: Instant,
+    ) -> T {
+        self.record_headers(headers, due);
+        let mut call = pin!(call);
+        loop {
+            tokio::select! {
+                result = &mut call => return result,
+                () = sleep(COMMENT_INTERVAL) => self.record_filler(),
+            }
+        }
     }
 
     /// Records that the engine has failed, so that the client can still get the status of the next one.
@@ -135,8 +157,6 @@ mod tests {
     use crate::pipeline::MAX_SILENCE;
     use axum::http::StatusCode;
     use axum::response::IntoResponse;
-    use std::time::Duration;
-    use tokio::time::sleep;
 
     /// What happens to a request in one second.
     #[derive(Debug, Clone, Copy)]
@@ -145,6 +165,8 @@ mod tests {
         Headers,
         Filler,
         Failure,
+        /// The prefill engine of a pair takes this many seconds more.
+        Prefill(u64),
     }
 
     /// What a client has seen.
@@ -168,6 +190,10 @@ mod tests {
                     Step::Headers => keep_alive.record_headers(HeaderMap::new(), due),
                     Step::Filler => keep_alive.record_filler(),
                     Step::Failure => keep_alive.record_failure(),
+                    Step::Prefill(seconds) => {
+                        let prefill = sleep(Duration::from_secs(seconds));
+                        keep_alive.during(prefill, HeaderMap::new(), due).await;
+                    }
                 }
             }
             (status, body).into_response()
@@ -203,6 +229,20 @@ mod tests {
                 assert_eq!(seen.body.trim_start_matches(COMMENT), "output");
             }
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stream_of_a_pair_is_kept_alive_during_the_prefill() {
+        for queued in [0, 10, 25] {
+            for prefill in [1, 6, 40, 300] {
+                let steps = [nothing(queued), vec![Step::Prefill(prefill), Step::Headers]];
+                let seen = play(steps.concat(), StatusCode::OK, "output").await;
+                assert!(seen.longest_silence < Duration::from_secs(30), "{seen:?}");
+                assert_eq!(seen.body.trim_start_matches(COMMENT), "output");
+            }
+        }
+        let refused = play(vec![Step::Prefill(20)], StatusCode::BAD_REQUEST, "no").await;
+        assert_eq!(refused.status, StatusCode::BAD_REQUEST);
     }
 
     #[tokio::test(start_paused = true)]
