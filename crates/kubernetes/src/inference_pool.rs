@@ -18,8 +18,6 @@ use crate::roles::LLM_D_LABEL;
 
 /// Labels of llm-d and InferNex. They count only where a pod's worker has no role or group, or it has no worker.
 const ROLE_LABELS: [&str; 2] = [LLM_D_LABEL, "openfuyao.com/pdRole"];
-/// The role of llm-d's pods that only encode images. They serve no requests.
-const ENCODER_ROLE: &str = "encode";
 const GROUP_LABEL: &str = "openfuyao.com/pdGroupID";
 /// The pool's target ports that a pod serves, with commas. Without it, a pod serves all.
 const ACTIVE_PORTS: &str = "inference.networking.k8s.io/active-ports";
@@ -219,7 +217,8 @@ fn ready_pod(pod: &Pod, ports: &[u16]) -> Option<PoolPod> {
         .find(|condition| condition.type_ == "Ready" && condition.status == "True")?;
     let label = |name: &str| pod.labels().get(name).cloned();
     let role = ROLE_LABELS.into_iter().find_map(label);
-    if role.as_deref() == Some(ENCODER_ROLE) {
+    let role = role.map(|word| Role::of_label(Some(&word)));
+    if role == Some(Role::Encode) {
         return None;
     }
     let active = pod.annotations().get(ACTIVE_PORTS);
@@ -230,7 +229,7 @@ fn ready_pod(pod: &Pod, ports: &[u16]) -> Option<PoolPod> {
         uid: pod.uid()?,
         ip: status.pod_ip.as_ref()?.parse().ok()?,
         ports: ports.iter().copied().filter(is_active).collect(),
-        role: role.map(|word| Role::of_label(Some(&word))),
+        role,
         group: label(GROUP_LABEL),
     })
 }

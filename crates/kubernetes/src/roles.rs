@@ -25,7 +25,8 @@ pub(super) fn of_platforms<'a>(
 ) -> Option<&'a str> {
     let counts =
         |value: &&str| Role::of_label(Some(value)) != Role::Decode || prefills.has_one_for(server);
-    let is_one_stage = |value: &&str| Role::of_label(Some(value)) != Role::Aggregate;
+    let is_one_stage =
+        |value: &&str| matches!(Role::of_label(Some(value)), Role::Prefill | Role::Decode);
     let mut free = FREE_LABELS.into_iter().filter_map(&label);
     let llm_d = label(LLM_D_LABEL).filter(counts);
     llm_d.or_else(|| free.find(is_one_stage))

@@ -44,7 +44,7 @@ impl Candidate {
 /// A set of candidates, sorted by role and group.
 ///
 /// Collecting one takes O(engines × log groups), so keep it for as long as the fleet stays the same. An engine that is
-/// listed twice counts as it was listed first.
+/// listed twice counts as it was listed first, and encoders are left out.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Candidates {
     all: EngineSet,
@@ -100,12 +100,13 @@ impl FromIterator<Candidate> for Candidates {
             if candidates.all.contains(engine) {
                 continue;
             }
-            candidates.all.insert(engine);
             match role {
                 Role::Aggregate => {}
                 Role::Prefill => candidates.prefill.insert(engine),
                 Role::Decode => candidates.decode.insert(engine),
+                Role::Encode => continue,
             }
+            candidates.all.insert(engine);
             groups.entry(group).or_default().push(engine);
         }
         candidates.groups = groups.into_values().collect();

@@ -2,11 +2,12 @@
 
 use serde::{Deserialize, Serialize};
 
-const SPELLINGS: [(&str, Role); 10] = [
+const SPELLINGS: [(&str, Role); 11] = [
     ("", Role::Aggregate),
     ("aggregate", Role::Aggregate),
     ("prefill", Role::Prefill),
     ("decode", Role::Decode),
+    ("encode", Role::Encode),
     ("aggregated", Role::Aggregate),
     // Old Helm charts of InferNex have this typo.
     ("aggreagted", Role::Aggregate),
@@ -29,11 +30,13 @@ pub enum Role {
     Prefill,
     /// Generating the response.
     Decode,
+    /// Encoding images for other engines, as in llm-d. Such an engine is never chosen.
+    Encode,
 }
 
 impl Role {
     /// Reads the role of a worker or the label of a pod, in the spellings of llm-d and InferNex and in any letter case.
-    /// No label means [`Role::Aggregate`]. Returns `None` for an unknown word, such as `encode`.
+    /// No label means [`Role::Aggregate`]. Returns `None` for an unknown word, such as `proxy`.
     #[must_use]
     pub fn parse(label: Option<&str>) -> Option<Self> {
         let label = label.unwrap_or_default().trim();
@@ -46,6 +49,18 @@ impl Role {
     #[must_use]
     pub fn of_label(label: Option<&str>) -> Self {
         Self::parse(label).unwrap_or_default()
+    }
+
+    /// Returns true if the engine computes long prompts.
+    #[must_use]
+    pub fn computes_prompts(self) -> bool {
+        matches!(self, Self::Aggregate | Self::Prefill)
+    }
+
+    /// Returns true if the engine generates responses.
+    #[must_use]
+    pub fn responds(self) -> bool {
+        matches!(self, Self::Aggregate | Self::Decode)
     }
 
     /// Returns its label.
@@ -61,7 +76,7 @@ mod tests {
 
     #[test]
     fn labels_are_read_in_any_case_and_unknown_ones_are_told_apart() {
-        for role in [Role::Aggregate, Role::Prefill, Role::Decode] {
+        for role in [Role::Aggregate, Role::Prefill, Role::Decode, Role::Encode] {
             let padded = format!(" {} ", role.name().to_uppercase());
             assert_eq!(Role::parse(Some(role.name())), Some(role));
             assert_eq!(Role::parse(Some(&padded)), Some(role));

@@ -4,7 +4,7 @@
 //! a hash of its beginning selects an engine (rendezvous hashing), on which all replicas agree.
 
 use kvindex_engines::{PrefixKey, PromptRequest};
-use kvindex_scheduler::{Hint, Role};
+use kvindex_scheduler::Hint;
 use quick_cache::sync::Cache;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -104,7 +104,7 @@ impl Affinity {
             .all_ranks()
             .max_by_key(|rank| {
                 (
-                    rank.engine.role != Role::Decode,
+                    rank.engine.role.computes_prompts(),
                     score(rank, self.conversation),
                 )
             })?

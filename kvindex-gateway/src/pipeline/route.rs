@@ -3,7 +3,7 @@
 use kvindex_client::{CallError, Reservation, ScheduleError, v1};
 use kvindex_core::EngineKind;
 use kvindex_scheduler::{
-    Cached, Decision, EngineId, Placement, Policy, Precedence, Reason, Request, Role, Target,
+    Cached, Decision, EngineId, Placement, Policy, Precedence, Reason, Request, Target,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -275,10 +275,7 @@ impl Routing<'_> {
 
     /// Returns the call for a node; `None` if the request must not cost a node anything, or has no chance there.
     fn message(&self) -> Option<v1::ScheduleRequest> {
-        let can_decode = self
-            .engines
-            .engines()
-            .any(|engine| engine.role != Role::Prefill);
+        let can_decode = self.engines.engines().any(|engine| engine.role.responds());
         if !self.request.computes || !can_decode || self.is_from_stranger() {
             return None;
         }

@@ -14,7 +14,6 @@ use tokio::time::timeout;
 use super::affinity::Destination;
 use super::request::ClientRequest;
 use crate::fleet::{Backend, Condition, Fleet};
-use kvindex_scheduler::Role;
 
 /// Number of remembered responses. They take about 50 MiB.
 const REMEMBERED: usize = 1 << 18;
@@ -92,7 +91,7 @@ impl StoredResponses {
         .ok()?
         .engines;
         engines.retain(|engine| {
-            engine.role != Role::Prefill && engine.state.condition() != Condition::Unreachable
+            engine.role.responds() && engine.state.condition() != Condition::Unreachable
         });
         let ask = async |engine: Arc<Backend>| {
             let call = EngineCall::get(format!("/v1/responses/{id}"))

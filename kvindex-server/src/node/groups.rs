@@ -34,10 +34,10 @@ pub(super) fn best_of_groups(workers: &[TrustedMatch]) -> Vec<GroupBest> {
         let Some(role) = Role::parse(spec.role.as_deref()) else {
             continue;
         };
-        if group.prefill.is_none() && role != Role::Decode {
+        if group.prefill.is_none() && role.computes_prompts() {
             group.prefill = Some(worker.clone());
         }
-        if group.decode.is_none() && role != Role::Prefill {
+        if group.decode.is_none() && role.responds() {
             group.decode = Some(worker.clone());
         }
     }

@@ -163,7 +163,7 @@ impl NodeHits<'_> {
             ..
         } in self.node.workers_of_model(tenant, model)
         {
-            if !drained && Role::of_label(definition.spec.role.as_deref()) != Role::Decode {
+            if !drained && Role::of_label(definition.spec.role.as_deref()).computes_prompts() {
                 let streams = index
                     .worker_streams(&definition.spec.id)
                     .map(|it| it.streams)

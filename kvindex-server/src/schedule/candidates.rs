@@ -207,6 +207,7 @@ impl ResolvedSet {
         match role {
             Role::Prefill => prefill.clone(),
             Role::Decode => self.decode.clone(),
+            Role::Encode => EngineSet::default(),
             Role::Aggregate => self
                 .candidates
                 .engines()

@@ -122,7 +122,7 @@ struct Chooser<'a> {
 }
 
 impl Choice {
-    /// Prices a request. A few nanoseconds for each candidate, and about 100 for each of at most 32 of them.
+    /// Prices a request. Takes O(candidates) for the shortlist, whose engines get the exact cost.
     pub(crate) fn new(situation: Situation<'_>, pending: &Pending) -> Result<Self, NoEngine> {
         let Situation {
             ledger, estimator, ..
@@ -255,7 +255,7 @@ impl Chooser<'_> {
     fn computing_engines(&self) -> impl Iterator<Item = &PricedEngine> + Clone {
         self.engines
             .iter()
-            .filter(|priced| priced.role != Role::Decode)
+            .filter(|priced| priced.role.computes_prompts())
     }
 
     fn find_popular_prefix(&mut self, computing: &EngineSet) {
@@ -396,6 +396,7 @@ impl Chooser<'_> {
                     ..first_half
                 })
             }
+            Role::Encode => None,
         }
     }
 

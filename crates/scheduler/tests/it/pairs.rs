@@ -1,6 +1,6 @@
 //! Prefill and decode engines.
 
-use kvindex_scheduler::Role::{Decode, Prefill};
+use kvindex_scheduler::Role::{Aggregate, Decode, Encode, Prefill};
 use kvindex_scheduler::{EngineId, NoEngine, Offer, Policy, Request, RequestId};
 use strum::VariantArray;
 
@@ -46,6 +46,19 @@ fn prefill_engines_alone_serve_nothing() {
         .scheduler
         .submit(rig.now, RequestId(1), request(1, 9), offer);
     assert_eq!(result, Err(NoEngine));
+}
+
+#[test]
+fn encoder_is_never_chosen() {
+    let all = in_groups(&[(Encode, "a", 6400), (Aggregate, "a", 0)]);
+    let mut rig = Rig::new(2);
+    for (text, policy) in (0..8).zip(Policy::VARIANTS.iter().copied().cycle()) {
+        let request = Request {
+            policy,
+            ..request(text, 9000)
+        };
+        assert_eq!(rig.serve(request, &all), 1, "{policy:?}");
+    }
 }
 
 #[test]
