@@ -29,7 +29,8 @@ const MAX_UNANSWERED_CANCELLATIONS: usize = BATCH;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Urgency {
     Now,
-    /// The node knows the state already.
+    /// The node that has chosen the engine knows the state. If it only stood in for the scheduling node, the renewal
+    /// tells that one.
     WithNextRenewal,
 }
 
