@@ -10,8 +10,8 @@ use kvindex_bench_output::{Results, Row};
 use kvindex_core::worker::DEFAULT_TENANT;
 use kvindex_core::{DpRank, Query};
 use kvindex_server::hits::{
-    Bin, FleetMatches, HitCounts, ModelHits, QueryContext, RETENTION_MS, RouteReport, StoredPrefix,
-    findings,
+    Bin, FleetMatches, HitCounts, ModelHits, QueryContext, RETENTION_MS, RouteReport, RouteState,
+    StoredPrefix, findings,
 };
 
 use index_feed::{IndexFeed, MODEL, NodeStatistics, prompt_of};
@@ -175,7 +175,7 @@ impl HitObserver {
                 sample,
                 worker: worker.id.clone(),
                 dp_rank: DpRank(0),
-                served: cached_tokens.is_some(),
+                state: cached_tokens.map_or(RouteState::Chosen, |_| RouteState::Served),
                 cached_tokens,
                 prompt_tokens: None,
             };

@@ -76,6 +76,28 @@ async fn callers_share_matches_prompts_in_flight_and_statistics() {
     assert_eq!(requests(&status(&one).await[0]), [0, 0]);
 }
 
+/// Regression test: the match of a request that its engine had never served counted as a hit.
+#[tokio::test(flavor = "multi_thread")]
+async fn request_that_fails_before_its_first_token_is_not_in_the_hit_rate() {
+    let (_node, client) = node::start().await;
+    store(&client, "a", 4).await;
+    let prompt = PromptTokens::new("llama", &tokens(5 * BLOCK));
+    let reserve = async || client.schedule(&prompt).await.unwrap().1;
+    reserve().await.fail();
+    reserve().await.cancel();
+
+    // These two count, with hits of 64 and 16 tokens.
+    let mut interrupted = reserve().await;
+    interrupted.first_token();
+    interrupted.fail();
+    reserve().await.end(Some(16), 1);
+
+    client.flush().await.unwrap();
+    let hits = client.hits(v1::HitsRequest::default()).await.unwrap();
+    let model = &hits.models[0];
+    assert_eq!((model.prompt_tokens, model.hit_rate), (160, Some(0.5)));
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn candidates_are_workers_addresses_or_unknown_engines() {
     let (_node, client) = node::start().await;

@@ -71,7 +71,7 @@ impl Reservations {
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct RouteOptions {
     pub(crate) has_fallbacks: bool,
-    /// Whether an earlier choice for this request has failed. It does not wait, is not shed, and is not counted again.
+    /// Whether an earlier choice for this request has failed. It does not wait, and is not shed.
     pub(crate) is_retry: bool,
 }
 
@@ -310,7 +310,6 @@ impl Routing<'_> {
                 tokens,
             }),
             unmatched: unmatched.unwrap_or_default().into(),
-            skip_hits: self.options.is_retry || self.departures > 0,
             priority: local.precedence.priority,
             flow: format!("{:016x}", local.precedence.flow.0),
             request_priority: local.precedence.request_priority,

@@ -1,16 +1,19 @@
 //! Headers and fields sent to engines and proxies, and engines that never answer.
 
+use kvindex_client::v1;
 use kvindex_demo::engine::EngineOptions;
 use kvindex_demo::testbed::{Testbed, gateway_options};
 use kvindex_gateway::RouterOptions;
 use kvindex_net::HostPort;
-use kvindex_testkit::engine::{Body, Json, Request, ScriptedEngine};
+use kvindex_testkit::engine::{Body, Json, Request, ScriptedEngine, StatusCode};
 use kvindex_testkit::wait;
 use serde_json::{Value, json};
 use std::convert::Infallible;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::{GROUPS, ONE_AND_TWO, story};
+use crate::{GROUPS, ONE_AND_TWO, story, until_no_load};
 
 const COMPLETIONS: &str = "/v1/completions";
 const CHAT: &str = "/v1/chat/completions";
@@ -169,6 +172,37 @@ async fn request_is_retried_at_one_engine_after_a_timeout() {
         .iter()
         .flat_map(|(_, engine)| engine.requests_to(COMPLETIONS));
     assert!(prompts.count() <= 2);
+}
+
+/// Regression test: the hit statistics counted the failed attempt, and left out the retry.
+#[tokio::test(flavor = "multi_thread")]
+async fn retried_request_counts_once_at_the_engine_that_serves_it() {
+    let stage = Testbed::start(&[], EngineOptions::default()).await.unwrap();
+    let has_failed = Arc::new(AtomicBool::new(false));
+    let engines = ["a", "b"].map(|id| (id, ScriptedEngine::without_routes()));
+    for (id, engine) in &engines {
+        let has_failed = Arc::clone(&has_failed);
+        // The first attempt fails, whichever engine gets it.
+        engine.answer_with(COMPLETIONS, move |_| {
+            let usage = json!({
+                "prompt_tokens": 64,
+                "completion_tokens": 1,
+                "prompt_tokens_details": {"cached_tokens": 48},
+            });
+            std::future::ready(if has_failed.swap(true, Ordering::SeqCst) {
+                Ok(Json(json!({"choices": [], "usage": usage})))
+            } else {
+                Err(StatusCode::INTERNAL_SERVER_ERROR)
+            })
+        });
+        stage.add(id, &engine.address().to_string()).await.unwrap();
+    }
+    let reply = stage.post(COMPLETIONS, &ids(&stage)).await.unwrap();
+    assert_eq!(reply.status, 200, "{}", reply.text());
+    until_no_load(&stage).await;
+    let hits = stage.client.hits(v1::HitsRequest::default()).await.unwrap();
+    let model = &hits.models[0];
+    assert_eq!((model.prompt_tokens, model.hit_rate), (64, Some(0.75)));
 }
 
 /// Regression test: a request stayed at an engine that had sent the headers of a stream, and nothing else.

@@ -13,7 +13,7 @@ use crate::access::{Caller, Right};
 use crate::cluster::hits::{forward_report, hits_of_peers};
 use crate::hits::{
     self, Bin, HitCounts, ModelTimeline, QueryContext, QueryScope, RETENTION_MS, RouteReport,
-    Timeline, UnmatchedRequest,
+    RouteState, Timeline, UnmatchedRequest,
 };
 
 const DEFAULT_MINUTES: u32 = 15;
@@ -90,18 +90,31 @@ impl Api {
         self.node_id() << 32 | u64::from(sample)
     }
 
-    /// The guard has checked the right: `read` for `ReportRoute`, or `schedule` for a scheduled request.
     pub(super) async fn report_route(
         &self,
         caller: &Caller,
         request: v1::ReportRouteRequest,
+    ) -> Result<v1::ReportRouteResponse, ApiError> {
+        let state = if request.served || request.cached_tokens.is_some() {
+            RouteState::Served
+        } else {
+            RouteState::Chosen
+        };
+        self.record_route(caller, request, state).await
+    }
+
+    /// The guard has checked the right: `read` for `ReportRoute`, or `schedule` for a scheduled request.
+    pub(super) async fn record_route(
+        &self,
+        caller: &Caller,
+        request: v1::ReportRouteRequest,
+        state: RouteState,
     ) -> Result<v1::ReportRouteResponse, ApiError> {
         let unmatched = unmatched_request(&request)?;
         let v1::ReportRouteRequest {
             sample_id,
             worker_id,
             dp_rank,
-            served,
             cached_tokens,
             prompt_tokens,
             ..
@@ -124,7 +137,7 @@ impl Api {
             sample: sample_id as u32,
             worker,
             dp_rank: DpRank(dp_rank),
-            served: served || cached_tokens.is_some(),
+            state,
             cached_tokens,
             prompt_tokens: prompt_tokens.map(capped),
         };

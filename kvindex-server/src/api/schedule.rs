@@ -20,7 +20,7 @@ use super::observe::CallName;
 use super::waiting::{CallPatience, WaitingCall};
 use crate::access::{Caller, Right};
 use crate::cluster::schedule::call_scheduler;
-use crate::hits::QueryContext;
+use crate::hits::{QueryContext, RouteState};
 use crate::schedule::{
     CandidateError, ModelKey, ModelScheduler, Report, SchedulerCall, SchedulerReply, Submission,
     SubmittedPrompt,
@@ -150,8 +150,9 @@ impl Api {
             && reservation.sample_id != 0
             && reservation.sample_id == self.sample_id(reservation.sample_id as u32)
         {
+            let route = route_of(reservation);
             // The sample is on this node, so this does not wait. An engine that is no worker has no statistics.
-            let _ = Box::pin(self.report_route(caller, route_of(reservation))).await;
+            let _ = Box::pin(self.record_route(caller, route, RouteState::Chosen)).await;
         }
     }
 
@@ -185,14 +186,12 @@ impl Api {
                 .entry((&reservation.tenant, &reservation.model))
                 .or_default()
                 .push(report);
-            if progress.state() == v1::ProgressState::Ended
-                && (reservation.sample_id != 0 || !reservation.unmatched.is_empty())
-            {
-                routes.push(v1::ReportRouteRequest {
-                    served: true,
+            if let Some(state) = final_route_state(progress, reservation) {
+                let route = v1::ReportRouteRequest {
                     cached_tokens: progress.cached_tokens,
                     ..route_of(reservation)
-                });
+                };
+                routes.push((route, state));
             }
         }
         let deliveries = by_name
@@ -209,7 +208,7 @@ impl Api {
         let counted = join_all(Vec::from_iter(
             routes
                 .into_iter()
-                .map(|route| self.report_route(caller, route)),
+                .map(|(route, state)| self.record_route(caller, route, state)),
         ));
         let _ = tokio::time::timeout(STATISTICS_TIMEOUT, counted).await;
         delivered.map(|()| v1::ReportProgressResponse {})
@@ -417,6 +416,22 @@ fn refused(reply: &SchedulerReply) -> ApiError {
             ApiErrorKind::Internal,
             format!("unexpected reply of the scheduler: {other:?}"),
         ),
+    }
+}
+
+/// Returns how a request has ended, if that changes the hit statistics.
+fn final_route_state(progress: &v1::Progress, reservation: &v1::Reservation) -> Option<RouteState> {
+    let is_sampled = reservation.sample_id != 0;
+    let is_unmatched = !reservation.unmatched.is_empty();
+    match progress.state() {
+        v1::ProgressState::Ended if is_sampled || is_unmatched => Some(RouteState::Served),
+        // A sample counts from its query on, but an unmatched request only at its end.
+        v1::ProgressState::Cancelled | v1::ProgressState::Failed
+            if is_sampled && progress.first_token_ms.is_none() =>
+        {
+            Some(RouteState::Withdrawn)
+        }
+        _ => None,
     }
 }
 

@@ -112,7 +112,7 @@ fn served(sample: u32) -> RouteReport {
         sample,
         worker: worker("a").id,
         dp_rank: DpRank(0),
-        served: true,
+        state: RouteState::Served,
         cached_tokens: None,
         prompt_tokens: None,
     }
@@ -221,7 +221,7 @@ fn the_served_prefill_worker_counts_in_any_order_of_reports() {
         for (name, cached_tokens) in reports {
             let report = RouteReport {
                 worker: worker(name).id,
-                served: cached_tokens.is_some(),
+                state: cached_tokens.map_or(RouteState::Chosen, |_| RouteState::Served),
                 cached_tokens,
                 ..served(sample)
             };

@@ -35,7 +35,7 @@ pub use curve::CurvePoint;
 pub use history::BlockChanges;
 use kvindex_net::is_within_fair_share;
 pub use matches::FleetMatches;
-pub use model::{ModelHits, QueryContext, RouteReport, StoredPrefix};
+pub use model::{ModelHits, QueryContext, RouteReport, RouteState, StoredPrefix};
 pub use prefixes::{HotPrefix, HotTenant};
 pub(crate) use requests::{QueryScope, UnmatchedRequest};
 

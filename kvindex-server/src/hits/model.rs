@@ -72,12 +72,23 @@ pub struct RouteReport {
     pub worker: WorkerId,
     /// The chosen rank.
     pub dp_rank: DpRank,
-    /// Whether the engine has computed the prompt.
-    pub served: bool,
+    /// What has become of the request at that worker.
+    pub state: RouteState,
     /// Prompt tokens that the engine reused, according to its response.
     pub cached_tokens: Option<u64>,
     /// Tokens of the whole request. Replaces the number in the query.
     pub prompt_tokens: Option<u64>,
+}
+
+/// What has become of a request at the worker that a router has chosen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum RouteState {
+    /// The outcome is not known yet. The worker's match counts as a hit.
+    Chosen,
+    /// The engine has computed the prompt.
+    Served,
+    /// The request has failed or was cancelled before its first token. It does not count; a retry has its own query.
+    Withdrawn,
 }
 
 /// How much of a served prompt the index has for the stream that served it.
@@ -190,7 +201,7 @@ impl ChosenStream {
             (true, false) => true,
             (false, true) => false,
             // A router that retries chooses again.
-            _ => !self.report.served,
+            _ => self.report.state == RouteState::Chosen,
         }
     }
 }
@@ -375,6 +386,10 @@ impl ModelHits {
         let Some(sample) = state.open.get_mut(&number) else {
             return;
         };
+        if report.state == RouteState::Withdrawn {
+            state.withdraw(number);
+            return;
+        }
         let is_decoder = is_decoder(worker);
         if sample
             .route
@@ -406,7 +421,7 @@ impl ModelHits {
                 .get(&key)
                 .map_or(0, |stream| stream.clock),
         };
-        if report.served {
+        if report.state == RouteState::Served {
             state.checks.insert((now_ms + EVENT_DELAY_MS, number));
         }
         let counts = state.timeline.at(sample.at_ms);
@@ -669,6 +684,14 @@ impl ModelState {
                 || self.open_bytes > self.max_open_bytes())
         {
             self.close(*number);
+        }
+    }
+
+    /// Takes a sample's tokens out of the bins, and forgets the sample.
+    fn withdraw(&mut self, number: u64) {
+        if let Some(sample) = self.open.remove(&number) {
+            self.open_bytes -= sample.bytes();
+            sample.count(self.timeline.at(sample.at_ms), -1.0);
         }
     }
 
