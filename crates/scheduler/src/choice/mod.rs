@@ -10,8 +10,7 @@ use std::time::Duration;
 use crate::assignment::{Assignment, Reason, Target};
 use crate::engine_set::{EngineId, EngineSet};
 use crate::estimate::{
-    AnswerJob, Batch, Cost, CostModel, Estimator, FleetMeans, MatchRange, PromptJob,
-    TEMPLATE_BLOCKS, duration,
+    AnswerJob, Batch, Cost, CostModel, Estimator, FleetMeans, PromptJob, TEMPLATE_BLOCKS, duration,
 };
 use crate::ledger::{Ledger, Turn};
 use crate::matches::Cached;
@@ -57,7 +56,8 @@ pub(crate) struct Choice {
     /// The expected time until the engines begin it.
     pub(crate) expected_wait: Duration,
     pub(crate) plan: Plan,
-    pub(crate) matches: MatchRange,
+    /// The longest match of an engine that can compute the prompt, in tokens.
+    pub(crate) longest_match: u32,
 }
 
 /// An engine that gets an exact price.
@@ -284,7 +284,7 @@ impl Chooser<'_> {
             return;
         };
         let request = &self.pending.request;
-        let longest = self.match_range().best;
+        let longest = self.longest_match();
         let unknown_of = |tokens: u32| {
             f64::from(
                 tokens
@@ -325,12 +325,9 @@ impl Chooser<'_> {
         }
     }
 
-    fn match_range(&self) -> MatchRange {
+    fn longest_match(&self) -> u32 {
         let lengths = self.computing_engines().map(|priced| priced.cached.all);
-        MatchRange {
-            worst: lengths.clone().min().unwrap_or(0),
-            best: lengths.max().unwrap_or(0),
-        }
+        lengths.max().unwrap_or(0)
     }
 }
 
@@ -556,7 +553,7 @@ impl Chooser<'_> {
                 engine: chosen.engine,
                 load,
             },
-            matches: self.match_range(),
+            longest_match: self.longest_match(),
         }
     }
 

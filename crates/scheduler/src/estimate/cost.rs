@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! cost = place + backlog + work                          its own first token
-//!      + usual work × (waiting + weight × fill)          later prompts, and the blocks that it evicts
+//!      + usual work × (waiting + 0.5 × fill)             later prompts, and the blocks that it evicts
 //!      + first ÷ whole × (answer + work × decoding)      its answer, and the answers that it stalls
 //!      + first × sequences ÷ (4 + mean sequences)        balance, for what the estimates miss
 //! ```
@@ -19,10 +19,6 @@ use crate::work::Work;
 
 /// Weight of a prompt's work at an engine whose cache is as full as the fleet's mean.
 const FILL_WEIGHT: f64 = 0.5;
-/// Additional weight if prompts are nearly all earlier turns, as agents' are. An eviction then costs a whole history.
-const HISTORY_WEIGHT: f64 = 2.5;
-/// The power of the history's share. It keeps that weight small for chats, whose share is about a half.
-const HISTORY_POWER: i32 = 4;
 /// The most that a cache counts as fuller than the mean.
 const MAX_FILL: f64 = 4.0;
 /// The mean context counts as at least this share of a cache. Less evicts nothing.
@@ -36,8 +32,6 @@ const FEW_SEQUENCES: f64 = 4.0;
 const NEWCOMER_CREDIT: f64 = 4.0;
 /// Capacity in tokens of a cache if no engine has told its own: a small one.
 const DEFAULT_CACHE_TOKENS: f64 = 32_768.0;
-/// Weight of the wait for a place when the whole fleet is full. A shorter queue then only passes the wait on.
-const SATURATED_WEIGHT: f64 = 0.15;
 /// Credit for each second of backlog that computes the request's own prefix. Another engine would need as long for that
 /// prefix, and the fleet would compute it twice. A busy fleet needs no credit, because its waiting prompts give
 /// work a price.
@@ -60,8 +54,6 @@ pub(crate) struct FleetMeans {
     cache_tokens: f64,
     /// Context ÷ capacity.
     fill: f64,
-    /// Whether one more request for each engine would fill the fleet.
-    is_saturated: bool,
     /// Whether an engine has requests, or so many conversations that it will soon evict some.
     pub(crate) is_in_use: bool,
 }
@@ -83,7 +75,6 @@ impl FleetMeans {
             sequences: mean_of(Engine::sequences),
             cache_tokens,
             fill: MIN_MEAN_FILL.max(mean_of(|engine| engine.context) / cache_tokens),
-            is_saturated: mean_of(|engine| engine.place_use(1.0).max(engine.memory_use(0.0))) > 1.0,
         }
     }
 }
@@ -164,19 +155,15 @@ impl<'a> CostModel<'a> {
     /// Returns the cost of computing a prompt.
     pub(crate) fn of_prompt(&self, id: EngineId, job: PromptJob) -> Cost {
         let engine = self.ledger.engine(id);
-        let Estimator {
-            speeds, traffic, ..
-        } = self.estimator;
+        let speeds = &self.estimator.speeds;
         let backlog = speeds.seconds(id, self.estimator.backlog(engine) + job.queued_ahead);
         let work = speeds.slowness(id) * job.usual_work;
 
-        let fill_weight =
-            FILL_WEIGHT + HISTORY_WEIGHT * traffic.history_share().powi(HISTORY_POWER);
         let fill = job
             .own_context
             .map_or(1.0, |own_context| self.fill(engine, own_context));
         let later_prompts =
-            job.usual_work * (self.estimator.later_prompts(id) + fill_weight * fill);
+            job.usual_work * (self.estimator.later_prompts(id) + FILL_WEIGHT * fill);
 
         let stalled_answers = self.answer_weight() * work * engine.decoding();
         let is_fleet_quiet = self.means.sequences < 1.0;
@@ -217,11 +204,6 @@ impl<'a> CostModel<'a> {
 
         // Within one usual answer, all places become free once.
         let place = (occupancy_with(engine, job) - 1.0).max(0.0) * usual_answer;
-        let place_weight = if self.means.is_saturated {
-            SATURATED_WEIGHT
-        } else {
-            1.0
-        };
         // The engine begins a request with its first sequence. The others are its own work, and no reason to shed it.
         let first_sequence = AnswerJob {
             sequences: 1.0,
@@ -234,7 +216,7 @@ impl<'a> CostModel<'a> {
         };
         Cost {
             wait,
-            total: place_weight * place + self.answer_weight() * own_answer,
+            total: place + self.answer_weight() * own_answer,
         }
     }
 

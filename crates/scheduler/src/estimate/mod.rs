@@ -45,13 +45,6 @@ struct EngineHistory {
     waiting: f64,
 }
 
-/// The shortest and the longest match of a request's candidates, in tokens.
-#[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct MatchRange {
-    pub(crate) worst: u32,
-    pub(crate) best: u32,
-}
-
 impl Estimator {
     pub(crate) fn add_engine(&mut self, engine: EngineId) {
         self.speeds.reset_engine(engine);
@@ -74,33 +67,15 @@ impl Estimator {
     }
 
     /// Learns from a request that is about to be reserved.
-    pub(crate) fn record_choice(
-        &mut self,
-        ledger: &Ledger,
-        request: &Request,
-        matches: MatchRange,
-    ) {
-        let last_turn = ledger.last_turn(request);
+    pub(crate) fn record_choice(&mut self, ledger: &Ledger, request: &Request) {
         let is_continued = match request.conversation {
-            Some(_) => last_turn.is_some(),
+            Some(_) => ledger.last_turn(request).is_some(),
             None => self.popularity.replace_continued(&request.prefix),
         };
         if !is_continued {
             self.popularity
                 .add_first_turn(&request.prefix, ledger.available().len());
         }
-        // Equal prompts of one group share a key, but are no history.
-        let has_grown = is_continued && last_turn.is_none_or(|turn| turn.tokens < request.tokens);
-        let history = if has_grown {
-            matches.best - matches.worst
-        } else {
-            0
-        };
-        let traffic = &mut self.traffic;
-        traffic.history_tokens.add(history.into());
-        traffic
-            .lacking_tokens
-            .add(request.tokens.saturating_sub(matches.worst).into());
     }
 
     /// Learns from a prompt that an engine has computed.

@@ -26,14 +26,11 @@ impl Mean {
         self.value
     }
 
-    pub(super) fn add(&mut self, value: f64) {
-        self.count = (self.count + 1.0).min(MEAN_MEMORY);
-        self.value += (value - self.value) / self.count;
-    }
-
     /// Adds a value that a caller has reported.
     pub(super) fn add_claim(&mut self, value: f64) {
-        self.add(value.min(MAX_OUTLIER * self.value));
+        let value = value.min(MAX_OUTLIER * self.value);
+        self.count = (self.count + 1.0).min(MEAN_MEMORY);
+        self.value += (value - self.value) / self.count;
     }
 }
 
@@ -47,9 +44,6 @@ pub(crate) struct Traffic {
     pub(super) first_token: Mean,
     /// Seconds from arrival to the last token.
     pub(super) whole: Mean,
-    /// Tokens that the engine with the worst match lacks, and those of them that are earlier turns at the best one.
-    pub(super) lacking_tokens: Mean,
-    pub(super) history_tokens: Mean,
 }
 
 impl Default for Traffic {
@@ -60,8 +54,6 @@ impl Default for Traffic {
             computed_tokens: Mean::new(1000.0),
             first_token: Mean::new(0.1),
             whole: Mean::new(6.0),
-            lacking_tokens: Mean::new(1000.0),
-            history_tokens: Mean::new(0.0),
         }
     }
 }
@@ -75,10 +67,5 @@ impl Traffic {
     pub(crate) fn answer_of(&self, request: &Request) -> f64 {
         let limit = request.max_output_tokens.map_or(f64::INFINITY, f64::from);
         self.answer_tokens.get().min(limit)
-    }
-
-    /// Returns the share of the prompts that is earlier turns: near 1 for agents, and near 0 without conversations.
-    pub(super) fn history_share(&self) -> f64 {
-        self.history_tokens.get() / self.lacking_tokens.get().max(1.0)
     }
 }

@@ -146,7 +146,7 @@ impl Scheduler {
         if choice.must_wait && fits {
             let least_work = Work::of_prompt(
                 pending.request.tokens,
-                Cached::on_device(choice.matches.best),
+                Cached::on_device(choice.longest_match),
             );
             let prefill_time = duration(self.estimator.speeds.usual_seconds(least_work));
             self.queue.insert(
@@ -251,8 +251,7 @@ impl Scheduler {
             ..
         } = pending;
         let placement = choice.assignment.placement();
-        self.estimator
-            .record_choice(&self.ledger, &request, choice.matches);
+        self.estimator.record_choice(&self.ledger, &request);
         self.shortlister
             .record_prompt(&self.ledger, &request, placement.prefill);
         self.ledger.reserve(

@@ -36,6 +36,19 @@ fn popular_system_prompt_spreads_to_all_engines() {
 }
 
 #[test]
+fn idle_fleet_copies_no_popular_prefix() {
+    let mut fleet = Fleet::new(&[USUAL; 4]);
+    let system = fleet.prompt(8000);
+    for _ in 0..8 {
+        let question = fleet.question(&system, 50);
+        fleet.submit(Job::new(question, 10));
+        fleet.drain();
+    }
+    let spread = fleet.spread_from(0);
+    assert!(spread.contains(&8), "{spread:?}");
+}
+
+#[test]
 fn agent_does_not_copy_its_own_history() {
     let mut fleet = Fleet::new(&[USUAL; 4]);
     let mut prompt = fleet.prompt(10_000);
