@@ -30,6 +30,8 @@ from rig import TARGET, processes, tools, web
 from rig.processes import until
 
 DEFAULT_ROUTERS = ["SMG, tuned", "Dynamo, tuned", "kvindex"]
+# The peers were not tuned on this load, and Dynamo's defaults are better there.
+FURTHER_ROUTERS = {"long answers": ["Dynamo, defaults"]}
 # The peers were tuned on seed 1.
 DEFAULT_SEEDS = [2, 3, 4]
 # The highest mean time to first token of kvindex that counts as a success, as a multiple of the best peer's.
@@ -48,10 +50,15 @@ class Case:
         return f"{self.load}; {self.router}; seed {self.seed}"
 
 
-def plan(loads, routers, seeds):
+def routers_for(load, options):
+    return options.routers or [*FURTHER_ROUTERS.get(load, []), *DEFAULT_ROUTERS]
+
+
+def plan(options):
     """Yields all cases. The routers take turns to go first, so that a drift of the machine favours none of them."""
-    for load in loads:
-        for turn, seed in enumerate(seeds):
+    for load in options.loads:
+        routers = routers_for(load, options)
+        for turn, seed in enumerate(options.seeds):
             first = turn % len(routers)
             for router in routers[first:] + routers[:first]:
                 yield Case(load, router, seed)
@@ -279,7 +286,7 @@ def print_summary(runs, options):
     reported = []
     for load in options.loads:
         all_series = []
-        for router in options.routers:
+        for router in routers_for(load, options):
             of_router = [runs.get(Case(load, router, seed)) for seed in options.seeds]
             all_series.append(Series(load, router, of_router))
             reported += of_router
@@ -313,9 +320,8 @@ def parse_arguments():
         "--routers",
         nargs="+",
         choices=ROUTERS,
-        default=DEFAULT_ROUTERS,
         metavar="ROUTER",
-        help=f"any of {list(ROUTERS)}; default: %(default)s",
+        help=f"any of {list(ROUTERS)}; default: kvindex and the best peers",
     )
     parser.add_argument(
         "--seeds",
@@ -342,14 +348,15 @@ def main():
     options = parse_arguments()
     for tool in tools.VLLM, tools.MODEL_FILES:
         tool.install()
-    versions = {router: ROUTERS[router].install() for router in options.routers}
+    cases = list(plan(options))
+    routers = {case.router for case in cases}
+    versions = {router: ROUTERS[router].install() for router in routers}
     runs = Runs(options.runs, versions)
 
     def is_due(case):
         run = runs.get(case)
         return run is None or (options.repeat_disturbed and is_disturbed(run))
 
-    cases = plan(options.loads, options.routers, options.seeds)
     processes.isolate_network()
     measure_all(filter(is_due, cases), runs)
     print_summary(runs, options)

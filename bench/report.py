@@ -93,7 +93,7 @@ def box(x, y, width, height, colour):
 def arena_plot(rows):
     """Returns an SVG with a line for each router and a column of bars for each load. Each load has its own scale."""
     loads = list(dict.fromkeys(row["load"] for row in rows))
-    routers = list(dict.fromkeys(row["router"] for row in rows))
+    routers = sorted({row["router"] for row in rows})
     names_width = 155
     column_width = 175
     longest_bar = 115
