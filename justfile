@@ -51,6 +51,7 @@ bench-routing +traces:
     rm -f target/routing.cache
     just _routing routing-scenarios "{{ traces }}" scenarios --seeds report --earlier bench/results/routing-earlier.tsv
     just _routing routing-large "{{ traces }}" scenarios --seeds 1000-1017 --engines 128
+    just _routing routing-variations "{{ traces }}" variations --seeds 1000-1017
     just _routing routing-saturation "{{ traces }}" saturation
     just _routing routing-joining "{{ traces }}" joining --seeds report
     just _routing routing-no-node "{{ traces }}" no-node --seeds report --cells

@@ -1,4 +1,4 @@
-"""Compares real routers in front of four real vLLM servers, whose forward pass is a sleep. Takes about 45 minutes.
+"""Compares real routers in front of four real vLLM servers, whose forward pass is a sleep. Takes about 40 minutes.
 
 cargo build --release -p kvindex-cli
 KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/arena.py > bench/results/arena.json
