@@ -187,6 +187,10 @@ impl Attempt<'_> {
             body: prefill_request(api, body.clone()),
             ..self.call.clone()
         };
+        // The client may get the router's own headers, which name no compression.
+        if self.response_form == ResponseForm::Streamed {
+            self.call.headers.remove(header::ACCEPT_ENCODING);
+        }
         let computing = self.send(&self.route.prefill, call, ResponseForm::Whole);
         let computed = match self.response_form {
             ResponseForm::Whole => computing.await?,

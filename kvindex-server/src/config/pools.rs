@@ -204,7 +204,8 @@ impl RawPool {
             "model",
             "already has a pool; the limit is one per tenant and model",
         )?;
-        let is_role = |role: &String| Role::of_label(Some(role)).name() == role.as_str();
+        let names = [Role::Prefill, Role::Decode, Role::Aggregate].map(Role::name);
+        let is_role = |role: &String| names.contains(&role.as_str());
         require(
             roles.iter().all(is_role),
             "roles",
