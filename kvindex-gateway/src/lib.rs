@@ -27,7 +27,7 @@ mod status;
 mod tests;
 
 pub use budget::{IDLE_TIMEOUT, MAX_HELD_BYTES};
-pub use fleet::{Backend, Fleet};
+pub use fleet::{Engine, Fleet};
 pub use kvindex_scheduler::Policy;
 pub use pipeline::{GatewayOptions, QueueOptions, TOKENIZE_TIMEOUT};
 pub use router::{Router, RouterOptions};

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use strum::VariantArray;
 
 use crate::budget::Budget;
-use crate::fleet::{Backend, Condition};
+use crate::fleet::{Condition, Engine};
 use crate::headers::HeaderList;
 use crate::pipeline::{BlindReason, ClientRequest, Outcome, Pipeline, PreparedPrompt, Route};
 use crate::refusal::{Refusal, RefusalReason};
@@ -353,13 +353,13 @@ async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
         "Times that an endpoint began to fail",
         pipeline.fleet.ejections.clone(),
     );
-    let sum = |of: fn(&Backend) -> u64| engines.iter().map(|engine| of(engine)).sum::<u64>();
-    let is_available = |engine: &Backend| {
+    let sum = |of: fn(&Engine) -> u64| engines.iter().map(|engine| of(engine)).sum::<u64>();
+    let is_available = |engine: &Engine| {
         ["ready", "on_trial"]
             .contains(&engine.condition_name())
             .into()
     };
-    let is_failing = |engine: &Backend| {
+    let is_failing = |engine: &Engine| {
         Condition::FAILURES
             .contains(&engine.condition_name())
             .into()
@@ -415,7 +415,7 @@ async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
 async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {
     let mut engines = pipeline.fleet.all();
     engines.sort_by(|one, other| one.address.authority.cmp(&other.address.authority));
-    let endpoint = |engine: &Arc<Backend>| {
+    let endpoint = |engine: &Arc<Engine>| {
         [
             engine.address.authority.clone(),
             if engine.worker.is_empty() {

@@ -10,7 +10,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::Backend;
+use super::Engine;
 
 #[derive(Debug)]
 pub(crate) struct LocalScheduler {
@@ -36,7 +36,7 @@ pub(crate) struct LocalReservation {
     pub(crate) ending: Ending,
 }
 
-fn keys_of(engine: &Backend) -> impl Iterator<Item = RankKey> {
+fn keys_of(engine: &Engine) -> impl Iterator<Item = RankKey> {
     engine.rank_names().map(|rank| RankKey {
         address: engine.address.authority.clone(),
         name: rank.name,
@@ -60,7 +60,7 @@ impl LocalScheduler {
     }
 
     /// Makes these the scheduler's engines. Returns the numbers of each engine's ranks; a known rank keeps its number.
-    pub(super) fn set_engines(&self, engines: &[Arc<Backend>]) -> Vec<Vec<EngineId>> {
+    pub(super) fn set_engines(&self, engines: &[Arc<Engine>]) -> Vec<Vec<EngineId>> {
         let mut ids = self.ids.lock();
         let mut former = std::mem::take(&mut *ids);
         self.with_scheduler(|scheduler, now| {
@@ -80,7 +80,7 @@ impl LocalScheduler {
         })
     }
 
-    fn ranks_of(&self, engine: &Backend) -> Vec<ScheduledRank> {
+    fn ranks_of(&self, engine: &Engine) -> Vec<ScheduledRank> {
         let ids = self.ids.lock();
         let ranks = keys_of(engine).filter_map(|key| {
             Some(ScheduledRank {
@@ -101,7 +101,7 @@ impl LocalScheduler {
     }
 
     /// Records the load that an engine has published.
-    pub(super) fn record_load(&self, engine: &Backend, load: &PageLoad) {
+    pub(super) fn record_load(&self, engine: &Engine, load: &PageLoad) {
         let ranks = self.ranks_of(engine);
         self.with_scheduler(|scheduler, now| {
             load.for_each_reading(ranks, |engines, reading| {
@@ -111,7 +111,7 @@ impl LocalScheduler {
     }
 
     /// Sets the capacity of the KV cache of each of an engine's ranks.
-    pub(super) fn set_cache_tokens(&self, engine: &Backend) {
+    pub(super) fn set_cache_tokens(&self, engine: &Engine) {
         for rank in self.ranks_of(engine) {
             self.scheduler
                 .lock()
@@ -120,7 +120,7 @@ impl LocalScheduler {
     }
 
     /// Forgets what was learnt about an engine.
-    pub(super) fn record_restart(&self, engine: &Backend) {
+    pub(super) fn record_restart(&self, engine: &Engine) {
         for rank in self.ranks_of(engine) {
             self.with_scheduler(|scheduler, now| scheduler.record_restart(now, rank.engine));
         }

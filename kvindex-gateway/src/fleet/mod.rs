@@ -2,7 +2,7 @@
 //! `InferencePool` with the workers that belong to them.
 
 mod address;
-mod backend;
+mod engine;
 mod health;
 mod local;
 mod monitor;
@@ -24,7 +24,7 @@ use tokio::time::timeout;
 use crate::status::CountsByLabel;
 pub(crate) use address::AddressForm;
 use address::AddressTable;
-pub use backend::Backend;
+pub use engine::Engine;
 pub(crate) use health::{Condition, OpenRequest, ResponseForm};
 pub(crate) use local::{LocalReservation, LocalScheduler};
 pub(crate) use snapshot::{FleetSnapshot, NumberedEngine, Rank, Selection};
@@ -119,7 +119,7 @@ impl Fleet {
             let state = self.state.read();
             let workers = listed.workers.iter().chain(state.workers.all());
             let addresses = workers
-                .flat_map(backend::addresses_of)
+                .flat_map(engine::addresses_of)
                 .map(|(address, _)| address.clone());
             (
                 Arc::clone(&state.addresses),
@@ -139,7 +139,7 @@ impl Fleet {
                 );
             }
         }
-        state.update_backends(&self.scheduler);
+        state.update_engines(&self.scheduler);
         drop(state);
         self.record_engine_states(&listed.engine_states, asked_at);
         Ok(())
@@ -157,7 +157,7 @@ impl Fleet {
         if lost.is_empty() {
             return;
         }
-        let check = async |engine: Arc<Backend>| {
+        let check = async |engine: Arc<Engine>| {
             let call = self.http.send(&engine.address, EngineCall::get(CHECK_PATH));
             let status = timeout(CHECK_TIMEOUT, call).await.ok()?.ok()?.status();
             (!status.is_server_error()).then_some(engine)
@@ -174,19 +174,19 @@ impl Fleet {
         }
         let mut state = self.state.write();
         state.workers.record_check(&answering);
-        state.update_backends(&self.scheduler);
+        state.update_engines(&self.scheduler);
     }
 
     /// Limits the engines to the endpoints of these pods.
     pub(crate) fn set_pods(&self, pods: Vec<PoolPod>) {
         let mut state = self.state.write();
         state.pods = Some(pods);
-        state.update_backends(&self.scheduler);
+        state.update_engines(&self.scheduler);
     }
 
     /// Returns all engines. O(engines).
     #[must_use]
-    pub fn all(&self) -> Vec<Arc<Backend>> {
+    pub fn all(&self) -> Vec<Arc<Engine>> {
         self.snapshot().engines().cloned().collect()
     }
 
@@ -197,7 +197,7 @@ impl Fleet {
 
     /// Returns how the index hashes a model's prompts; `None` if that differs between its engines. Before the first
     /// event, `engine` tells the block size.
-    pub(crate) fn hashing(&self, model: &str, engine: &Backend) -> Option<BlockHashing> {
+    pub(crate) fn hashing(&self, model: &str, engine: &Engine) -> Option<BlockHashing> {
         let state = self.state.read();
         let hashings = Vec::from_iter(
             state
@@ -226,10 +226,10 @@ impl Fleet {
 }
 
 impl FleetState {
-    fn update_backends(&mut self, scheduler: &LocalScheduler) {
-        let mut engines = backend::of_workers(self.workers.all(), &self.addresses);
+    fn update_engines(&mut self, scheduler: &LocalScheduler) {
+        let mut engines = engine::of_workers(self.workers.all(), &self.addresses);
         if let Some(pods) = &self.pods {
-            engines = backend::of_pods(pods, &engines);
+            engines = engine::of_pods(pods, &engines);
         }
         let mut known: HashMap<_, _> = self
             .snapshot
@@ -239,7 +239,7 @@ impl FleetState {
         for engine in &mut engines {
             let before = known
                 .entry(engine.address.authority.clone())
-                .or_insert_with(|| Arc::new(Backend::with_new_state(engine)));
+                .or_insert_with(|| Arc::new(Engine::with_new_state(engine)));
             engine.state = Arc::clone(&before.state);
             // A node that has just started has not asked the engine yet.
             if engine.model.served.is_none() && engine.worker == before.worker {

@@ -16,7 +16,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep_until, timeout};
 
 use super::health::{Condition, NodeReading, PROBE_TIMEOUT, Probe, ReadingUse, Scrape};
-use super::{Backend, Fleet};
+use super::{Engine, Fleet};
 
 /// Time between two checks of an engine.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -48,7 +48,7 @@ impl Fleet {
         }
     }
 
-    async fn check(self: Arc<Self>, engine: Arc<Backend>) {
+    async fn check(self: Arc<Self>, engine: Arc<Engine>) {
         engine.state.tick(CHECK_INTERVAL);
         self.log_change(&engine);
         tokio::join!(self.scrape_if_needed(&engine), self.probe_if_due(&engine));
@@ -86,7 +86,7 @@ impl Fleet {
     }
 
     /// Reads the engine's metrics if no node does, or if the node stops within one interval.
-    async fn scrape_if_needed(&self, engine: &Backend) {
+    async fn scrape_if_needed(&self, engine: &Engine) {
         let node_failed = engine.state.node_failed.notified();
         let is_needed = engine.state.health.lock().needs_scrape(Instant::now());
         if is_needed || timeout(CHECK_INTERVAL, node_failed).await.is_ok() {
@@ -95,7 +95,7 @@ impl Fleet {
     }
 
     /// Reads the engine's metrics, unless the last call is still open. Without them it keeps its last numbers.
-    async fn scrape(&self, engine: &Backend) {
+    async fn scrape(&self, engine: &Engine) {
         let Ok(_scraping) = engine.state.scraping.try_lock() else {
             return;
         };
@@ -128,7 +128,7 @@ impl Fleet {
     }
 
     /// Asks a suspected or ejected engine for two tokens. Its health route would not tell whether it computes.
-    async fn probe_if_due(&self, engine: &Backend) {
+    async fn probe_if_due(&self, engine: &Engine) {
         let Ok(_probing) = engine.state.probing.try_lock() else {
             return;
         };
@@ -166,7 +166,7 @@ impl Fleet {
         }
     }
 
-    fn log_change(&self, engine: &Backend) {
+    fn log_change(&self, engine: &Engine) {
         let endpoint = &engine.address.authority;
         let worker = &engine.worker;
         let condition = engine.state.condition();

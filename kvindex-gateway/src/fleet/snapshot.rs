@@ -9,7 +9,7 @@ use quick_cache::sync::Cache;
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
-use super::{Backend, LocalScheduler};
+use super::{Engine, LocalScheduler};
 
 /// Number of remembered names of models and adapters. Clients choose the names, and each takes 8 bytes for each engine.
 const MAX_SELECTIONS: usize = 512;
@@ -31,7 +31,7 @@ pub(crate) struct FleetSnapshot {
 /// An engine with the numbers of its ranks.
 #[derive(Debug)]
 pub(crate) struct NumberedEngine {
-    pub(crate) engine: Arc<Backend>,
+    pub(crate) engine: Arc<Engine>,
     /// Never empty.
     pub(crate) ids: Vec<EngineId>,
 }
@@ -40,7 +40,7 @@ pub(crate) struct NumberedEngine {
 #[derive(Debug)]
 pub(crate) struct Rank {
     pub(crate) id: EngineId,
-    pub(crate) engine: Arc<Backend>,
+    pub(crate) engine: Arc<Engine>,
     /// The rank's worker, or the address of an engine that the index does not know.
     pub(crate) name: String,
     pub(crate) dp_rank: u32,
@@ -88,7 +88,7 @@ impl Default for FleetSnapshot {
 
 impl FleetSnapshot {
     /// Prepares `engines`, and makes them the engines of `scheduler`. O(ranks × models).
-    pub(super) fn new(engines: Vec<Arc<Backend>>, scheduler: &LocalScheduler) -> Self {
+    pub(super) fn new(engines: Vec<Arc<Engine>>, scheduler: &LocalScheduler) -> Self {
         let ids = scheduler.set_engines(&engines);
         let mut snapshot = Self {
             engines: Vec::new(),
@@ -157,7 +157,7 @@ impl FleetSnapshot {
     }
 
     /// Returns all engines.
-    pub(crate) fn engines(&self) -> impl Iterator<Item = &Arc<Backend>> {
+    pub(crate) fn engines(&self) -> impl Iterator<Item = &Arc<Engine>> {
         self.engines.iter().map(|numbered| &numbered.engine)
     }
 
@@ -194,7 +194,7 @@ impl FleetSnapshot {
     pub(crate) fn select_among(
         &self,
         name: Option<&str>,
-        is_allowed: impl Fn(&Backend) -> bool,
+        is_allowed: impl Fn(&Engine) -> bool,
     ) -> Result<Arc<Selection>, UnknownModel> {
         let mut allowed = self.engines.clone();
         allowed.retain(|numbered| is_allowed(&numbered.engine));

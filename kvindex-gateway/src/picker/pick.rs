@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::Picker;
 use super::exchange::{Exchange, GatewayRequest};
-use crate::fleet::Backend;
+use crate::fleet::Engine;
 use crate::headers::{DECODE, HeaderList, LLMD_PREFILL, PREFILL, RANK};
 use crate::pipeline::{
     CREDENTIAL_HEADERS, ClientRequest, EligibleEngines, FAIRNESS_HEADERS, HeaderAuthor, InFlight,
@@ -26,7 +26,7 @@ const TEST_SERVED: &str = "x-conformance-test-served-endpoint";
 #[derive(Debug)]
 pub(super) struct OpenPick {
     /// The picked engine, then its fallbacks.
-    destinations: Vec<Arc<Backend>>,
+    destinations: Vec<Arc<Engine>>,
     pub(super) flight: InFlight,
     explanation: HeaderList,
 }
@@ -110,15 +110,15 @@ impl Picker {
         if subsets.is_empty() {
             return EligibleEngines::find(request, fleet);
         }
-        let is_allowed = |engine: &Backend| subsets.iter().all(|names| is_named(engine, names));
+        let is_allowed = |engine: &Engine| subsets.iter().all(|names| is_named(engine, names));
         EligibleEngines::find_in_subset(request, fleet, is_allowed)
     }
 
     /// Returns the engine that gets the request, followed by the next best ones. A pair has no fallbacks.
-    fn destinations(&self, route: &Route) -> Vec<Arc<Backend>> {
+    fn destinations(&self, route: &Route) -> Vec<Arc<Engine>> {
         let mut chosen = vec![Arc::clone(&route.responder().engine)];
         // A fallback gets the same headers.
-        let accepts_rank = |engine: &Backend| {
+        let accepts_rank = |engine: &Engine| {
             let has_rank = |header| {
                 engine.has_ranks() && engine.ranks.iter().any(|rank| rank.header == header)
             };
@@ -163,7 +163,7 @@ impl Picker {
 
     fn compare_with_pick(&self, pick: &mut OpenPick, served: &str) {
         let status = &self.pipeline.status;
-        let is_served = |engine: &Arc<Backend>| engine.address.authority == served;
+        let is_served = |engine: &Arc<Engine>| engine.address.authority == served;
         match pick.destinations.iter().position(is_served) {
             Some(0) => {
                 status.count_served(ServedBy::Pick);
@@ -216,7 +216,7 @@ fn headers_to_read(request: &GatewayRequest) -> HeaderMap {
 }
 
 /// Returns true if an engine's address is among `names`, with or without its port.
-fn is_named(engine: &Backend, names: &HashSet<&str>) -> bool {
+fn is_named(engine: &Engine, names: &HashSet<&str>) -> bool {
     let address = engine.address.authority.as_str();
     let host = address
         .rsplit_once(':')

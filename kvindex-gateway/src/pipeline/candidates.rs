@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use super::request::ClientRequest;
-use crate::fleet::{Backend, Condition, FleetSnapshot, NumberedEngine, Rank, Selection};
+use crate::fleet::{Condition, Engine, FleetSnapshot, NumberedEngine, Rank, Selection};
 use crate::refusal::{Refusal, RefusalReason};
 
 /// The engines that can serve one request at one moment.
@@ -46,7 +46,7 @@ impl EligibleEngines {
     pub(crate) fn find_in_subset(
         request: &ClientRequest,
         fleet: Arc<FleetSnapshot>,
-        is_allowed: impl Fn(&Backend) -> bool,
+        is_allowed: impl Fn(&Engine) -> bool,
     ) -> Result<Self, Refusal> {
         if fleet.engines().next().is_none() {
             return Self::find(request, fleet);
@@ -119,7 +119,7 @@ impl EligibleEngines {
     }
 
     /// Keeps the preferred engines, or all if there is none. Returns true if there is one.
-    fn prefer(&mut self, is_preferred: impl Fn(&Backend) -> bool) -> bool {
+    fn prefer(&mut self, is_preferred: impl Fn(&Engine) -> bool) -> bool {
         let preferred = ranks_of(
             self.numbered()
                 .filter(|numbered| is_preferred(&numbered.engine)),
@@ -144,7 +144,7 @@ impl EligibleEngines {
     }
 
     /// Returns the engines, in the order of the fleet.
-    pub(super) fn engines(&self) -> impl DoubleEndedIterator<Item = &Arc<Backend>> {
+    pub(super) fn engines(&self) -> impl DoubleEndedIterator<Item = &Arc<Engine>> {
         self.numbered().map(|numbered| &numbered.engine)
     }
 
@@ -172,7 +172,7 @@ impl EligibleEngines {
         ranks.filter(|rank| self.ranks.contains(rank.id))
     }
 
-    pub(super) fn contains(&self, engine: &Backend) -> bool {
+    pub(super) fn contains(&self, engine: &Engine) -> bool {
         self.ranks_at(&engine.address.authority).next().is_some()
     }
 

@@ -17,7 +17,7 @@ use super::caller::Caller;
 use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
 use super::route::{Reservations, Route, RouteTarget};
-use crate::fleet::{Backend, LoadGuard, OpenRequest, ResponseForm};
+use crate::fleet::{Engine, LoadGuard, OpenRequest, ResponseForm};
 
 /// Time between two reports of a stream's tokens to the local scheduler, whose lock all requests share.
 const OUTPUT_INTERVAL: Duration = Duration::from_secs(1);
@@ -61,7 +61,7 @@ pub(crate) struct InFlight {
 
 #[derive(Debug)]
 struct Stage {
-    engine: Arc<Backend>,
+    engine: Arc<Engine>,
     rank: Option<u32>,
     load: LoadGuard,
 }
@@ -155,7 +155,7 @@ impl Pipeline {
 }
 
 impl Stage {
-    fn new(engine: &Arc<Backend>, rank: Option<u32>, watched: Option<OpenRequest>) -> Self {
+    fn new(engine: &Arc<Engine>, rank: Option<u32>, watched: Option<OpenRequest>) -> Self {
         Self {
             engine: Arc::clone(engine),
             rank,
@@ -287,7 +287,7 @@ impl InFlight {
     }
 
     /// Returns the engine that the request waits for.
-    pub(crate) fn first_engine(&self) -> Option<&Arc<Backend>> {
+    pub(crate) fn first_engine(&self) -> Option<&Arc<Engine>> {
         self.stages.first().map(|stage| &stage.engine)
     }
 
@@ -297,7 +297,7 @@ impl InFlight {
     }
 
     /// Moves the request to the engine that a gateway has used in place of the chosen one.
-    pub(crate) fn move_to(&mut self, engine: &Arc<Backend>) {
+    pub(crate) fn move_to(&mut self, engine: &Arc<Engine>) {
         let rank = self.stages.first().and_then(|stage| stage.rank);
         let stage = Stage::new(engine, rank, self.computes.then_some(self.prompt));
         self.is_rank_known = !engine.has_ranks();

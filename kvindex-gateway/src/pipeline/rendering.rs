@@ -19,7 +19,7 @@ use super::GatewayOptions;
 use super::candidates::EligibleEngines;
 use super::outcome::BlindReason;
 use crate::budget::Budget;
-use crate::fleet::{Backend, LiveState};
+use crate::fleet::{Engine, LiveState};
 
 /// A prompt of this size is long: an engine needs 6 ms or more to render it.
 const LONG_BYTES: usize = 8 << 10;
@@ -140,14 +140,14 @@ impl Rendering {
     /// Returns the tokenizer to call, and the one to call if that fails.
     fn tokenizers(&self, engines: &EligibleEngines) -> Vec<Tokenizer> {
         // Of equal engines, the one that was chosen last is the least likely to get this request.
-        let load = |engine: &&Arc<Backend>| {
+        let load = |engine: &&Arc<Engine>| {
             let renders = *engine.state.renders.lock();
             (renders, Reverse(engine.state.last_chosen()))
         };
         let best = engines.engines().rev().min_by_key(load);
-        let is_other = |engine: &&Arc<Backend>| best.is_none_or(|best| !Arc::ptr_eq(best, engine));
+        let is_other = |engine: &&Arc<Engine>| best.is_none_or(|best| !Arc::ptr_eq(best, engine));
         let second = engines.engines().rev().filter(is_other).min_by_key(load);
-        let tokenizer = |engine: &Arc<Backend>| Tokenizer {
+        let tokenizer = |engine: &Arc<Engine>| Tokenizer {
             address: engine.address.clone(),
             state: Arc::clone(&engine.state),
             is_service: false,

@@ -14,7 +14,7 @@ use super::outcome::{BlindReason, Outcome};
 use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
 use crate::budget::Wait;
-use crate::fleet::{Backend, LocalReservation, Rank};
+use crate::fleet::{Engine, LocalReservation, Rank};
 use crate::refusal::Refusal;
 
 /// The most fallbacks that a node returns.
@@ -30,7 +30,7 @@ pub(crate) struct Route {
     /// The engine that decodes, if it is another one.
     pub(crate) decode: Option<RouteTarget>,
     /// The engine of each next best rank.
-    pub(crate) fallbacks: Vec<Arc<Backend>>,
+    pub(crate) fallbacks: Vec<Arc<Engine>>,
     /// The longest match of any engine, in tokens.
     pub(crate) best_match: u64,
     pub(crate) reason: Reason,
@@ -44,7 +44,7 @@ pub(crate) struct Route {
 #[derive(Debug)]
 pub(crate) struct RouteTarget {
     id: EngineId,
-    pub(crate) engine: Arc<Backend>,
+    pub(crate) engine: Arc<Engine>,
     /// The value of the rank header; `None` if the engine has one rank, or may choose.
     pub(crate) rank: Option<u32>,
     /// Its match and its backlog at the time of the choice.
@@ -228,7 +228,7 @@ impl Routing<'_> {
 
     fn local_request(&self) -> Request {
         // SGLang's decode engines cannot compute a prompt.
-        let is_sglang = |engine: &Arc<Backend>| engine.model.kind == EngineKind::Sglang;
+        let is_sglang = |engine: &Arc<Engine>| engine.model.kind == EngineKind::Sglang;
         let has_sglang = self.engines.engines().any(is_sglang);
         Request {
             tokens: self.prompt.tokens as u32,

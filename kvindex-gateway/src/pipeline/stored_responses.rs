@@ -13,7 +13,7 @@ use tokio::time::timeout;
 
 use super::affinity::Destination;
 use super::request::ClientRequest;
-use crate::fleet::{Backend, Condition, Fleet};
+use crate::fleet::{Condition, Engine, Fleet};
 
 /// Number of remembered responses. They take about 50 MiB.
 const REMEMBERED: usize = 1 << 18;
@@ -93,7 +93,7 @@ impl StoredResponses {
         engines.retain(|engine| {
             engine.role.responds() && engine.state.condition() != Condition::Unreachable
         });
-        let ask = async |engine: Arc<Backend>| {
+        let ask = async |engine: Arc<Engine>| {
             let call = EngineCall::get(format!("/v1/responses/{id}"))
                 .with_headers(request.credentials.clone());
             let response = timeout(CALL_TIMEOUT, fleet.http.send(&engine.address, call)).await;

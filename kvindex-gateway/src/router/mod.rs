@@ -25,7 +25,7 @@ use tokio::sync::oneshot;
 
 use crate::block_buffer::BlockBuffer;
 use crate::budget::{Lease, Wait};
-use crate::fleet::{AddressForm, Backend, Fleet};
+use crate::fleet::{AddressForm, Engine, Fleet};
 use crate::headers::{DECODE, HeaderList, PREFILL};
 use crate::pipeline::{
     ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, InFlight, MAX_SILENCE, Pipeline,
@@ -292,7 +292,7 @@ impl Router {
         reservations: Reservations,
         retries_left: usize,
         downstream: Downstream<'_>,
-    ) -> Result<Response, (Failure, Arc<Backend>)> {
+    ) -> Result<Response, (Failure, Arc<Engine>)> {
         let Downstream { lease, keep_alive } = downstream;
         let KeptRequest {
             request,

@@ -17,7 +17,7 @@ use super::state::LiveState;
 
 /// An engine that can serve requests: one HTTP address.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Backend {
+pub struct Engine {
     /// The id of the engine's worker, or of the first of them; empty if the index does not know the engine.
     pub worker: String,
     /// Where the engine serves HTTP.
@@ -65,7 +65,7 @@ pub(crate) struct RankName {
     pub(crate) header: Option<u32>,
 }
 
-impl Backend {
+impl Engine {
     fn new(worker: &v1::Worker, authority: String) -> Self {
         let kind = match worker.engine() {
             v1::EngineKind::Unspecified => EngineKind::default(),
@@ -168,7 +168,7 @@ pub(super) fn addresses_of(
 pub(super) fn of_workers<'a>(
     workers: impl Iterator<Item = &'a v1::Worker>,
     table: &AddressTable,
-) -> Vec<Backend> {
+) -> Vec<Engine> {
     let mut engines = Vec::new();
     let mut positions = HashMap::new();
     for worker in workers {
@@ -180,9 +180,9 @@ pub(super) fn of_workers<'a>(
                 .entry((address.to_string(), &worker.model))
                 .or_insert(engines.len());
             if position == engines.len() {
-                engines.push(Backend::new(worker, address.to_string()));
+                engines.push(Engine::new(worker, address.to_string()));
             }
-            let engine: &mut Backend = &mut engines[position];
+            let engine: &mut Engine = &mut engines[position];
             // The leader of a multi-pod engine has the first rank, and is the pod that a pool selects.
             if stream.is_some_and(|stream| {
                 engine
@@ -192,10 +192,10 @@ pub(super) fn of_workers<'a>(
             }) {
                 let ranks = std::mem::take(&mut engine.ranks);
                 let is_drained = engine.is_drained;
-                *engine = Backend {
+                *engine = Engine {
                     ranks,
                     is_drained,
-                    ..Backend::new(worker, address.to_string())
+                    ..Engine::new(worker, address.to_string())
                 };
             }
             engine.page_address = Some(registered.clone());
@@ -213,8 +213,8 @@ pub(super) fn of_workers<'a>(
 }
 
 /// Returns an engine for each port of the pods. `registered` are the engines of [`of_workers`].
-pub(super) fn of_pods(pods: &[PoolPod], registered: &[Backend]) -> Vec<Backend> {
-    let mut by_address_or_pod: HashMap<&str, Vec<&Backend>> = HashMap::new();
+pub(super) fn of_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> {
+    let mut by_address_or_pod: HashMap<&str, Vec<&Engine>> = HashMap::new();
     for engine in registered {
         for key in engine.pod.iter().chain([&engine.address.authority]) {
             by_address_or_pod.entry(key).or_default().push(engine);
@@ -235,7 +235,7 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Backend]) -> Vec<Backend> 
         for (i, authority) in addresses.iter().enumerate() {
             let mut engine = match (of_pod, find(authority).and_then(|engines| engines.first())) {
                 // The pool has a port for each rank.
-                ([only], _) if only.ranks.len() == addresses.len() => Backend {
+                ([only], _) if only.ranks.len() == addresses.len() => Engine {
                     ranks: vec![only.ranks[i].clone()],
                     page_address: if only.has_ranks() {
                         None
@@ -251,7 +251,7 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Backend]) -> Vec<Backend> 
                     all[i].clone()
                 }
                 // The index does not know the pod.
-                _ => Backend::new(&v1::Worker::default(), String::new()),
+                _ => Engine::new(&v1::Worker::default(), String::new()),
             };
             engine.address.authority.clone_from(authority);
             if !engine.has_defined_role {
@@ -314,7 +314,7 @@ mod tests {
                 &engines,
             );
         }
-        let describe = |engine: &Backend| {
+        let describe = |engine: &Engine| {
             let ranks = Vec::from_iter(
                 engine
                     .ranks
