@@ -60,10 +60,9 @@ pub(crate) struct GatewayArgs {
     /// Allow response headers that explain a pick. They show clients the engines and which prefixes are cached
     #[arg(long)]
     explain_headers: bool,
-    /// Memory for connections, requests and unread responses; when it is full, the request that has held the
-    /// most for the longest time is ended
-    #[arg(long, value_name = "SIZE", default_value = "256MiB", value_parser = units::memory)]
-    max_held: usize,
+    /// Memory for connections, requests and unread responses
+    #[arg(long, alias = "max-held", value_name = "SIZE", default_value = "256MiB", value_parser = units::memory)]
+    memory_budget: usize,
     /// Log level; info logs every request. `--output json` selects JSON logs
     #[arg(long, value_name = "FILTER", default_value = "info")]
     log_filter: String,
@@ -111,7 +110,7 @@ impl GatewayArgs {
             tokenize_timeout: self.tokenize_timeout,
             render_service: self.render_service.clone(),
             explain_headers: self.explain_headers,
-            max_held_bytes: self.max_held,
+            memory_budget_bytes: self.memory_budget,
             policy: self.policy,
             queue: QueueOptions {
                 timeout: self.queue_timeout,

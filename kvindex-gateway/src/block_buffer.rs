@@ -29,7 +29,7 @@ impl BlockBuffer {
     }
 
     /// Returns the memory in use.
-    pub(crate) fn held_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.len - self.last.len() + self.last.capacity()
     }
 

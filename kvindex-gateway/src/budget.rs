@@ -18,7 +18,7 @@ use tokio::time::Instant;
 use crate::refusal::RefusalReason;
 
 /// Default size of the budget for connections and requests: four bodies of the maximum size.
-pub const MAX_HELD_BYTES: usize = 256 << 20;
+pub const DEFAULT_MEMORY_BUDGET_BYTES: usize = 256 << 20;
 /// Time for a client to send a whole request, or to read the next piece of a response.
 pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which a response may be silent, or a connection unused. Longer than any response that is not streamed.
@@ -67,7 +67,7 @@ impl LeaseEnd {
     pub(crate) fn message(self) -> String {
         match self {
             Self::Evicted => {
-                "the gateway's memory for requests is full (--max-held), and this one held the most; retry later".into()
+                "the gateway's memory for requests is full (--memory-budget), and this one used the most; retry later".into()
             }
             Self::SlowClient => format!("the request did not arrive within {CLIENT_TIMEOUT:?}"),
             Self::Idle => format!("the engine sent nothing for {IDLE_TIMEOUT:?}"),
@@ -100,7 +100,7 @@ struct LeaseEntry {
     /// Bytes that HTTP needs beyond `base`: for many headers, or for a connection's table of streams.
     overhead: usize,
     /// Bytes of its request.
-    held: usize,
+    request: usize,
     /// Bytes of its response that the client has not accepted yet.
     unread: usize,
     wait: Wait,
@@ -139,7 +139,7 @@ impl Budget {
     }
 
     /// Returns the bytes of all leases.
-    pub(crate) fn held_bytes(&self) -> usize {
+    pub(crate) fn used_bytes(&self) -> usize {
         self.table.lock().bytes
     }
 
@@ -154,7 +154,7 @@ impl Budget {
         let entry = LeaseEntry {
             base,
             overhead: 0,
-            held: 0,
+            request: 0,
             unread: 0,
             wait: Wait::Client,
             since: Instant::now(),
@@ -301,7 +301,7 @@ impl LeaseTable {
 
 impl LeaseEntry {
     fn bytes(&self) -> usize {
-        self.base + self.overhead + self.held + self.unread
+        self.base + self.overhead + self.request + self.unread
     }
 
     fn waits_for(&self) -> Wait {
@@ -318,7 +318,7 @@ impl LeaseEntry {
 
     /// Returns true if the holder has had time to send a request, and has neither a body nor a response.
     fn is_unused(&self, now: Instant) -> bool {
-        self.held + self.unread == 0 && !self.is_at_engine() && now - self.since > START_TIME
+        self.request + self.unread == 0 && !self.is_at_engine() && now - self.since > START_TIME
     }
 
     /// Returns `bytes` times milliseconds of waiting.
@@ -348,8 +348,8 @@ impl Lease {
     }
 
     /// Sets the bytes of the request that are in memory. May end this lease or others.
-    pub(crate) fn hold(&self, bytes: usize) {
-        self.update(|entry| entry.held = bytes);
+    pub(crate) fn set_request_bytes(&self, bytes: usize) {
+        self.update(|entry| entry.request = bytes);
     }
 
     /// Sets the bytes that HTTP needs beyond the fixed amount. May end this lease or others.
@@ -440,16 +440,18 @@ mod tests {
             let uploads: Vec<_> = (0..100_000 / size).map(|_| budget.lease(size)).collect();
             advance(10 * SECOND).await;
             // Sending a little does not make an upload new.
-            uploads.iter().for_each(|upload| upload.hold(0));
+            uploads
+                .iter()
+                .for_each(|upload| upload.set_request_bytes(0));
             let newcomer = budget.lease(10);
-            newcomer.hold(4990);
+            newcomer.set_request_bytes(4990);
             assert_eq!(
                 (newcomer.end(), ended(&uploads)),
                 (None, 5000_usize.div_ceil(size)),
                 "{size}"
             );
             drop((uploads, newcomer));
-            assert_eq!(budget.held_bytes(), 0);
+            assert_eq!(budget.used_bytes(), 0);
         }
     }
 
@@ -464,7 +466,7 @@ mod tests {
             advance(SECOND).await;
             let other = budget.lease(10);
             if i % 2 == 0 {
-                other.hold(40);
+                other.set_request_bytes(40);
             } else {
                 other.add_unread(40);
             }
@@ -474,7 +476,7 @@ mod tests {
             (connection.end(), running.end(), ended(&others[..90])),
             (None, None, 90)
         );
-        assert_eq!(budget.held_bytes(), 1000);
+        assert_eq!(budget.used_bytes(), 1000);
     }
 
     #[tokio::test(start_paused = true)]
@@ -507,7 +509,7 @@ mod tests {
         budget.expire(Instant::now() + CLIENT_TIMEOUT + SECOND);
         assert_eq!(ends(), [slow, slow, None, None]);
         budget.expire(Instant::now() + IDLE_TIMEOUT + SECOND);
-        assert_eq!((ends(), budget.held_bytes()), ([slow, slow, idle, idle], 0));
+        assert_eq!((ends(), budget.used_bytes()), ([slow, slow, idle, idle], 0));
     }
 
     #[tokio::test(start_paused = true)]
@@ -542,7 +544,7 @@ mod tests {
         let budget = Budget::new(1000);
         let upload = budget.lease(10);
         let unused = budget.lease(10);
-        upload.hold(970);
+        upload.set_request_bytes(970);
         advance(SECOND).await;
         let new = [10; 2].map(|bytes| budget.lease(bytes));
         assert_eq!(

@@ -26,7 +26,7 @@ mod status;
 #[cfg(test)]
 mod tests;
 
-pub use budget::{IDLE_TIMEOUT, MAX_HELD_BYTES};
+pub use budget::{DEFAULT_MEMORY_BUDGET_BYTES, IDLE_TIMEOUT};
 pub use fleet::{Engine, Fleet};
 pub use kvindex_scheduler::Policy;
 pub use pipeline::{GatewayOptions, QueueOptions, TOKENIZE_TIMEOUT};

@@ -306,7 +306,7 @@ impl GatewayStatus {
             ),
             (
                 "skipped_queue",
-                "Requests that could not wait in the queue, because half of --max-held was in use",
+                "Requests that could not wait in the queue, because half of --memory-budget was in use",
                 &self.skipped_queue,
             ),
         ] {
@@ -392,9 +392,9 @@ async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
             sum(|it| it.state.waiting_requests()),
         ),
         (
-            "held_bytes",
-            "Memory of connections and requests, up to --max-held",
-            pipeline.budget.held_bytes() as u64,
+            "budget_used_bytes",
+            "Memory of connections and requests, up to --memory-budget",
+            pipeline.budget.used_bytes() as u64,
         ),
     ] {
         registry.register(name, help, ConstGauge::new(value.cast_signed()));

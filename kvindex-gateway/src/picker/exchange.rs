@@ -111,7 +111,7 @@ pub(super) struct Exchange {
 
 impl Exchange {
     /// Returns the memory of the request and the output.
-    pub(super) fn held_bytes(&self) -> usize {
+    pub(super) fn memory_bytes(&self) -> usize {
         self.request.bytes
             + self.request.header_bytes
             + self.request.subset_bytes

@@ -44,8 +44,8 @@ impl MessageReader {
         self.body.is_none()
     }
 
-    pub(super) fn held_bytes(&self) -> usize {
-        self.buffer.capacity() + self.arriving.held_bytes()
+    pub(super) fn memory_bytes(&self) -> usize {
+        self.buffer.capacity() + self.arriving.memory_bytes()
     }
 
     /// Waits for more bytes, or for the end. Never returns after the end. Cancel safe.

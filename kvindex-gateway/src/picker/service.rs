@@ -138,10 +138,11 @@ impl GatewayStream {
     async fn pick_endpoint(&mut self) -> Result<OpenPick, Refusal> {
         self.lease.wait_for(Wait::Engine);
         // A pick parses a copy of the body.
-        let held_bytes = 2 * self.exchange.held_bytes();
+        let memory_bytes = 2 * self.exchange.memory_bytes();
         let keep_reading = async {
             loop {
-                self.lease.hold(held_bytes + self.input.held_bytes());
+                self.lease
+                    .set_request_bytes(memory_bytes + self.input.memory_bytes());
                 self.input.read().await;
             }
         };
@@ -154,7 +155,7 @@ impl GatewayStream {
 
     fn update_lease(&self) {
         self.lease
-            .hold(self.input.held_bytes() + self.exchange.held_bytes());
+            .set_request_bytes(self.input.memory_bytes() + self.exchange.memory_bytes());
     }
 }
 

@@ -29,7 +29,7 @@ use quick_cache::sync::Cache;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::budget::{Budget, MAX_HELD_BYTES};
+use crate::budget::{Budget, DEFAULT_MEMORY_BUDGET_BYTES};
 use crate::fleet::{AddressForm, Fleet};
 use crate::status::GatewayStatus;
 use affinity::LastRoutes;
@@ -65,7 +65,7 @@ pub struct GatewayOptions {
     /// Whether accepted requests may get headers that explain the choice. They show engines and cached prefixes.
     pub explain_headers: bool,
     /// Memory for connections, requests and unread responses.
-    pub max_held_bytes: usize,
+    pub memory_budget_bytes: usize,
     /// How engines are chosen.
     pub policy: Policy,
     /// Priorities, and the time for which a request may wait.
@@ -80,7 +80,7 @@ impl Default for GatewayOptions {
             tokenize_timeout: TOKENIZE_TIMEOUT,
             render_service: None,
             explain_headers: false,
-            max_held_bytes: MAX_HELD_BYTES,
+            memory_budget_bytes: DEFAULT_MEMORY_BUDGET_BYTES,
             policy: Policy::Cost,
             queue: QueueOptions::default(),
             always_split: false,
@@ -119,7 +119,7 @@ impl Pipeline {
         let fleet = Fleet::new(client.clone(), form);
         Arc::new(Self {
             client,
-            budget: Budget::new(options.max_held_bytes),
+            budget: Budget::new(options.memory_budget_bytes),
             status: GatewayStatus::new(front),
             objectives: Objectives::new(options.queue.objectives.clone()),
             options: options.clone(),

@@ -37,7 +37,7 @@ pub(crate) struct PreparedPrompt {
 
 impl PreparedPrompt {
     /// Returns the memory of the token ids.
-    pub(crate) fn held_bytes(&self) -> usize {
+    pub(crate) fn memory_bytes(&self) -> usize {
         self.query.as_ref().map_or(0, Message::encoded_len)
     }
 

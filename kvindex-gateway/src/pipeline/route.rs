@@ -260,14 +260,14 @@ impl Routing<'_> {
         }
         // A waiting request keeps its body and its token ids in memory, and a full budget ends requests.
         let max_bytes = pipeline.budget.max_bytes();
-        if pipeline.budget.held_bytes() <= max_bytes / 2 {
+        if pipeline.budget.used_bytes() <= max_bytes / 2 {
             return time_left;
         }
         pipeline.status.count_skipped_queue();
         if pipeline.skipped_queue.is_due() {
             tracing::warn!(
                 max_bytes,
-                "half of the memory for requests is in use; new requests skip the queue; raise --max-held"
+                "half of the memory for requests is in use; new requests skip the queue; raise --memory-budget"
             );
         }
         Duration::ZERO
@@ -329,7 +329,7 @@ impl Routing<'_> {
         let engines = self.engines.for_node();
         let engines = engines.ok_or(NoRoute::Blind(BlindReason::NotIndexed))?;
         // The token ids travel once. They stay in memory in case another node must schedule the request.
-        let lease = pipeline.budget.lease(self.prompt.held_bytes());
+        let lease = pipeline.budget.lease(self.prompt.memory_bytes());
         lease.wait_for(Wait::Engine);
         let headers = kvindex_net::trace::headers_of(&self.request.span);
         let call = pipeline.client.schedule_among(message, &engines, headers);

@@ -314,7 +314,7 @@ impl Router {
         let changed = body.as_ref().and_then(RequestBody::changed_text);
         let copies = 1 + usize::from(changed.is_some()) + usize::from(route.decode.is_some());
         let overhead = 2 * body.as_ref().map_or(0, RequestBody::overhead_bytes);
-        lease.hold(copies * call.body.len() + overhead + matched.held_bytes());
+        lease.set_request_bytes(copies * call.body.len() + overhead + matched.memory_bytes());
         lease.wait_for(Wait::Engine);
         let call = EngineCall {
             body: changed.unwrap_or_else(|| call.body.clone()),
@@ -335,9 +335,9 @@ impl Router {
         };
         let release_unless_cheap = || {
             // Only a retry needs the request now. That must not cost other requests their memory.
-            if self.pipeline.budget.held_bytes() > self.pipeline.budget.max_bytes() / 4 {
+            if self.pipeline.budget.used_bytes() > self.pipeline.budget.max_bytes() / 4 {
                 *kept = None;
-                lease.hold(0);
+                lease.set_request_bytes(0);
             }
         };
         match run_attempt(attempt, release_unless_cheap).await {
@@ -423,7 +423,7 @@ async fn read_body(body: Body, lease: &Lease) -> Result<Bytes, Refusal> {
             return Err(Refusal::body_too_large());
         }
         text.push(&piece);
-        lease.hold(text.held_bytes());
+        lease.set_request_bytes(text.memory_bytes());
     }
     Ok(text.take_after(&[]).into())
 }
@@ -441,7 +441,7 @@ async fn forward_request(
             keep_alive: &keep_alive,
         };
         let response = router.handle(request, downstream).await;
-        lease.hold(0);
+        lease.set_request_bytes(0);
         lease.wait_for(Wait::Engine);
         response
             .inspect_err(|refusal| router.pipeline.status.record_refusal(refusal))

@@ -237,7 +237,7 @@ fn header_bytes(headers: &HeaderMap) -> usize {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::budget::MAX_HELD_BYTES;
+    use crate::budget::DEFAULT_MEMORY_BUDGET_BYTES;
     use axum::routing::post;
     use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
 
@@ -246,7 +246,7 @@ mod tests {
 
     /// Starts an HTTP/2 connection whose socket holds 1 KiB.
     async fn connect(routes: Routes) -> (Arc<Budget>, DuplexStream) {
-        let budget = Budget::new(MAX_HELD_BYTES);
+        let budget = Budget::new(DEFAULT_MEMORY_BUDGET_BYTES);
         let (mut client, socket) = duplex(1024);
         let server = Server {
             routes,
@@ -288,7 +288,7 @@ mod tests {
             for number in 0..3000 {
                 send_request(&mut output, number, &POST).await;
             }
-            let slots = budget.held_bytes() / stream_table::SLOT_BYTES;
+            let slots = budget.used_bytes() / stream_table::SLOT_BYTES;
             assert!(
                 if is_read { slots == 0 } else { slots > 2800 },
                 "{is_read}: {slots}"
@@ -308,9 +308,9 @@ mod tests {
         )
         .await;
         assert!(
-            budget.held_bytes() > 400 * HEADER_OVERHEAD,
+            budget.used_bytes() > 400 * HEADER_OVERHEAD,
             "{}",
-            budget.held_bytes()
+            budget.used_bytes()
         );
     }
 }

@@ -83,7 +83,7 @@ async fn expect_released(rig: &Rig, ending: Ending, left_bytes: usize, case: &st
         if ending == Ending::Silence {
             rig.budget.expire(Instant::now() + 2 * IDLE_TIMEOUT);
         }
-        rig.budget.held_bytes() <= left_bytes && rig.load() == 0
+        rig.budget.used_bytes() <= left_bytes && rig.load() == 0
     })
     .await;
 }
@@ -119,7 +119,7 @@ async fn router_is_idle_after_calls_that_end_anywhere() {
             Point::BeforeAnswer | Point::InAnswer => head.len() + body.len(),
         };
         let mut socket = TcpStream::connect(rig.address).await.unwrap();
-        wait::until(&case, async || rig.budget.held_bytes() > 0).await;
+        wait::until(&case, async || rig.budget.used_bytes() > 0).await;
         socket
             .write_all(&(head + &body).as_bytes()[..sent])
             .await

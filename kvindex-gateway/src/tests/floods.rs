@@ -19,7 +19,7 @@ async fn small_rig(front: Front) -> Rig {
     Rig::start(
         front,
         GatewayOptions {
-            max_held_bytes: BUDGET,
+            memory_budget_bytes: BUDGET,
             ..gateway_options()
         },
     )
@@ -28,7 +28,7 @@ async fn small_rig(front: Front) -> Rig {
 
 /// Makes the open calls older than any request of this test can get, without reaching their deadline.
 async fn expect_others_served(rig: &Rig, case: &str) {
-    wait::until(case, async || rig.budget.held_bytes() > BUDGET / 2).await;
+    wait::until(case, async || rig.budget.used_bytes() > BUDGET / 2).await;
     for bytes in [0, 300_000] {
         wait_until_idle();
         rig.budget.age(CLIENT_TIMEOUT / 4);
@@ -36,7 +36,7 @@ async fn expect_others_served(rig: &Rig, case: &str) {
             .post_beside_others(PATH, &[], &with(prompt("a"), "user", &"x".repeat(bytes)))
             .await;
         assert_eq!(reply.status, 200, "{case}, {bytes} bytes");
-        assert!(rig.budget.held_bytes() <= BUDGET, "{case}");
+        assert!(rig.budget.used_bytes() <= BUDGET, "{case}");
     }
 }
 
@@ -87,7 +87,7 @@ async fn router_tells_an_ended_upload_why() {
     let rig = small_rig(Front::Router).await;
     let mut upload = send_to_router(&rig, 100_001, &[b' '; 100_000]).await;
     wait::until("the body is read", async || {
-        rig.budget.held_bytes() >= crate::server::CONNECTION_BYTES + 100_000
+        rig.budget.used_bytes() >= crate::server::CONNECTION_BYTES + 100_000
     })
     .await;
     rig.budget.age(CLIENT_TIMEOUT / 2);
@@ -229,7 +229,7 @@ async fn bodies_at_engines_may_exceed_the_budget() {
                     tokio::spawn(async move { while call.next().await.is_some() {} }),
                 ));
             }
-            let is_released = async || rig.load() == count && rig.budget.held_bytes() < BUDGET / 2;
+            let is_released = async || rig.load() == count && rig.budget.used_bytes() < BUDGET / 2;
             wait::until(format!("{front:?} releases body {count}"), is_released).await;
         }
     }
