@@ -63,6 +63,12 @@ static_resources:
               - endpoint: {address: {socket_address: {address: 127.0.0.1, port_value: 8000}}}
               - endpoint: {address: {socket_address: {address: 127.0.0.1, port_value: 8001}}}
       connect_timeout: 2s
+      typed_extension_protocol_options:
+        envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
+          "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
+          explicit_http_config: {http_protocol_options: {}}
+          # vLLM and SGLang close an idle connection after 5 s, and reset a request that arrives at that moment.
+          common_http_protocol_options: {idle_timeout: 4s}
       circuit_breakers: {thresholds: [{max_connections: 40000, max_pending_requests: 40000, max_requests: 40000, max_retries: 40000}]}
       load_balancing_policy:
         policies:

@@ -3,7 +3,8 @@
 use anyhow::Context;
 use clap::{Args, Subcommand};
 use kvindex_demo::try_out;
-use kvindex_gateway::picker::{self, PickerOptions, TlsIdentity};
+use kvindex_gateway::ServingTls;
+use kvindex_gateway::picker::{self, PickerOptions};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -11,7 +12,7 @@ use std::time::Duration;
 
 use crate::output::Output;
 use crate::router::{GatewayArgs, ShutdownSignals};
-use crate::{connect, output, units};
+use crate::{output, units};
 
 #[derive(Debug, Args)]
 pub(crate) struct PickerArgs {
@@ -42,12 +43,6 @@ struct PickerServeArgs {
     /// Address for health checks, metrics and the status page
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:9003")]
     admin_listen: SocketAddr,
-    /// Certificate for gateways, in PEM format [default: self-signed]
-    #[arg(long, value_name = "PATH", requires = "tls_key")]
-    tls_cert: Option<PathBuf>,
-    /// Private key of --tls-cert, in PEM format
-    #[arg(long, value_name = "PATH", requires = "tls_cert")]
-    tls_key: Option<PathBuf>,
     /// Serve gateways without TLS
     #[arg(long, conflicts_with = "tls_cert")]
     plaintext: bool,
@@ -78,27 +73,24 @@ async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
     let mut stop = ShutdownSignals::listen()?;
     let mut abort = ShutdownSignals::listen()?;
     let client = args.gateway.connect()?;
-    let tls = match (&args.tls_cert, &args.tls_key) {
-        (Some(cert), Some(key)) => Some(TlsIdentity {
-            certificate: connect::read("--tls-cert", cert)?,
-            key: connect::read("--tls-key", key)?,
-        }),
-        _ => (!args.plaintext)
-            .then(TlsIdentity::self_signed)
-            .transpose()?,
+    let tls = match args.gateway.certificate()? {
+        Some(files) => ServingTls::Files(files),
+        None if args.plaintext => ServingTls::Plaintext,
+        None => ServingTls::SelfSigned,
     };
+    let gateway = args.gateway.options()?;
     let bind =
         |flag, address| kvindex_net::listen(address).with_context(|| format!("{flag} {address}"));
     let listener = bind("--listen", args.listen)?;
     let admin = bind("--admin-listen", args.admin_listen)?;
-    tracing::info!(listen = %listener.local_addr()?, admin = %admin.local_addr()?, tls = tls.is_some(), "serving");
+    tracing::info!(listen = %listener.local_addr()?, admin = %admin.local_addr()?, tls = !args.plaintext, "serving");
     let options = PickerOptions {
         pool: args.inference_pool,
         tls,
         fallbacks: args.fallbacks,
         test_headers: args.test_headers,
         drain_delay: args.drain_delay,
-        gateway: args.gateway.options(),
+        gateway,
     };
     let second_signal = async {
         abort.next().await;

@@ -6,10 +6,16 @@ use kvindex_client::{Client, v1};
 use kvindex_demo::engine::{Engine, EngineOptions, EventEndpoints};
 use kvindex_demo::testbed;
 use kvindex_engines::EngineAddress;
-use kvindex_gateway::{GatewayOptions, IDLE_TIMEOUT, Policy, QueueOptions, Router, RouterOptions};
-use kvindex_net::HostPort;
+use kvindex_gateway::{
+    GatewayOptions, IDLE_TIMEOUT, Policy, QueueOptions, Router, RouterOptions, ServingTls,
+    read_authorities,
+};
+use kvindex_net::{
+    ClientAuth, HostPort, ServerTrust, TlsError, TlsFile, TlsFiles, examine_public_certificate,
+};
 use kvindex_server::config::{LogConfig, LogFormat};
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -63,6 +69,17 @@ pub(crate) struct GatewayArgs {
     /// Memory for connections, requests and unread responses
     #[arg(long, alias = "max-held", value_name = "SIZE", default_value = "256MiB", value_parser = units::memory)]
     memory_budget: usize,
+    /// Certificate for the port of --listen, in PEM format; reloaded when it changes [default: no TLS for the router,
+    /// self-signed for the picker]
+    #[arg(long, value_name = "PATH", requires = "tls_key")]
+    tls_cert: Option<PathBuf>,
+    /// Private key of --tls-cert, in PEM format
+    #[arg(long, value_name = "PATH", requires = "tls_cert")]
+    tls_key: Option<PathBuf>,
+    /// CA certificates to verify engines with, in PEM format. All calls to engines then use TLS, and a certificate must
+    /// contain the address that is called [default: any certificate is accepted]
+    #[arg(long, value_name = "PATH")]
+    engine_ca: Option<PathBuf>,
     /// Log level; info logs every request. `--output json` selects JSON logs
     #[arg(long, value_name = "FILTER", default_value = "info")]
     log_filter: String,
@@ -92,6 +109,15 @@ fn parse_objective(text: &str) -> Result<Objective, String> {
     })
 }
 
+fn unusable_file(error: &TlsError) -> anyhow::Error {
+    failure::usage(format!(
+        "{} {}: {}",
+        error.key,
+        error.path.display(),
+        error.reason
+    ))
+}
+
 impl GatewayArgs {
     fn objectives(&self) -> BTreeMap<String, i32> {
         let mut priorities = BTreeMap::new();
@@ -105,8 +131,31 @@ impl GatewayArgs {
         priorities
     }
 
-    pub(crate) fn options(&self) -> GatewayOptions {
-        GatewayOptions {
+    /// Returns the files of `--tls-cert` and `--tls-key`, or an error if they cannot be served.
+    pub(crate) fn certificate(&self) -> anyhow::Result<Option<TlsFiles>> {
+        let (Some(cert), Some(key)) = (&self.tls_cert, &self.tls_key) else {
+            return Ok(None);
+        };
+        let files = TlsFiles {
+            cert: TlsFile::new("--tls-cert", cert),
+            key: TlsFile::new("--tls-key", key),
+            ca: None,
+        };
+        examine_public_certificate(&files, ClientAuth::default())
+            .map_err(|error| unusable_file(&error))?;
+        Ok(Some(files))
+    }
+
+    fn engine_trust(&self) -> anyhow::Result<ServerTrust> {
+        let Some(path) = &self.engine_ca else {
+            return Ok(ServerTrust::AnyCertificate);
+        };
+        read_authorities(&TlsFile::new("--engine-ca", path)).map_err(|error| unusable_file(&error))
+    }
+
+    pub(crate) fn options(&self) -> anyhow::Result<GatewayOptions> {
+        Ok(GatewayOptions {
+            engine_trust: self.engine_trust()?,
             tokenize_timeout: self.tokenize_timeout,
             render_service: self.render_service.clone(),
             explain_headers: self.explain_headers,
@@ -118,7 +167,7 @@ impl GatewayArgs {
                 trusts_body_priority: self.trust_body_priority,
             },
             always_split: self.always_split,
-        }
+        })
     }
 
     /// Returns a client that uses every address of its names and avoids nodes that are behind.
@@ -284,6 +333,13 @@ async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
     let _logs = args.gateway.start_logging("kvindex-router", format)?;
     let mut signals = ShutdownSignals::listen()?;
     let client = args.gateway.connect()?;
+    let certificate = args.gateway.certificate()?;
+    let scheme = if certificate.is_some() {
+        "https"
+    } else {
+        "http"
+    };
+    let gateway = args.gateway.options()?;
     let listener = TcpListener::bind(&args.listen)
         .await
         .with_context(|| format!("--listen {}", args.listen))?;
@@ -291,7 +347,7 @@ async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
         |address| kvindex_net::listen(address).with_context(|| format!("--admin-listen {address}"));
     let admin = args.admin_listen.map(bind).transpose()?;
     println!(
-        "serving http://{} with index {}; Ctrl-C to stop",
+        "serving {scheme}://{} with index {}; Ctrl-C to stop",
         listener.local_addr()?,
         args.gateway.server.server
     );
@@ -299,7 +355,8 @@ async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
         proxy: args.proxy,
         answer_timeout: args.answer_timeout,
         trusts_gateway_headers: args.trust_gateway_headers,
-        gateway: args.gateway.options(),
+        tls: certificate.map_or(ServingTls::Plaintext, ServingTls::Files),
+        gateway,
     };
     let (end, ended) = tokio::sync::oneshot::channel::<()>();
     let ended = async { ended.await.unwrap_or_default() };
@@ -378,7 +435,10 @@ mod tests {
     fn flags_have_the_defaults_of_the_library() {
         let matches =
             GatewayArgs::augment_args(clap::Command::new("gateway")).get_matches_from(["gateway"]);
-        let options = GatewayArgs::from_arg_matches(&matches).unwrap().options();
+        let options = GatewayArgs::from_arg_matches(&matches)
+            .unwrap()
+            .options()
+            .unwrap();
         assert_eq!(
             format!("{options:?}"),
             format!("{:?}", GatewayOptions::default())
@@ -391,7 +451,10 @@ mod tests {
             "gateway --objective chat=10 --objective night=-5 --sheddable night --sheddable batch";
         let command = GatewayArgs::augment_args(clap::Command::new("gateway"));
         let matches = command.get_matches_from(flags.split(' '));
-        let options = GatewayArgs::from_arg_matches(&matches).unwrap().options();
+        let options = GatewayArgs::from_arg_matches(&matches)
+            .unwrap()
+            .options()
+            .unwrap();
         assert_eq!(
             format!("{:?}", options.queue.objectives),
             r#"{"batch": -1, "chat": 10, "night": -5}"#

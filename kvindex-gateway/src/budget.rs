@@ -21,8 +21,11 @@ use crate::refusal::RefusalReason;
 pub const DEFAULT_MEMORY_BUDGET_BYTES: usize = 256 << 20;
 /// Time for a client to send a whole request, or to read the next piece of a response.
 pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for which a response may be silent, or a connection unused. Longer than any response that is not streamed.
+/// Time for which a response may be silent. Longer than any response that is not streamed.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Time for which a connection may wait for its next request. A load balancer must close first, or it may send a
+/// request just as the connection closes. Envoy's default of one hour is the longest of the common ones.
+const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(3900);
 /// Waiting for an engine counts only this long. It is not the client's fault, so the size decides from then on.
 const MAX_ENGINE_WAIT: Duration = Duration::from_secs(1);
 /// Time for a new connection or stream to start its request, before it counts as unused.
@@ -49,7 +52,7 @@ pub(crate) enum LeaseEnd {
     Evicted,
     /// [`CLIENT_TIMEOUT`] has passed.
     SlowClient,
-    /// [`IDLE_TIMEOUT`] has passed.
+    /// [`IDLE_TIMEOUT`] or [`NEXT_REQUEST_TIMEOUT`] has passed.
     Idle,
 }
 
@@ -335,7 +338,8 @@ impl LeaseEntry {
     fn expiry(&self, now: Instant) -> Option<LeaseEnd> {
         let (timeout, end) = match self.waits_for() {
             Wait::Client => (CLIENT_TIMEOUT, LeaseEnd::SlowClient),
-            Wait::Engine | Wait::NextRequest => (IDLE_TIMEOUT, LeaseEnd::Idle),
+            Wait::Engine => (IDLE_TIMEOUT, LeaseEnd::Idle),
+            Wait::NextRequest => (NEXT_REQUEST_TIMEOUT, LeaseEnd::Idle),
         };
         (now - self.since > timeout).then_some(end)
     }
@@ -509,6 +513,8 @@ mod tests {
         budget.expire(Instant::now() + CLIENT_TIMEOUT + SECOND);
         assert_eq!(ends(), [slow, slow, None, None]);
         budget.expire(Instant::now() + IDLE_TIMEOUT + SECOND);
+        assert_eq!(ends(), [slow, slow, idle, None]);
+        budget.expire(Instant::now() + NEXT_REQUEST_TIMEOUT + SECOND);
         assert_eq!((ends(), budget.used_bytes()), ([slow, slow, idle, idle], 0));
     }
 

@@ -3,18 +3,21 @@
 use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use kvindex_net::{
-    ConnectionBudget, HttpClient, HttpClientOptions, HttpError, NameOwner, ReceivedBody,
-    ServerTrust, read_body,
+    ConnectionBudget, HttpClient, HttpClientOptions, HttpError, LogThrottle, NameOwner,
+    ReceivedBody, ServerTrust, read_body,
 };
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Connection timeout. Short, so that another engine is tried soon.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time for which an idle connection is reused. vLLM closes it after five seconds.
+/// Time for which an idle connection is reused. vLLM and SGLang close it after five seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Size of a connection's buffers.
 const BUFFER_BYTES: usize = 32 << 10;
+/// How the errors of rustls begin if a server's certificate is rejected, or if the server does not speak TLS.
+const VERIFICATION_ERRORS: [&str; 2] = ["invalid peer certificate", "received corrupt message"];
 
 /// Where an engine serves HTTP.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -128,10 +131,21 @@ impl From<HttpError> for EngineError {
 /// A client for all engines. Clones share the connections. It follows no redirects, and has a time limit only for
 /// connecting.
 ///
-/// With HTTPS, it accepts any certificate: engines are addressed by IP, which their certificates do not name. So HTTPS
-/// protects against eavesdropping, but not against impersonation.
+/// By default it accepts any certificate, so HTTPS protects against eavesdropping, but not against impersonation. See
+/// [`Self::with_trust`].
 #[derive(Debug, Clone)]
-pub struct EngineClient(HttpClient);
+pub struct EngineClient {
+    http: HttpClient,
+    verification: Verification,
+}
+
+/// Whether a client verifies engines.
+#[derive(Debug, Clone)]
+enum Verification {
+    Off,
+    /// Every call uses TLS. The throttle limits the log lines about rejected engines.
+    Required(Arc<LogThrottle>),
+}
 
 impl Default for EngineClient {
     fn default() -> Self {
@@ -143,13 +157,31 @@ impl EngineClient {
     /// Creates a client whose connections count in `budget`.
     #[must_use]
     pub fn new(budget: ConnectionBudget) -> Self {
-        Self(HttpClient::new(HttpClientOptions {
+        Self::create(budget, ServerTrust::AnyCertificate)
+    }
+
+    /// Creates a client that accepts the engines in `trust`, and has no limit on connections.
+    ///
+    /// With authorities, an engine's certificate must contain the host of its address. Every call then uses TLS, also
+    /// to an address without `https://`, so that a registration cannot switch the verification off.
+    #[must_use]
+    pub fn with_trust(trust: ServerTrust) -> Self {
+        Self::create(ConnectionBudget::default(), trust)
+    }
+
+    fn create(budget: ConnectionBudget, trust: ServerTrust) -> Self {
+        let verification = match trust {
+            ServerTrust::AnyCertificate => Verification::Off,
+            ServerTrust::Authorities(_) => Verification::Required(Arc::default()),
+        };
+        let http = HttpClient::new(HttpClientOptions {
             connect_timeout: Some(CONNECT_TIMEOUT),
             idle_timeout: IDLE_TIMEOUT,
             max_buffer_bytes: Some(BUFFER_BYTES),
-            trust: ServerTrust::AnyCertificate,
+            trust,
             budget,
-        }))
+        });
+        Self { http, verification }
     }
 
     /// Sends a request, and returns when the response's headers have arrived.
@@ -177,8 +209,12 @@ impl EngineClient {
             mut headers,
             body,
         } = call;
+        let scheme = match self.verification {
+            Verification::Off => engine.scheme(),
+            Verification::Required(_) => "https",
+        };
         let uri = Uri::builder()
-            .scheme(engine.scheme())
+            .scheme(scheme)
             .authority(&*engine.authority)
             .path_and_query(path);
         let uri = uri
@@ -195,7 +231,34 @@ impl EngineClient {
         *request.uri_mut() = uri;
         *request.headers_mut() = headers;
         request.extensions_mut().insert(owner);
-        Ok(self.0.send(request).await?)
+        let sent = self.http.send(request).await;
+        sent.map_err(|error| self.engine_error(engine, error))
+    }
+
+    /// Converts the error of a call. The cause of a failed verification goes only to the log, because it can name the
+    /// engine and the contents of its certificate.
+    fn engine_error(&self, engine: &EngineAddress, error: HttpError) -> EngineError {
+        let (Verification::Required(throttle), HttpError::Unreachable(cause)) =
+            (&self.verification, &error)
+        else {
+            return error.into();
+        };
+        if !VERIFICATION_ERRORS
+            .iter()
+            .any(|text| cause.starts_with(text))
+        {
+            return error.into();
+        }
+        if throttle.is_due() {
+            tracing::warn!(
+                engine = engine.authority,
+                error = cause,
+                "engine not verified; it must serve TLS with a certificate for this host from --engine-ca"
+            );
+        }
+        EngineError::Unreachable(
+            "it has no certificate that --engine-ca accepts; the log has the cause".to_owned(),
+        )
     }
 
     /// Sends a request, and returns the status and the whole body.
@@ -216,6 +279,17 @@ impl EngineClient {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn shipped_envoy_closes_idle_connections_as_early_as_this_client() {
+        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/envoy/envoy.yaml");
+        let config = std::fs::read_to_string(path).expect("the file is in the repository");
+        let engines = config
+            .split("\n    - name: ")
+            .find(|cluster| cluster.starts_with("engines\n"));
+        let setting = format!("{{idle_timeout: {}s}}", IDLE_TIMEOUT.as_secs());
+        assert!(engines.is_some_and(|cluster| cluster.contains(&setting)));
+    }
 
     #[test]
     fn address_is_a_host_and_a_port_with_an_optional_scheme() {

@@ -3,7 +3,9 @@
 
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
-use kvindex_net::{ConnectionBudget, MAX_OVERHEAD_BYTES, NameOwner, ReceivedBody, next_chunk};
+use kvindex_net::{
+    ConnectionBudget, MAX_OVERHEAD_BYTES, NameOwner, ReceivedBody, ServerTrust, next_chunk,
+};
 use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::runtime::{Builder, Runtime};
@@ -67,6 +69,14 @@ impl EngineReader {
     pub fn new(budget: ConnectionBudget) -> Self {
         Self {
             client: EngineClient::new(budget),
+        }
+    }
+
+    /// Creates a reader that accepts the engines in `trust`, like [`EngineClient::with_trust`].
+    #[must_use]
+    pub fn with_trust(trust: ServerTrust) -> Self {
+        Self {
+            client: EngineClient::with_trust(trust),
         }
     }
 

@@ -1,11 +1,13 @@
-//! The router as a process: its index, and its shutdown on SIGTERM.
+//! The router as a process: its index, its certificate, and its shutdown on SIGTERM.
 
 use kvindex_demo::engine::EngineOptions;
 use kvindex_demo::testbed::{EngineSpec, Testbed};
-use kvindex_net::read_body;
+use kvindex_gateway::read_authorities;
+use kvindex_net::{HttpClient, HttpClientOptions, TlsFile, read_body};
 use std::process::ExitStatus;
 use std::time::Duration;
 
+use kvindex_testkit::certificates::{Authority, Files};
 use kvindex_testkit::http::Request;
 use kvindex_testkit::{ReservedPort, wait};
 use kvindex_testkit_node::ServerProcess;
@@ -68,6 +70,54 @@ async fn any_node_of_a_list_is_enough() {
     let dead = ReservedPort::new().unwrap();
     let index = format!("{},{}", dead.address(), stage.index_url().unwrap());
     start_router(&stage, &index, "1s").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn router_serves_tls_and_reloads_its_certificate() {
+    let stage = stage().await;
+    let first_ca = Authority::new("first");
+    let files = Files::of(&first_ca.sign(&["127.0.0.1"]), &first_ca);
+    let mut command = kvindex(&["router", "serve", "--listen", "127.0.0.1:0"]);
+    command.args(["--index", &stage.index_url().unwrap()]);
+    command.args(["--tls-cert", &files.text("cert.pem")]);
+    command.args(["--tls-key", &files.text("key.pem")]);
+    let router = KVINDEX.start_server(&mut command);
+    assert!(router.url.starts_with("https://"), "{}", router.url);
+    let url = format!("{}/healthz", router.url);
+    let wait_for_certificate_of = async |ca: &Authority| {
+        files.write("ca.pem", &ca.pem);
+        let client = HttpClient::new(HttpClientOptions {
+            trust: read_authorities(&TlsFile::new("ca", files.path("ca.pem"))).unwrap(),
+            ..HttpClientOptions::default()
+        });
+        wait::until("the router has the certificate", async || {
+            let response = client.get(&url, 4096, wait::TIMEOUT).await;
+            wait::equal(response.map(|response| response.status().as_u16()), Ok(200))
+        })
+        .await;
+    };
+    wait_for_certificate_of(&first_ca).await;
+    let second_ca = Authority::new("second");
+    files.put(&second_ca.sign(&["127.0.0.1"]));
+    wait_for_certificate_of(&second_ca).await;
+}
+
+#[test]
+fn unusable_certificate_file_is_named_at_start() {
+    let files = Files::new();
+    files.write("empty.pem", "");
+    for front in ["router", "picker"] {
+        for path in [files.text("empty.pem"), files.text("missing.pem")] {
+            let serving = ["--tls-cert", &path, "--tls-key", &path];
+            let verifying = ["--engine-ca", &path];
+            for flags in [&serving[..], &verifying[..]] {
+                let finished = KVINDEX.run(&[&[front, "serve"][..], flags].concat());
+                let named = format!("{} {path}: ", flags[0]);
+                assert_eq!(finished.code, 2, "{finished:?}");
+                assert!(finished.err.contains(&named), "{finished:?}");
+            }
+        }
+    }
 }
 
 /// Regression test: SIGTERM, which Kubernetes sends to stop a pod, cut every response.

@@ -15,6 +15,7 @@ use kvindex_client::{Client, v1};
 use kvindex_core::hash::HashScheme;
 use kvindex_engines::{BlockHashing, EngineCall, EngineClient, EngineReader};
 use kvindex_kubernetes::PoolPod;
+use kvindex_net::ServerTrust;
 use parking_lot::RwLock;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -66,20 +67,19 @@ struct FleetState {
 }
 
 impl Fleet {
-    pub(crate) fn new(client: Client, form: AddressForm) -> Arc<Self> {
+    pub(crate) fn new(client: Client, form: AddressForm, trust: &ServerTrust) -> Arc<Self> {
         let ejections = CountsByLabel::default();
         // Alerts on an increase need these series from the start.
         for reason in Condition::FAILURES {
             ejections.get_or_create(&[("reason", reason)]).inc_by(0);
         }
-        let (http, state, refreshing) = Default::default();
         Arc::new(Self {
             client,
-            http,
-            reader: EngineReader::default(),
+            http: EngineClient::with_trust(trust.clone()),
+            reader: EngineReader::with_trust(trust.clone()),
             form,
-            state,
-            refreshing,
+            state: RwLock::default(),
+            refreshing: tokio::sync::Mutex::default(),
             scheduler: LocalScheduler::new(),
             ejections,
         })

@@ -7,7 +7,6 @@ mod exchange;
 mod messages;
 mod pick;
 mod service;
-mod tls;
 
 #[allow(clippy::all, clippy::semicolon_if_nothing_returned, unreachable_pub)]
 pub(crate) mod wire {
@@ -34,9 +33,9 @@ use crate::pipeline::{GatewayOptions, Pipeline};
 use crate::server::Server;
 use crate::serving::serve_until_failure;
 use crate::status::admin_server;
+use crate::tls::ServingTls;
 pub(crate) use service::PROCESS_PATH;
 use service::SERVICE_NAME;
-pub use tls::TlsIdentity;
 
 /// Names under which the gRPC health service reports readiness. `liveness` is always `SERVING`.
 const READINESS: [&str; 3] = ["", "readiness", SERVICE_NAME];
@@ -53,8 +52,8 @@ pub struct PickerOptions {
     pub gateway: GatewayOptions,
     /// The `InferencePool`, as `NAME` or `NAMESPACE/NAME`. `None`: all workers of the index that have an address.
     pub pool: Option<String>,
-    /// Certificate and key for the gateway's connections; `None` for plain text.
-    pub tls: Option<TlsIdentity>,
+    /// TLS of the gateway's connections.
+    pub tls: ServingTls,
     /// Number of further addresses in a pick. Some gateways accept none.
     pub fallbacks: usize,
     /// Whether to support the headers of the Gateway API's conformance tests. They let clients choose engines.
@@ -112,12 +111,6 @@ impl Picker {
         admin: TcpListener,
         shutdown: impl Future<Output = ()>,
     ) -> anyhow::Result<()> {
-        let tls = self
-            .options
-            .tls
-            .as_ref()
-            .map(TlsIdentity::acceptor)
-            .transpose()?;
         let (health, health_service) = tonic_health::server::health_reporter();
         health
             .set_service_status("liveness", ServingStatus::Serving)
@@ -125,6 +118,7 @@ impl Picker {
         set_readiness(&health, ServingStatus::NotServing).await;
         let synced = Arc::new(Notify::new());
         let mut tasks = self.follow_engines(Arc::clone(&synced)).await?;
+        let tls = self.options.tls.start(&mut tasks)?;
         let (routes, admin_server) = self.routes(health_service);
         tasks.spawn(
             "admin port",

@@ -23,7 +23,7 @@ mod unknown_prefixes;
 
 use kvindex_client::Client;
 use kvindex_engines::EngineAddress;
-use kvindex_net::{LogThrottle, Tasks};
+use kvindex_net::{LogThrottle, ServerTrust, Tasks};
 use kvindex_scheduler::Policy;
 use quick_cache::sync::Cache;
 use std::sync::Arc;
@@ -62,6 +62,9 @@ pub struct GatewayOptions {
     pub tokenize_timeout: Duration,
     /// A service that renders requests in place of the engines, such as `vllm launch render`.
     pub render_service: Option<EngineAddress>,
+    /// The engines that are accepted; by default all. With authorities, every call to an engine, a render service or a
+    /// proxy uses TLS, and the certificate must contain the host that is called.
+    pub engine_trust: ServerTrust,
     /// Whether accepted requests may get headers that explain the choice. They show engines and cached prefixes.
     pub explain_headers: bool,
     /// Memory for connections, requests and unread responses.
@@ -79,6 +82,7 @@ impl Default for GatewayOptions {
         Self {
             tokenize_timeout: TOKENIZE_TIMEOUT,
             render_service: None,
+            engine_trust: ServerTrust::AnyCertificate,
             explain_headers: false,
             memory_budget_bytes: DEFAULT_MEMORY_BUDGET_BYTES,
             policy: Policy::Cost,
@@ -116,7 +120,7 @@ impl Pipeline {
         options: &GatewayOptions,
         form: AddressForm,
     ) -> Arc<Self> {
-        let fleet = Fleet::new(client.clone(), form);
+        let fleet = Fleet::new(client.clone(), form, &options.engine_trust);
         Arc::new(Self {
             client,
             budget: Budget::new(options.memory_budget_bytes),

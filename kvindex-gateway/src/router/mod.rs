@@ -35,6 +35,7 @@ use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
 use crate::server::Server;
 use crate::serving::serve_until_failure;
 use crate::status::{PickRecord, ServedBy, admin_server};
+use crate::tls::ServingTls;
 use forward::{Attempt, Failure, headers_for_engine, insert};
 use keep_alive::KeepAlive;
 use strum::VariantArray;
@@ -53,6 +54,8 @@ const OTHER_PATHS: [&str; 3] = [
 pub struct RouterOptions {
     /// The options that a picker has too.
     pub gateway: GatewayOptions,
+    /// TLS of the clients' connections.
+    pub tls: ServingTls,
     /// Proxy that calls the pair of a prefill-decode group; it gets the pair in headers. `None`: the
     /// router calls both engines.
     pub proxy: Option<HostPort>,
@@ -68,6 +71,7 @@ impl Default for RouterOptions {
     fn default() -> Self {
         Self {
             gateway: GatewayOptions::default(),
+            tls: ServingTls::Plaintext,
             proxy: None,
             answer_timeout: Duration::from_secs(600),
             trusts_gateway_headers: false,
@@ -119,7 +123,7 @@ impl Router {
     /// returns when the last response has ended.
     ///
     /// # Errors
-    /// If a background task fails.
+    /// If the certificate is invalid, or a background task fails.
     pub async fn serve(
         self: Arc<Self>,
         listener: TcpListener,
@@ -127,6 +131,7 @@ impl Router {
         shutdown: impl Future<Output = ()>,
     ) -> anyhow::Result<()> {
         let mut tasks = self.pipeline.follow_engines(|| {});
+        let tls = self.options.tls.start(&mut tasks)?;
         if let Some(admin) = admin {
             let server = admin_server(&self.pipeline, Routes::new());
             tasks.spawn("admin port", server.serve(admin, std::future::pending()));
@@ -150,7 +155,7 @@ impl Router {
             .with_state(Arc::clone(&self));
         let server = Server {
             routes,
-            tls: None,
+            tls,
             budget: Arc::clone(&self.pipeline.budget),
         };
         serve_until_failure(

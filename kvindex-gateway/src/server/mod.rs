@@ -1,6 +1,7 @@
 //! The HTTP server of picker and router. Each connection and each HTTP/2 stream is a task with a [`Lease`], and is dropped
 //! when the lease is ended. A handler finds its lease in the request's extensions, as `Arc<Lease>`.
 
+mod idle;
 mod response_body;
 mod stream_table;
 
@@ -23,10 +24,11 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep};
-use tokio_rustls::TlsAcceptor;
 
 use crate::budget::{Budget, CLIENT_TIMEOUT, Lease, Wait};
 use crate::refusal::Refusal;
+use crate::tls::Acceptor;
+use idle::{HeadTimer, detect_vanished_client};
 use response_body::LeasedBody;
 use stream_table::{StreamTable, WatchedSocket};
 
@@ -60,7 +62,7 @@ tokio::task_local! {
 #[derive(Clone)]
 pub(crate) struct Server {
     pub(crate) routes: Routes,
-    pub(crate) tls: Option<TlsAcceptor>,
+    pub(crate) tls: Option<Acceptor>,
     pub(crate) budget: Arc<Budget>,
 }
 
@@ -107,7 +109,7 @@ impl Server {
     }
 
     async fn serve_socket(self, socket: TcpStream, mut stopping: watch::Receiver<()>) {
-        if socket.set_nodelay(true).is_err() {
+        if socket.set_nodelay(true).is_err() || detect_vanished_client(&socket).is_err() {
             return; // already closed
         }
         let Some(tls) = &self.tls else {
@@ -132,7 +134,9 @@ impl Server {
             LEASE.with(Arc::clone),
             self.budget.max_bytes() / 4 / STREAM_BYTES,
         );
-        let http = http_settings(&table);
+        let head_timer = HeadTimer::default();
+        let socket = head_timer.watch(socket);
+        let http = http_settings(&table, head_timer);
         let routes = self.routes.clone();
         let socket = WatchedSocket {
             socket,
@@ -158,13 +162,13 @@ impl Server {
     }
 }
 
-fn http_settings(table: &Arc<StreamTable>) -> auto::Builder<StreamSpawner> {
+fn http_settings(table: &Arc<StreamTable>, head_timer: HeadTimer) -> auto::Builder<StreamSpawner> {
     let max_streams = u32::try_from(table.max_streams).unwrap_or(u32::MAX);
     let mut http = auto::Builder::new(StreamSpawner {
         table: Arc::clone(table),
     });
     http.http1()
-        .timer(TokioTimer::new())
+        .timer(head_timer)
         .header_read_timeout(CLIENT_TIMEOUT)
         .max_buf_size(BUFFER_BYTES);
     http.http2()

@@ -3,6 +3,7 @@
 
 mod candidates;
 mod endings;
+mod engine_certificates;
 mod engine_states;
 mod ext_proc;
 mod floods;

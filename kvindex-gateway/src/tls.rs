@@ -1,0 +1,94 @@
+//! TLS of picker and router: the certificate that they serve, and the authorities for the engines' certificates.
+
+use kvindex_net::{
+    ClientAuth, NetMetrics, PublicTls, ServerTrust, Tasks, TlsError, TlsFile, TlsFiles,
+};
+use std::sync::Arc;
+use tokio::net::TcpStream;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
+use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio_rustls::rustls::{RootCertStore, ServerConfig, crypto};
+use tokio_rustls::{Accept, TlsAcceptor};
+
+/// Whether the port for requests uses TLS, and with which certificate. The admin port never does.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum ServingTls {
+    /// No TLS.
+    #[default]
+    Plaintext,
+    /// A certificate that is created at start, for gateways that use TLS without checking the picker's identity.
+    SelfSigned,
+    /// The certificate in these files. If they change, new connections get the new one.
+    Files(TlsFiles),
+}
+
+impl ServingTls {
+    /// Loads or creates the certificate, and adds the task that reloads it to `tasks`. Returns `None` for plain text.
+    pub(crate) fn start(&self, tasks: &mut Tasks) -> anyhow::Result<Option<Acceptor>> {
+        match self {
+            Self::Plaintext => Ok(None),
+            Self::SelfSigned => Ok(Some(Acceptor::Fixed(self_signed()?))),
+            Self::Files(files) => {
+                let (certificate, reload) =
+                    PublicTls::load(files, ClientAuth::default(), &NetMetrics::default())?;
+                tasks.spawn("certificate reload", reload);
+                Ok(Some(Acceptor::Reloaded(certificate)))
+            }
+        }
+    }
+}
+
+/// Starts TLS on incoming connections.
+#[derive(Clone)]
+pub(crate) enum Acceptor {
+    Fixed(TlsAcceptor),
+    Reloaded(PublicTls),
+}
+
+impl Acceptor {
+    /// Returns the handshake with the current certificate.
+    pub(crate) fn accept(&self, socket: TcpStream) -> Accept<TcpStream> {
+        match self {
+            Self::Fixed(acceptor) => acceptor.accept(socket),
+            Self::Reloaded(certificate) => certificate.public().accept(socket),
+        }
+    }
+}
+
+fn self_signed() -> anyhow::Result<TlsAcceptor> {
+    let made = rcgen::generate_simple_self_signed(["kvindex-picker".to_owned()])?;
+    let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
+    let mut config =
+        ServerConfig::builder_with_provider(Arc::new(crypto::ring::default_provider()))
+            .with_safe_default_protocol_versions()?
+            .with_no_client_auth()
+            .with_single_cert(vec![made.cert.der().clone()], key)?;
+    config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
+    Ok(TlsAcceptor::from(Arc::new(config)))
+}
+
+/// Returns the authorities in a PEM file, for [`GatewayOptions::engine_trust`](crate::GatewayOptions::engine_trust).
+///
+/// # Errors
+/// If the file cannot be read, has no certificate, or has an invalid one.
+pub fn read_authorities(file: &TlsFile) -> Result<ServerTrust, TlsError> {
+    let unusable = |reason: String| TlsError {
+        key: file.key,
+        path: file.path.clone(),
+        reason,
+    };
+    let pem =
+        std::fs::read(&file.path).map_err(|error| unusable(format!("cannot read it: {error}")))?;
+    let mut authorities = RootCertStore::empty();
+    for certificate in CertificateDer::pem_slice_iter(&pem) {
+        let certificate =
+            certificate.map_err(|error| unusable(format!("is not valid PEM: {error}")))?;
+        authorities
+            .add(certificate)
+            .map_err(|error| unusable(format!("is not a valid CA certificate: {error}")))?;
+    }
+    if authorities.is_empty() {
+        return Err(unusable("contains no certificate in PEM".to_owned()));
+    }
+    Ok(ServerTrust::Authorities(authorities))
+}
