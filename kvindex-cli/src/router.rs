@@ -5,10 +5,10 @@ use clap::{Args, Subcommand};
 use kvindex_client::{Client, v1};
 use kvindex_demo::engine::{Engine, EngineOptions, EventEndpoints};
 use kvindex_demo::testbed;
-use kvindex_engines::EngineAddress;
+use kvindex_engines::{EngineAddress, TransferOptions};
 use kvindex_gateway::{
-    GatewayOptions, IDLE_TIMEOUT, Policy, QueueOptions, Router, RouterOptions, ServingTls,
-    read_authorities,
+    AllowedOrigins, GatewayOptions, IDLE_TIMEOUT, Policy, QueueOptions, Router, RouterOptions,
+    ServingTls, read_authorities,
 };
 use kvindex_net::{
     ClientAuth, HostPort, ServerTrust, TlsError, TlsFile, TlsFiles, examine_public_certificate,
@@ -54,6 +54,10 @@ pub(crate) struct GatewayArgs {
     /// Send even short prompts through a prefill engine, for decode engines or proxies that need one
     #[arg(long)]
     always_split: bool,
+    /// A further key of kv_transfer_params that clients may set; repeatable. A final * stands for any rest of a key. The
+    /// options of LMCache and of vLLM's offloading always pass
+    #[arg(long, value_name = "KEY")]
+    transfer_option: Vec<String>,
     /// Time for which a short prompt waits for its token IDs; 10 ms more for each 1,000 tokens
     #[arg(long, value_name = "DURATION", default_value = "150ms", value_parser = units::duration::<1, 60_000>)]
     tokenize_timeout: Duration,
@@ -167,6 +171,7 @@ impl GatewayArgs {
                 trusts_body_priority: self.trust_body_priority,
             },
             always_split: self.always_split,
+            transfer_options: TransferOptions::with_listed(self.transfer_option.clone()),
         })
     }
 
@@ -236,6 +241,9 @@ struct RouterServeArgs {
     /// sets them. Without it, a client can only lower its priority, and its flow is its credential
     #[arg(long)]
     trust_gateway_headers: bool,
+    /// Origins of the web pages that may call the router from a browser (CORS), with commas; * for all, or none
+    #[arg(long, value_name = "ORIGINS", default_value = "*")]
+    allow_origins: AllowedOrigins,
     /// Maximum time to finish open responses after SIGTERM or Ctrl-C; a second signal stops the router immediately
     #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = units::wait)]
     drain: Duration,
@@ -355,6 +363,7 @@ async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
         proxy: args.proxy,
         answer_timeout: args.answer_timeout,
         trusts_gateway_headers: args.trust_gateway_headers,
+        allowed_origins: args.allow_origins,
         tls: certificate.map_or(ServingTls::Plaintext, ServingTls::Files),
         gateway,
     };

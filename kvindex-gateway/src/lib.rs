@@ -31,5 +31,5 @@ pub use budget::{DEFAULT_MEMORY_BUDGET_BYTES, IDLE_TIMEOUT};
 pub use fleet::{Engine, Fleet};
 pub use kvindex_scheduler::Policy;
 pub use pipeline::{GatewayOptions, QueueOptions, TOKENIZE_TIMEOUT};
-pub use router::{Router, RouterOptions};
+pub use router::{AllowedOrigins, Router, RouterOptions};
 pub use tls::{ServingTls, read_authorities};

@@ -30,6 +30,8 @@ pub(crate) enum RefusalReason {
     InvalidBody,
     UnknownModel,
     OtherRoute,
+    /// A browser asks for a web page that may not call the router.
+    OtherOrigin,
     SlowClient,
     BodyTooLarge,
     CompressedBody,
@@ -56,6 +58,7 @@ impl RefusalReason {
         match self {
             Self::InvalidBody => StatusCode::BAD_REQUEST,
             Self::UnknownModel | Self::OtherRoute => StatusCode::NOT_FOUND,
+            Self::OtherOrigin => StatusCode::FORBIDDEN,
             Self::SlowClient => StatusCode::REQUEST_TIMEOUT,
             Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Self::CompressedBody => StatusCode::UNSUPPORTED_MEDIA_TYPE,

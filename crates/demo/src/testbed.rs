@@ -75,7 +75,7 @@ pub struct Testbed {
     /// The router.
     pub router: Arc<Router>,
     /// Where requests are sent.
-    pub(crate) url: String,
+    pub url: String,
     model: String,
 }
 

@@ -7,10 +7,12 @@ use serde_json::json;
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 
-/// vLLM's field for the source of a prompt's blocks.
+use crate::transfer_options::TransferOptions;
+
+/// vLLM's field for its KV connectors: the source of a prompt's blocks, and the request's [`TransferOptions`].
 pub const TRANSFER: &str = "kv_transfer_params";
 /// vLLM's field for further options, and the option that makes the engine announce cache hits.
-const EXTRA_ARGS: &str = "vllm_xargs";
+pub(crate) const EXTRA_ARGS: &str = "vllm_xargs";
 const REPORT_MODE: &str = "kv_cache_report_mode";
 /// The same options in vLLM's generate call: a field of the sampling parameters.
 pub(crate) const SAMPLING: &str = "sampling_params";
@@ -19,8 +21,7 @@ const SAMPLING_EXTRA_ARGS: &str = "extra_args";
 const ROUTED_RANK: &str = "routed_dp_rank";
 
 /// Fields that clients must not set: they select an engine's peer or rank, or make the index count blocks twice.
-const RESERVED_FIELDS: [&str; 10] = [
-    TRANSFER,
+const RESERVED_FIELDS: [&str; 9] = [
     REPORT_MODE,
     "ec_transfer_params",
     "bootstrap_host",
@@ -46,58 +47,124 @@ const FIELD_OVERHEAD: usize = 128;
 pub struct RequestBody {
     fields: BTreeMap<String, Bytes>,
     is_changed: bool,
+    /// One of the keys that were removed from [`TRANSFER`].
+    removed_transfer_key: Option<String>,
 }
 
 impl RequestBody {
-    /// Parses a client's request and removes its reserved fields. O(bytes).
+    /// Like [`parse_with`](Self::parse_with), with the known options.
     ///
     /// # Errors
     /// If the text is no JSON object, or has too many fields. The error never repeats the text.
     pub fn parse(text: &Bytes) -> Result<Self, String> {
-        let mut body = Self::without_reserved(text)
+        Self::parse_with(text, &TransferOptions::default())
+    }
+
+    /// Parses a client's request. Removes its reserved fields, and all keys of [`TRANSFER`] but `options`. O(bytes).
+    ///
+    /// # Errors
+    /// If the text is no JSON object, or has too many fields. The error never repeats the text.
+    pub fn parse_with(text: &Bytes, options: &TransferOptions) -> Result<Self, String> {
+        let mut body = Self::split(text)
             .map_err(|error| format!("the body is not a valid JSON object: {error}"))?;
-        body.remove_reserved_within(EXTRA_ARGS)?;
+        body.remove_reserved(options)?;
+        body.change_within(EXTRA_ARGS, |extra| extra.remove_reserved(options))?;
         // SGLang's may be a list, and have no such options.
-        if body
-            .raw(SAMPLING)
-            .is_some_and(|json| json.starts_with(b"{"))
-        {
-            let mut sampling = body.object(SAMPLING)?;
-            sampling.remove_reserved_within(SAMPLING_EXTRA_ARGS)?;
-            body.set_if_changed(SAMPLING, &sampling);
+        if body.has_object(SAMPLING) {
+            body.change_within(SAMPLING, |sampling| {
+                sampling.remove_reserved(options)?;
+                sampling.change_within(SAMPLING_EXTRA_ARGS, |extra| extra.remove_reserved(options))
+            })?;
         }
         Ok(body)
     }
 
-    fn remove_reserved_within(&mut self, name: &str) -> Result<(), String> {
-        self.object(name)
-            .map(|object| self.set_if_changed(name, &object))
-    }
-
-    fn set_if_changed(&mut self, name: &str, object: &Self) {
-        if object.is_changed {
-            self.set(name, object.to_bytes());
-        }
-    }
-
-    fn without_reserved(text: &Bytes) -> serde_json::Result<Self> {
+    /// Splits a JSON object into its fields, and removes none.
+    fn split(text: &Bytes) -> serde_json::Result<Self> {
         // serde's error for another type repeats the value, at up to seven times its size.
         if !text.trim_ascii_start().starts_with(b"{") {
             return Err(Error::custom("expected an object"));
         }
         let mut json = serde_json::Deserializer::from_slice(text);
-        let mut body = json.deserialize_map(FieldSplitter(text))?;
+        let body = json.deserialize_map(FieldSplitter(text))?;
         json.end()?;
-        RESERVED_FIELDS.iter().for_each(|name| body.remove(name));
         Ok(body)
     }
 
-    /// Returns the object in a field, without its reserved fields.
+    /// Removes what a client must not set from this object, but not from the objects in other fields.
+    fn remove_reserved(&mut self, options: &TransferOptions) -> Result<(), String> {
+        RESERVED_FIELDS.iter().for_each(|name| self.remove(name));
+        if !self.has_object(TRANSFER) {
+            self.remove(TRANSFER);
+            return Ok(());
+        }
+        let mut transfer = self.object(TRANSFER)?;
+        let removed = transfer.fields.keys().find(|key| !options.allows(key));
+        self.removed_transfer_key = removed.cloned();
+        transfer.fields.retain(|key, _| options.allows(key));
+        if transfer.fields.is_empty() {
+            self.remove(TRANSFER);
+        } else if transfer.is_changed || self.removed_transfer_key.is_some() {
+            self.set(TRANSFER, transfer.to_bytes());
+        }
+        Ok(())
+    }
+
+    /// Applies `change` to the object in a field. The field keeps its text unless the object changes.
+    fn change_within(
+        &mut self,
+        name: &str,
+        change: impl FnOnce(&mut Self) -> Result<(), String>,
+    ) -> Result<(), String> {
+        let mut object = self.object(name)?;
+        change(&mut object)?;
+        if object.is_changed {
+            self.set(name, object.to_bytes());
+        }
+        if self.removed_transfer_key.is_none() {
+            self.removed_transfer_key = object.removed_transfer_key;
+        }
+        Ok(())
+    }
+
+    fn has_object(&self, name: &str) -> bool {
+        self.raw(name).is_some_and(|json| json.starts_with(b"{"))
+    }
+
+    /// Returns the object in a field; an empty one if the field is missing.
     fn object(&self, name: &str) -> Result<Self, String> {
         let object = self
             .raw(name)
-            .map_or_else(|| Ok(Self::default()), Self::without_reserved);
+            .map_or_else(|| Ok(Self::default()), Self::split);
         object.map_err(|error| format!("{name}: {error}"))
+    }
+
+    /// Returns one of the keys that were removed from the client's [`TRANSFER`].
+    pub fn removed_transfer_key(&self) -> Option<&str> {
+        self.removed_transfer_key.as_deref()
+    }
+
+    /// Adds the keys of a transfer between two engines to the client's options in [`TRANSFER`]. They replace options
+    /// with the same names.
+    pub fn add_transfer(&mut self, keys: &serde_json::Map<String, serde_json::Value>) {
+        let mut transfer = self.transfer_options().unwrap_or_default();
+        for (key, value) in keys {
+            transfer.set(key, value.to_string());
+        }
+        self.set(TRANSFER, transfer.to_bytes());
+    }
+
+    /// Returns the options that vLLM would read. It replaces those among the extra arguments with the body's own.
+    fn transfer_options(&self) -> Result<Self, String> {
+        if self.has_object(TRANSFER) {
+            return self.object(TRANSFER);
+        }
+        let extra = if self.has_object(SAMPLING) {
+            self.object(SAMPLING)?.object(SAMPLING_EXTRA_ARGS)?
+        } else {
+            self.object(EXTRA_ARGS)?
+        };
+        extra.object(TRANSFER)
     }
 
     /// Returns the JSON text of a field; `None` if it is missing or null.
@@ -252,6 +319,59 @@ mod tests {
             body.raw(EXTRA_ARGS).unwrap(),
             r#"{"a":1,"kv_cache_report_mode":"full"}"#
         );
+    }
+
+    #[test]
+    fn only_options_stay_wherever_an_engine_reads_transfer_parameters() {
+        use serde_json::Value;
+        let listed = TransferOptions::with_listed(vec!["ttl".into(), "acme.*".into()]);
+        let options = json!({
+            "lmcache.tag.user": "u", "max_load_tokens": 0, "max_offload_tokens": 16,
+            "kv_load_tiers": [{"medium": "cpu"}], "ttl": 1, "acme.a": 2,
+        });
+        let mut sent = options.clone();
+        for key in [
+            "remote_host",
+            "do_remote_decode",
+            "prompt_token_ids",
+            "ttl2",
+            "lmcache",
+        ] {
+            sent[key] = 1.into();
+        }
+        let places: [fn(&Value) -> Value; 3] = [
+            |keys| json!({TRANSFER: keys}),
+            |keys| json!({EXTRA_ARGS: {TRANSFER: keys}}),
+            |keys| json!({SAMPLING: {SAMPLING_EXTRA_ARGS: {TRANSFER: keys}}}),
+        ];
+        let parse =
+            |request: Value| RequestBody::parse_with(&request.to_string().into(), &listed).unwrap();
+        for place in places {
+            assert!(!parse(place(&options)).is_changed());
+            let mut body = parse(place(&sent));
+            let forwarded: Value = serde_json::from_slice(&body.to_bytes()).unwrap();
+            assert_eq!(forwarded, place(&options));
+            assert_eq!(body.removed_transfer_key(), Some("do_remote_decode"));
+
+            body.add_transfer(json!({"remote_host": "a", "ttl": 9}).as_object().unwrap());
+            let mut expected = options.clone();
+            expected["remote_host"] = "a".into();
+            expected["ttl"] = 9.into();
+            assert_eq!(body.get::<Value>(TRANSFER), Some(expected));
+        }
+    }
+
+    #[test]
+    fn no_spelling_lets_another_transfer_key_pass() {
+        for text in [
+            r#"{"kv_transfer_params": {"remote_h\u006fst": 1}}"#,
+            r#"{"kv_transfer_params": {"remote_host": 1}, "kv_transfer_params": {}}"#,
+            r#"{"kv_transfer_params": "{\"remote_host\": 1}"}"#,
+            r#"{"kv_transfer_params": [["remote_host", 1]]}"#,
+        ] {
+            let body = RequestBody::parse(&text.into()).unwrap();
+            assert_eq!(body.changed_text().unwrap(), "{}", "{text}");
+        }
     }
 
     #[test]

@@ -76,7 +76,7 @@ pub struct EngineCall {
     pub path: String,
     /// Headers, such as a credential.
     pub headers: HeaderMap,
-    /// The body. If it is not empty, it is sent as JSON.
+    /// The body. If it is not empty, it is sent as JSON, unless `headers` has a `content-type`.
     pub body: Bytes,
 }
 
@@ -221,10 +221,8 @@ impl EngineClient {
             .build()
             .map_err(|error| EngineError::Unreachable(error.to_string()))?;
         if !body.is_empty() {
-            headers.insert(
-                header::CONTENT_TYPE,
-                HeaderValue::from_static("application/json"),
-            );
+            let json = HeaderValue::from_static("application/json");
+            headers.entry(header::CONTENT_TYPE).or_insert(json);
         }
         let mut request = Request::new(body);
         *request.method_mut() = method;

@@ -14,6 +14,8 @@ const MAX_SEQUENCES: u32 = 16_384;
 const MAX_NUMBER_BYTES: usize = 32;
 /// The fields that multiply a prompt's answers.
 const CHOICE_FIELDS: [&str; 2] = ["n", "best_of"];
+/// With these fields vLLM may make several requests of one, which `sequences` does not count.
+const FORKING_FIELDS: [&str; 2] = ["use_beam_search", "prompt_embeds"];
 /// The fields that limit an answer's length. Of two that an API has, engines use the first.
 const LIMIT_FIELDS: [&str; 4] = [
     "max_completion_tokens",
@@ -36,6 +38,8 @@ const LIMIT_FIELDS: [&str; 4] = [
 pub struct Demand {
     /// The number of sequences that the engine runs: prompts × choices, from 1 to 16,384.
     pub sequences: u32,
+    /// Whether the request is certain to be one sequence. It is not if its number of choices is unreadable.
+    pub is_one_sequence: bool,
     /// The most tokens of one answer, if the request has a limit.
     pub max_output_tokens: Option<u32>,
     /// The field `priority`, and vLLM's header.
@@ -48,6 +52,7 @@ impl Default for Demand {
     fn default() -> Self {
         Self {
             sequences: 1,
+            is_one_sequence: true,
             max_output_tokens: None,
             body_priority: None,
             header_priority: None,
@@ -74,11 +79,20 @@ impl Demand {
         let sequences = prompts
             .map_or(1, count_prompts)
             .saturating_mul(choices.unwrap_or(1));
+        let has_unreadable_choices = CHOICE_FIELDS
+            .into_iter()
+            .filter_map(|name| sampling_option(api, body, name))
+            .any(|json| json != "null" && integer(json).is_none());
+        let may_fork = FORKING_FIELDS
+            .into_iter()
+            .filter_map(|name| body.raw(name))
+            .any(|json| json != "false");
         // An embedding or a score ends with its prefill, like an answer of one token.
         let is_pooling = api.is_none() && prompts.is_some();
         let limit = LIMIT_FIELDS.into_iter().find_map(option);
         Self {
             sequences: sequences.min(MAX_SEQUENCES),
+            is_one_sequence: sequences == 1 && !has_unreadable_choices && !may_fork,
             max_output_tokens: limit.or(is_pooling.then_some(1)),
             body_priority: body.text("priority").and_then(integer),
             header_priority: None,
@@ -197,6 +211,23 @@ mod tests {
             (None, r#"{"query": "a", "documents": ["b", "c"]}"#, 2),
         ] {
             assert_eq!(read(api, text).sequences, expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn request_that_may_fork_is_not_one_sequence() {
+        for (text, expected) in [
+            (r#"{"prompt": ["a"], "n": 1, "best_of": null}"#, true),
+            (r#"{"prompt": [1, 2], "use_beam_search": false}"#, true),
+            (r#"{"prompt": ["a", "b"]}"#, false),
+            (r#"{"n": 2}"#, false),
+            (r#"{"n": "\u0032"}"#, false),
+            (r#"{"n": 2.000000000000000000000000000000000000}"#, false),
+            (r#"{"use_beam_search": true}"#, false),
+            (r#"{"prompt_embeds": ["a", "b"]}"#, false),
+        ] {
+            let demand = read(Some(Api::Completions), text);
+            assert_eq!(demand.is_one_sequence, expected, "{text}");
         }
     }
 

@@ -27,6 +27,7 @@ mod client;
 mod demand;
 mod describe;
 mod event_sources;
+mod form;
 mod json;
 pub mod large_work;
 mod load;
@@ -39,6 +40,7 @@ mod prompt;
 mod reader;
 mod render;
 mod response;
+mod transfer_options;
 pub mod workers;
 
 pub use api::Api;
@@ -47,6 +49,7 @@ pub use client::{EngineAddress, EngineCall, EngineClient, EngineError};
 pub use demand::{Demand, VLLM_PRIORITY_HEADER};
 pub use describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList};
 pub use event_sources::{EventSocket, EventSource};
+pub use form::RequestForm;
 pub use load::{PageLoad, RankLoad, ScheduledRank};
 pub use memory::{BlockHashing, KnownBeginning, PromptMemory};
 pub use meter::ReadMeter;
@@ -57,3 +60,4 @@ pub use prompt::{HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, 
 pub use reader::{AskedEngine, EngineReader};
 pub use render::Renderer;
 pub use response::{EngineFault, PromptUsage, ResponsePiece, ResponseReader};
+pub use transfer_options::TransferOptions;

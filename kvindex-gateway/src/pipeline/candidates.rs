@@ -93,7 +93,9 @@ impl EligibleEngines {
             is_any_awake = true;
             match engine.role {
                 Role::Encode => left_out.push(numbered),
-                Role::Prefill if request.api.is_err() => left_out.push(numbered),
+                Role::Prefill if !request.can_be_split(engine.model.kind) => {
+                    left_out.push(numbered);
+                }
                 Role::Prefill => prefill.add(numbered, condition),
                 Role::Aggregate | Role::Decode => decoding.add(numbered, condition),
             }

@@ -22,7 +22,7 @@ mod stored_responses;
 mod unknown_prefixes;
 
 use kvindex_client::Client;
-use kvindex_engines::EngineAddress;
+use kvindex_engines::{EngineAddress, TransferOptions};
 use kvindex_net::{LogThrottle, ServerTrust, Tasks};
 use kvindex_scheduler::Policy;
 use quick_cache::sync::Cache;
@@ -75,6 +75,8 @@ pub struct GatewayOptions {
     pub queue: QueueOptions,
     /// Whether a decode engine gets even a short prompt from a prefill engine.
     pub always_split: bool,
+    /// The keys of `kv_transfer_params` that clients may set.
+    pub transfer_options: TransferOptions,
 }
 
 impl Default for GatewayOptions {
@@ -88,6 +90,7 @@ impl Default for GatewayOptions {
             policy: Policy::Cost,
             queue: QueueOptions::default(),
             always_split: false,
+            transfer_options: TransferOptions::default(),
         }
     }
 }
@@ -109,6 +112,7 @@ pub(crate) struct Pipeline {
     /// Workers that have returned `cached_tokens`.
     reporting_workers: Cache<String, ()>,
     refused_calls: LogThrottle,
+    removed_transfer_keys: LogThrottle,
     skipped_queue: LogThrottle,
 }
 
@@ -134,6 +138,7 @@ impl Pipeline {
             unknown_prefixes: UnknownPrefixes::default(),
             reporting_workers: Cache::new(MAX_REPORTING_WORKERS),
             refused_calls: LogThrottle::default(),
+            removed_transfer_keys: LogThrottle::default(),
             skipped_queue: LogThrottle::default(),
             fleet,
         })

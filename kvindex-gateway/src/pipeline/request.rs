@@ -2,8 +2,9 @@
 
 use axum::http::{HeaderMap, header};
 use bytes::Bytes;
+use kvindex_core::EngineKind;
 use kvindex_engines::{
-    Api, Demand, MAX_MODEL_BYTES, RequestBody, VLLM_PRIORITY_HEADER, large_work,
+    Api, Demand, RequestBody, RequestForm, TransferOptions, VLLM_PRIORITY_HEADER, large_work,
 };
 use kvindex_net::trace::{self, Transport};
 use std::time::Instant;
@@ -20,7 +21,7 @@ use crate::refusal::{Refusal, RefusalReason};
 /// A longer `x-request-id` is not logged.
 const MAX_REQUEST_ID_BYTES: usize = 256;
 /// The ends of the paths that an engine's HTTP server answers by itself.
-const TOKENIZER_PATHS: [&str; 3] = ["tokenize", "/count_tokens", "/render"];
+const TOKENIZER_PATHS: [&str; 4] = ["tokenize", "/count_tokens", "/render", "/derender"];
 
 /// What a front knows about a request besides its body. Some gateways send neither method nor path.
 #[derive(Debug, Clone, Copy)]
@@ -43,6 +44,7 @@ pub(crate) struct ClientRequest {
     /// The API of a request with a prompt, or why the request is not understood.
     pub(crate) api: Result<Api, OtherRequest>,
     pub(super) demand: Demand,
+    response_form: ResponseForm,
     pub(super) class: TrafficClass,
     pub(super) body_bytes: usize,
     /// Whether the request makes an engine compute. Only such a request tells whether the engine works.
@@ -58,11 +60,13 @@ pub(crate) struct ClientRequest {
 }
 
 /// What a request's body says.
+#[derive(Default)]
 struct ParsedBody {
     body: Option<RequestBody>,
     api: Option<Api>,
     model: Option<String>,
     demand: Demand,
+    is_streamed: bool,
 }
 
 impl RequestHead<'_> {
@@ -87,9 +91,10 @@ impl RequestHead<'_> {
         TOKENIZER_PATHS.iter().any(|end| path.ends_with(end))
     }
 
-    fn has_form(&self) -> bool {
+    /// Returns the `content-type` if the request has a form.
+    fn form_type(&self) -> Option<&str> {
         self.header("content-type")
-            .is_some_and(|kind| kind.starts_with("multipart/form-data"))
+            .filter(|kind| self.body_bytes > 0 && RequestForm::is_content_type(kind))
     }
 
     /// Returns true if an engine would read the body as JSON.
@@ -98,30 +103,77 @@ impl RequestHead<'_> {
         self.body_bytes > 0 && self.header("content-type").is_none_or(is_json)
     }
 
-    /// Parses a body, so that no path lets reserved fields pass.
-    fn parse(&self, text: &Bytes) -> Result<RequestBody, Refusal> {
+    fn is_post(&self) -> bool {
+        self.method
+            .map_or(self.body_bytes > 0, |method| method == "POST")
+    }
+
+    /// Parses JSON and forms at any path, so that no path lets reserved fields pass.
+    fn parse(
+        &self,
+        text: &impl Fn() -> Bytes,
+        options: &TransferOptions,
+    ) -> Result<ParsedBody, Refusal> {
+        let api_of_path = self.path.filter(|_| self.is_post()).and_then(Api::of_path);
+        let form_type = self.form_type();
+        if api_of_path.is_none() && form_type.is_none() && !self.has_json() {
+            return Ok(ParsedBody::default());
+        }
+        self.check_encoding()?;
+        let invalid = |error: String| Refusal::new(RefusalReason::InvalidBody, error);
+        if let (None, Some(form_type)) = (api_of_path, form_type) {
+            let form = RequestForm::parse(form_type, &text()).map_err(invalid)?;
+            return Ok(ParsedBody {
+                model: form.model,
+                is_streamed: form.is_streamed,
+                ..ParsedBody::default()
+            });
+        }
+        let body = RequestBody::parse_with(&text(), options).map_err(invalid)?;
+        let api = if self.path.is_some() {
+            api_of_path
+        } else {
+            Api::of_body(&body)
+        };
+        Ok(ParsedBody {
+            api,
+            model: body.model(),
+            demand: Demand::read(api, &body),
+            is_streamed: body.is_streamed(),
+            body: Some(body),
+        })
+    }
+
+    fn check_encoding(&self) -> Result<(), Refusal> {
         let mut encodings = self.headers.get_all(header::CONTENT_ENCODING).iter();
         if encodings
             .any(|name| !name.is_empty() && !name.as_bytes().eq_ignore_ascii_case(b"identity"))
         {
-            let message = "content-encoding: a JSON body must not be compressed, or the gateway must decompress it";
+            let message = "content-encoding: a JSON body or a form must not be compressed, or the gateway must decompress it";
             return Err(Refusal::new(RefusalReason::CompressedBody, message));
         }
-        RequestBody::parse(text).map_err(|error| Refusal::new(RefusalReason::InvalidBody, error))
+        Ok(())
     }
 }
 
 impl ClientRequest {
     pub(crate) fn is_streamed(&self) -> bool {
-        self.body.as_ref().is_some_and(RequestBody::is_streamed)
+        self.response_form == ResponseForm::Streamed
     }
 
     pub(crate) fn response_form(&self) -> ResponseForm {
-        if self.is_streamed() {
-            ResponseForm::Streamed
-        } else {
-            ResponseForm::Whole
-        }
+        self.response_form
+    }
+
+    /// Returns true if a prefill engine of this kind may compute the prompt for a decode engine.
+    pub(super) fn can_be_split(&self, kind: EngineKind) -> bool {
+        let has_transfer_for_each_sequence = match kind {
+            // It returns the transfer of one sequence, and applies it to all. The blocks of the others stay pinned.
+            EngineKind::Vllm => self.demand.is_one_sequence,
+            // It derives a `bootstrap_room` for each sequence.
+            EngineKind::Sglang => true,
+        };
+        self.api.is_ok() && has_transfer_for_each_sequence
     }
 }
 
@@ -134,37 +186,22 @@ impl Pipeline {
     ) -> Result<ClientRequest, Refusal> {
         let arrived = Instant::now();
         let span = trace::span_of("route", Transport::Http, head.headers);
-        let is_post = head
-            .method
-            .map_or(head.body_bytes > 0, |method| method == "POST");
-        let api_of_path = head.path.filter(|_| is_post).and_then(Api::of_path);
-        let parse = || -> Result<_, Refusal> {
-            let body = (api_of_path.is_some() || head.has_json())
-                .then(|| head.parse(&text()))
-                .transpose()?;
-            let api = if head.path.is_some() {
-                api_of_path
-            } else {
-                body.as_ref().and_then(Api::of_body)
-            };
-            let model = match &body {
-                None if head.has_form() => model_of_form(&text()),
-                body => body.as_ref().and_then(RequestBody::model),
-            };
-            let demand = body.as_ref().map(|body| Demand::read(api, body));
-            Ok(ParsedBody {
-                body,
-                api,
-                model,
-                demand: demand.unwrap_or_default(),
-            })
-        };
+        let parse = || head.parse(&text, &self.options.transfer_options);
         let ParsedBody {
             body,
             api,
             model,
             demand,
+            is_streamed,
         } = large_work::run(head.body_bytes, parse).await?;
+        if let Some(key) = body.as_ref().and_then(RequestBody::removed_transfer_key)
+            && self.removed_transfer_keys.is_due()
+        {
+            tracing::warn!(
+                ?key,
+                "removed a key from a client's kv_transfer_params; if clients may set it, add --transfer-option"
+            );
+        }
         let credentials = head
             .headers
             .iter()
@@ -176,9 +213,14 @@ impl Pipeline {
                 OtherRequest::OtherRoute
             }),
             demand: demand.with_priority_header(head.header(VLLM_PRIORITY_HEADER)),
+            response_form: if is_streamed {
+                ResponseForm::Streamed
+            } else {
+                ResponseForm::Whole
+            },
             class: self.objectives.classify(head.headers, head.author),
             body_bytes: head.body_bytes,
-            computes: is_post && head.body_bytes > 0 && !head.is_for_tokenizer(),
+            computes: head.is_post() && head.body_bytes > 0 && !head.is_for_tokenizer(),
             model,
             credentials: credentials
                 .map(|(name, value)| (name.clone(), value.clone()))
@@ -192,45 +234,11 @@ impl Pipeline {
             span,
             body,
         };
-        if let Some(id) = named_response(head.path, request.body.as_ref()) {
+        // `/v1/responses/render` names no stored response.
+        let path = head.path.filter(|_| !head.is_for_tokenizer());
+        if let Some(id) = named_response(path, request.body.as_ref()) {
             request.owner = self.stored_responses.find(&id, &request, &self.fleet).await;
         }
         Ok(request)
-    }
-}
-
-/// Returns the field `model` of a form, such as that of a transcription (RFC 7578).
-fn model_of_form(form: &[u8]) -> Option<String> {
-    let mut lines = form
-        .split(|byte| *byte == b'\n')
-        .map(<[u8]>::trim_ascii_end);
-    lines.find(|line| {
-        line.eq_ignore_ascii_case(br#"content-disposition: form-data; name="model""#)
-    })?;
-    lines.find(|line| line.is_empty())?;
-    String::from_utf8(
-        lines
-            .next()
-            .filter(|name| name.len() <= MAX_MODEL_BYTES)?
-            .into(),
-    )
-    .ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn model_is_read_from_a_form() {
-        let part = |name, value| {
-            format!("--a\r\nContent-Disposition: form-data; name=\"{name}\"\r\n\r\n{value}\r\n")
-        };
-        let file = part("file", "\r\n\r\nmodel");
-        assert_eq!(model_of_form(file.as_bytes()), None);
-        assert_eq!(
-            model_of_form((file + &part("model", "whisper")).as_bytes()).as_deref(),
-            Some("whisper")
-        );
     }
 }

@@ -11,7 +11,7 @@ use kvindex_engines::{
     Api, EngineAddress, EngineCall, EngineError, EngineFault, RequestBody, ResponsePiece,
     ResponseReader, TRANSFER,
 };
-use serde_json::Value;
+use serde_json::{Map, Value};
 use std::fmt;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
@@ -206,7 +206,7 @@ impl Attempt<'_> {
         if !computed.status().is_success() {
             return Ok(Some(computed));
         }
-        body.set(TRANSFER, transfer_of(computed).await?.to_string());
+        body.add_transfer(&transfer_of(computed).await?);
         self.call.body = body.to_bytes();
         self.flight.end_prefill();
         Ok(None)
@@ -317,10 +317,10 @@ fn prefill_request(api: Api, mut request: RequestBody) -> Bytes {
         _ => request.set("max_tokens", "1"),
     }
     request.set("stream", "false");
-    request.set(
-        TRANSFER,
-        r#"{"do_remote_decode": true, "do_remote_prefill": false}"#,
-    );
+    request.add_transfer(&Map::from_iter([
+        ("do_remote_decode".to_owned(), Value::Bool(true)),
+        ("do_remote_prefill".to_owned(), Value::Bool(false)),
+    ]));
     for field in [
         "stream_options",
         "min_tokens",
@@ -333,7 +333,7 @@ fn prefill_request(api: Api, mut request: RequestBody) -> Bytes {
 }
 
 /// Reads the `kv_transfer_params` from the prefill engine's response.
-async fn transfer_of(computed: Response) -> Result<Value, Failure> {
+async fn transfer_of(computed: Response) -> Result<Map<String, Value>, Failure> {
     let broken = |reason: String| {
         Failure::Final(
             Refusal::new(
@@ -348,7 +348,7 @@ async fn transfer_of(computed: Response) -> Result<Value, Failure> {
     let mut answer: Value =
         serde_json::from_slice(&bytes).map_err(|error| broken(error.to_string()))?;
     match answer.get_mut(TRANSFER).map(Value::take) {
-        Some(params) if params.is_object() => Ok(params),
+        Some(Value::Object(params)) => Ok(params),
         _ => Err(broken(
             "its response has no kv_transfer_params: configure it for disaggregated prefill".into(),
         )),

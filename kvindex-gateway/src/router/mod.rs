@@ -1,11 +1,14 @@
 //! The router: a proxy that forwards each request along the pipeline's route, and to other engines while that fails.
 
+mod cors;
 mod forward;
 mod keep_alive;
+mod paths;
 
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header;
+use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router as Routes};
@@ -13,7 +16,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use hyper::body::Body as _;
 use kvindex_client::Client;
-use kvindex_engines::{Api, EngineAddress, EngineCall, EngineFault, RequestBody};
+use kvindex_engines::{EngineAddress, EngineCall, EngineFault, RequestBody};
 use kvindex_net::HostPort;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -36,18 +39,12 @@ use crate::server::Server;
 use crate::serving::serve_until_failure;
 use crate::status::{PickRecord, ServedBy, admin_server};
 use crate::tls::ServingTls;
+pub use cors::AllowedOrigins;
 use forward::{Attempt, Failure, headers_for_engine, insert};
 use keep_alive::KeepAlive;
-use strum::VariantArray;
 
 /// Maximum number of engines tried for a request.
 const MAX_ATTEMPTS: usize = 3;
-/// Routes without a prompt to match that are forwarded too. An engine's other routes may control it.
-const OTHER_PATHS: [&str; 3] = [
-    "/v1/messages/count_tokens",
-    "/v1/embeddings",
-    "/v1/responses/{id}/cancel",
-];
 
 /// Options of the router.
 #[derive(Debug, Clone)]
@@ -65,6 +62,8 @@ pub struct RouterOptions {
     /// Whether a gateway in front sets the headers with a request's objective and fairness id. If not, they come from
     /// end users, and can only lower a priority.
     pub trusts_gateway_headers: bool,
+    /// The web pages that may call the router from a browser.
+    pub allowed_origins: AllowedOrigins,
 }
 
 impl Default for RouterOptions {
@@ -75,6 +74,7 @@ impl Default for RouterOptions {
             proxy: None,
             answer_timeout: Duration::from_secs(600),
             trusts_gateway_headers: false,
+            allowed_origins: AllowedOrigins::default(),
         }
     }
 }
@@ -136,22 +136,20 @@ impl Router {
             let server = admin_server(&self.pipeline, Routes::new());
             tasks.spawn("admin port", server.serve(admin, std::future::pending()));
         }
-        let paths = Api::VARIANTS
-            .iter()
-            .map(|api| api.path())
-            .chain(OTHER_PATHS);
-        let routes = paths
+        let allowed_origins = Arc::new(self.options.allowed_origins.clone());
+        let routes = paths::posted()
             .fold(Routes::new(), |routes, path| {
                 routes.route(path, post(forward_request))
             })
             .route(
-                "/v1/responses/{id}",
+                paths::STORED_RESPONSE,
                 get(forward_request).delete(forward_request),
             )
             .route("/v1/models", get(models))
             .route("/healthz", get(async || "ok\n"))
             .fallback(unknown_route)
             .method_not_allowed_fallback(unknown_route)
+            .layer(from_fn_with_state(allowed_origins, cors::answer))
             .with_state(Arc::clone(&self));
         let server = Server {
             routes,
@@ -172,10 +170,10 @@ impl Router {
         downstream: Downstream<'_>,
     ) -> Result<Response, Refusal> {
         let (parts, body) = request.into_parts();
+        paths::check_plain(parts.uri.path())?;
         let body = read_body(body, downstream.lease).await?;
         let mut headers = headers_for_engine(&parts.headers);
-        // Every body is JSON for the engine, so it must be read as JSON here.
-        headers.remove(header::CONTENT_TYPE);
+        paths::settle_content_type(parts.uri.path(), &mut headers);
         let head = RequestHead {
             method: Some(parts.method.as_str()),
             path: Some(parts.uri.path()),
@@ -462,11 +460,7 @@ async fn unknown_route(State(router): State<Arc<Router>>, request: Request) -> R
             "the router does not forward WebSockets; use a gateway with the endpoint picker",
         )
     } else {
-        let paths = Vec::from_iter(Api::VARIANTS.iter().map(|api| api.path())).join(", ");
-        Refusal::new(
-            RefusalReason::OtherRoute,
-            format!("the router does not forward this method and path; POST prompts to {paths}"),
-        )
+        paths::not_forwarded()
     };
     router.pipeline.status.record_refusal(&refusal);
     refusal

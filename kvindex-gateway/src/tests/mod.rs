@@ -12,4 +12,5 @@ mod long_prompts;
 mod privacy;
 mod queueing;
 mod rig;
+mod transfer_options;
 mod worker;

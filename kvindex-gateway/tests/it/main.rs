@@ -2,6 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 mod forwarding;
+mod options;
+mod other_routes;
 
 use kvindex_client::PromptTokens;
 use kvindex_demo::engine::{Engine, EngineOptions};

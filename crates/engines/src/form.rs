@@ -1,0 +1,251 @@
+//! Reads a request whose body is a form (RFC 7578), such as a transcription. A form is forwarded unchanged.
+//!
+//! Parsers of forms differ in their corner cases. So a form is refused if an engine could read other names in it.
+
+use bytes::Bytes;
+use memchr::memmem;
+
+use crate::body::{EXTRA_ARGS, MAX_MODEL_BYTES, RequestBody};
+
+const MEDIA_TYPE: &str = "multipart/form-data";
+/// Maximum length of a boundary. RFC 2046 allows 70 bytes.
+const MAX_BOUNDARY_BYTES: usize = 256;
+/// Maximum length of a part's headers. They have a file's name at most.
+const MAX_HEAD_BYTES: usize = 8 << 10;
+/// Maximum number of parts. The engines' parser accepts 1,000 files and 1,000 other fields.
+const MAX_PARTS: usize = 2000;
+/// The values that engines read as true.
+const TRUE_WORDS: [&str; 6] = ["true", "t", "yes", "y", "on", "1"];
+
+/// The fields of a form that matter for routing. Of a repeated field the last counts, as in the engines.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct RequestForm {
+    /// The model's name; `None` if it is missing, or longer than [`MAX_MODEL_BYTES`].
+    pub model: Option<String>,
+    /// Whether the client asks for a streamed response.
+    pub is_streamed: bool,
+}
+
+impl RequestForm {
+    /// Returns true if a body with this `content-type` is a form.
+    #[must_use]
+    pub fn is_content_type(content_type: &str) -> bool {
+        let media_type = content_type.split(';').next().unwrap_or_default();
+        media_type.trim().eq_ignore_ascii_case(MEDIA_TYPE)
+    }
+
+    /// Reads a form. O(bytes).
+    ///
+    /// # Errors
+    /// If the form is invalid or ambiguous, or sets a reserved option. The error never repeats the form.
+    pub fn parse(content_type: &str, body: &Bytes) -> Result<Self, String> {
+        let boundary = parameter(content_type, "boundary")
+            .filter(|boundary| (1..=MAX_BOUNDARY_BYTES).contains(&boundary.len()))
+            .ok_or("content-type: a form needs one boundary")?;
+        let mut form = Self::default();
+        for part in split_parts(body, boundary)? {
+            let Part { name, value } = Part::parse(part).ok_or(
+                "each part of a form needs one content-disposition header with one name, without escapes",
+            )?;
+            match name {
+                b"model" => form.model = short_text(value).map(str::to_owned),
+                b"stream" => form.is_streamed = short_text(value).is_some_and(is_true),
+                _ if name == EXTRA_ARGS.as_bytes() && !value.is_empty() => {
+                    check_extra_args(&body.slice_ref(value))?;
+                }
+                _ => {}
+            }
+        }
+        Ok(form)
+    }
+}
+
+/// One field of a form.
+struct Part<'a> {
+    name: &'a [u8],
+    value: &'a [u8],
+}
+
+impl<'a> Part<'a> {
+    /// Returns `None` unless the part has exactly one name.
+    fn parse(part: &'a [u8]) -> Option<Self> {
+        const END_OF_HEAD: &[u8] = b"\r\n\r\n";
+        let head_bytes = memmem::find(&part[..part.len().min(MAX_HEAD_BYTES)], END_OF_HEAD)?;
+        let lines = part[..head_bytes].split(|byte| *byte == b'\r');
+        let dispositions = lines.filter_map(|line| {
+            let (header, value) = split_at_byte(line, b':')?;
+            let is_disposition = header
+                .trim_ascii()
+                .eq_ignore_ascii_case(b"content-disposition");
+            is_disposition.then_some(value)
+        });
+        Some(Self {
+            name: parameter_bytes(only(dispositions)?, "name")?,
+            value: &part[head_bytes + END_OF_HEAD.len()..],
+        })
+    }
+}
+
+/// Returns the headers and the value of each part.
+fn split_parts<'a>(body: &'a [u8], boundary: &str) -> Result<Vec<&'a [u8]>, String> {
+    let first = format!("--{boundary}\r\n");
+    let next = format!("\r\n{first}");
+    let last = format!("\r\n--{boundary}--");
+    let start = memmem::find(body, first.as_bytes())
+        .ok_or("the form has no part with the boundary of its content-type")?;
+    let mut rest = &body[start + first.len()..];
+    let mut parts = Vec::new();
+    while let Some(end) = memmem::find(rest, next.as_bytes()) {
+        parts.push(&rest[..end]);
+        rest = &rest[end + next.len()..];
+        if parts.len() == MAX_PARTS {
+            return Err(format!("the limit for a form is {MAX_PARTS} parts"));
+        }
+    }
+    let end = memmem::find(rest, last.as_bytes()).unwrap_or(rest.len());
+    parts.push(&rest[..end]);
+    Ok(parts)
+}
+
+fn parameter<'a>(header: &'a str, name: &str) -> Option<&'a str> {
+    std::str::from_utf8(parameter_bytes(header.as_bytes(), name)?).ok()
+}
+
+/// Returns a parameter of a header's value; `None` if it is missing, repeated, escaped or encoded (RFC 2231). The
+/// header is no `str`, because a file's name may have any encoding.
+fn parameter_bytes<'a>(header: &'a [u8], name: &str) -> Option<&'a [u8]> {
+    let mut is_quoted = false;
+    let mut previous = b' ';
+    let pieces = header.split(|byte| {
+        is_quoted ^= *byte == b'"' && previous != b'\\';
+        previous = *byte;
+        *byte == b';' && !is_quoted
+    });
+    let has_name = |key: &[u8]| {
+        let base = split_at_byte(key, b'*').map_or(key, |(base, _)| base);
+        base.trim_ascii().eq_ignore_ascii_case(name.as_bytes())
+    };
+    let pairs = pieces.filter_map(|piece| split_at_byte(piece, b'='));
+    let (key, value) = only(pairs.filter(|(key, _)| has_name(key)))?;
+    let value = match value.trim_ascii() {
+        [b'"', quoted @ .., b'"'] => quoted,
+        plain => plain,
+    };
+    let is_plain = !key.contains(&b'*') && !value.iter().any(|byte| b"\\\"".contains(byte));
+    is_plain.then_some(value)
+}
+
+/// Returns the bytes before and after the first `separator`.
+fn split_at_byte(text: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
+    let position = memchr::memchr(separator, text)?;
+    Some((&text[..position], &text[position + 1..]))
+}
+
+/// Returns the item if there is exactly one.
+fn only<T>(mut items: impl Iterator<Item = T>) -> Option<T> {
+    let first = items.next()?;
+    items.next().is_none().then_some(first)
+}
+
+fn short_text(value: &[u8]) -> Option<&str> {
+    if value.len() > MAX_MODEL_BYTES {
+        return None;
+    }
+    std::str::from_utf8(value).ok()
+}
+
+fn is_true(value: &str) -> bool {
+    TRUE_WORDS
+        .iter()
+        .any(|word| word.eq_ignore_ascii_case(value))
+}
+
+/// Checks the JSON text that vLLM hands to its connectors.
+fn check_extra_args(json: &Bytes) -> Result<(), String> {
+    let options = RequestBody::parse(json).map_err(|error| format!("{EXTRA_ARGS}: {error}"))?;
+    if options.is_changed() {
+        return Err(format!(
+            "{EXTRA_ARGS}: remove repeated keys, and those that only the gateway may set, such as kv_transfer_params"
+        ));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    const CONTENT_TYPE: &str = "multipart/form-data; boundary=b";
+
+    fn part(parameters: &str, value: &str) -> String {
+        format!("--b\r\nContent-Disposition: form-data; {parameters}\r\n\r\n{value}\r\n")
+    }
+
+    fn parse(parts: &[String]) -> Result<RequestForm, String> {
+        RequestForm::parse(CONTENT_TYPE, &(parts.concat() + "--b--\r\n").into())
+    }
+
+    #[test]
+    fn model_is_found_as_each_client_writes_it() {
+        let lookalike = "Content-Disposition: form-data; name=\"model\"\r\n\r\nother\r\n--bb\r\n";
+        let file = part(
+            r#"name="file"; filename="a\"; name=model; .wav""#,
+            lookalike,
+        );
+        assert_eq!(parse(std::slice::from_ref(&file)).unwrap().model, None);
+        for model in [
+            part(r#"name="model""#, "whisper"),
+            part("name=model", "whisper"),
+            part("name=model", "other") + &part("NAME = \"model\"", "whisper"),
+            "--b\r\nContent-Type: text/plain\r\ncontent-disposition:form-data;name=model\r\n\r\nwhisper\r\n".into(),
+        ] {
+            for parts in [[file.clone(), model.clone()], [model.clone(), file.clone()]] {
+                let form = parse(&parts).unwrap();
+                assert_eq!(form.model.as_deref(), Some("whisper"), "{model}");
+            }
+        }
+    }
+
+    #[test]
+    fn boundary_may_be_quoted() {
+        let content_type = r#"Multipart/Form-Data; charset=utf-8; boundary="b""#;
+        assert!(RequestForm::is_content_type(content_type));
+        let body = part("name=stream", "True") + "--b--";
+        let form = RequestForm::parse(content_type, &body.into()).unwrap();
+        assert!(form.is_streamed);
+    }
+
+    #[test]
+    fn no_spelling_lets_a_reserved_option_pass() {
+        assert!(parse(&[part("name=vllm_xargs", r#"{"a": 1}"#)]).is_ok());
+        let reserved = r#"{"kv_transfer_params": "a"}"#;
+        for (parameters, value) in [
+            ("name=vllm_xargs", reserved),
+            (
+                "name=vllm_xargs",
+                r#"{"kv_c\u0061che_report_mode": "full"}"#,
+            ),
+            ("name=vllm_xargs", r#"{"a": NaN, "kv_transfer_params": 1}"#),
+            ("name=a; name=vllm_xargs", reserved),
+            ("name=a; name*=utf-8''vllm_xargs", reserved),
+            (r#"name="vllm\_xargs""#, reserved),
+            (
+                "name=a\r\nContent-Disposition: a; name=vllm_xargs",
+                reserved,
+            ),
+        ] {
+            assert!(parse(&[part(parameters, value)]).is_err(), "{parameters}");
+        }
+    }
+
+    #[test]
+    fn invalid_form_is_an_error() {
+        let body = Bytes::from(part("name=model", "m"));
+        for content_type in [MEDIA_TYPE, "multipart/form-data; boundary=c"] {
+            assert!(RequestForm::parse(content_type, &body).is_err());
+        }
+        assert!(parse(&vec![part("name=a", ""); MAX_PARTS]).is_ok());
+        assert!(parse(&vec![part("name=a", ""); MAX_PARTS + 1]).is_err());
+    }
+}

@@ -1,0 +1,142 @@
+//! Tells browsers which web pages may call the router (CORS).
+//!
+//! The router decides this, and replaces the engines' CORS headers: a preflight names no model, and the router's own
+//! responses need the headers too. It never allows cookies, because a client's key is an ordinary header.
+
+use axum::extract::{Request, State};
+use axum::http::{HeaderMap, HeaderValue, Method, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use std::str::FromStr;
+use std::sync::Arc;
+
+use crate::refusal::{Refusal, RefusalReason};
+
+/// The methods of the router's routes.
+const METHODS: &str = "GET, POST, DELETE";
+/// Seconds for which a browser may reuse the answer to a preflight, as with vLLM and SGLang.
+const MAX_AGE_SECONDS: u32 = 600;
+
+/// The origins of the web pages that may read the router's responses.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum AllowedOrigins {
+    /// Every origin.
+    #[default]
+    Any,
+    /// Only these origins, such as `https://chat.example.com`.
+    Listed(Vec<String>),
+}
+
+impl FromStr for AllowedOrigins {
+    type Err = String;
+
+    /// Parses `*`, `none`, or origins with commas between them.
+    fn from_str(text: &str) -> Result<Self, String> {
+        match text {
+            "*" => return Ok(Self::Any),
+            "none" => return Ok(Self::Listed(Vec::new())),
+            _ => {}
+        }
+        let origins = Vec::from_iter(text.split(',').map(|origin| origin.trim().to_owned()));
+        let is_origin = |origin: &String| {
+            let host = origin.split_once("://").map_or("", |(_, host)| host);
+            !host.is_empty() && !host.contains(['/', '*'])
+        };
+        if !origins.iter().all(is_origin) {
+            return Err(
+                "must be *, none, or origins without a path, such as https://chat.example.com"
+                    .into(),
+            );
+        }
+        Ok(Self::Listed(origins))
+    }
+}
+
+impl AllowedOrigins {
+    /// Returns the value of `access-control-allow-origin`; `None` if the origin is not allowed.
+    fn grant(&self, origin: &HeaderValue) -> Option<HeaderValue> {
+        let Self::Listed(origins) = self else {
+            return Some(HeaderValue::from_static("*"));
+        };
+        let is_equal = |listed: &String| listed.as_bytes().eq_ignore_ascii_case(origin.as_bytes());
+        origins.iter().any(is_equal).then(|| origin.clone())
+    }
+}
+
+/// Answers a preflight, and sets the CORS headers of any other response to a web page.
+pub(super) async fn answer(
+    State(allowed): State<Arc<AllowedOrigins>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let Some(origin) = request.headers().get(header::ORIGIN).cloned() else {
+        return next.run(request).await;
+    };
+    let grant = allowed.grant(&origin);
+    let is_preflight = request.method() == Method::OPTIONS
+        && request
+            .headers()
+            .contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
+    let mut response = if !is_preflight {
+        let mut response = next.run(request).await;
+        remove_cors_headers(response.headers_mut());
+        response
+    } else if grant.is_some() {
+        accept_preflight(request.headers())
+    } else {
+        let message =
+            "origin: this page may not call the router; its operator can add it to --allow-origins";
+        Refusal::new(RefusalReason::OtherOrigin, message).into_response()
+    };
+    let headers = response.headers_mut();
+    headers.append(header::VARY, HeaderValue::from_static("origin"));
+    if let Some(grant) = grant {
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, grant);
+        // Clients read `retry-after` and `x-request-id`.
+        let all = HeaderValue::from_static("*");
+        headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, all);
+    }
+    response
+}
+
+fn accept_preflight(asked: &HeaderMap) -> Response {
+    let mut headers = HeaderMap::new();
+    let methods = HeaderValue::from_static(METHODS);
+    headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, methods);
+    headers.insert(header::ACCESS_CONTROL_MAX_AGE, MAX_AGE_SECONDS.into());
+    // They are named, because `*` does not include `authorization`.
+    for names in asked.get_all(header::ACCESS_CONTROL_REQUEST_HEADERS) {
+        headers.append(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
+    }
+    headers.into_response()
+}
+
+fn remove_cors_headers(headers: &mut HeaderMap) {
+    let names = headers
+        .keys()
+        .filter(|name| name.as_str().starts_with("access-control-"));
+    let names = Vec::from_iter(names.cloned());
+    for name in names {
+        headers.remove(name);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn value_that_no_browser_sends_is_no_origin() {
+        assert_eq!("*".parse(), Ok(AllowedOrigins::Any));
+        assert_eq!("none".parse(), Ok(AllowedOrigins::Listed(Vec::new())));
+        for invalid in [
+            "",
+            "a.com",
+            "https://a.com/",
+            "https://*.a.com",
+            "http://a,*",
+        ] {
+            assert!(invalid.parse::<AllowedOrigins>().is_err(), "{invalid}");
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! The engines' routes that the router forwards.
+//!
+//! An engine serves inference and administration on one port, and each release adds routes of both kinds. So the router
+//! lists the inference routes, and refuses all others. It also leaves out `/invocations` and `/vertex_generate`, which
+//! wrap other routes: vLLM checks no key for the first, and the second nests fields that clients must not set.
+
+use axum::http::{HeaderMap, header};
+use kvindex_engines::{Api, RequestForm};
+use strum::VariantArray;
+
+use crate::refusal::{Refusal, RefusalReason};
+
+/// The path at which a stored response is read and deleted.
+pub(super) const STORED_RESPONSE: &str = "/v1/responses/{id}";
+
+/// Routes of vLLM and SGLang with a JSON body, besides those of [`Api`]. They have no prompt that is matched.
+const JSON_PATHS: [&str; 30] = [
+    "/v1/responses/{id}/cancel",
+    // Embeddings, classes and scores.
+    "/v1/embeddings",
+    "/v2/embed",
+    "/encode",
+    "/pooling",
+    "/classify",
+    "/v1/classify",
+    "/score",
+    "/v1/score",
+    "/generative_scoring",
+    "/rerank",
+    "/v1/rerank",
+    "/v2/rerank",
+    "/v1/decisions",
+    "/v1/systemone",
+    // Other APIs that generate text.
+    "/v1/chat/completions/batch",
+    "/cohere/v2/chat",
+    "/api/chat",
+    "/api/generate",
+    // The tokenizer.
+    "/tokenize",
+    "/v1/tokenize",
+    "/detokenize",
+    "/v1/detokenize",
+    "/v1/messages/count_tokens",
+    "/v1/chat/completions/render",
+    "/v1/completions/render",
+    "/v1/messages/render",
+    "/v1/responses/render",
+    "/v1/chat/completions/derender",
+    "/v1/completions/derender",
+];
+
+/// Routes whose body is a form.
+const FORM_PATHS: [&str; 2] = ["/v1/audio/transcriptions", "/v1/audio/translations"];
+
+/// Returns the paths at which the router forwards POST requests.
+pub(super) fn posted() -> impl Iterator<Item = &'static str> {
+    let with_prompt = Api::VARIANTS.iter().map(|api| api.path());
+    with_prompt.chain(JSON_PATHS).chain(FORM_PATHS)
+}
+
+/// Returns the answer to a request for any other route.
+pub(super) fn not_forwarded() -> Refusal {
+    let message = "the router forwards only inference routes, such as POST /v1/chat/completions; \
+        check the method and the path, and call administrative routes at the engine";
+    Refusal::new(RefusalReason::OtherRoute, message)
+}
+
+/// Refuses a path that could lead to another route. A proxy in front of an engine may resolve the id `..%2f..%2fsleep`.
+pub(super) fn check_plain(path: &str) -> Result<(), Refusal> {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/_-".contains(&byte);
+    if path.bytes().all(is_plain) {
+        Ok(())
+    } else {
+        Err(not_forwarded())
+    }
+}
+
+/// Keeps the `content-type` only for a form at a route for forms. Without that header, both the pipeline and the engine
+/// read a body as JSON, so no type lets reserved fields pass.
+pub(super) fn settle_content_type(path: &str, headers: &mut HeaderMap) {
+    let Some(content_type) = headers.remove(header::CONTENT_TYPE) else {
+        return;
+    };
+    let is_form = content_type
+        .to_str()
+        .is_ok_and(RequestForm::is_content_type);
+    if is_form && FORM_PATHS.contains(&path) {
+        headers.insert(header::CONTENT_TYPE, content_type);
+    }
+}
