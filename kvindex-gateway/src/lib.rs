@@ -12,6 +12,7 @@
 //!
 //! Both need a multi-threaded tokio runtime.
 
+mod access_log;
 mod block_buffer;
 mod budget;
 mod fleet;

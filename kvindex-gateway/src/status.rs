@@ -1,4 +1,4 @@
-//! Shows why requests went where: in the log, in headers, as metrics, and on a status page.
+//! Shows why requests went where: in headers, as metrics, and on a status page.
 
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
@@ -15,11 +15,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strum::VariantArray;
 
+use crate::access_log::ResponseMetrics;
 use crate::budget::Budget;
 use crate::fleet::{Condition, Engine};
 use crate::headers::HeaderList;
 use crate::pipeline::{BlindReason, ClientRequest, Outcome, Pipeline, PreparedPrompt, Route};
-use crate::refusal::{Refusal, RefusalReason};
 use crate::server::Server;
 
 /// Number of picks on the page.
@@ -47,17 +47,17 @@ pub(crate) enum ServedBy {
 pub(crate) struct PickRecord {
     at: Instant,
     /// Without the time in the queue.
-    took: Duration,
-    waited: Duration,
+    pub(crate) took: Duration,
+    pub(crate) waited: Duration,
     endpoint: String,
     worker: String,
     decode: Option<String>,
-    reason: &'static str,
-    outcome: Outcome,
-    tokens: u64,
-    matched: u64,
-    best_match: u64,
-    queued: u64,
+    pub(crate) reason: &'static str,
+    pub(crate) outcome: Outcome,
+    pub(crate) tokens: u64,
+    pub(crate) matched: u64,
+    pub(crate) best_match: u64,
+    pub(crate) queued: u64,
 }
 
 impl PickRecord {
@@ -105,37 +105,9 @@ impl PickRecord {
         headers
     }
 
-    fn log(&self, request_id: Option<&str>) {
-        let Self {
-            ref endpoint,
-            ref decode,
-            reason,
-            outcome,
-            tokens,
-            matched,
-            best_match,
-            queued,
-            took,
-            waited,
-            ..
-        } = *self;
-        let why = outcome.reason();
-        let outcome = outcome.name();
-        tracing::info!(
-            endpoint,
-            decode,
-            reason,
-            outcome,
-            why,
-            tokens,
-            matched,
-            best_match,
-            queued,
-            ?took,
-            ?waited,
-            request_id,
-            "picked"
-        );
+    /// Returns the address of the engine that computes the prompt, if another one decodes.
+    pub(crate) fn prefill_of_pair(&self) -> Option<&str> {
+        self.decode.is_some().then_some(self.endpoint.as_str())
     }
 
     fn row(&self) -> [String; 10] {
@@ -169,7 +141,7 @@ pub(crate) struct GatewayStatus {
     matched_tokens: Counter,
     picks: CountsByLabel,
     blind: CountsByLabel,
-    refused: CountsByLabel,
+    pub(crate) responses: Arc<ResponseMetrics>,
     served: CountsByLabel,
     reports: Counter,
     skipped_queue: Counter,
@@ -187,7 +159,7 @@ impl GatewayStatus {
             matched_tokens: Counter::default(),
             picks: Family::default(),
             blind: Family::default(),
-            refused: Family::default(),
+            responses: Arc::default(),
             served: Family::default(),
             reports: Counter::default(),
             skipped_queue: Counter::default(),
@@ -212,8 +184,7 @@ impl GatewayStatus {
         status
     }
 
-    pub(crate) fn record_pick(&self, pick: PickRecord, request: &ClientRequest) {
-        pick.log(request.id.as_deref());
+    pub(crate) fn record_pick(&self, pick: PickRecord) {
         self.requests.get_or_create(&labels(pick.outcome)).inc();
         self.prompt_tokens
             .get_or_create(&labels(pick.outcome))
@@ -229,21 +200,6 @@ impl GatewayStatus {
         last_picks.truncate(LAST_PICKS);
     }
 
-    pub(crate) fn record_refusal(&self, refusal: &Refusal) {
-        tracing::info!(
-            status = refusal.status(),
-            reason = refusal.reason.name(),
-            "refused"
-        );
-        self.count_refusal(refusal.reason);
-    }
-
-    pub(crate) fn count_refusal(&self, reason: RefusalReason) {
-        self.refused
-            .get_or_create(&[("reason", reason.name())])
-            .inc();
-    }
-
     pub(crate) fn count_report(&self) {
         self.reports.inc();
     }
@@ -257,8 +213,9 @@ impl GatewayStatus {
         self.served.get_or_create(&[("by", by.into())]).inc() + 1
     }
 
-    fn registry(&self) -> Registry {
+    pub(crate) fn registry(&self) -> Registry {
         let mut registry = Registry::with_prefix(format!("kvindex_{}", self.front));
+        self.responses.register(&mut registry);
         for (name, help, counts) in [
             (
                 "requests",
@@ -279,11 +236,6 @@ impl GatewayStatus {
                 "blind",
                 "Picks for prompts without a reliable answer of the index",
                 &self.blind,
-            ),
-            (
-                "refused",
-                "Requests that were answered with an error",
-                &self.refused,
             ),
             (
                 "served",

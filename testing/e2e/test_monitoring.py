@@ -209,7 +209,7 @@ def send_requests(nodes, envoy):
         "max_tokens": 1,
         "messages": [{"role": "user", "content": "a long story " * 50}],
     }
-    for body, status in (chat, 200), (b"[]", 400):
+    for body, status in (chat, 200), (chat | {"stream": True}, 200), (b"[]", 400):
         with envoy.send(body) as response:
             response.read()
         assert response.status == status

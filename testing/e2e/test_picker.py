@@ -154,7 +154,10 @@ def test_a_prompt_returns_to_its_engine_until_the_queue_there_is_long():
     assert gateway.explain() == ("best_match_busy", None)
     assert gateway.served() == 0
     assert "best match busy" in web.call(gateway.picker.admin, "/")
-    assert "best_match_busy" in gateway.picker.process.log.read_text()
+    until(
+        "the access log has the reason",
+        lambda: "best_match_busy" in gateway.picker.process.log.read_text(),
+    )
 
 
 @both_ways

@@ -104,7 +104,8 @@ pub(super) struct Exchange {
     /// Whether the stream may end once `output` is sent. Otherwise only the gateway ends it: pieces of the response that
     /// are on their way would be lost.
     pub(super) may_close: bool,
-    skips_response_body: bool,
+    /// Whether the gateway shows only the headers of responses.
+    pub(super) skips_response_body: bool,
     /// Whether the request was picked at its headers. Its pieces then return at once.
     is_tunnel: bool,
 }
@@ -289,13 +290,13 @@ impl Exchange {
         }
     }
 
-    /// The gateway sends this response to the client and calls no engine.
-    pub(super) fn refuse(&mut self, refusal: &Refusal) {
+    /// The gateway sends this response to the client, with further headers, and calls no engine.
+    pub(super) fn refuse(&mut self, refusal: &Refusal, mut headers: HeaderList) {
         let reason = refusal.reason.name();
-        let mut headers = vec![
+        headers.extend([
             ("content-type", "application/json".into()),
             ("x-llm-d-request-dropped-reason", reason.into()),
-        ];
+        ]);
         let retry_after = refusal.retry_after_seconds();
         headers.extend(retry_after.map(|seconds| ("retry-after", seconds.to_string())));
         self.send(Outgoing::ImmediateResponse(wire::ImmediateResponse {

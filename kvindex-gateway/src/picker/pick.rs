@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use super::Picker;
 use super::exchange::{Exchange, GatewayRequest};
+use crate::access_log::{REQUEST_ID, RequestRecord};
 use crate::fleet::Engine;
 use crate::headers::{DECODE, HeaderList, LLMD_PREFILL, PREFILL, RANK};
 use crate::pipeline::{
@@ -33,7 +34,11 @@ pub(super) struct OpenPick {
 
 impl Picker {
     /// Forwards the exchange's request to the best engine.
-    pub(super) async fn pick(&self, exchange: &mut Exchange) -> Result<OpenPick, Refusal> {
+    pub(super) async fn pick(
+        &self,
+        exchange: &mut Exchange,
+        record: &RequestRecord,
+    ) -> Result<OpenPick, Refusal> {
         let sent = &exchange.request;
         let pipeline = &self.pipeline;
         let head = RequestHead {
@@ -43,6 +48,7 @@ impl Picker {
             author: HeaderAuthor::Gateway,
             body_bytes: sent.body_bytes(),
             is_upgrade: sent.is_upgrade(),
+            record,
         };
         let request = pipeline.read(head, || sent.body()).await?;
         let eligible = || self.eligible_engines(sent, &request);
@@ -55,7 +61,7 @@ impl Picker {
             .route(&request, &mut matched, eligible, options)
             .await?;
         let destinations = self.destinations(&route);
-        let record = PickRecord::new(&request, &matched, &route);
+        let pick = PickRecord::new(&request, &matched, &route);
         let rank_header = if route.decode.is_none() {
             RankHeader::Sent
         } else {
@@ -65,23 +71,25 @@ impl Picker {
         if head.path.is_none() {
             // NGINX Gateway Fabric sends no path, and no response either.
             flight.confirm();
+            record.expect_no_response();
         }
         let explains = self.options.gateway.explain_headers && sent.header(EXPLAIN).is_some();
-        let explanation = if explains {
-            record.headers()
-        } else {
-            Vec::new()
-        };
-        pipeline.status.record_pick(record, &request);
+        let explanation = if explains { pick.headers() } else { Vec::new() };
+        pipeline.status.record_pick(pick);
         let body = pipeline.body_for(&request, &matched, &route);
         let addresses = Vec::from_iter(
             destinations
                 .iter()
                 .map(|engine| engine.address.authority.as_str()),
         );
+        let mut headers = engine_headers(&route);
+        let id = record.id();
+        if sent.header(REQUEST_ID) != Some(id.as_str()) {
+            headers.push((REQUEST_ID, id));
+        }
         exchange.forward(
             &addresses.join(","),
-            engine_headers(&route),
+            headers,
             body.and_then(|body| body.changed_text()),
         );
         Ok(OpenPick {

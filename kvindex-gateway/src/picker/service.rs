@@ -20,6 +20,8 @@ use super::exchange::{Exchange, ExchangeEvent};
 use super::messages::{self, MessageReader};
 use super::pick::OpenPick;
 use super::wire::ProcessingRequest;
+use super::wire::processing_request::Request as GatewayMessage;
+use crate::access_log::{REQUEST_ID, RequestEnd, RequestRecord};
 use crate::budget::{Lease, Wait};
 use crate::refusal::Refusal;
 
@@ -39,6 +41,7 @@ pub(super) async fn process(
     let open = picker.open_streams.lock().subscribe();
     picker.pipeline.status.open_streams.inc();
     let mut stream = GatewayStream {
+        record: RequestRecord::begin(&picker.pipeline.status.responses, &lease),
         picker,
         lease: Arc::clone(&lease),
         input: MessageReader::new(body),
@@ -51,9 +54,6 @@ pub(super) async fn process(
             biased;
             () = sender.closed() => {}
             () = stream.run(&sender) => {}
-        }
-        if let Some(end) = stream.lease.end() {
-            stream.picker.pipeline.status.count_refusal(end.reason());
         }
         stream.picker.pipeline.status.open_streams.dec();
         drop((stream, open));
@@ -73,14 +73,16 @@ struct GatewayStream {
     input: MessageReader,
     exchange: Exchange,
     pick: Option<OpenPick>,
+    record: RequestRecord,
 }
 
 impl GatewayStream {
     async fn run(&mut self, batches: &mpsc::Sender<Bytes>) {
         loop {
             if let Err(refusal) = self.handle_messages().await {
-                self.picker.pipeline.status.record_refusal(&refusal);
-                self.exchange.refuse(&refusal);
+                self.record.refuse(&refusal);
+                let headers = vec![(REQUEST_ID, self.record.id())];
+                self.exchange.refuse(&refusal, headers);
             }
             self.update_lease();
             let has_output = self.exchange.has_output();
@@ -111,16 +113,25 @@ impl GatewayStream {
     }
 
     async fn handle(&mut self, message: ProcessingRequest) -> Result<(), Refusal> {
-        match self.exchange.receive(message) {
+        let has_headers = matches!(message.request, Some(GatewayMessage::RequestHeaders(_)));
+        let event = self.exchange.receive(message);
+        if has_headers {
+            self.record
+                .adopt_id(self.exchange.request.header(REQUEST_ID));
+        }
+        match event {
             None => {}
             Some(ExchangeEvent::Invalid(refusal)) => return Err(refusal),
             Some(ExchangeEvent::Request) => self.pick = Some(Box::pin(self.pick_endpoint()).await?),
             Some(ExchangeEvent::Response { status, served }) => {
+                self.record.set_status(status);
                 let headers = self
                     .pick
                     .as_mut()
                     .map(|pick| self.picker.on_response(pick, status, served));
-                self.exchange.respond(headers.unwrap_or_default());
+                let mut headers = headers.unwrap_or_default();
+                headers.push((REQUEST_ID, self.record.id()));
+                self.exchange.respond(headers);
             }
             Some(ExchangeEvent::ResponsePiece(piece)) => {
                 self.pick
@@ -131,6 +142,11 @@ impl GatewayStream {
         if let Some(mut pick) = self.pick.take_if(|_| self.exchange.response_has_ended) {
             // A gateway may not send the body. The end of the response then stands for its output.
             pick.flight.on_output();
+            self.record.end(if self.exchange.skips_response_body {
+                RequestEnd::Unreported
+            } else {
+                RequestEnd::Served
+            });
         }
         Ok(())
     }
@@ -149,7 +165,7 @@ impl GatewayStream {
         tokio::select! {
             biased;
             never = keep_reading => never,
-            pick = self.picker.pick(&mut self.exchange) => pick,
+            pick = self.picker.pick(&mut self.exchange, &self.record) => pick,
         }
     }
 
@@ -190,7 +206,7 @@ impl hyper::body::Body for Replies {
             (Some(end), Some(_)) => {
                 self.batches = None;
                 let mut exchange = Exchange::default();
-                exchange.refuse(&end.into());
+                exchange.refuse(&end.into(), Vec::new());
                 next_batch(&mut exchange)
             }
         };

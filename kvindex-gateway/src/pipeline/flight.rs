@@ -17,7 +17,9 @@ use super::caller::Caller;
 use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
 use super::route::{Reservations, Route, RouteTarget};
+use crate::access_log::{RequestEnd, RequestRecord, TokenUsage};
 use crate::fleet::{Engine, LoadGuard, OpenRequest, ResponseForm};
+use crate::status::PickRecord;
 
 /// Time between two reports of a stream's tokens to the local scheduler, whose lock all requests share.
 const OUTPUT_INTERVAL: Duration = Duration::from_secs(1);
@@ -34,6 +36,7 @@ pub(crate) enum RankHeader {
 #[derive(Debug)]
 pub(crate) struct InFlight {
     pipeline: Arc<Pipeline>,
+    record: RequestRecord,
     /// The engines that work on the request. The last one sends the response.
     stages: Vec<Stage>,
     caller: Option<Caller>,
@@ -111,8 +114,13 @@ impl Pipeline {
             .shared
             .iter_mut()
             .for_each(|shared| shared.set_arrival(request.arrived));
+        let record = request.record.clone();
+        record.set_pick(PickRecord::new(request, matched, route));
+        record.set_model(prefill.engine.model.indexed.clone());
+        record.add_attempt(&route.responder().engine.address.authority);
         InFlight {
             pipeline: Arc::clone(self),
+            record,
             stages: route.targets().zip([prompt, loaded]).map(stage).collect(),
             caller: matched.caller,
             unconfirmed: Some(Unconfirmed {
@@ -169,6 +177,11 @@ impl Stage {
 }
 
 impl InFlight {
+    /// Returns the request's record for the access log.
+    pub(crate) fn record(&self) -> &RequestRecord {
+        &self.record
+    }
+
     /// Records the status of the response. Returns false if the engine has refused the request; the client must learn
     /// nothing about the choice then.
     pub(crate) fn on_status(&mut self, status: StatusCode) -> bool {
@@ -179,9 +192,15 @@ impl InFlight {
         if is_accepted {
             self.confirm();
         } else {
-            self.fail(EngineFault::of_status(status));
+            self.on_engine_error(EngineFault::of_status(status));
         }
         is_accepted
+    }
+
+    /// Records that the client gets an engine's error, as a status or as an event.
+    fn on_engine_error(&mut self, fault: Option<EngineFault>) {
+        self.record.end(RequestEnd::of_engine_error(fault));
+        self.fail(fault);
     }
 
     /// Remembers where the prompt went.
@@ -223,7 +242,7 @@ impl InFlight {
                 self.count_events(piece);
                 self.on_output();
             }
-            ResponsePiece::Failure(fault) => self.fail(fault),
+            ResponsePiece::Failure(fault) => self.on_engine_error(fault),
         }
         if self.awaits_id
             && let (Some(id), Some(stage)) = (self.response.id(), self.stages.last())
@@ -245,6 +264,7 @@ impl InFlight {
             return;
         };
         if !self.has_output {
+            self.record.mark_first_token();
             local.end_prefill();
             shared.iter_mut().for_each(Reservation::first_token);
         }
@@ -328,6 +348,7 @@ impl InFlight {
         if let Some(unconfirmed) = &mut self.unconfirmed {
             unconfirmed.prefill = stage.destination();
         }
+        self.record.add_attempt(&engine.address.authority);
         self.stages = vec![stage];
     }
 
@@ -370,6 +391,22 @@ impl InFlight {
         }
     }
 
+    /// Adds what the response has shown to the request's record.
+    fn record_response(&self) {
+        let Some(usage) = self.response.usage() else {
+            return;
+        };
+        self.record.set_usage(TokenUsage {
+            prompt: usage.tokens,
+            cached: if self.is_pair { None } else { usage.cached },
+            output: self.response.output_tokens(),
+        });
+        // Many clients leave after the last event, before the body ends.
+        if self.events > 0 && usage.is_final {
+            self.record.end(RequestEnd::Served);
+        }
+    }
+
     /// Ends a served request, with what the hit statistics can learn from its response.
     fn report_usage(&self, mut shared: Reservation, output_tokens: u64) {
         let usage = self.response.usage();
@@ -392,6 +429,7 @@ impl InFlight {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
+        self.record_response();
         if self.has_output {
             self.stages
                 .iter()

@@ -15,11 +15,10 @@ use super::caller::CREDENTIAL_HEADERS;
 use super::outcome::OtherRequest;
 use super::queueing::{HeaderAuthor, TrafficClass};
 use super::stored_responses::named_response;
+use crate::access_log::RequestRecord;
 use crate::fleet::ResponseForm;
 use crate::refusal::{Refusal, RefusalReason};
 
-/// A longer `x-request-id` is not logged.
-const MAX_REQUEST_ID_BYTES: usize = 256;
 /// The ends of the paths that an engine's HTTP server answers by itself.
 const TOKENIZER_PATHS: [&str; 4] = ["tokenize", "/count_tokens", "/render", "/derender"];
 
@@ -34,6 +33,7 @@ pub(crate) struct RequestHead<'a> {
     pub(crate) body_bytes: usize,
     /// Whether the request opens a WebSocket.
     pub(crate) is_upgrade: bool,
+    pub(crate) record: &'a RequestRecord,
 }
 
 /// A request that can be routed.
@@ -53,7 +53,7 @@ pub(crate) struct ClientRequest {
     pub(super) credentials: HeaderMap,
     /// Where the stored response is that the request names.
     pub(super) owner: Option<Destination>,
-    pub(crate) id: Option<String>,
+    pub(crate) record: RequestRecord,
     pub(crate) arrived: Instant,
     /// Lasts as long as this value. The call to a node is its child.
     pub(super) span: tracing::Span,
@@ -70,12 +70,11 @@ struct ParsedBody {
 }
 
 impl RequestHead<'_> {
-    pub(crate) const HEADERS: [&'static str; 6] = [
+    pub(crate) const HEADERS: [&'static str; 5] = [
         "traceparent",
         "tracestate",
         "content-type",
         "content-encoding",
-        "x-request-id",
         VLLM_PRIORITY_HEADER,
     ];
 
@@ -202,6 +201,10 @@ impl Pipeline {
                 "removed a key from a client's kv_transfer_params; if clients may set it, add --transfer-option"
             );
         }
+        head.record.set_request(api.map(Api::name), model.clone());
+        if let Ok(selection) = self.fleet.snapshot().select(model.as_deref()) {
+            head.record.set_model(selection.model.clone());
+        }
         let credentials = head
             .headers
             .iter()
@@ -226,10 +229,7 @@ impl Pipeline {
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect(),
             owner: None,
-            id: head
-                .header("x-request-id")
-                .filter(|id| id.len() <= MAX_REQUEST_ID_BYTES)
-                .map(str::to_owned),
+            record: head.record.clone(),
             arrived,
             span,
             body,

@@ -7,14 +7,18 @@
 //!
 //! [`MAX_SILENCE`]: crate::pipeline::MAX_SILENCE
 
-use axum::body::{Body, to_bytes};
+use axum::body::{Body, Bytes, to_bytes};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
+use serde_json::{Value, json};
 use std::pin::pin;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
+
+use super::events::{ErrorForm, is_event_stream};
+use super::relay::break_off;
 
 /// An empty comment of a stream of server-sent events.
 const COMMENT: &str = ":\n\n";
@@ -39,11 +43,17 @@ struct AcceptedStream {
 
 /// Turns the signs of life into a response.
 #[derive(Debug)]
-pub(super) struct EarlyResponse(watch::Receiver<Option<AcceptedStream>>);
+pub(super) struct EarlyResponse {
+    accepted: watch::Receiver<Option<AcceptedStream>>,
+    error_form: ErrorForm,
+}
 
 impl KeepAlive {
-    pub(super) fn early_response(&self) -> EarlyResponse {
-        EarlyResponse(self.0.subscribe())
+    pub(super) fn early_response(&self, error_form: ErrorForm) -> EarlyResponse {
+        EarlyResponse {
+            accepted: self.0.subscribe(),
+            error_form,
+        }
     }
 
     /// Records that an engine has begun a stream with these headers.
@@ -99,12 +109,13 @@ impl EarlyResponse {
             response = &mut answer => return response,
             Some(headers) = self.headers_when_due() => headers,
         };
-        self.0.mark_changed();
-        let parts = stream::unfold(Some((self, answer)), |waiting| async move {
+        self.accepted.mark_changed();
+        let error_form = is_event_stream(&headers).then_some(self.error_form);
+        let parts = stream::unfold(Some((self, answer)), move |waiting| async move {
             let (mut early, mut answer) = waiting?;
             tokio::select! {
                 biased;
-                response = &mut answer => Some((continuation(response).await, None)),
+                response = &mut answer => Some((continuation(response, error_form).await, None)),
                 Some(()) = early.next_filler() => Some((Body::from(COMMENT), Some((early, answer)))),
             }
         });
@@ -116,9 +127,15 @@ impl EarlyResponse {
     /// Returns `None` if the request has ended.
     async fn headers_when_due(&mut self) -> Option<HeaderMap> {
         loop {
-            let due = self.0.wait_for(Option::is_some).await.ok()?.as_ref()?.due;
+            let due = self
+                .accepted
+                .wait_for(Option::is_some)
+                .await
+                .ok()?
+                .as_ref()?
+                .due;
             sleep_until(due).await;
-            if let Some(accepted) = self.0.borrow().as_ref() {
+            if let Some(accepted) = self.accepted.borrow().as_ref() {
                 return Some(accepted.headers.clone());
             }
         }
@@ -127,8 +144,8 @@ impl EarlyResponse {
     /// Returns `None` if the request has ended.
     async fn next_filler(&mut self) -> Option<()> {
         loop {
-            self.0.changed().await.ok()?;
-            let accepted = self.0.borrow_and_update();
+            self.accepted.changed().await.ok()?;
+            let accepted = self.accepted.borrow_and_update();
             if accepted.as_ref().is_some_and(|stream| stream.has_filler) {
                 return Some(());
             }
@@ -136,18 +153,30 @@ impl EarlyResponse {
     }
 }
 
-/// Returns the body of a response for a stream that has begun. An error becomes an event.
-async fn continuation(response: Response) -> Body {
+/// Returns the body of a response for a stream that has begun. An error becomes an event. Without an `error_form`, the
+/// stream can have no event, and is broken off.
+async fn continuation(response: Response, error_form: Option<ErrorForm>) -> Body {
     if response.status().is_success() {
         return response.into_body();
     }
+    match error_form {
+        Some(form) => Body::from(form.event(&error_of(response).await, 0)),
+        None => Body::from_stream(stream::once(async { Err::<Bytes, _>(break_off().await) })),
+    }
+}
+
+/// Returns the object with the `message` of an error response. Only SGLang does not put it into `error`.
+async fn error_of(response: Response) -> Value {
     let status = response.status();
     let body = to_bytes(response.into_body(), MAX_ERROR_BYTES).await;
-    let error = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_else(|_| {
-        let message = format!("the engine has answered with status {status}");
-        serde_json::json!({"error": {"message": message, "code": status.as_u16()}})
-    });
-    Body::from(format!("event: error\ndata: {error}\n\n"))
+    let body: Value = serde_json::from_slice(&body.unwrap_or_default()).unwrap_or_default();
+    for error in [&body["error"], &body] {
+        if error["message"].is_string() {
+            return error.clone();
+        }
+    }
+    let message = format!("the engine has answered with status {status}");
+    json!({"message": message, "code": status.as_u16()})
 }
 
 #[cfg(test)]
@@ -177,22 +206,28 @@ mod tests {
         longest_silence: Duration,
     }
 
+    fn stream_headers() -> HeaderMap {
+        let mut headers = HeaderMap::new();
+        headers.insert("content-type", "text/event-stream".parse().unwrap());
+        headers
+    }
+
     async fn play(steps: Vec<Step>, status: StatusCode, body: &'static str) -> Seen {
         let mut last_sign = Instant::now();
         let due = last_sign + MAX_SILENCE;
         let keep_alive = KeepAlive::default();
-        let early = keep_alive.early_response();
+        let early = keep_alive.early_response(ErrorForm::Chat);
         let answer = async move {
             for step in steps {
                 sleep(Duration::from_secs(1)).await;
                 match step {
                     Step::Nothing => {}
-                    Step::Headers => keep_alive.record_headers(HeaderMap::new(), due),
+                    Step::Headers => keep_alive.record_headers(stream_headers(), due),
                     Step::Filler => keep_alive.record_filler(),
                     Step::Failure => keep_alive.record_failure(),
                     Step::Prefill(seconds) => {
                         let prefill = sleep(Duration::from_secs(seconds));
-                        keep_alive.during(prefill, HeaderMap::new(), due).await;
+                        keep_alive.during(prefill, stream_headers(), due).await;
                     }
                 }
             }
@@ -253,8 +288,19 @@ mod tests {
             play(steps.clone(), StatusCode::OK, "output").await.body,
             "output"
         );
-        let failed = play(steps, StatusCode::BAD_REQUEST, "{\n\"error\": 1}").await;
-        assert_eq!(failed.body, "event: error\ndata: {\"error\":1}\n\n");
+        for error in [
+            "{\n\"error\": {\"message\": \"no\"}}",
+            r#"{"message": "no"}"#,
+        ] {
+            let failed = play(steps.clone(), StatusCode::BAD_REQUEST, error).await;
+            assert_eq!(failed.body, "data: {\"error\":{\"message\":\"no\"}}\n\n");
+        }
+    }
+
+    #[tokio::test]
+    async fn error_breaks_off_a_body_that_cannot_have_events() {
+        let body = continuation(StatusCode::BAD_REQUEST.into_response(), None).await;
+        assert!(body.into_data_stream().next().await.unwrap().is_err());
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,9 +1,11 @@
 //! The router: a proxy that forwards each request along the pipeline's route, and to other engines while that fails.
 
 mod cors;
+mod events;
 mod forward;
 mod keep_alive;
 mod paths;
+mod relay;
 
 use axum::body::Body;
 use axum::extract::{Request, State};
@@ -16,7 +18,7 @@ use bytes::Bytes;
 use futures_util::StreamExt;
 use hyper::body::Body as _;
 use kvindex_client::Client;
-use kvindex_engines::{EngineAddress, EngineCall, EngineFault, RequestBody};
+use kvindex_engines::{EngineAddress, EngineCall, RequestBody};
 use kvindex_net::HostPort;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -26,12 +28,13 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
+use crate::access_log::{REQUEST_ID, RequestEnd, RequestRecord};
 use crate::block_buffer::BlockBuffer;
 use crate::budget::{Lease, Wait};
 use crate::fleet::{AddressForm, Engine, Fleet};
 use crate::headers::{DECODE, HeaderList, PREFILL};
 use crate::pipeline::{
-    ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, InFlight, MAX_SILENCE, Pipeline,
+    ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, MAX_SILENCE, Pipeline,
     PreparedPrompt, RankHeader, RequestHead, Reservations, Route, RouteOptions,
 };
 use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
@@ -40,8 +43,10 @@ use crate::serving::serve_until_failure;
 use crate::status::{PickRecord, ServedBy, admin_server};
 use crate::tls::ServingTls;
 pub use cors::AllowedOrigins;
+use events::ErrorForm;
 use forward::{Attempt, Failure, headers_for_engine, insert};
 use keep_alive::KeepAlive;
+use relay::relay;
 
 /// Maximum number of engines tried for a request.
 const MAX_ATTEMPTS: usize = 3;
@@ -97,8 +102,10 @@ struct KeptRequest {
 /// The connection to the client of a request.
 #[derive(Debug, Clone, Copy)]
 struct Downstream<'a> {
-    lease: &'a Lease,
+    lease: &'a Arc<Lease>,
     keep_alive: &'a KeepAlive,
+    record: &'a RequestRecord,
+    error_form: ErrorForm,
 }
 
 impl Router {
@@ -174,6 +181,7 @@ impl Router {
         let body = read_body(body, downstream.lease).await?;
         let mut headers = headers_for_engine(&parts.headers);
         paths::settle_content_type(parts.uri.path(), &mut headers);
+        insert(&mut headers, REQUEST_ID, &downstream.record.id());
         let head = RequestHead {
             method: Some(parts.method.as_str()),
             path: Some(parts.uri.path()),
@@ -185,6 +193,7 @@ impl Router {
             },
             body_bytes: body.len(),
             is_upgrade: false,
+            record: downstream.record,
         };
         let request = self.pipeline.read(head, || body.clone()).await?;
         let matched = self
@@ -224,10 +233,9 @@ impl Router {
     ) -> Result<Response, Refusal> {
         downstream.lease.wait_for(Wait::Engine);
         let mut routed = self.route(&mut kept, &[]).await?;
-        self.pipeline.status.record_pick(
-            PickRecord::new(&kept.request, &kept.matched, &routed.0),
-            &kept.request,
-        );
+        self.pipeline
+            .status
+            .record_pick(PickRecord::new(&kept.request, &kept.matched, &routed.0));
         let mut kept = Some(kept);
         let mut left = MAX_ATTEMPTS - 1;
         let mut failed = Vec::new();
@@ -257,9 +265,7 @@ impl Router {
                 _ => None,
             };
             let Some(next) = next else {
-                self.pipeline
-                    .status
-                    .count_refusal(RefusalReason::EngineFailed);
+                downstream.record.end(RequestEnd::EngineFailed);
                 return Ok(failure.into_response());
             };
             routed = next;
@@ -296,7 +302,9 @@ impl Router {
         retries_left: usize,
         downstream: Downstream<'_>,
     ) -> Result<Response, (Failure, Arc<Engine>)> {
-        let Downstream { lease, keep_alive } = downstream;
+        let Downstream {
+            lease, keep_alive, ..
+        } = downstream;
         let KeptRequest {
             request,
             matched,
@@ -344,7 +352,15 @@ impl Router {
             }
         };
         match run_attempt(attempt, release_unless_cheap).await {
-            Ok(response) => Ok(pass_on(response, flight, explanation)),
+            Ok(mut response) => {
+                if !flight.on_status(response.status()) {
+                    return Ok(response);
+                }
+                for (name, value) in explanation {
+                    insert(response.headers_mut(), name, &value);
+                }
+                Ok(relay(response, flight, downstream.error_form, lease))
+            }
             Err(failure) => {
                 let engine = flight
                     .first_engine()
@@ -389,24 +405,6 @@ async fn run_attempt(attempt: Attempt<'_>, on_written: impl FnOnce()) -> Result<
     running.await
 }
 
-/// Returns an engine's response for the client. The request is in flight until the body ends, or the client leaves.
-fn pass_on(mut response: Response, mut flight: InFlight, explanation: HeaderList) -> Response {
-    if !flight.on_status(response.status()) {
-        return response;
-    }
-    for (name, value) in explanation {
-        insert(response.headers_mut(), name, &value);
-    }
-    let read = move |piece: Result<Bytes, axum::Error>| {
-        match &piece {
-            Ok(piece) => flight.on_piece(piece),
-            Err(_) => flight.fail(Some(EngineFault::Error)),
-        }
-        piece
-    };
-    response.map(|body| Body::from_stream(body.into_data_stream().map(read)))
-}
-
 /// Reads a client's body, and counts it in the lease as it arrives.
 async fn read_body(body: Body, lease: &Lease) -> Result<Bytes, Refusal> {
     if body.size_hint().lower() > MAX_BODY as u64 {
@@ -436,24 +434,48 @@ async fn forward_request(
     Extension(lease): Extension<Arc<Lease>>,
     request: Request,
 ) -> Response {
+    let record = begin_record(&router, &lease, &request);
+    let error_form = ErrorForm::of_path(request.uri().path());
     let keep_alive = KeepAlive::default();
-    let early = keep_alive.early_response();
+    let early = keep_alive.early_response(error_form);
+    let answer_record = record.clone();
     let answer = async move {
         let downstream = Downstream {
             lease: &lease,
             keep_alive: &keep_alive,
+            record: &answer_record,
+            error_form,
         };
         let response = router.handle(request, downstream).await;
         lease.set_request_bytes(0);
         lease.wait_for(Wait::Engine);
         response
-            .inspect_err(|refusal| router.pipeline.status.record_refusal(refusal))
+            .inspect_err(|refusal| answer_record.refuse(refusal))
             .into_response()
     };
-    early.or(answer).await
+    identified(early.or(answer).await, &record)
 }
 
-async fn unknown_route(State(router): State<Arc<Router>>, request: Request) -> Refusal {
+/// Begins a request's record for the access log.
+fn begin_record(router: &Router, lease: &Arc<Lease>, request: &Request) -> RequestRecord {
+    let record = RequestRecord::begin(&router.pipeline.status.responses, lease);
+    let id = request.headers().get(REQUEST_ID);
+    record.adopt_id(id.and_then(|id| id.to_str().ok()));
+    record
+}
+
+/// Records the status that the client gets, and adds the request's id.
+fn identified(mut response: Response, record: &RequestRecord) -> Response {
+    record.set_status(response.status().as_u16());
+    insert(response.headers_mut(), REQUEST_ID, &record.id());
+    response
+}
+
+async fn unknown_route(
+    State(router): State<Arc<Router>>,
+    Extension(lease): Extension<Arc<Lease>>,
+    request: Request,
+) -> Response {
     let refusal = if request.headers().contains_key(header::UPGRADE) {
         Refusal::new(
             RefusalReason::Upgrade,
@@ -462,8 +484,9 @@ async fn unknown_route(State(router): State<Arc<Router>>, request: Request) -> R
     } else {
         paths::not_forwarded()
     };
-    router.pipeline.status.record_refusal(&refusal);
-    refusal
+    let record = begin_record(&router, &lease, &request);
+    record.refuse(&refusal);
+    identified(refusal.into_response(), &record)
 }
 
 /// Lists all names of models and adapters.

@@ -1,6 +1,7 @@
 //! Picker and router with engines that a test controls, and with hostile clients. Each test runs against both.
 #![allow(clippy::unwrap_used)]
 
+mod access_log;
 mod candidates;
 mod endings;
 mod engine_certificates;

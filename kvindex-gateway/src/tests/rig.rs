@@ -13,6 +13,7 @@ use super::ext_proc::GatewayConnection;
 use super::worker::Worker;
 use crate::budget::Budget;
 use crate::picker::{Picker, PickerOptions};
+use crate::pipeline::Pipeline;
 use crate::{Fleet, GatewayOptions, Router, RouterOptions};
 use kvindex_demo::testbed::{self, Reply};
 
@@ -35,6 +36,7 @@ pub(super) struct Rig {
     pub(super) address: SocketAddr,
     pub(super) budget: Arc<Budget>,
     pub(super) fleet: Arc<Fleet>,
+    pub(super) pipeline: Arc<Pipeline>,
     pub(super) index: Option<TestNode>,
     pub(super) client: Client,
     pub(super) engines: Vec<Worker>,
@@ -53,6 +55,7 @@ impl Rig {
             address,
             budget,
             fleet,
+            pipeline,
         } = start_front(front, &client, options).await;
         let engines = vec![Worker::start(), Worker::start()];
         let rig = Self {
@@ -60,6 +63,7 @@ impl Rig {
             address,
             budget,
             fleet,
+            pipeline,
             index: Some(index),
             client,
             engines,
@@ -81,6 +85,7 @@ impl Rig {
         self.address = started.address;
         self.budget = started.budget;
         self.fleet = started.fleet;
+        self.pipeline = started.pipeline;
         wait::until("the front has the engines", async || {
             self.fleet.all().len() == 2
         })
@@ -201,6 +206,7 @@ struct StartedFront {
     address: SocketAddr,
     budget: Arc<Budget>,
     fleet: Arc<Fleet>,
+    pipeline: Arc<Pipeline>,
 }
 
 async fn start_front(front: Front, client: &Client, gateway: GatewayOptions) -> StartedFront {
@@ -232,6 +238,7 @@ async fn start_front(front: Front, client: &Client, gateway: GatewayOptions) -> 
         address,
         budget: Arc::clone(&pipeline.budget),
         fleet: Arc::clone(&pipeline.fleet),
+        pipeline,
     }
 }
 

@@ -1,0 +1,259 @@
+//! The access log: one line, and one count in the metrics, for each request.
+//!
+//! A front creates a [`RequestRecord`] when a request begins, and each step adds what it learns. The record is written
+//! when its last handle is dropped, so no way of ending can skip that or do it twice. A record never has a prompt, a
+//! path or a credential. See docs/decisions/0061-ends-of-requests.md.
+
+mod metrics;
+
+use kvindex_engines::EngineFault;
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use crate::budget::Lease;
+use crate::refusal::{Refusal, RefusalReason};
+use crate::status::PickRecord;
+pub(crate) use metrics::ResponseMetrics;
+
+/// The header that names a request in the logs of client, gateway and engine.
+pub(crate) const REQUEST_ID: &str = "x-request-id";
+/// A longer id is replaced, so that a client cannot fill the log. A UUID has 36 bytes.
+const MAX_ID_BYTES: usize = 256;
+
+/// How a request has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
+pub(crate) enum RequestEnd {
+    /// The whole answer has passed.
+    Served,
+    /// Picker or router has refused the request, or has ended it.
+    Refused(RefusalReason),
+    /// An engine has answered with an error that the request has caused.
+    EngineRefused,
+    /// The last engine has answered with an error of its own, or has stopped answering.
+    EngineFailed,
+    /// The client has left. A picker sees the same if the gateway loses the engine within a response.
+    Cancelled,
+    /// The gateway does not show the picker how responses end.
+    Unreported,
+}
+
+impl RequestEnd {
+    /// Returns the end of a request whose engine has answered with an error.
+    pub(crate) fn of_engine_error(fault: Option<EngineFault>) -> Self {
+        match fault {
+            Some(_) => Self::EngineFailed,
+            None => Self::EngineRefused,
+        }
+    }
+
+    fn name(self) -> &'static str {
+        self.into()
+    }
+
+    /// Returns why the client has got an error; `None` if it has got none.
+    fn error_reason(self) -> Option<&'static str> {
+        match self {
+            Self::Refused(reason) => Some(reason.name()),
+            Self::EngineRefused | Self::EngineFailed => Some(self.name()),
+            Self::Served | Self::Cancelled | Self::Unreported => None,
+        }
+    }
+}
+
+/// The tokens of a request by its engine's count, as far as the response has them.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct TokenUsage {
+    pub(crate) prompt: Option<u64>,
+    pub(crate) cached: Option<u64>,
+    pub(crate) output: Option<u64>,
+}
+
+/// A handle to the record of one request.
+#[derive(Debug, Clone)]
+pub(crate) struct RequestRecord(Arc<OpenRecord>);
+
+#[derive(Debug)]
+struct OpenRecord {
+    metrics: Arc<ResponseMetrics>,
+    /// The lease of the request's connection or stream. It tells why a request was dropped without an end.
+    lease: Arc<Lease>,
+    began: Instant,
+    facts: Mutex<RequestFacts>,
+}
+
+/// What is known about a request. Times count from its first byte.
+#[derive(Debug, Default)]
+struct RequestFacts {
+    id: String,
+    api: Option<&'static str>,
+    /// The model's name in the index, which no client can choose.
+    model: Option<String>,
+    /// The name in the request, such as that of an adapter.
+    requested_model: Option<String>,
+    /// The choice for the last attempt.
+    pick: Option<PickRecord>,
+    /// The address of the engine of the last attempt.
+    engine: Option<String>,
+    attempts: u32,
+    /// The status that the client has got.
+    status: Option<u16>,
+    first_token: Option<Duration>,
+    usage: TokenUsage,
+    end: Option<RequestEnd>,
+    /// Whether the gateway may close its stream without showing a response.
+    is_response_hidden: bool,
+}
+
+impl RequestRecord {
+    /// Begins the record of a request, with a random id.
+    pub(crate) fn begin(metrics: &Arc<ResponseMetrics>, lease: &Arc<Lease>) -> Self {
+        let facts = RequestFacts {
+            id: format!("{:032x}", fastrand::u128(..)),
+            ..RequestFacts::default()
+        };
+        Self(Arc::new(OpenRecord {
+            metrics: Arc::clone(metrics),
+            lease: Arc::clone(lease),
+            began: Instant::now(),
+            facts: Mutex::new(facts),
+        }))
+    }
+
+    /// Uses the id that the request has brought, if it is short and printable ASCII.
+    pub(crate) fn adopt_id(&self, sent: Option<&str>) {
+        let is_printable = |byte: u8| byte == b' ' || byte.is_ascii_graphic();
+        if let Some(id) = sent
+            && (1..=MAX_ID_BYTES).contains(&id.len())
+            && id.bytes().all(is_printable)
+        {
+            id.clone_into(&mut self.0.facts.lock().id);
+        }
+    }
+
+    /// Returns the request's id, which is a valid value of a header.
+    pub(crate) fn id(&self) -> String {
+        self.0.facts.lock().id.clone()
+    }
+
+    /// Records what the request asks for.
+    pub(crate) fn set_request(&self, api: Option<&'static str>, requested_model: Option<String>) {
+        let mut facts = self.0.facts.lock();
+        facts.api = api;
+        facts.requested_model = requested_model;
+    }
+
+    /// Records the model's name in the index, if it is known.
+    pub(crate) fn set_model(&self, model: Option<String>) {
+        if model.is_some() {
+            self.0.facts.lock().model = model;
+        }
+    }
+
+    /// Records the choice for the next attempt.
+    pub(crate) fn set_pick(&self, pick: PickRecord) {
+        self.0.facts.lock().pick = Some(pick);
+    }
+
+    /// Records that the request is sent to the engine at this address.
+    pub(crate) fn add_attempt(&self, engine: &str) {
+        let mut facts = self.0.facts.lock();
+        facts.engine = Some(engine.to_owned());
+        facts.attempts += 1;
+    }
+
+    /// Records that a request without an end need not have been cancelled.
+    pub(crate) fn expect_no_response(&self) {
+        self.0.facts.lock().is_response_hidden = true;
+    }
+
+    /// Records the status that the client gets. The first one counts, because it has been sent.
+    pub(crate) fn set_status(&self, status: u16) {
+        self.0.facts.lock().status.get_or_insert(status);
+    }
+
+    /// Records that the first token of a stream passes now.
+    pub(crate) fn mark_first_token(&self) {
+        self.0.facts.lock().first_token = Some(self.0.began.elapsed());
+    }
+
+    pub(crate) fn set_usage(&self, usage: TokenUsage) {
+        self.0.facts.lock().usage = usage;
+    }
+
+    /// Records how the request ends. The first end counts: a stream with an error event is not served when it closes.
+    pub(crate) fn end(&self, end: RequestEnd) {
+        self.0.facts.lock().end.get_or_insert(end);
+    }
+
+    /// Records that the client gets a refusal.
+    pub(crate) fn refuse(&self, refusal: &Refusal) {
+        self.set_status(refusal.status());
+        self.end(RequestEnd::Refused(refusal.reason));
+    }
+}
+
+impl Drop for OpenRecord {
+    fn drop(&mut self) {
+        let facts = self.facts.get_mut();
+        let end = match (facts.end, self.lease.end()) {
+            (Some(end), _) => end,
+            (None, Some(lease_end)) => {
+                let refusal = Refusal::from(lease_end);
+                facts.status.get_or_insert(refusal.status());
+                RequestEnd::Refused(refusal.reason)
+            }
+            (None, None) if facts.is_response_hidden => RequestEnd::Unreported,
+            (None, None) => RequestEnd::Cancelled,
+        };
+        let duration = self.began.elapsed();
+        // First, so that the log has every request that the metrics show.
+        facts.log(end, duration);
+        self.metrics.count(facts, end, duration);
+    }
+}
+
+impl RequestFacts {
+    fn log(&self, end: RequestEnd, duration: Duration) {
+        let refusal = match end {
+            RequestEnd::Refused(reason) => Some(reason.name()),
+            _ => None,
+        };
+        let requested_model = self.requested_model.as_deref();
+        let other_name = requested_model.filter(|name| Some(*name) != self.model.as_deref());
+        let pick = self.pick.as_ref();
+        tracing::info!(
+            request_id = self.id.as_str(),
+            api = self.api,
+            model = self.model.as_deref(),
+            requested_model = other_name,
+            status = self.status,
+            end = end.name(),
+            refusal,
+            first_token_ms = self.first_token.map(milliseconds),
+            duration_ms = milliseconds(duration),
+            prompt_tokens = self.usage.prompt,
+            cached_tokens = self.usage.cached,
+            output_tokens = self.usage.output,
+            engine = self.engine.as_deref(),
+            prefill = pick.and_then(PickRecord::prefill_of_pair),
+            attempts = self.attempts,
+            reason = pick.map(|pick| pick.reason),
+            outcome = pick.map(|pick| pick.outcome.name()),
+            why = pick.and_then(|pick| pick.outcome.reason()),
+            tokens = pick.map(|pick| pick.tokens),
+            matched = pick.map(|pick| pick.matched),
+            best_match = pick.map(|pick| pick.best_match),
+            queued = pick.map(|pick| pick.queued),
+            pick_ms = pick.map(|pick| milliseconds(pick.took)),
+            waited_ms = pick.map(|pick| milliseconds(pick.waited)),
+            "request ended"
+        );
+    }
+}
+
+/// Returns a time in milliseconds with three decimals: a number, which tools for logs can compare.
+fn milliseconds(time: Duration) -> f64 {
+    time.as_micros() as f64 / 1000.0
+}
