@@ -130,7 +130,9 @@ def test_the_node_learns_the_worker_from_its_address(engine, node):
         if engine.kind == "vllm"
         else (["smol"], [])
     )
-    assert worker["served"] == {
+    served = dict(worker["served"])
+    assert served.pop("max_model_len") > 0
+    assert served == {
         "names": names,
         "adapters": adapters,
         "block_size": 16,

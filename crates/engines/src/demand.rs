@@ -42,9 +42,67 @@ pub struct Demand {
     pub is_one_sequence: bool,
     /// The most tokens of one answer, if the request has a limit.
     pub max_output_tokens: Option<u32>,
+    /// The number of prompts, at least 1.
+    pub prompts: u32,
+    /// The size of a list of prompts without its longest one; 0 for a single prompt.
+    pub shorter_prompts_bytes: usize,
+    /// What the request asks for. Only vLLM follows it.
+    truncation: Truncation,
     /// The field `priority`, and vLLM's header.
     body_priority: Option<i64>,
     header_priority: Option<i64>,
+}
+
+/// How an engine shortens each prompt of a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Truncation {
+    /// It refuses a prompt that is too long.
+    Never,
+    /// It keeps this many tokens.
+    To(u32),
+    /// It keeps as many tokens as it accepts.
+    ToFit,
+}
+
+impl Truncation {
+    /// Reads vLLM's fields. It ignores each of them in the other APIs.
+    pub(crate) fn read(api: Option<Api>, body: &RequestBody) -> Self {
+        match api {
+            None | Some(Api::Chat | Api::Completions) => {
+                match body.text("truncate_prompt_tokens").and_then(integer) {
+                    Some(-1) => Self::ToFit,
+                    Some(tokens) => u32::try_from(tokens).map_or(Self::Never, Self::To),
+                    None => Self::Never,
+                }
+            }
+            Some(Api::Responses) if body.text("truncation") == Some(r#""auto""#) => Self::ToFit,
+            Some(_) => Self::Never,
+        }
+    }
+
+    /// Returns what an engine of this kind does.
+    pub(crate) fn at(self, kind: EngineKind) -> Self {
+        match kind {
+            EngineKind::Vllm => self,
+            EngineKind::Sglang => Self::Never,
+        }
+    }
+
+    /// Returns the number of tokens that every engine keeps at most, if the request names one.
+    #[must_use]
+    pub fn tokens(self) -> Option<u32> {
+        match self {
+            Self::To(tokens) => Some(tokens),
+            Self::Never | Self::ToFit => None,
+        }
+    }
+}
+
+/// The prompts in one field.
+#[derive(Debug, Clone, Copy)]
+struct PromptList {
+    count: u32,
+    shorter_bytes: usize,
 }
 
 impl Default for Demand {
@@ -54,6 +112,9 @@ impl Default for Demand {
             sequences: 1,
             is_one_sequence: true,
             max_output_tokens: None,
+            prompts: 1,
+            shorter_prompts_bytes: 0,
+            truncation: Truncation::Never,
             body_priority: None,
             header_priority: None,
         }
@@ -76,9 +137,8 @@ impl Demand {
             None => &["input", "documents"],
         };
         let prompts = prompt_fields.iter().find_map(|name| body.text(name));
-        let sequences = prompts
-            .map_or(1, count_prompts)
-            .saturating_mul(choices.unwrap_or(1));
+        let list = measure_prompts(prompts.unwrap_or_default());
+        let sequences = list.count.saturating_mul(choices.unwrap_or(1));
         let has_unreadable_choices = CHOICE_FIELDS
             .into_iter()
             .filter_map(|name| sampling_option(api, body, name))
@@ -94,9 +154,18 @@ impl Demand {
             sequences: sequences.min(MAX_SEQUENCES),
             is_one_sequence: sequences == 1 && !has_unreadable_choices && !may_fork,
             max_output_tokens: limit.or(is_pooling.then_some(1)),
+            prompts: list.count,
+            shorter_prompts_bytes: list.shorter_bytes,
+            truncation: Truncation::read(api, body),
             body_priority: body.text("priority").and_then(integer),
             header_priority: None,
         }
+    }
+
+    /// Returns how an engine of this kind shortens the request's prompts.
+    #[must_use]
+    pub fn truncation_at(&self, kind: EngineKind) -> Truncation {
+        self.truncation.at(kind)
     }
 
     /// Adds the value of [`VLLM_PRIORITY_HEADER`].
@@ -139,15 +208,25 @@ fn sampling_option<'a>(api: Option<Api>, body: &'a RequestBody, name: &str) -> O
     found
 }
 
-/// Returns the number of prompts in a field. A list of numbers is one prompt.
-fn count_prompts(json: &str) -> u32 {
+/// Measures the prompts in a field. A list of numbers is one prompt.
+fn measure_prompts(json: &str) -> PromptList {
     let items = json.strip_prefix('[').unwrap_or_default();
     if !items.trim_start().starts_with(['"', '[', '{']) {
-        return 1;
+        return PromptList {
+            count: 1,
+            shorter_bytes: 0,
+        };
     }
     let mut count = 0_u32;
-    for_each_item(json, |_| count = count.saturating_add(1));
-    count.max(1)
+    let mut longest = 0_usize;
+    for_each_item(json, |item| {
+        count = count.saturating_add(1);
+        longest = longest.max(item.len());
+    });
+    PromptList {
+        count: count.max(1),
+        shorter_bytes: if count > 1 { json.len() - longest } else { 0 },
+    }
 }
 
 /// Reads a whole number as the engines do, which also accept `4.0` and `"4"`.
@@ -256,6 +335,34 @@ mod tests {
             (None, "{}", None),
         ] {
             assert_eq!(read(api, text).max_output_tokens, expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn truncation_counts_only_where_an_engine_follows_it() {
+        let sixteen = r#"{"truncate_prompt_tokens": 16}"#;
+        let chat = Some(Api::Chat);
+        for (api, text, expected) in [
+            (chat, sixteen, Truncation::To(16)),
+            (None, sixteen, Truncation::To(16)),
+            (Some(Api::Messages), sixteen, Truncation::Never),
+            (
+                chat,
+                r#"{"truncate_prompt_tokens": "16"}"#,
+                Truncation::To(16),
+            ),
+            (chat, r#"{"truncate_prompt_tokens": -1}"#, Truncation::ToFit),
+            (chat, r#"{"truncate_prompt_tokens": -2}"#, Truncation::Never),
+            (chat, r#"{"truncation": "auto"}"#, Truncation::Never),
+            (
+                Some(Api::Responses),
+                r#"{"truncation": "auto"}"#,
+                Truncation::ToFit,
+            ),
+        ] {
+            let demand = read(api, text);
+            assert_eq!(demand.truncation_at(EngineKind::Vllm), expected, "{text}");
+            assert_eq!(demand.truncation_at(EngineKind::Sglang), Truncation::Never);
         }
     }
 

@@ -76,7 +76,6 @@ pub struct ModelList {
     /// Whether the cards have the field `parent`, which is null for the base model.
     marks_adapters: bool,
     owner: Option<EngineKind>,
-    longest_sequence: Option<u32>,
 }
 
 impl ModelList {
@@ -84,12 +83,6 @@ impl ModelList {
     #[must_use]
     pub fn first_name(&self) -> Option<&str> {
         self.served.names.first().map(String::as_str)
-    }
-
-    /// Returns the most tokens that a prompt and its answer may have together, if the engine tells it.
-    #[must_use]
-    pub fn longest_sequence(&self) -> Option<u32> {
-        self.longest_sequence
     }
 
     /// Returns names and adapters. `base_names` are all names of the base model if they are known from elsewhere, such
@@ -101,7 +94,11 @@ impl ModelList {
             return self.served.clone();
         }
         let (names, adapters) = self.served.names.iter().cloned().partition(is_base);
-        ServedModels { names, adapters }
+        ServedModels {
+            names,
+            adapters,
+            longest_sequence: self.served.longest_sequence,
+        }
     }
 
     fn parse(body: &[u8]) -> Result<Self, DescribeError> {
@@ -122,13 +119,17 @@ impl ModelList {
         }
         let owner = cards.first().and_then(|card| card.owned_by.as_deref());
         let mut list = Self {
-            served: ServedModels::default(),
+            served: ServedModels {
+                longest_sequence: cards.iter().filter_map(ModelCard::longest_sequence).max(),
+                ..ServedModels::default()
+            },
             marks_adapters: cards.iter().any(|card| card.has_parent.is_some()),
             owner: owner.and_then(|name| name.parse().ok()),
-            longest_sequence: cards.iter().filter_map(ModelCard::longest_sequence).max(),
         };
         for card in cards.into_iter().filter(|card| is_name(&card.id)) {
-            let ServedModels { names, adapters } = &mut list.served;
+            let ServedModels {
+                names, adapters, ..
+            } = &mut list.served;
             if card.has_parent == Some(true) {
                 adapters
             } else {

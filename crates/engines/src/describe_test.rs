@@ -203,6 +203,6 @@ fn longest_sequence_is_read_only_from_a_positive_number() {
     for (value, expected) in cases {
         let body = json!({"data": [{"id": "m", "max_model_len": value}, {"id": "adapter"}]});
         let list = ModelList::parse(body.to_string().as_bytes()).unwrap();
-        assert_eq!(list.longest_sequence(), expected, "{value}");
+        assert_eq!(list.served(&[]).longest_sequence, expected, "{value}");
     }
 }

@@ -46,7 +46,7 @@ pub mod workers;
 pub use api::Api;
 pub use body::{MAX_MODEL_BYTES, RequestBody, TRANSFER};
 pub use client::{EngineAddress, EngineCall, EngineClient, EngineError};
-pub use demand::{Demand, VLLM_PRIORITY_HEADER};
+pub use demand::{Demand, Truncation, VLLM_PRIORITY_HEADER};
 pub use describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList};
 pub use event_sources::{EventSocket, EventSource};
 pub use form::RequestForm;
@@ -54,7 +54,9 @@ pub use load::{PageLoad, RankLoad, ScheduledRank};
 pub use memory::{BlockHashing, KnownBeginning, PromptMemory};
 pub use meter::ReadMeter;
 pub use metrics::{EngineMetrics, MetricsError, PromptCounters};
-pub use models::{EngineModel, ModelSelection, ServedModels, UnknownModel, select_model};
+pub use models::{
+    EngineModel, ModelSelection, NameListing, ServedModels, UnknownModel, select_model,
+};
 pub use outline::{Outline, PrefixKey};
 pub use prompt::{HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest};
 pub use reader::{AskedEngine, EngineReader};

@@ -42,6 +42,8 @@ pub struct KnownBeginning {
     pub block_size: u32,
     /// Estimate of the whole prompt's tokens.
     pub total_tokens: u64,
+    /// A number of tokens that the whole prompt hardly exceeds: each byte after the beginning counts as one.
+    pub most_tokens: u64,
     /// Whether the beginning tells where the prompt is cached: it is an earlier turn, or half of the prompt. A system
     /// prompt alone does not, if a conversation follows it.
     pub is_conclusive: bool,
@@ -206,7 +208,11 @@ impl PromptMemory {
         let is_own =
             !outline.has_history || known_bytes >= outline.first_turn.bytes.min(rendered_bytes);
         let is_earlier_turn = outline.has_history && beginning.was_request;
+        // The tokens of the remembered prompt may all lie in the part that this one shares.
+        let most_known = (prompt.tokens.min(known_bytes) as u64).max(known_tokens);
+        let unknown_bytes = outline.end.bytes.saturating_sub(known_bytes) as u64;
         (blocks > 0).then(|| KnownBeginning {
+            most_tokens: most_known + unknown_bytes,
             hashes: prompt.hashes[..blocks].to_vec(),
             block_size: hashing.block_size,
             total_tokens: known_tokens + rest,

@@ -1,15 +1,18 @@
 //! Finds the engines that serve a request's `model`, which may be a second name or a LoRA adapter.
 
 use kvindex_core::EngineKind;
-use std::collections::BTreeSet;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 
-/// The names that an engine lists in `/v1/models`.
+/// What an engine lists in `/v1/models`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServedModels {
     /// Names of the base model.
     pub names: Vec<String>,
     /// Names of the loaded LoRA adapters.
     pub adapters: Vec<String>,
+    /// The most tokens that a prompt and its answer may have together, if the engine tells it: its `max_model_len`.
+    pub longest_sequence: Option<u32>,
 }
 
 /// What is known about the model of one engine.
@@ -28,10 +31,24 @@ pub struct EngineModel {
 pub struct ModelSelection<E> {
     /// The engines, in the order given.
     pub engines: Vec<E>,
-    /// The model's name in the index; `None` if the engines have none, or several.
+    /// The model's name in the index; `None` if the engines have none, or the request does not choose among several.
+    /// Some of `engines` may be indexed under another name.
     pub model: Option<String>,
     /// The LoRA adapter, as the engines' events name it.
     pub adapter: Option<String>,
+    /// How the engines know the name.
+    pub listing: NameListing,
+}
+
+/// How the engines know the name in a request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum NameListing {
+    /// It is a name of a base model, or the request has none.
+    Model,
+    /// An engine lists it as an adapter.
+    Adapter,
+    /// No engine lists it.
+    Unlisted,
 }
 
 /// No engine serves a name.
@@ -40,9 +57,19 @@ pub struct ModelSelection<E> {
 pub struct UnknownModel(pub String);
 
 impl EngineModel {
+    /// Returns the most tokens that a prompt and its answer may have together, if the engine has told it.
+    #[must_use]
+    pub fn longest_sequence(&self) -> Option<u32> {
+        self.served.as_ref()?.longest_sequence
+    }
+
+    fn names(&self) -> impl Iterator<Item = &String> {
+        let listed = self.served.iter().flat_map(|served| &served.names);
+        self.indexed.iter().chain(listed)
+    }
+
     fn has_name(&self, name: &str) -> bool {
-        let names = self.served.iter().flat_map(|served| &served.names);
-        self.indexed.iter().chain(names).any(|known| known == name)
+        self.names().any(|known| known == name)
     }
 
     /// Returns the adapter in SGLang's form `base:adapter`.
@@ -52,7 +79,9 @@ impl EngineModel {
             .map(|(_, adapter)| adapter)
     }
 
-    fn has_adapter(&self, name: &str) -> bool {
+    /// Returns true if the engine lists the adapter that a request's `model` names.
+    #[must_use]
+    pub fn has_adapter(&self, name: &str) -> bool {
         let mut adapters = self.served.iter().flat_map(|served| &served.adapters);
         adapters.any(|known| known == name || Some(&**known) == self.adapter_after_base(name))
     }
@@ -77,59 +106,106 @@ impl EngineModel {
 /// An adapter selects the engines that list it. A name of a model also selects that model's engines whose names are not
 /// known. If no engine lists the name, and all have one model, all are selected: they know best what to answer.
 ///
+/// Engines that share a name may have different models in the index, for example a canary that was started with
+/// `--served-model-name canary m`. The selection then has the model of that name, or else the one with most engines.
+///
 /// # Errors
 /// If the engines have several models, all have listed their names, and none has this one.
 pub fn select_model<E>(
-    mut engines: Vec<E>,
+    engines: Vec<E>,
     name: Option<&str>,
     model_of: impl Fn(&E) -> &EngineModel,
 ) -> Result<ModelSelection<E>, UnknownModel> {
-    let only_model = |engines: &[E]| {
-        let models: BTreeSet<_> = engines
-            .iter()
-            .filter_map(|engine| model_of(engine).indexed.as_ref())
-            .collect();
-        (models.len() <= 1).then(|| models.first().map(|model| (*model).clone()))
+    let models = Vec::from_iter(engines.iter().map(&model_of));
+    let Some(name) = name else {
+        let model = common_name(&models).and_then(|name| main_model(&models, name));
+        return Ok(ModelSelection {
+            engines,
+            model,
+            adapter: None,
+            listing: NameListing::Model,
+        });
     };
-    let has_one_model = only_model(&engines).is_some();
-    if let Some(name) = name {
-        let named = engines
-            .iter()
-            .map(&model_of)
-            .find(|model| model.has_name(name))
-            .map(|model| model.indexed.clone());
-        if let Some(indexed) = named {
-            let may_have_it = |model: &EngineModel| {
-                model.served.is_none()
-                    && (model.indexed == indexed || model.indexed.is_none() && has_one_model)
-            };
-            engines
-                .retain(|engine| model_of(engine).has_name(name) || may_have_it(model_of(engine)));
-        } else if engines
-            .iter()
-            .any(|engine| model_of(engine).has_adapter(name))
-        {
-            engines.retain(|engine| model_of(engine).has_adapter(name));
-        } else if !has_one_model {
-            engines.retain(|engine| model_of(engine).served.is_none());
-            if engines.is_empty() {
-                return Err(UnknownModel(name.into()));
+    let listing = if models.iter().any(|model| model.has_name(name)) {
+        NameListing::Model
+    } else if models.iter().any(|model| model.has_adapter(name)) {
+        NameListing::Adapter
+    } else {
+        NameListing::Unlisted
+    };
+    let has_one_model =
+        common_name(&models).is_some() || models.iter().all(|model| model.indexed.is_none());
+    let mut naming = models.clone();
+    naming.retain(|model| model.has_name(name));
+    let named_model = main_model(&naming, name);
+    let is_selected = |model: &EngineModel| {
+        let is_silent = model.served.is_none();
+        match listing {
+            NameListing::Model => {
+                let may_be_of_model =
+                    model.indexed == named_model || model.indexed.is_none() && has_one_model;
+                model.has_name(name) || is_silent && may_be_of_model
             }
+            NameListing::Adapter => model.has_adapter(name),
+            NameListing::Unlisted => has_one_model || is_silent,
         }
+    };
+
+    let mut selected = models;
+    selected.retain(|model| is_selected(model));
+    if selected.is_empty() && !has_one_model {
+        return Err(UnknownModel(name.into()));
     }
-    let is_base = |name: &&str| engines.iter().any(|engine| model_of(engine).has_name(name));
-    let indexed = engines
-        .iter()
-        .map(&model_of)
-        .find(|model| model.indexed.is_some());
-    let adapter = name
-        .filter(|name| !is_base(name))
-        .and_then(|name| indexed?.adapter_for(name));
+    let model = match listing {
+        NameListing::Model => named_model.clone(),
+        NameListing::Adapter => main_model(&selected, name),
+        NameListing::Unlisted => {
+            common_name(&selected).and_then(|common| main_model(&selected, common))
+        }
+    };
+    let first_indexed = selected.iter().find(|model| model.indexed.is_some());
+    let adapter = match listing {
+        NameListing::Model => None,
+        NameListing::Adapter | NameListing::Unlisted => {
+            first_indexed.and_then(|model| model.adapter_for(name))
+        }
+    };
+    let mut engines = engines;
+    engines.retain(|engine| is_selected(model_of(engine)));
     Ok(ModelSelection {
-        model: only_model(&engines).flatten(),
-        adapter,
         engines,
+        model,
+        adapter,
+        listing,
     })
+}
+
+/// Returns a model's name in the index that all indexed engines serve.
+fn common_name<'a>(engines: &[&'a EngineModel]) -> Option<&'a str> {
+    let indexed = || engines.iter().filter(|engine| engine.indexed.is_some());
+    let names: BTreeSet<&'a str> = engines
+        .iter()
+        .copied()
+        .filter_map(|engine| engine.indexed.as_deref())
+        .collect();
+    names
+        .into_iter()
+        .find(|name| indexed().all(|engine| engine.has_name(name)))
+}
+
+/// Returns the model of the index by which a request is matched: `name`, or else the model with most of the engines.
+fn main_model(engines: &[&EngineModel], name: &str) -> Option<String> {
+    let mut counts = BTreeMap::<&str, usize>::new();
+    for model in engines
+        .iter()
+        .filter_map(|engine| engine.indexed.as_deref())
+    {
+        *counts.entry(model).or_default() += 1;
+    }
+    let (model, _) = counts
+        .into_iter()
+        .max_by_key(|(model, count)| (*model == name, *count, Reverse(*model)))?;
+    Some(model.to_owned())
 }
 
 #[cfg(test)]
@@ -141,6 +217,7 @@ mod tests {
         let served = Some(ServedModels {
             names: owned(names),
             adapters: owned(adapters),
+            longest_sequence: None,
         });
         EngineModel {
             indexed: Some(names[0].into()),
@@ -158,6 +235,7 @@ mod tests {
                 engines,
                 model,
                 adapter,
+                ..
             }) => {
                 let positions: String = engines
                     .iter()
@@ -193,6 +271,28 @@ mod tests {
         assert_eq!(select(&engines, None), "012 - -");
         assert_eq!(select(&engines[..2], Some("new")), "01 a new");
         assert_eq!(select(&engines[2..], Some("default")), "0 b:7b -");
+    }
+
+    #[test]
+    fn extra_name_of_an_engine_leaves_the_model_known() {
+        let vllm = |names: &[&str], adapters: &[&str]| engine(EngineKind::Vllm, names, adapters);
+        let engines = [
+            vllm(&["canary", "m", "prod"], &["sql"]),
+            vllm(&["m", "prod"], &["sql"]),
+            vllm(&["m", "prod", "extra"], &["sql"]),
+        ];
+        for (name, expected) in [
+            (Some("m"), "012 m -"),
+            (Some("prod"), "012 m -"),
+            (Some("extra"), "2 m -"),
+            (Some("canary"), "0 canary -"),
+            (Some("sql"), "012 m sql"),
+            (Some("new"), "012 m new"),
+            (None, "012 m -"),
+        ] {
+            assert_eq!(select(&engines, name), expected, "{name:?}");
+        }
+        assert_eq!(select(&engines[..2], Some("m")), "01 m -");
     }
 
     #[test]

@@ -6,6 +6,7 @@ use serde::Deserialize;
 
 use crate::api::Api;
 use crate::body::RequestBody;
+use crate::demand::Truncation;
 use crate::json::{first_items, item_at};
 use crate::outline::{MediaPosition, Outline, PromptForm};
 use crate::render::unless_truncated;
@@ -129,11 +130,11 @@ impl PromptRequest {
         let has_media =
             outline.media.is_some() || MEDIA_FIELDS.iter().any(|name| body.raw(name).is_some());
         let partial = has_media.then_some(PartialPrompt::BeforeMedia);
+        let truncation = Truncation::read(Some(api), body).at(kind);
         Ok(Self {
             api,
             source: source.unwrap_or_else(IdSource::Missing),
-            max_tokens: short_field(body, "truncate_prompt_tokens")
-                .filter(|_| kind == EngineKind::Vllm),
+            max_tokens: truncation.tokens().map(|tokens| tokens as usize),
             cache_salt: short_field(body, "cache_salt"),
             partial: partial.or(is_batch.then_some(PartialPrompt::FirstOfBatch)),
             other_tokens: if is_batch { rest as u64 / 4 } else { 0 },
@@ -158,6 +159,14 @@ impl PromptRequest {
         self.outline.end.estimated_tokens() - unknown
             + rendered.unwrap_or(unknown)
             + self.other_tokens
+    }
+
+    /// Returns a number of tokens that the first prompt hardly exceeds, of which `rendered` tokens have ids. Each byte
+    /// without ids counts as a token, which is true of digits and of rare characters.
+    #[must_use]
+    pub fn most_tokens(&self, rendered: Option<u64>) -> u64 {
+        let renderable = self.outline.rendered_end().bytes as u64;
+        self.outline.end.bytes as u64 - renderable + rendered.unwrap_or(renderable)
     }
 
     /// Returns the result of [`Renderer::token_ids`](crate::Renderer::token_ids) if it needs no engine.

@@ -158,9 +158,11 @@ pub(super) fn engine_of<'a>(
         streams: ranks.iter().map(|ports| stream(&host(ip), ports)).collect(),
         ..describe(pod, &described, context, &mut report.notes)?
     };
-    let definition = raw
+    let mut definition = raw
         .check(context.gap_policy)
         .map_err(|error| refusal(&error, pod))?;
+    // A follower gets its requests through its leader, and often has no probe of its own.
+    definition.pod_unready = !described.pod.ready;
     report.role = definition.spec.role.clone().unwrap_or_default();
     report.streams = definition
         .streams

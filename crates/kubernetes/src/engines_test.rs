@@ -198,6 +198,18 @@ fn worker_id_identifies_one_container_run() {
 }
 
 #[test]
+fn readiness_of_a_pod_changes_its_worker_and_keeps_its_blocks() {
+    let worker = |ready| {
+        let mut pod = pod("p", "10.0.0.1");
+        pod.ready = ready;
+        only(&found(vec![pod])).clone()
+    };
+    assert!(!worker(true).pod_unready);
+    assert!(worker(false).pod_unready);
+    assert!(worker(true).keeps_blocks_of(&worker(false)));
+}
+
+#[test]
 fn worker_id_of_a_long_pod_name_is_bounded() {
     let mut long = pod("p", "10.0.0.1");
     long.name = ObjectName {

@@ -19,8 +19,12 @@ use crate::roles::LLM_D_LABEL;
 /// Labels of llm-d and InferNex. They count only where a pod's worker has no role or group, or it has no worker.
 const ROLE_LABELS: [&str; 2] = [LLM_D_LABEL, "openfuyao.com/pdRole"];
 const GROUP_LABEL: &str = "openfuyao.com/pdGroupID";
-/// The pool's target ports that a pod serves, with commas. Without it, a pod serves all.
-const ACTIVE_PORTS: &str = "inference.networking.k8s.io/active-ports";
+/// Annotations with the pool's target ports that a pod serves, with commas: llm-d's, and the Gateway API's. The first
+/// that a pod has counts. Without one, a pod serves all ports.
+const ACTIVE_PORTS: [&str; 2] = [
+    "llm-d.ai/active-ports",
+    "inference.networking.k8s.io/active-ports",
+];
 /// The API groups that have `InferenceObjective`: the Gateway API's, and llm-d's. Of two objectives with one name, that
 /// of the later group counts.
 const OBJECTIVE_GROUPS: [&str; 2] = ["inference.networking.x-k8s.io", "llm-d.ai"];
@@ -221,7 +225,9 @@ fn ready_pod(pod: &Pod, ports: &[u16]) -> Option<PoolPod> {
     if role == Some(Role::Encode) {
         return None;
     }
-    let active = pod.annotations().get(ACTIVE_PORTS);
+    let active = ACTIVE_PORTS
+        .into_iter()
+        .find_map(|name| pod.annotations().get(name));
     let is_active = |port: &u16| {
         active.is_none_or(|list| list.split(',').any(|item| item.trim().parse() == Ok(*port)))
     };
@@ -232,4 +238,29 @@ fn ready_pod(pod: &Pod, ports: &[u16]) -> Option<PoolPod> {
         role,
         group: label(GROUP_LABEL),
     })
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn either_annotation_limits_the_ports_of_a_pod() {
+        let [llm_d, gateway_api] = ACTIVE_PORTS;
+        for (annotations, expected) in [
+            (json!({}), vec![1, 2, 3]),
+            (json!({llm_d: "3, 1,9"}), vec![1, 3]),
+            (json!({gateway_api: "2"}), vec![2]),
+            (json!({llm_d: "", gateway_api: "2"}), vec![]),
+        ] {
+            let pod = json!({
+                "metadata": {"uid": "a", "annotations": annotations},
+                "status": {"podIP": "10.0.0.1", "conditions": [{"type": "Ready", "status": "True"}]},
+            });
+            let pod: Pod = serde_json::from_value(pod).unwrap();
+            assert_eq!(ready_pod(&pod, &[1, 2, 3]).unwrap().ports, expected);
+        }
+    }
 }

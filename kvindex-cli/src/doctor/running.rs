@@ -208,7 +208,12 @@ fn engines(workers: &[v1::Worker], findings: &mut Vec<Finding>) {
             "drained",
             "`kvindex undrain WORKER` lets routers use it again",
         ));
-        for problem in problems.chain(drained) {
+        let unready = worker.pod_unready.then_some((
+            false,
+            "the pod is not ready, so routers do not use it",
+            "wait until the engine has started, or read the events of `kubectl describe pod`",
+        ));
+        for problem in problems.chain(drained).chain(unready) {
             affected.entry(problem).or_default().push(&worker.worker_id);
         }
     }

@@ -37,7 +37,10 @@ pub struct Engine {
     pub(super) cache_tokens: Option<u64>,
     /// The highest generation of its ranks. It increases when the engine restarts.
     pub(super) generation: u64,
-    pub(crate) is_drained: bool,
+    is_drained: bool,
+    is_pod_unready: bool,
+    /// Whether `model` has names from this process's own reading, which no node has told yet.
+    pub(super) has_own_list: bool,
     /// The uid of the worker's pod.
     pod: Option<String>,
     pub(crate) state: Arc<LiveState>,
@@ -75,6 +78,7 @@ impl Engine {
         let names = |served: &v1::Served| ServedModels {
             names: served.names.clone(),
             adapters: served.adapters.clone(),
+            longest_sequence: Some(served.max_model_len).filter(|tokens| *tokens > 0),
         };
         let cache_tokens = worker.served.as_ref().map(|served| served.cache_tokens);
         let trusts = worker
@@ -101,6 +105,8 @@ impl Engine {
             cache_tokens: cache_tokens.filter(|tokens| *tokens > 0),
             generation: trusts.map(|trust| trust.generation).max().unwrap_or(0),
             is_drained: false,
+            is_pod_unready: worker.pod_unready,
+            has_own_list: false,
             pod: worker.pod.as_ref().map(|pod| pod.uid.clone()),
             state: Arc::default(),
         }
@@ -139,10 +145,17 @@ impl Engine {
         whole.into_iter().chain(known)
     }
 
-    /// Returns `drained`, or the name of the engine's condition.
+    /// Returns true if the engine must get no new requests, because it is drained or its pod is not ready.
+    pub(crate) fn is_withdrawn(&self) -> bool {
+        self.is_drained || self.is_pod_unready
+    }
+
+    /// Returns `drained`, `unready`, or the name of the engine's condition.
     pub(crate) fn condition_name(&self) -> &'static str {
         if self.is_drained {
             "drained"
+        } else if self.is_pod_unready {
+            "unready"
         } else {
             self.state.condition().name()
         }
@@ -254,6 +267,8 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> {
                 _ => Engine::new(&v1::Worker::default(), String::new()),
             };
             engine.address.authority.clone_from(authority);
+            // A pool has only ready pods, and its watch is ahead of the index.
+            engine.is_pod_unready = false;
             if !engine.has_defined_role {
                 engine.role = pod.role.unwrap_or_default();
             }
@@ -353,6 +368,29 @@ mod tests {
             assert_eq!(engines[0].role, role);
             assert_eq!(engines[0].group.as_deref(), Some(group));
         }
+    }
+
+    #[tokio::test]
+    async fn unready_pod_is_withdrawn_unless_a_pool_has_seen_it_ready() {
+        let address = "10.0.0.1:1";
+        let table = AddressTable::default()
+            .updated(vec![address.into()], AddressForm::HostPort)
+            .await;
+        let workers = [v1::Worker {
+            pod_unready: true,
+            ..worker("a", address, &[(0, None)])
+        }];
+        let registered = of_workers(workers.iter(), &table);
+        assert!(registered[0].is_withdrawn());
+        assert_eq!(registered[0].condition_name(), "unready");
+        let pods = [PoolPod {
+            uid: "a".into(),
+            ip: [10, 0, 0, 1].into(),
+            ports: vec![1],
+            role: None,
+            group: None,
+        }];
+        assert!(!of_pods(&pods, &registered)[0].is_withdrawn());
     }
 
     #[tokio::test]

@@ -6,6 +6,7 @@ mod engine;
 mod health;
 mod local;
 mod monitor;
+mod own_lists;
 mod snapshot;
 mod state;
 mod workers;
@@ -13,7 +14,7 @@ mod workers;
 use futures_util::future::join_all;
 use kvindex_client::{Client, v1};
 use kvindex_core::hash::HashScheme;
-use kvindex_engines::{BlockHashing, EngineCall, EngineClient, EngineReader};
+use kvindex_engines::{BlockHashing, EngineCall, EngineClient, EngineReader, ServedModels};
 use kvindex_kubernetes::PoolPod;
 use kvindex_net::ServerTrust;
 use parking_lot::RwLock;
@@ -28,6 +29,7 @@ use address::AddressTable;
 pub use engine::Engine;
 pub(crate) use health::{Condition, OpenRequest, ResponseForm};
 pub(crate) use local::{LocalReservation, LocalScheduler};
+use own_lists::OwnLists;
 pub(crate) use snapshot::{FleetSnapshot, NumberedEngine, Rank, Selection};
 pub(crate) use state::{LiveState, LoadGuard};
 use workers::{ListAge, WorkerList};
@@ -47,7 +49,7 @@ pub struct Fleet {
     client: Client,
     /// The client for all calls to engines, apart from scrapes.
     pub(crate) http: EngineClient,
-    reader: EngineReader,
+    pub(crate) reader: EngineReader,
     form: AddressForm,
     state: RwLock<FleetState>,
     /// Held during a refresh, so that older addresses cannot replace newer ones.
@@ -63,6 +65,7 @@ struct FleetState {
     addresses: Arc<AddressTable>,
     /// `None` if every worker with an address is an engine.
     pods: Option<Vec<PoolPod>>,
+    own_lists: OwnLists,
     snapshot: Arc<FleetSnapshot>,
 }
 
@@ -97,6 +100,7 @@ impl Fleet {
                 }
                 (false, Err(_)) => {}
             }
+            self.expire_own_lists();
             self.check_lost_workers().await;
             tokio::time::sleep(REFRESH_INTERVAL).await;
         }
@@ -177,6 +181,23 @@ impl Fleet {
         state.update_engines(&self.scheduler);
     }
 
+    /// Adds the names that this process has just read from engines, by their `host:port`.
+    pub(crate) fn record_lists(&self, lists: HashMap<String, ServedModels>) {
+        let mut state = self.state.write();
+        for (address, served) in lists {
+            state.own_lists.insert(address, served);
+        }
+        state.update_engines(&self.scheduler);
+    }
+
+    fn expire_own_lists(&self) {
+        let mut state = self.state.write();
+        if !state.own_lists.is_empty() {
+            state.own_lists.remove_expired();
+            state.update_engines(&self.scheduler);
+        }
+    }
+
     /// Limits the engines to the endpoints of these pods.
     pub(crate) fn set_pods(&self, pods: Vec<PoolPod>) {
         let mut state = self.state.write();
@@ -242,10 +263,12 @@ impl FleetState {
                 .or_insert_with(|| Arc::new(Engine::with_new_state(engine)));
             engine.state = Arc::clone(&before.state);
             // A node that has just started has not asked the engine yet.
-            if engine.model.served.is_none() && engine.worker == before.worker {
+            let was_told_by_node = engine.worker == before.worker && !before.has_own_list;
+            if engine.model.served.is_none() && was_told_by_node {
                 engine.model.served.clone_from(&before.model.served);
                 engine.cache_tokens = before.cache_tokens;
             }
+            self.own_lists.complete(engine);
             if engine.generation > before.generation {
                 scheduler.record_restart(before);
             }

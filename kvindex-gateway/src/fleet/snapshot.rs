@@ -3,7 +3,8 @@
 //! Each rank has the number that the local scheduler gave it, so a request's engines are a set of bits.
 
 use kvindex_client::{EngineList, EngineSelection, ListedEngine};
-use kvindex_engines::{UnknownModel, select_model};
+use kvindex_core::EngineKind;
+use kvindex_engines::{ModelSelection, NameListing, UnknownModel, select_model};
 use kvindex_scheduler::{Candidate, Candidates, EngineId, EngineSet};
 use quick_cache::sync::Cache;
 use std::collections::{BTreeSet, HashMap};
@@ -64,12 +65,19 @@ pub(crate) struct ModelEngines {
 pub(crate) struct Selection {
     pub(crate) engines: Vec<Arc<NumberedEngine>>,
     pub(crate) ranks: EngineSet,
-    /// The model's name in the index; `None` if the engines have none, or several.
+    /// The model of the index by which prompts are matched, see [`ModelSelection::model`].
     pub(crate) model: Option<String>,
     /// The LoRA adapter, as the engines' events name it.
     pub(crate) adapter: Option<String>,
+    pub(crate) listing: NameListing,
+    /// The smallest `max_model_len` that one of `engines` has told.
+    pub(crate) smallest_limit: Option<u32>,
+    /// The largest one; `None` unless all have told theirs.
+    pub(crate) largest_limit: Option<u32>,
     /// Includes `engines`.
     pub(crate) of_model: Arc<ModelEngines>,
+    /// For a listed adapter: this selection with the engines that could load it on demand, if there are any.
+    pub(crate) with_loaders: Option<Arc<Selection>>,
 }
 
 impl ModelEngines {
@@ -104,7 +112,7 @@ impl FleetSnapshot {
             snapshot.add(NumberedEngine { engine, ids });
         }
         for model in models {
-            let of_model = snapshot.model_engines(model.as_ref());
+            let of_model = snapshot.model_engines(model.as_ref(), &EngineSet::default());
             snapshot.models.insert(model, Arc::new(of_model));
         }
         snapshot
@@ -130,10 +138,11 @@ impl FleetSnapshot {
         self.engines.push(Arc::new(numbered));
     }
 
-    fn model_engines(&self, model: Option<&String>) -> ModelEngines {
+    /// Returns the ranks that may have a model, and `others`.
+    fn model_engines(&self, model: Option<&String>, others: &EngineSet) -> ModelEngines {
         let may_have_model = |rank: &&Rank| {
             let indexed = rank.engine.model.indexed.as_ref();
-            model.is_none() || indexed.is_none() || indexed == model
+            model.is_none() || indexed.is_none() || indexed == model || others.contains(rank.id)
         };
         let mut ranks = Vec::from_iter(self.ranks.iter().flatten().filter(may_have_model));
         // All replicas then have the same list, and a node keeps it once.
@@ -198,16 +207,53 @@ impl FleetSnapshot {
     ) -> Result<Arc<Selection>, UnknownModel> {
         let mut allowed = self.engines.clone();
         allowed.retain(|numbered| is_allowed(&numbered.engine));
-        let selected = select_model(allowed, name, |numbered| &numbered.engine.model)?;
+        let selected = select_model(allowed.clone(), name, |numbered| &numbered.engine.model)?;
+        let mut selection = self.prepare(selected.clone());
+        if selected.listing == NameListing::Adapter && selected.model.is_some() {
+            allowed.retain(|numbered| {
+                let model = &numbered.engine.model;
+                // SGLang would answer with the base model.
+                let could_load = model.kind == EngineKind::Vllm && model.indexed == selected.model;
+                could_load || selection.ranks.contains(numbered.ids[0])
+            });
+            if allowed.len() > selected.engines.len() {
+                let widened = ModelSelection {
+                    engines: allowed,
+                    ..selected
+                };
+                selection.with_loaders = Some(Arc::new(self.prepare(widened)));
+            }
+        }
+        Ok(Arc::new(selection))
+    }
+
+    fn prepare(&self, selected: ModelSelection<Arc<NumberedEngine>>) -> Selection {
         let ids = selected.engines.iter().flat_map(|numbered| &numbered.ids);
-        let ranks = ids.copied().collect();
-        Ok(Arc::new(Selection {
+        let ranks: EngineSet = ids.copied().collect();
+        // The model is that of an engine, or `None`, and `new` has prepared all of those.
+        let mut of_model = Arc::clone(&self.models[&selected.model]);
+        if !ranks.difference(of_model.candidates.engines()).is_empty() {
+            // A node schedules the engines of other models like those that it does not know: by their load.
+            of_model = Arc::new(self.model_engines(selected.model.as_ref(), &ranks));
+        }
+        let limits = Vec::from_iter(
+            selected
+                .engines
+                .iter()
+                .filter_map(|numbered| numbered.engine.model.longest_sequence()),
+        );
+        let have_all_told = limits.len() == selected.engines.len();
+        let largest = limits.iter().copied().max();
+        Selection {
             ranks,
-            // The model is that of an engine, or `None`, and `new` has prepared all of those.
-            of_model: Arc::clone(&self.models[&selected.model]),
+            of_model,
+            smallest_limit: limits.iter().copied().min(),
+            largest_limit: if have_all_told { largest } else { None },
             engines: selected.engines,
             model: selected.model,
             adapter: selected.adapter,
-        }))
+            listing: selected.listing,
+            with_loaders: None,
+        }
     }
 }

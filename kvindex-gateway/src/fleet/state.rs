@@ -20,7 +20,7 @@ pub(crate) struct LiveState {
     /// Notified when the node can no longer read the metrics.
     pub(super) node_failed: Notify,
     /// Spaces the scrapes of an engine whose page is costly.
-    pub(super) read_meter: Arc<ReadMeter>,
+    pub(crate) read_meter: Arc<ReadMeter>,
     /// Held during a scrape, and during a probe.
     pub(super) scraping: tokio::sync::Mutex<()>,
     pub(super) probing: tokio::sync::Mutex<()>,

@@ -1,4 +1,5 @@
-//! Finds the engines that can serve a request: they have its model, and are neither drained, asleep nor failing.
+//! Finds the engines that can serve a request: they have its model, accept its length, and are neither withdrawn, asleep
+//! nor failing.
 
 use kvindex_client::EngineSelection;
 use kvindex_core::EngineKind;
@@ -7,17 +8,22 @@ use kvindex_scheduler::{EngineId, EngineSet, Matches, Offer, Role};
 use std::sync::Arc;
 use std::time::Instant;
 
+use super::length::PromptLength;
 use super::request::ClientRequest;
 use crate::fleet::{Condition, Engine, FleetSnapshot, NumberedEngine, Rank, Selection};
 use crate::refusal::{Refusal, RefusalReason};
 
 /// The engines that can serve one request at one moment.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(crate) struct EligibleEngines {
     pub(super) fleet: Arc<FleetSnapshot>,
     pub(super) selection: Arc<Selection>,
     /// The ranks of `selection` that are left. An engine has all its ranks here, or none.
     pub(super) ranks: EngineSet,
+    /// The ranks that have what the request names, in any condition.
+    suitable: EngineSet,
+    /// The ranks that the request has already failed at.
+    removed: EngineSet,
 }
 
 /// The engines of one role, by what the breaker knows about them.
@@ -39,7 +45,7 @@ impl EligibleEngines {
             return Err(Refusal::no_endpoints("no engine is ready"));
         }
         let selection = fleet.select(request.model.as_deref())?;
-        Self::of_selection(request, fleet, selection)
+        Self::of_selection(request, fleet, &selection)
     }
 
     /// Like [`find`](Self::find), within the subset that a gateway allows.
@@ -56,37 +62,51 @@ impl EligibleEngines {
             return Err(Refusal::new(RefusalReason::EmptySubset, message));
         }
         let selection = fleet.select_among(request.model.as_deref(), is_allowed)?;
-        Self::of_selection(request, fleet, selection)
+        Self::of_selection(request, fleet, &selection)
     }
 
     fn of_selection(
         request: &ClientRequest,
         fleet: Arc<FleetSnapshot>,
-        selection: Arc<Selection>,
+        selection: &Arc<Selection>,
     ) -> Result<Self, Refusal> {
+        let selection = match &selection.with_loaders {
+            Some(with_loaders) if request.has_adapter_on_demand() => Arc::clone(with_loaders),
+            _ => Arc::clone(selection),
+        };
         let mut eligible = Self {
             ranks: selection.ranks.clone(),
+            suitable: EngineSet::default(),
+            removed: EngineSet::default(),
             fleet,
             selection,
         };
-        let has_owner = request.owner.as_ref().is_some_and(|(address, _)| {
-            eligible.prefer(|engine| engine.address.authority == *address)
-        });
+        if let Some((address, _)) = &request.owner {
+            eligible.prefer(|engine| engine.address.authority == *address);
+        }
         if let Some(adapter) = lora_path(request) {
             eligible.prefer(|engine| {
                 let served = engine.model.served.as_ref();
                 served.is_some_and(|served| served.adapters.contains(&adapter))
             });
         }
+        eligible.suitable = eligible.ranks.clone();
+        eligible.without_unusable(request)
+    }
+
+    /// Leaves out the engines that are withdrawn, asleep or failing, or have no role in the request.
+    fn without_unusable(mut self, request: &ClientRequest) -> Result<Self, Refusal> {
+        let owner = request.owner.as_ref().map(|(address, _)| address);
         let mut decoding = RoleHealth::default();
         let mut prefill = RoleHealth::default();
         let mut left_out = Vec::new();
         let mut is_any_awake = false;
-        for numbered in eligible.numbered() {
+        for numbered in self.numbered() {
             let engine = &numbered.engine;
             let condition = engine.state.condition();
-            // A stored response is nowhere else, so its engine serves it also while it is drained.
-            if condition == Condition::Asleep || engine.is_drained && !has_owner {
+            // A stored response is nowhere else, so its engine serves it also while it is withdrawn.
+            let is_owner = owner == Some(&engine.address.authority);
+            if condition == Condition::Asleep || engine.is_withdrawn() && !is_owner {
                 left_out.push(numbered);
                 continue;
             }
@@ -101,7 +121,8 @@ impl EligibleEngines {
             }
         }
         if !is_any_awake {
-            let message = "all engines for this request are drained or asleep";
+            let message =
+                "all engines for this request are drained or asleep, or their pods are not ready";
             return Err(Refusal::no_endpoints(message));
         }
         if decoding.unreachable.len() == decoding.count {
@@ -113,30 +134,114 @@ impl EligibleEngines {
         left_out.extend(prefill.ejected(max_prefill));
         left_out.extend(decoding.ejected(max_decoding));
         let left_out = ranks_of(left_out);
-        eligible.ranks = eligible.ranks.difference(&left_out);
-        if eligible.ranks.is_empty() {
+        self.ranks = self.ranks.difference(&left_out);
+        if self.ranks.is_empty() {
             return Err(Refusal::nothing_decodes());
         }
-        Ok(eligible)
+        Ok(self)
     }
 
-    /// Keeps the preferred engines, or all if there is none. Returns true if there is one.
-    fn prefer(&mut self, is_preferred: impl Fn(&Engine) -> bool) -> bool {
+    /// Keeps the engines whose `max_model_len` fits the prompt and its answer. If none does, the largest ones stay, and
+    /// answer for themselves. O(1) if all fit.
+    ///
+    /// # Errors
+    /// If the prompt's tokens were counted, and the only engines that accept so many cannot be used now. The status 400
+    /// of a smaller engine would tell the client never to send this request again.
+    pub(super) fn for_length(
+        mut self,
+        request: &ClientRequest,
+        length: PromptLength,
+    ) -> Result<Self, Refusal> {
+        let answer = answer_tokens(request);
+        if self.all_accept(length.most + answer) {
+            return Ok(self);
+        }
+        if let Some(prompt) = length.counted {
+            let may_accept = |engine: &Engine| {
+                // A prefill engine is asked for one token.
+                let tokens = prompt + if engine.role.responds() { answer } else { 1 };
+                let limit = engine.model.longest_sequence();
+                limit.is_none_or(|limit| tokens <= u64::from(limit))
+            };
+            let mut accepting = Vec::from_iter(self.selection.engines.iter().map(Arc::as_ref));
+            accepting.retain(|numbered| {
+                self.suitable.contains(numbered.ids[0]) && may_accept(&numbered.engine)
+            });
+            if accepting
+                .iter()
+                .any(|numbered| numbered.engine.role.responds())
+            {
+                // The limit on ejections must hold among these engines.
+                self.ranks = ranks_of(accepting).difference(&self.removed);
+                self = self.without_unusable(request)?;
+            }
+        }
+        let responding = self.fitting(length.most + answer, Role::responds);
+        let prefilling = self.fitting(length.most + 1, |role| !role.responds());
+        self.ranks = responding.union(&prefilling);
+        Ok(self)
+    }
+
+    /// Returns the engines that should render a prompt. One of another model may have another tokenizer, one without the
+    /// adapter would load it, and one that is too small would refuse.
+    pub(super) fn for_rendering(&self, request: &ClientRequest, length: PromptLength) -> Self {
+        let mut renderers = self.clone();
+        renderers.prefer(|engine| {
+            let indexed = &engine.model.indexed;
+            indexed.is_none() || *indexed == self.selection.model
+        });
+        if let Some(name) = &request.model
+            && request.has_adapter_on_demand()
+        {
+            renderers.prefer(|engine| engine.model.has_adapter(name));
+        }
+        let tokens = length.at_engines(request, self).most + answer_tokens(request);
+        if !self.all_accept(tokens) {
+            renderers.ranks = renderers.fitting(tokens, |_| true);
+        }
+        renderers
+    }
+
+    fn all_accept(&self, tokens: u64) -> bool {
+        let smallest = self.selection.smallest_limit;
+        smallest.is_none_or(|limit| tokens <= u64::from(limit))
+    }
+
+    /// Returns the engines of some roles that have told that they accept a sequence. If there is none, returns the largest
+    /// ones, and those that have told no limit.
+    fn fitting(&self, tokens: u64, has_role: impl Fn(Role) -> bool) -> EngineSet {
+        let of_role = || {
+            self.numbered()
+                .filter(|numbered| has_role(numbered.engine.role))
+        };
+        let limit_of = |numbered: &NumberedEngine| numbered.engine.model.longest_sequence();
+        let fitting =
+            ranks_of(of_role().filter(|numbered| {
+                limit_of(numbered).is_some_and(|limit| tokens <= u64::from(limit))
+            }));
+        if !fitting.is_empty() {
+            return fitting;
+        }
+        let largest = of_role().filter_map(limit_of).max();
+        ranks_of(of_role().filter(|numbered| [None, largest].contains(&limit_of(numbered))))
+    }
+
+    /// Keeps the preferred engines, or all if there is none.
+    fn prefer(&mut self, is_preferred: impl Fn(&Engine) -> bool) {
         let preferred = ranks_of(
             self.numbered()
                 .filter(|numbered| is_preferred(&numbered.engine)),
         );
-        let has_any = !preferred.is_empty();
-        if has_any {
+        if !preferred.is_empty() {
             self.ranks = preferred;
         }
-        has_any
     }
 
     /// Removes the engine at an address.
     pub(crate) fn remove(&mut self, address: &EngineAddress) {
         for rank in self.fleet.ranks_at(&address.authority) {
             self.ranks.remove(rank.id);
+            self.removed.insert(rank.id);
         }
     }
 
@@ -229,6 +334,11 @@ impl<'a> RoleHealth<'a> {
 fn ranks_of<'a>(engines: impl IntoIterator<Item = &'a NumberedEngine>) -> EngineSet {
     let ids = engines.into_iter().flat_map(|numbered| &numbered.ids);
     ids.copied().collect()
+}
+
+/// Returns the tokens that an engine must have left after the prompt. It refuses a limit that it cannot reach.
+fn answer_tokens(request: &ClientRequest) -> u64 {
+    request.demand.max_output_tokens.unwrap_or(1).into()
 }
 
 /// Returns the adapter of SGLang's generate call.

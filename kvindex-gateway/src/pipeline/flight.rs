@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use super::Pipeline;
 use super::affinity::{Affinity, Destination};
 use super::caller::Caller;
+use super::model_names::RequestedName;
 use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
 use super::route::{Reservations, Route, RouteTarget};
@@ -40,6 +41,8 @@ pub(crate) struct InFlight {
     /// The engines that work on the request. The last one sends the response.
     stages: Vec<Stage>,
     caller: Option<Caller>,
+    /// The request's adapter or unlisted name, until the response's status has told whether the engine serves it.
+    requested_name: Option<RequestedName>,
     /// `None` once an engine has accepted or refused the request.
     unconfirmed: Option<Unconfirmed>,
     /// `None` once the request has failed.
@@ -110,6 +113,8 @@ impl Pipeline {
                 request.computes.then_some(work),
             )
         };
+        // Status 404 may also be about a stored response.
+        let tells_about_name = request.computes && !request.names_stored_response();
         reservations
             .shared
             .iter_mut()
@@ -123,6 +128,11 @@ impl Pipeline {
             record,
             stages: route.targets().zip([prompt, loaded]).map(stage).collect(),
             caller: matched.caller,
+            requested_name: if tells_about_name {
+                request.requested_name.clone()
+            } else {
+                None
+            },
             unconfirmed: Some(Unconfirmed {
                 affinity: matched.affinity.clone(),
                 prefill: (prefill.engine.address.authority.clone(), prefill.rank),
@@ -188,6 +198,7 @@ impl InFlight {
         if let Some(caller) = self.caller {
             self.pipeline.callers.record_status(caller, status.as_u16());
         }
+        self.record_name_status(status);
         let is_accepted = status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS;
         if is_accepted {
             self.confirm();
@@ -201,6 +212,13 @@ impl InFlight {
     fn on_engine_error(&mut self, fault: Option<EngineFault>) {
         self.record.end(RequestEnd::of_engine_error(fault));
         self.fail(fault);
+    }
+
+    /// Learns from a status whether the engine that has sent it serves the request's name.
+    pub(crate) fn record_name_status(&mut self, status: StatusCode) {
+        if let (Some(name), Some(stage)) = (self.requested_name.take(), self.stages.first()) {
+            name.record_status(&stage.engine, status);
+        }
     }
 
     /// Remembers where the prompt went.

@@ -12,6 +12,8 @@ mod affinity;
 mod caller;
 mod candidates;
 mod flight;
+mod length;
+mod model_names;
 mod outcome;
 mod prompt;
 mod queueing;
@@ -37,6 +39,7 @@ pub(crate) use caller::CREDENTIAL_HEADERS;
 use caller::Callers;
 pub(crate) use candidates::EligibleEngines;
 pub(crate) use flight::{InFlight, RankHeader};
+use model_names::ModelNames;
 pub(crate) use outcome::{BlindReason, Outcome};
 #[cfg(test)]
 pub(crate) use prompt::MAX_QUERY_TOKENS;
@@ -107,6 +110,7 @@ pub(crate) struct Pipeline {
     callers: Callers,
     rendering: Arc<Rendering>,
     last_routes: LastRoutes,
+    model_names: Arc<ModelNames>,
     stored_responses: StoredResponses,
     unknown_prefixes: UnknownPrefixes,
     /// Workers that have returned `cached_tokens`.
@@ -134,6 +138,7 @@ impl Pipeline {
             callers: Callers::new(),
             rendering: Rendering::new(fleet.http.clone(), options),
             last_routes: LastRoutes::default(),
+            model_names: ModelNames::new(Arc::clone(&fleet), options.tokenize_timeout),
             stored_responses: StoredResponses::default(),
             unknown_prefixes: UnknownPrefixes::default(),
             reporting_workers: Cache::new(MAX_REPORTING_WORKERS),

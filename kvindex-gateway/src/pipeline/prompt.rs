@@ -10,9 +10,11 @@ use super::Pipeline;
 use super::affinity::Affinity;
 use super::caller::Caller;
 use super::candidates::EligibleEngines;
+use super::length::{PromptLength, most_computed_tokens};
 use super::outcome::{BlindReason, MatchedPart, OtherRequest, Outcome};
 use super::rendering::{RenderJob, Rendered};
 use super::request::ClientRequest;
+use crate::fleet::Engine;
 
 /// A query has at most this many tokens of a prompt. Sending and hashing millions would delay the queries of others.
 pub(crate) const MAX_QUERY_TOKENS: usize = 1 << 18;
@@ -27,6 +29,8 @@ pub(crate) struct PreparedPrompt {
     pub(crate) outcome: Outcome,
     /// Length of the whole prompt. An estimate, unless it is matched.
     pub(crate) tokens: u64,
+    /// Length of the longest prompt, which an engine must accept.
+    pub(super) length: PromptLength,
     /// `None` if the request has no prompt.
     pub(super) caller: Option<Caller>,
     /// Model and adapter, with tokens or hashes if there are any. `None` if the index does not know the model.
@@ -54,6 +58,13 @@ impl PreparedPrompt {
         }
     }
 
+    /// Leaves out the tokens that an engine would cut off or refuse, and so never compute.
+    fn limited(mut self, request: &ClientRequest, engines: &EligibleEngines) -> Self {
+        self.tokens = self.tokens.min(most_computed_tokens(request, engines));
+        self.length = self.length.at_engines(request, engines);
+        self
+    }
+
     /// Adds tokens or hashes to the query, and returns the outcome.
     fn add_rendered(&mut self, rendered: Rendered, request: &PromptRequest) -> Outcome {
         let query = self.query.get_or_insert_default();
@@ -67,15 +78,19 @@ impl PreparedPrompt {
                 self.tokens = tokens
                     .max(known.total_tokens + request.other_tokens)
                     .min(MAX_PROMPT_TOKENS);
+                self.length = PromptLength::at_most(known.most_tokens);
                 query.sequence_hashes = known.hashes;
                 query.block_size = known.block_size;
                 Outcome::Partial(MatchedPart::KnownBeginning)
             }
             Rendered::Ids(ids) if ids.is_empty() => Outcome::Blind(BlindReason::TokenizerRejected),
             Rendered::Ids(ids) => {
-                self.tokens = request
-                    .estimated_tokens(Some(ids.len() as u64 / 4))
-                    .min(MAX_PROMPT_TOKENS);
+                let counted = Some(ids.len() as u64 / 4);
+                self.tokens = request.estimated_tokens(counted).min(MAX_PROMPT_TOKENS);
+                self.length = PromptLength {
+                    counted,
+                    most: request.most_tokens(counted),
+                };
                 let is_cut = ids.len() > 4 * MAX_QUERY_TOKENS;
                 // A copy, so that the rest can be freed.
                 query.token_ids_le = if is_cut {
@@ -110,35 +125,33 @@ impl Pipeline {
         let mut prepared = PreparedPrompt {
             outcome: Outcome::Blind(BlindReason::NewCredential),
             tokens: MAX_OTHER_TOKENS.min(request.body_bytes as u64 / 4),
+            length: PromptLength::of_body(request),
             caller: None,
             query: selection.model.clone().map(names),
-            hashing: selection
-                .model
-                .as_ref()
-                .and_then(|model| self.fleet.hashing(model, engines.engines().next()?)),
+            hashing: selection.model.as_ref().and_then(|model| {
+                let is_of_model = |engine: &&Arc<Engine>| engine.model.indexed == selection.model;
+                let first = engines.engines().next();
+                self.fleet
+                    .hashing(model, engines.engines().find(is_of_model).or(first)?)
+            }),
             affinity: None,
         };
         let (prompt, caller) = match self.read_prompt(request, engines).await {
             Ok(found) => found,
             Err(reason) => {
-                return PreparedPrompt {
-                    outcome: Outcome::NotUnderstood(reason),
-                    ..prepared
-                };
+                prepared.outcome = Outcome::NotUnderstood(reason);
+                return prepared.limited(request, engines);
             }
         };
         prepared.tokens = prompt.estimated_tokens(None).min(MAX_QUERY_TOKENS as u64);
+        prepared.length = PromptLength::at_most(prompt.most_tokens(None));
         prepared.caller = Some(caller);
         if self.callers.is_unverified(caller) {
-            return prepared;
+            return prepared.limited(request, engines);
         }
         let prompt = Arc::new(prompt);
         // Only the engine that serves the request can put a stored response in front of its input.
-        prepared.outcome = if request
-            .body
-            .as_ref()
-            .is_some_and(|body| body.raw("previous_response_id").is_some())
-        {
+        prepared.outcome = if request.names_stored_response() {
             Outcome::Blind(BlindReason::StoredPrompt)
         } else if prepared.query.is_none() {
             Outcome::Blind(BlindReason::NotIndexed)
@@ -150,8 +163,10 @@ impl Pipeline {
                 scope: caller.scope,
                 hashing: prepared.hashing,
             };
-            prepared.add_rendered(self.rendering.render(job, engines).await, &prompt)
+            let renderers = engines.for_rendering(request, prepared.length);
+            prepared.add_rendered(self.rendering.render(job, &renderers).await, &prompt)
         };
+        let mut prepared = prepared.limited(request, engines);
         // The other prompts of a batch do not continue the first one.
         if prompt.partial != Some(PartialPrompt::FirstOfBatch) {
             let affinity = prepared.affinity.insert(self.last_routes.affinity(

@@ -12,6 +12,7 @@ use std::time::Instant;
 use super::Pipeline;
 use super::affinity::Destination;
 use super::caller::CREDENTIAL_HEADERS;
+use super::model_names::RequestedName;
 use super::outcome::OtherRequest;
 use super::queueing::{HeaderAuthor, TrafficClass};
 use super::stored_responses::named_response;
@@ -50,6 +51,8 @@ pub(crate) struct ClientRequest {
     /// Whether the request makes an engine compute. Only such a request tells whether the engine works.
     pub(super) computes: bool,
     pub(super) model: Option<String>,
+    /// Set if `model` is an adapter, or no engine lists it.
+    pub(super) requested_name: Option<RequestedName>,
     pub(super) credentials: HeaderMap,
     /// Where the stored response is that the request names.
     pub(super) owner: Option<Destination>,
@@ -156,6 +159,18 @@ impl RequestHead<'_> {
 }
 
 impl ClientRequest {
+    /// Returns true if the request names an adapter that engines load when they are asked for it.
+    pub(super) fn has_adapter_on_demand(&self) -> bool {
+        let name = self.requested_name.as_ref();
+        name.is_some_and(RequestedName::is_on_demand)
+    }
+
+    /// Returns true if the prompt continues a response that an engine has stored.
+    pub(super) fn names_stored_response(&self) -> bool {
+        let body = self.body.as_ref();
+        body.is_some_and(|body| body.raw("previous_response_id").is_some())
+    }
+
     pub(crate) fn is_streamed(&self) -> bool {
         self.response_form == ResponseForm::Streamed
     }
@@ -228,6 +243,7 @@ impl Pipeline {
             credentials: credentials
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect(),
+            requested_name: None,
             owner: None,
             record: head.record.clone(),
             arrived,
@@ -236,6 +252,9 @@ impl Pipeline {
         };
         // `/v1/responses/render` names no stored response.
         let path = head.path.filter(|_| !head.is_for_tokenizer());
+        if let Some(name) = &request.model {
+            request.requested_name = self.model_names.look_up(name, &request.credentials).await;
+        }
         if let Some(id) = named_response(path, request.body.as_ref()) {
             request.owner = self.stored_responses.find(&id, &request, &self.fleet).await;
         }

@@ -125,6 +125,8 @@ impl Pipeline {
         eligible: impl Fn() -> Result<EligibleEngines, Refusal>,
         options: RouteOptions,
     ) -> Result<(Route, Reservations), Refusal> {
+        let length = prompt.length;
+        let eligible = || eligible()?.for_length(request, length);
         let mut routing = Routing {
             pipeline: self,
             request,
@@ -316,6 +318,7 @@ impl Routing<'_> {
             request_priority_crosses_flows: local.precedence.crosses_flows,
             sheddable: local.precedence.is_sheddable,
             sequences: local.sequences,
+            adapter_on_demand: self.request.has_adapter_on_demand(),
             max_output_tokens: local.max_output_tokens.unwrap_or(0),
             ..v1::ScheduleRequest::default()
         })

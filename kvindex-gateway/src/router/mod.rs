@@ -366,6 +366,9 @@ impl Router {
                     .first_engine()
                     .unwrap_or(&route.prefill.engine)
                     .clone();
+                if let Failure::Fault(_, response) = &failure {
+                    flight.record_name_status(response.status());
+                }
                 flight.fail(failure.fault());
                 keep_alive.record_failure();
                 Err((failure, engine))

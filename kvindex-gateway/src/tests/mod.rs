@@ -7,6 +7,7 @@ mod endings;
 mod engine_certificates;
 mod engine_states;
 mod ext_proc;
+mod fitting_engines;
 mod floods;
 mod index_loss;
 mod long_prompts;

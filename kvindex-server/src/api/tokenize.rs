@@ -65,12 +65,19 @@ impl Api {
         let (api, mut body) = read_body(request)?;
         let name = body.model();
         let ModelSelection {
-            engines,
+            mut engines,
             model,
             adapter,
+            ..
         } = self.select_engines(tenant, name.as_deref())?;
-        if let (None, Some(name), [_, ..]) = (&model, &name, engines.as_slice())
-            && engines.iter().all(|engine| engine.model.served.is_some())
+        let is_of_model = |engine: &RenderingEngine| engine.model.indexed == model;
+        if name.is_none() || name == model {
+            // Another model that also has this name may have another tokenizer.
+            engines.retain(is_of_model);
+        }
+        if let Some(name) = &name
+            && model.is_some()
+            && !engines.iter().all(is_of_model)
         {
             let message =
                 format!("{name:?} belongs to several models of the index; name one of them");

@@ -33,6 +33,7 @@ fn definition() -> WorkerDefinition {
         base_names: vec!["m".into()],
         from_engine: [EngineField::Role].into(),
         by_tenant: true,
+        pod_unready: true,
         rank_routing: RankRouting::PortPerRank,
         ..serde_json::from_value::<RawWorker>(raw)
             .unwrap()

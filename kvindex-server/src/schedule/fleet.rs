@@ -29,7 +29,8 @@ pub(crate) struct ModelFleet {
     streams: Vec<StreamCondition>,
     reports: Vec<Option<Arc<EngineReport>>>,
     adapters: Arc<LoadedAdapters>,
-    pub(super) drained: EngineSet,
+    /// The engines that are drained, or whose pod is not ready.
+    pub(super) withdrawn: EngineSet,
     /// The engines that a caller gets only by naming them.
     pub(super) unusable: EngineSet,
     /// The engines that have sent events.
@@ -163,11 +164,11 @@ impl ModelFleet {
             if stream.state == TrustState::Suspect {
                 self.suspect.insert(engine.id);
             }
-            if engine.is_drained {
-                self.drained.insert(engine.id);
+            if engine.is_withdrawn {
+                self.withdrawn.insert(engine.id);
             }
         }
-        self.unusable = self.drained.union(&self.probably_down());
+        self.unusable = self.withdrawn.union(&self.probably_down());
     }
 
     /// Returns the engines of workers with a disconnected stream. Such an engine is probably down, and would look idle.
@@ -190,7 +191,7 @@ impl ModelFleet {
             return down;
         }
         for role in [Role::Aggregate, Role::Prefill, Role::Decode] {
-            let of_role = self.roster.all.with_role(role).difference(&self.drained);
+            let of_role = self.roster.all.with_role(role).difference(&self.withdrawn);
             let missing = of_role.intersection(&disconnected);
             if 2 * missing.len() <= of_role.len() {
                 down = down.union(&missing);
@@ -258,10 +259,8 @@ impl ModelFleet {
 fn told_length_limit(reports: &[Option<Arc<EngineReport>>]) -> LengthLimit {
     let mut longest = None;
     for report in reports {
-        let description = report
-            .as_ref()
-            .and_then(|report| report.description.as_ref());
-        let told = description.and_then(|description| description.models.longest_sequence());
+        let models = report.as_ref().and_then(|report| report.models.as_ref());
+        let told = models.and_then(|models| models.longest_sequence);
         if told.is_none() {
             return LengthLimit(None);
         }

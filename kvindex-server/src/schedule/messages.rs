@@ -103,6 +103,7 @@ pub(crate) struct RequestTerms {
     pub(crate) max_output_tokens: Option<u32>,
     pub(crate) conversation: Option<u64>,
     pub(crate) adapter: Option<String>,
+    pub(crate) is_adapter_on_demand: bool,
     pub(crate) scope: u64,
     pub(crate) previous: Option<EarlierTurn>,
     pub(crate) precedence: Precedence,

@@ -50,8 +50,10 @@ pub(super) fn prepare(
 ) -> PreparedRequest {
     let terms = submission.terms;
     let candidates = Arc::clone(&chosen.set.candidates);
-    avoid(&candidates, &mut chosen.excluded, &fleet.drained);
-    if let Some(adapter) = &terms.adapter {
+    avoid(&candidates, &mut chosen.excluded, &fleet.withdrawn);
+    if let Some(adapter) = &terms.adapter
+        && !terms.is_adapter_on_demand
+    {
         avoid(
             &candidates,
             &mut chosen.excluded,

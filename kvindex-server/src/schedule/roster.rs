@@ -19,7 +19,8 @@ pub(crate) struct FleetEngine {
     pub(crate) id: EngineId,
     pub(crate) stream: StreamId,
     pub(crate) address: Option<String>,
-    pub(crate) is_drained: bool,
+    /// Whether the worker is drained, or its pod is not ready.
+    pub(crate) is_withdrawn: bool,
     /// `None` if the worker's definition has none.
     pub(super) role: Option<Role>,
     pub(super) group: Option<Arc<str>>,
@@ -96,7 +97,7 @@ impl Roster {
                     id: self.engine_of(&stream).unwrap_or_else(&mut add_engine),
                     stream,
                     address: own_address.or_else(|| spec.address.clone()),
-                    is_drained: worker.drained,
+                    is_withdrawn: worker.drained || worker.definition.pod_unready,
                     role: spec.role.as_deref().map(|role| Role::of_label(Some(role))),
                     group: spec.pd_group.as_deref().map(Arc::from),
                     registration: worker.registration,

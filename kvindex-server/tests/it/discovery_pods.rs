@@ -59,6 +59,7 @@ async fn pod_is_followed_until_it_terminates() {
         .await
         .unwrap()
         .into_inner();
+    assert!(listed.workers[0].pod_unready);
     let trust = listed.workers[0].streams[0].trust.clone().unwrap();
     assert_eq!(trust.state(), v1::TrustState::Pending, "{trust:?}");
     assert_eq!(server.http("GET", "/readyz", "").await.0, 200);

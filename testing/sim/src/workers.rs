@@ -53,6 +53,7 @@ fn without_streams(spec: WorkerSpec) -> WorkerDefinition {
         base_names: Vec::new(),
         from_engine: std::collections::BTreeSet::new(),
         by_tenant: false,
+        pod_unready: false,
         rank_routing: RankRouting::default(),
     }
 }

@@ -132,6 +132,9 @@ pub struct WorkerDefinition {
     /// How a request reaches one of the worker's ranks.
     #[serde(default, skip_serializing_if = "RankRouting::is_default")]
     pub rank_routing: RankRouting,
+    /// Whether the pod that serves the worker's requests is not ready. Only discovery sets it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pod_unready: bool,
 }
 
 /// Event source of one data-parallel rank.
@@ -203,6 +206,7 @@ impl RawWorker {
             from_engine,
             by_tenant,
             rank_routing: self.rank_routing,
+            pod_unready: false,
         };
         if !definition.needs_engine() {
             definition.check_hash_profile()?;

@@ -459,6 +459,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         gap_policy,
         hash_profile,
         https,
+        pod_unready,
         ..
     } = listed.definition;
     v1::Worker {
@@ -504,6 +505,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         streams,
         https,
         drained: listed.drained,
+        pod_unready,
         served: listed.report.as_deref().and_then(served),
         problems: listed
             .report
@@ -519,6 +521,7 @@ fn served(report: &EngineReport) -> Option<v1::Served> {
     Some(v1::Served {
         names: models.names,
         adapters: models.adapters,
+        max_model_len: models.longest_sequence.unwrap_or(0),
         block_size: report
             .description
             .as_ref()

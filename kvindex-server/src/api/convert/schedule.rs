@@ -246,6 +246,7 @@ impl<'a> ValidatedSchedule<'a> {
                 .lora_name
                 .clone()
                 .filter(|name| !name.is_empty()),
+            is_adapter_on_demand: message.adapter_on_demand,
             scope: message.scope,
             previous,
             precedence: self.precedence(),

@@ -1,0 +1,57 @@
+//! Lists of models that this process has read from engines. The nodes own these facts, but learn of a new adapter only
+//! with their next poll. An own list fills that gap, and then expires.
+
+use kvindex_engines::ServedModels;
+use std::collections::{HashMap, HashSet};
+use std::time::Duration;
+use tokio::time::Instant;
+
+use super::Engine;
+
+/// Time for which a list counts. A node asks an engine every 3 s, and this process asks a node every second.
+const LIFETIME: Duration = Duration::from_secs(8);
+
+/// The recent lists, by the engine's `host:port`.
+#[derive(Debug, Default)]
+pub(super) struct OwnLists(HashMap<String, OwnList>);
+
+#[derive(Debug)]
+struct OwnList {
+    served: ServedModels,
+    read_at: Instant,
+}
+
+impl OwnLists {
+    pub(super) fn insert(&mut self, address: String, served: ServedModels) {
+        let read_at = Instant::now();
+        self.0.insert(address, OwnList { served, read_at });
+    }
+
+    pub(super) fn remove_expired(&mut self) {
+        self.0.retain(|_, list| list.read_at.elapsed() < LIFETIME);
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Adds the names that an engine has listed, and that no node has told.
+    pub(super) fn complete(&self, engine: &mut Engine) {
+        let Some(OwnList { served: own, .. }) = self.0.get(&engine.address.authority) else {
+            return;
+        };
+        let mut served = engine.model.served.clone().unwrap_or_default();
+        add_missing(&mut served.names, &own.names);
+        add_missing(&mut served.adapters, &own.adapters);
+        served.longest_sequence = served.longest_sequence.or(own.longest_sequence);
+        engine.has_own_list = engine.model.served.as_ref() != Some(&served);
+        engine.model.served = Some(served);
+    }
+}
+
+fn add_missing(known: &mut Vec<String>, listed: &[String]) {
+    let present: HashSet<&String> = known.iter().collect();
+    let missing = listed.iter().filter(|name| !present.contains(name));
+    let missing = Vec::from_iter(missing.cloned());
+    known.extend(missing);
+}
