@@ -70,7 +70,7 @@ pub(crate) struct GatewayArgs {
     /// Allow response headers that explain a pick. They show clients the engines and which prefixes are cached
     #[arg(long)]
     explain_headers: bool,
-    /// Memory for connections, requests and unread responses
+    /// Memory for connections, requests and unread responses; when it is full, new requests get 429
     #[arg(long, alias = "max-held", value_name = "SIZE", default_value = "256MiB", value_parser = units::memory)]
     memory_budget: usize,
     /// Certificate for the port of --listen, in PEM format; reloaded when it changes [default: no TLS for the router,

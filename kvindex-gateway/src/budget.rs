@@ -1,10 +1,15 @@
-//! Bounds the memory and the time that requests take, without knowing their clients.
+//! Bounds the memory and the time that requests take.
 //!
-//! Each connection and request has a [`Lease`] on the bytes that it holds. A full budget refuses no newcomer: it ends the
-//! lease with the largest product of bytes and waiting time. A request that passes quickly has a small product, however
-//! many uploads another client leaves open. Unused connections go before all requests. See docs/decisions/0032-gateway-budget.md.
+//! Each connection and request has a [`Lease`] on its bytes. A complete request is *accepted* if [`Admission`] has room
+//! for it, and is refused otherwise. An accepted request is never ended to make room.
+//!
+//! Unused connections and uploads share what the accepted requests leave. If that is full, the unused ones are ended,
+//! and then the lease with the largest product of bytes and waiting time. An upload that passes quickly has a small
+//! product, however many uploads another client leaves open. See docs/decisions/0056-refuse-on-arrival.md.
 
 use futures_util::task::AtomicWaker;
+use kvindex_resilience::{Admission, Charge, Overloaded};
+use kvindex_scheduler::FlowId;
 use parking_lot::Mutex;
 use std::cmp::Reverse;
 use std::collections::{HashMap, VecDeque};
@@ -19,6 +24,8 @@ use crate::refusal::RefusalReason;
 
 /// Default size of the budget for connections and requests: four bodies of the maximum size.
 pub const DEFAULT_MEMORY_BUDGET_BYTES: usize = 256 << 20;
+/// A request is accepted with this multiple of its body: parsing copies the body, and its token ids are about as large.
+const BODY_COPIES: usize = 2;
 /// Time for a client to send a whole request, or to read the next piece of a response.
 pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for which a response may be silent. Longer than any response that is not streamed.
@@ -26,13 +33,13 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Time for which a connection may wait for its next request. A load balancer must close first, or it may send a
 /// request just as the connection closes. Envoy's default of one hour is the longest of the common ones.
 const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(3900);
-/// Waiting for an engine counts only this long. It is not the client's fault, so the size decides from then on.
-const MAX_ENGINE_WAIT: Duration = Duration::from_secs(1);
 /// Time for a new connection or stream to start its request, before it counts as unused.
 const START_TIME: Duration = Duration::from_millis(500);
 /// One scan of all leases chooses victims for this fraction of the budget, and the choice is valid for this long.
 const SCANS_PER_BUDGET: usize = 64;
 const SCAN_LIFETIME: Duration = Duration::from_millis(100);
+/// New connections leave this fraction of the budget free, so that the requests on the open ones can arrive.
+const HEADROOMS_PER_BUDGET: usize = 64;
 
 /// What the holder of a lease waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -48,7 +55,7 @@ pub(crate) enum Wait {
 /// Why a lease was ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaseEnd {
-    /// The budget was full.
+    /// The budget was full, and the lease had no accepted request.
     Evicted,
     /// [`CLIENT_TIMEOUT`] has passed.
     SlowClient,
@@ -70,7 +77,7 @@ impl LeaseEnd {
     pub(crate) fn message(self) -> String {
         match self {
             Self::Evicted => {
-                "the gateway's memory for requests is full (--memory-budget), and this one used the most; retry later".into()
+                "the gateway's memory for requests is full (--memory-budget), and this upload was not complete; retry later".into()
             }
             Self::SlowClient => format!("the request did not arrive within {CLIENT_TIMEOUT:?}"),
             Self::Idle => format!("the engine sent nothing for {IDLE_TIMEOUT:?}"),
@@ -85,8 +92,10 @@ pub(crate) struct Budget {
     table: Mutex<LeaseTable>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct LeaseTable {
+    /// Has the bytes of the entries with a charge.
+    admission: Admission,
     entries: HashMap<u64, LeaseEntry>,
     /// Sum over all entries.
     bytes: usize,
@@ -112,6 +121,10 @@ struct LeaseEntry {
     connection: Option<u64>,
     /// Number of open streams. A connection with streams is never ended, because it may carry many clients.
     streams: usize,
+    /// How many of them are accepted.
+    accepted_streams: usize,
+    /// Set while the holder has an accepted request. A connection's charge is for the flow of its first accepted stream.
+    charge: Option<Charge>,
     signal: Arc<EndSignal>,
 }
 
@@ -131,9 +144,17 @@ pub(crate) struct Lease {
 
 impl Budget {
     pub(crate) fn new(max_bytes: usize) -> Arc<Self> {
+        let table = LeaseTable {
+            admission: Admission::new(max_bytes),
+            entries: HashMap::new(),
+            bytes: 0,
+            next_id: 0,
+            victims: VecDeque::new(),
+            scanned_at: None,
+        };
         Arc::new(Self {
             max_bytes,
-            table: Mutex::default(),
+            table: Mutex::new(table),
         })
     }
 
@@ -149,10 +170,41 @@ impl Budget {
     /// Creates a lease on `base` bytes that waits for its client. A full budget costs a sort of all
     /// leases for each 64th of it that is evicted.
     pub(crate) fn lease(self: &Arc<Self>, base: usize) -> Lease {
-        self.insert(base, None)
+        self.insert_and_evict(base, None)
     }
 
-    fn insert(self: &Arc<Self>, base: usize, connection: Option<u64>) -> Lease {
+    /// Creates a lease on further bytes of a request that has been accepted.
+    pub(crate) fn accepted_lease(self: &Arc<Self>, flow: FlowId, bytes: usize) -> Lease {
+        let mut table = self.table.lock();
+        let lease = self.insert(&mut table, bytes, None);
+        table.accept(lease.id, flow, 0);
+        table.evict(self.max_bytes);
+        lease
+    }
+
+    /// Creates the lease of a new connection, and ends older connections and uploads to make room for it.
+    ///
+    /// Returns `None` if one would have to end that is new itself. That passes within [`START_TIME`].
+    pub(crate) fn try_lease(self: &Arc<Self>, base: usize) -> Option<Lease> {
+        let needed_bytes = base + self.max_bytes / HEADROOMS_PER_BUDGET;
+        let mut table = self.table.lock();
+        let has_room = table.make_room(needed_bytes, self.max_bytes);
+        has_room.then(|| self.insert(&mut table, base, None))
+    }
+
+    fn insert_and_evict(self: &Arc<Self>, base: usize, connection: Option<u64>) -> Lease {
+        let mut table = self.table.lock();
+        let lease = self.insert(&mut table, base, connection);
+        table.evict(self.max_bytes);
+        lease
+    }
+
+    fn insert(
+        self: &Arc<Self>,
+        table: &mut LeaseTable,
+        base: usize,
+        connection: Option<u64>,
+    ) -> Lease {
         let signal = Arc::<EndSignal>::default();
         let entry = LeaseEntry {
             base,
@@ -163,11 +215,11 @@ impl Budget {
             since: Instant::now(),
             connection,
             streams: 0,
+            accepted_streams: 0,
+            charge: None,
             signal: Arc::clone(&signal),
         };
-        let mut table = self.table.lock();
         let id = table.insert(entry);
-        table.evict_down_to(self.max_bytes);
         Lease {
             budget: Arc::clone(self),
             id,
@@ -212,7 +264,72 @@ impl LeaseTable {
         self.next_id
     }
 
+    fn update(&mut self, id: u64, change: impl FnOnce(&mut LeaseEntry)) {
+        let Some(entry) = self.entries.get_mut(&id) else {
+            return;
+        };
+        self.bytes -= entry.bytes();
+        change(entry);
+        let bytes = entry.bytes();
+        self.bytes += bytes;
+        if let Some(charge) = &mut entry.charge {
+            self.admission.resize(charge, bytes);
+        }
+    }
+
+    fn check(&self, id: u64, flow: FlowId, request_bytes: usize) -> Result<(), Overloaded> {
+        let entry = self.entries.get(&id).ok_or(Overloaded)?;
+        let mut bytes = entry.bytes() - entry.request + request_bytes;
+        if let Some(connection) = entry.connection.and_then(|id| self.entries.get(&id))
+            && connection.charge.is_none()
+        {
+            bytes += connection.bytes();
+        }
+        self.admission.check(flow, bytes)
+    }
+
+    /// Charges a lease, and its connection unless another stream has done so.
+    fn accept(&mut self, id: u64, flow: FlowId, request_bytes: usize) {
+        self.release(id);
+        self.update(id, |entry| {
+            entry.request = request_bytes;
+            entry.wait = Wait::Engine;
+            entry.since = Instant::now();
+        });
+        let Some(entry) = self.entries.get_mut(&id) else {
+            return;
+        };
+        entry.charge = Some(self.admission.charge(flow, entry.bytes()));
+        let connection_id = entry.connection;
+        if let Some(connection) = connection_id.and_then(|id| self.entries.get_mut(&id)) {
+            connection.accepted_streams += 1;
+            if connection.charge.is_none() {
+                connection.charge = Some(self.admission.charge(flow, connection.bytes()));
+            }
+        }
+    }
+
+    /// Reverses [`LeaseTable::accept`]. Does nothing for a lease without a charge.
+    fn release(&mut self, id: u64) {
+        let Some(entry) = self.entries.get_mut(&id) else {
+            return;
+        };
+        let Some(charge) = entry.charge.take() else {
+            return;
+        };
+        self.admission.release(charge);
+        if let Some(connection_id) = entry.connection
+            && let Some(connection) = self.entries.get_mut(&connection_id)
+        {
+            connection.accepted_streams -= 1;
+            if connection.accepted_streams == 0 {
+                self.release(connection_id);
+            }
+        }
+    }
+
     fn remove(&mut self, id: u64) -> Option<LeaseEntry> {
+        self.release(id);
         let entry = self.entries.remove(&id)?;
         self.bytes -= entry.bytes();
         if let Some(connection) = entry.connection.and_then(|id| self.entries.get_mut(&id)) {
@@ -237,18 +354,41 @@ impl LeaseTable {
             .map(|(id, entry)| (*id, entry))
     }
 
-    fn evict_down_to(&mut self, max_bytes: usize) {
-        while self.bytes > max_bytes
+    /// Returns true if the leases without an accepted request could grow by `bytes`.
+    fn has_room(&self, bytes: usize) -> bool {
+        let arriving_bytes = self.bytes - self.admission.accepted_bytes();
+        arriving_bytes + bytes <= self.admission.bytes_for_arrivals()
+    }
+
+    /// Ends leases without an accepted request until the others of them fit.
+    fn evict(&mut self, max_bytes: usize) {
+        while !self.has_room(0)
             && let Some(id) = self.next_victim(max_bytes, Instant::now())
         {
             self.end(id, LeaseEnd::Evicted);
         }
     }
 
+    /// Ends leases until `bytes` more fit, or none is left to end. Returns false if the next victim is new.
+    fn make_room(&mut self, bytes: usize, max_bytes: usize) -> bool {
+        let now = Instant::now();
+        while !self.has_room(bytes)
+            && let Some(id) = self.next_victim(max_bytes, now)
+        {
+            if self.entries.get(&id).is_some_and(|entry| entry.is_new(now)) {
+                self.victims.push_front(id);
+                return false;
+            }
+            self.end(id, LeaseEnd::Evicted);
+        }
+        true
+    }
+
     /// Returns the next victim of the last scan that has made no progress since. Scans again if there is none.
     fn next_victim(&mut self, max_bytes: usize, now: Instant) -> Option<u64> {
         if let Some(scanned_at) = self.scanned_at.filter(|at| now - *at < SCAN_LIFETIME) {
-            let still_waits = |entry: &LeaseEntry| entry.streams == 0 && entry.since <= scanned_at;
+            let still_waits =
+                |entry: &LeaseEntry| entry.is_evictable() && entry.since <= scanned_at;
             while let Some(id) = self.victims.pop_front() {
                 if self.entries.get(&id).is_some_and(still_waits) {
                     return Some(id);
@@ -260,25 +400,15 @@ impl LeaseTable {
         self.victims.pop_front()
     }
 
-    /// Returns the next leases to evict, the most costly first. They are all of one group: the unused leases if there
-    /// are any, else those at engines if they hold more than half of the budget, else the others.
+    /// Returns the next leases to evict, the most costly first. If there are unused leases, it returns only those.
     fn choose_victims(&self, max_bytes: usize, now: Instant) -> VecDeque<u64> {
         let mut leases: Vec<_> = self
             .endable()
+            .filter(|(_, entry)| entry.is_evictable())
             .map(|(id, entry)| (id, entry, self.share_of(entry)))
             .collect();
         if leases.iter().any(|(_, entry, _)| entry.is_unused(now)) {
             leases.retain(|(_, entry, _)| entry.is_unused(now));
-        } else {
-            let (at_engines, others): (Vec<_>, Vec<_>) = leases
-                .into_iter()
-                .partition(|(_, entry, _)| entry.is_at_engine());
-            let engine_bytes: usize = at_engines.iter().map(|(_, _, bytes)| bytes).sum();
-            leases = if engine_bytes > max_bytes / 2 || others.is_empty() {
-                at_engines
-            } else {
-                others
-            };
         }
         leases.sort_by_cached_key(|(_, entry, bytes)| {
             (Reverse(entry.cost(*bytes, now)), entry.since)
@@ -304,7 +434,9 @@ impl LeaseTable {
 
 impl LeaseEntry {
     fn bytes(&self) -> usize {
-        self.base + self.overhead + self.request + self.unread
+        // Half of the fixed amount is for the response, so that a client that stops reading takes no further memory.
+        let further_unread = self.unread.saturating_sub(self.base / 2);
+        self.base + self.overhead + self.request + further_unread
     }
 
     fn waits_for(&self) -> Wait {
@@ -315,23 +447,22 @@ impl LeaseEntry {
         }
     }
 
-    fn is_at_engine(&self) -> bool {
-        self.waits_for() == Wait::Engine
+    fn is_evictable(&self) -> bool {
+        self.streams == 0 && self.charge.is_none()
+    }
+
+    fn is_new(&self, now: Instant) -> bool {
+        now - self.since <= START_TIME
     }
 
     /// Returns true if the holder has had time to send a request, and has neither a body nor a response.
     fn is_unused(&self, now: Instant) -> bool {
-        self.request + self.unread == 0 && !self.is_at_engine() && now - self.since > START_TIME
+        self.request + self.unread == 0 && !self.is_new(now)
     }
 
     /// Returns `bytes` times milliseconds of waiting.
     fn cost(&self, bytes: usize, now: Instant) -> u128 {
         let waited = now - self.since;
-        let waited = if self.is_at_engine() {
-            waited.min(MAX_ENGINE_WAIT)
-        } else {
-            waited
-        };
         bytes as u128 * (waited.as_millis() + 1)
     }
 
@@ -348,15 +479,44 @@ impl LeaseEntry {
 impl Lease {
     /// Creates the lease of a stream on this connection.
     pub(crate) fn stream(&self, base: usize) -> Self {
-        self.budget.insert(base, Some(self.id))
+        self.budget.insert_and_evict(base, Some(self.id))
     }
 
-    /// Sets the bytes of the request that are in memory. May end this lease or others.
+    /// Decides whether [`Lease::accept`] would succeed now. Reserves nothing.
+    pub(crate) fn check(&self, flow: FlowId, body_bytes: usize) -> Result<(), Overloaded> {
+        let table = self.budget.table.lock();
+        table.check(self.id, flow, BODY_COPIES * body_bytes)
+    }
+
+    /// Accepts a complete request, which then waits for an engine. Until [`Lease::finish_request`], only a deadline
+    /// ends the lease.
+    pub(crate) fn accept(&self, flow: FlowId, body_bytes: usize) -> Result<(), Overloaded> {
+        let request_bytes = BODY_COPIES * body_bytes;
+        let mut table = self.budget.table.lock();
+        table.check(self.id, flow, request_bytes)?;
+        table.accept(self.id, flow, request_bytes);
+        table.evict(self.budget.max_bytes);
+        Ok(())
+    }
+
+    /// Records the end of a response. The lease then waits for the next request.
+    pub(crate) fn finish_request(&self) {
+        let mut table = self.budget.table.lock();
+        table.release(self.id);
+        table.update(self.id, |entry| {
+            entry.overhead = 0;
+            entry.wait = Wait::NextRequest;
+            entry.since = Instant::now();
+        });
+        table.evict(self.budget.max_bytes);
+    }
+
+    /// Sets the bytes of the request that are in memory. May end leases without an accepted request, also this one.
     pub(crate) fn set_request_bytes(&self, bytes: usize) {
         self.update(|entry| entry.request = bytes);
     }
 
-    /// Sets the bytes that HTTP needs beyond the fixed amount. May end this lease or others.
+    /// Sets the bytes that HTTP needs beyond the fixed amount. May end leases in the same way.
     pub(crate) fn set_overhead(&self, bytes: usize) {
         self.update(|entry| entry.overhead = bytes);
     }
@@ -409,14 +569,9 @@ impl Lease {
     }
 
     fn update(&self, change: impl FnOnce(&mut LeaseEntry)) {
-        let table = &mut *self.budget.table.lock();
-        let Some(entry) = table.entries.get_mut(&self.id) else {
-            return;
-        };
-        table.bytes -= entry.bytes();
-        change(entry);
-        table.bytes += entry.bytes();
-        table.evict_down_to(self.budget.max_bytes);
+        let mut table = self.budget.table.lock();
+        table.update(self.id, change);
+        table.evict(self.budget.max_bytes);
     }
 }
 
@@ -432,6 +587,7 @@ mod tests {
     use tokio::time::advance;
 
     const SECOND: Duration = Duration::from_secs(1);
+    const FLOW: FlowId = FlowId(1);
 
     fn ended(leases: &[Lease]) -> usize {
         leases.iter().filter(|lease| lease.end().is_some()).count()
@@ -464,7 +620,7 @@ mod tests {
         let budget = Budget::new(1000);
         let connection = budget.lease(100);
         let running = connection.stream(400);
-        running.wait_for(Wait::Engine);
+        assert_eq!(running.accept(FLOW, 0), Ok(()));
         let mut others = Vec::new();
         for i in 0..100 {
             advance(SECOND).await;
@@ -472,7 +628,7 @@ mod tests {
             if i % 2 == 0 {
                 other.set_request_bytes(40);
             } else {
-                other.add_unread(40);
+                other.add_unread(45);
             }
             others.push(other);
         }
@@ -484,18 +640,44 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn at_engines_the_largest_request_gives_way_not_the_oldest() {
+    async fn accepted_request_never_gives_way_whatever_it_grows_to() {
         let budget = Budget::new(1000);
-        let [small, large] = [10, 990].map(|bytes| budget.lease(bytes));
-        small.wait_for(Wait::Engine);
-        advance(600 * SECOND).await;
-        large.wait_for(Wait::Engine);
-        advance(SECOND).await;
+        let [small, large] = [10, 900].map(|bytes| budget.lease(bytes));
+        for lease in [&small, &large] {
+            assert_eq!(lease.accept(FLOW, 0), Ok(()));
+        }
+        advance(10 * SECOND).await;
+        large.add_unread(5000);
+        small.set_request_bytes(5000);
+        let token_ids = budget.accepted_lease(FLOW, 5000);
         let newcomer = budget.lease(10);
-        assert_eq!(
-            [small.end(), large.end(), newcomer.end()],
-            [None, Some(LeaseEnd::Evicted), None]
-        );
+        assert_eq!(newcomer.accept(FLOW, 0), Err(Overloaded));
+        assert_eq!(ended(&[small, large, token_ids, newcomer]), 0);
+        assert_eq!(budget.table.lock().admission.accepted_bytes(), 0);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn connection_is_protected_only_during_its_request() {
+        let budget = Budget::new(1000);
+        let connection = budget.lease(900);
+        assert_eq!(connection.accept(FLOW, 0), Ok(()));
+        connection.finish_request();
+        advance(SECOND).await;
+        assert_eq!(budget.lease(900).accept(FLOW, 0), Ok(()));
+        assert_eq!(connection.end(), Some(LeaseEnd::Evicted));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn burst_of_connections_waits_and_displaces_only_old_ones() {
+        let budget = Budget::new(6400);
+        let burst = Vec::from_iter((0..200).filter_map(|_| budget.try_lease(100)));
+        assert_eq!((burst.len(), ended(&burst)), (63, 0));
+        let accepted = burst.iter().filter(|lease| lease.accept(FLOW, 0).is_ok());
+        assert_eq!((accepted.count(), ended(&burst)), (60, 0));
+        advance(2 * START_TIME).await;
+        let next = Vec::from_iter((0..200).filter_map(|_| budget.try_lease(100)));
+        assert_eq!((ended(&burst[..60]), ended(&burst[60..])), (0, 3));
+        assert_eq!((next.len(), ended(&next)), (3, 0));
     }
 
     #[tokio::test(start_paused = true)]
@@ -522,7 +704,7 @@ mod tests {
     async fn streams_on_many_connections_do_not_displace_requests_at_engines() {
         let budget = Budget::new(1000);
         let running = budget.lease(400);
-        running.wait_for(Wait::Engine);
+        assert_eq!(running.accept(FLOW, 0), Ok(()));
         advance(SECOND).await;
         let open = |_| {
             let connection = budget.lease(40);
@@ -533,16 +715,21 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn connections_of_requests_at_engines_do_not_displace_newcomers() {
+    async fn connection_counts_once_while_it_has_accepted_streams() {
         let budget = Budget::new(1000);
-        let connections = [90; 10].map(|bytes| budget.lease(bytes));
-        let streams = connections
-            .each_ref()
-            .map(|connection| connection.stream(10));
-        streams
-            .iter()
-            .for_each(|stream| stream.wait_for(Wait::Engine));
-        assert_eq!((budget.lease(10).end(), ended(&streams)), (None, 1));
+        let accepted_bytes = || budget.table.lock().admission.accepted_bytes();
+        let connection = budget.lease(900);
+        let [first, second] = [10; 2].map(|bytes| connection.stream(bytes));
+        for stream in [&first, &second] {
+            assert_eq!(stream.accept(FLOW, 0), Ok(()));
+        }
+        assert_eq!(accepted_bytes(), 920);
+        let other_connection = budget.lease(40);
+        assert_eq!(other_connection.stream(10).accept(FLOW, 0), Err(Overloaded));
+        drop(first);
+        assert_eq!(accepted_bytes(), 910);
+        second.finish_request();
+        assert_eq!(accepted_bytes(), 0);
     }
 
     #[tokio::test(start_paused = true)]

@@ -8,7 +8,8 @@
 //!   which all replicas agree. If the list of workers cannot be refreshed, the last one is used.
 //! - **Nothing is silent.** Each request counts as matched, estimated or not understood, with a reason.
 //! - **Replicas act as one.** A node's scheduler knows the requests of all of them, and chooses for all.
-//! - **Callers are separate.** None can get the others refused (`budget.rs`), or see their prompts (`pipeline/caller.rs`).
+//! - **Callers are separate.** None can end the others' accepted requests (`budget.rs`), or see their prompts
+//!   (`pipeline/caller.rs`).
 //!
 //! Both need a multi-threaded tokio runtime.
 

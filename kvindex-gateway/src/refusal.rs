@@ -1,9 +1,10 @@
 //! The error responses that the gateway sends by itself.
 
 use axum::Json;
-use axum::http::{StatusCode, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use kvindex_engines::{Api, UnknownModel};
+use kvindex_resilience::Overloaded;
 use serde_json::{Value, json};
 use std::time::Duration;
 
@@ -137,6 +138,13 @@ impl From<LeaseEnd> for Refusal {
     }
 }
 
+impl From<Overloaded> for Refusal {
+    fn from(_: Overloaded) -> Self {
+        let message = "the gateway's memory for requests (--memory-budget) has no room for this request; retry later";
+        Self::new(RefusalReason::MemoryFull, message)
+    }
+}
+
 impl From<UnknownModel> for Refusal {
     fn from(error: UnknownModel) -> Self {
         Self::new(RefusalReason::UnknownModel, error.to_string())
@@ -150,6 +158,11 @@ impl IntoResponse for Refusal {
             response
                 .headers_mut()
                 .insert(header::RETRY_AFTER, seconds.into());
+        }
+        if self.reason == RefusalReason::MemoryFull {
+            // The connection's memory is needed for the next client. hyper removes this header in HTTP/2.
+            let close = HeaderValue::from_static("close");
+            response.headers_mut().insert(header::CONNECTION, close);
         }
         response
     }

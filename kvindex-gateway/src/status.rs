@@ -345,7 +345,7 @@ async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
         ),
         (
             "budget_used_bytes",
-            "Memory of connections and requests, up to --memory-budget",
+            "Memory of connections and requests, which counts against --memory-budget",
             pipeline.budget.used_bytes() as u64,
         ),
     ] {

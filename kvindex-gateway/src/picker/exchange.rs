@@ -124,6 +124,11 @@ impl Exchange {
         self.output_bytes > 0
     }
 
+    /// Returns the memory of all output since [`Exchange::release_output`].
+    pub(super) fn output_bytes(&self) -> usize {
+        self.output_bytes
+    }
+
     /// Frees the queue. Call it when all output has been passed on.
     pub(super) fn release_output(&mut self) {
         self.output = VecDeque::new();

@@ -8,15 +8,18 @@ use bytes::BufMut;
 use futures_util::StreamExt;
 use prost::Message;
 
+use super::body_start::{BodyStart, MAX_START_BYTES};
 use super::wire::{BodyFields, ProcessingRequest, ProcessingResponse};
 use crate::block_buffer::BlockBuffer;
 use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
 
 /// A flag for compression, and the length of the message.
-const PREFIX_BYTES: usize = 5;
+pub(super) const PREFIX_BYTES: usize = 5;
 /// Limit on all that a message has besides a piece of a body. Decoding can multiply this part by a hundred. Envoy allows
 /// 60 KiB of headers by default, and a subset of 5,000 endpoints takes 125 KiB.
-const MAX_STRUCTURE_BYTES: usize = 256 << 10;
+pub(super) const MAX_STRUCTURE_BYTES: usize = 256 << 10;
+/// A piece of a body is passed on once this much of it has arrived. Envoy sends pieces of up to 1 MiB.
+const PART_BYTES: usize = 16 << 10;
 
 /// The messages from the gateway.
 pub(super) struct MessageReader {
@@ -61,10 +64,11 @@ impl MessageReader {
         }
     }
 
-    /// Returns the next message, if all of it has been read. The message shares no memory with the buffer.
+    /// Returns the next message, if all of it has been read, or else the beginning of a large piece of a body as a
+    /// message of its own. The message shares no memory with the buffer.
     pub(super) fn next_message(&mut self) -> Result<Option<ProcessingRequest>, Refusal> {
         let Some(length) = self.buffer_next_message()? else {
-            return Ok(None);
+            return Ok(self.split_off_part());
         };
         let message = decode(&self.buffer[self.decoded..][PREFIX_BYTES..length]);
         self.decoded += length;
@@ -74,6 +78,26 @@ impl MessageReader {
             self.decoded = 0;
         }
         message.map(Some)
+    }
+
+    /// Returns the arrived bytes of an incomplete piece of a body, and leaves a message that has only the others.
+    fn split_off_part(&mut self) -> Option<ProcessingRequest> {
+        let rest = &self.buffer[self.decoded..];
+        let arrived_bytes = rest.len() + self.arriving.len();
+        if arrived_bytes < PART_BYTES {
+            return None;
+        }
+        if rest.len() < MAX_START_BYTES {
+            self.buffer = self.arriving.take_after(rest);
+            self.decoded = 0;
+        }
+        let rest = &self.buffer[self.decoded..];
+        let start = BodyStart::read(rest)?;
+        let next_start = start.encode_without(arrived_bytes - start.encoded_bytes)?;
+        let part = self.arriving.take_after(&rest[start.encoded_bytes..]);
+        self.buffer = next_start;
+        self.decoded = 0;
+        Some(start.message_with(part.into()))
     }
 
     /// Returns the length of the next message with its prefix, once all of it is in `buffer`.
@@ -135,4 +159,52 @@ pub(super) fn write(message: &ProcessingResponse, buffer: &mut Vec<u8>) {
     buffer.put_u32(length as u32);
     // Cannot fail: a vector grows.
     let _ = message.encode(buffer);
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::picker::wire::HttpBody;
+    use crate::picker::wire::processing_request::Request as Incoming;
+    use bytes::Bytes;
+    use std::convert::Infallible;
+
+    #[tokio::test]
+    async fn large_piece_passes_in_parts_and_only_the_last_one_ends_the_body() {
+        let text = Bytes::from_iter((0..100_000_u32).map(|index| (index % 251) as u8));
+        let message = ProcessingRequest {
+            request: Some(Incoming::ResponseBody(HttpBody {
+                body: text.clone(),
+                end_of_stream: true,
+            })),
+            ..Default::default()
+        };
+        let length = (message.encoded_len() as u32).to_be_bytes();
+        let encoded = [&[0][..], &length, &message.encode_to_vec()].concat();
+        // The last two sizes cut just after the text, and within the field that follows it.
+        for size in [3, 7, 1000, PART_BYTES, encoded.len() - 2, encoded.len() - 1] {
+            let frames = Vec::from_iter(encoded.chunks(size).map(Bytes::copy_from_slice));
+            let frames = futures_util::stream::iter(frames).map(Ok::<_, Infallible>);
+            let mut reader = MessageReader::new(Body::from_stream(frames));
+            let mut passed = Vec::new();
+            let mut has_body_ended = false;
+            while !reader.has_ended() {
+                reader.read().await;
+                while let Some(part) = reader.next_message().unwrap() {
+                    let Some(Incoming::ResponseBody(part)) = part.request else {
+                        panic!("{size}")
+                    };
+                    assert!(!has_body_ended, "{size}");
+                    has_body_ended = part.end_of_stream;
+                    passed.extend_from_slice(&part.body);
+                }
+                assert!(
+                    size > PART_BYTES || reader.memory_bytes() < 4 * PART_BYTES,
+                    "{size}"
+                );
+            }
+            assert!(has_body_ended && passed == text, "{size}");
+        }
+    }
 }

@@ -3,6 +3,7 @@
 //! `service.rs` receives the gateway's messages, `exchange.rs` decides the replies, and `pick.rs` picks the endpoint.
 //! This file starts and stops the picker.
 
+mod body_start;
 mod exchange;
 mod messages;
 mod pick;

@@ -2,6 +2,7 @@
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use kvindex_engines::EngineFault;
+use kvindex_scheduler::FlowId;
 use std::collections::HashSet;
 use std::sync::Arc;
 
@@ -12,7 +13,7 @@ use crate::fleet::Engine;
 use crate::headers::{DECODE, HeaderList, LLMD_PREFILL, PREFILL, RANK};
 use crate::pipeline::{
     CREDENTIAL_HEADERS, ClientRequest, EligibleEngines, FAIRNESS_HEADERS, HeaderAuthor, InFlight,
-    OBJECTIVE_HEADERS, RankHeader, RequestHead, Route, RouteOptions,
+    OBJECTIVE_HEADERS, RankHeader, RequestHead, Route, RouteOptions, flow_of_request,
 };
 use crate::refusal::Refusal;
 use crate::status::{PickRecord, ServedBy};
@@ -203,6 +204,11 @@ impl Picker {
             }
         }
     }
+}
+
+/// Returns the flow of a request.
+pub(super) fn flow_of(request: &GatewayRequest) -> FlowId {
+    flow_of_request(&headers_to_read(request), HeaderAuthor::Gateway)
 }
 
 /// Returns the headers that the pipeline reads.

@@ -1,7 +1,7 @@
 //! The `ext_proc` service: connects each gRPC stream to an [`Exchange`].
 //!
-//! A stream has a task that reads all the time, also while the gateway does not read. So its input counts in its lease,
-//! and never fills the flow-control window that all streams of the gateway's connection share.
+//! A stream's task stops reading while its output waits, so HTTP/2's flow control slows the gateway down for that stream
+//! alone. Otherwise a response that arrives faster than the gateway takes it back would pile up here.
 
 use axum::Extension;
 use axum::body::{Body, Bytes};
@@ -9,6 +9,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use axum::response::IntoResponse;
 use hyper::body::Frame;
+use kvindex_resilience::Overloaded;
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -17,19 +18,20 @@ use tokio::sync::mpsc;
 
 use super::Picker;
 use super::exchange::{Exchange, ExchangeEvent};
-use super::messages::{self, MessageReader};
-use super::pick::OpenPick;
+use super::messages::{self, MAX_STRUCTURE_BYTES, MessageReader};
+use super::pick::{OpenPick, flow_of};
 use super::wire::ProcessingRequest;
 use super::wire::processing_request::Request as GatewayMessage;
 use crate::access_log::{REQUEST_ID, RequestEnd, RequestRecord};
-use crate::budget::{Lease, Wait};
+use crate::budget::Lease;
 use crate::refusal::Refusal;
+use crate::server::STREAM_WINDOW_BYTES;
 
 /// Name of the gRPC service.
 pub(super) const SERVICE_NAME: &str = "envoy.service.ext_proc.v3.ExternalProcessor";
 /// Path of its only method, which has one stream for each HTTP request.
 pub(crate) const PROCESS_PATH: &str = "/envoy.service.ext_proc.v3.ExternalProcessor/Process";
-/// Messages are sent together up to this size.
+/// Messages are sent together up to this size. A stream is not read while a whole batch waits.
 const BATCH_BYTES: usize = 32 << 10;
 
 pub(super) async fn process(
@@ -89,6 +91,7 @@ impl GatewayStream {
             if !has_output && (self.exchange.may_close || self.input.has_ended()) {
                 return;
             }
+            let wants_input = !self.is_paused() && !self.exchange.may_close;
             tokio::select! {
                 biased;
                 Ok(permit) = batches.reserve(), if has_output => match next_batch(&mut self.exchange) {
@@ -96,7 +99,9 @@ impl GatewayStream {
                     // The channel is empty, so the last batch has passed too.
                     None => self.exchange.release_output(),
                 },
-                () = self.input.read() => {}
+                () = self.input.read(), if wants_input => {}
+                // The gateway has reset the stream.
+                else => return,
             }
         }
     }
@@ -108,6 +113,17 @@ impl GatewayStream {
             self.handle(message).await?;
             self.update_lease();
             tokio::task::coop::consume_budget().await;
+        }
+        self.check_arriving_message()
+    }
+
+    /// Refuses a large message that cannot be passed on in parts, once the budget is exceeded. Nothing else limits it,
+    /// because the stream of an accepted request is never evicted.
+    fn check_arriving_message(&self) -> Result<(), Refusal> {
+        let budget = &self.picker.pipeline.budget;
+        let is_large = self.input.memory_bytes() > MAX_STRUCTURE_BYTES;
+        if is_large && !self.exchange.may_close && budget.used_bytes() > budget.max_bytes() {
+            return Err(Overloaded.into());
         }
         Ok(())
     }
@@ -152,26 +168,23 @@ impl GatewayStream {
     }
 
     async fn pick_endpoint(&mut self) -> Result<OpenPick, Refusal> {
-        self.lease.wait_for(Wait::Engine);
-        // A pick parses a copy of the body.
-        let memory_bytes = 2 * self.exchange.memory_bytes();
-        let keep_reading = async {
-            loop {
-                self.lease
-                    .set_request_bytes(memory_bytes + self.input.memory_bytes());
-                self.input.read().await;
-            }
-        };
-        tokio::select! {
-            biased;
-            never = keep_reading => never,
-            pick = self.picker.pick(&mut self.exchange, &self.record) => pick,
-        }
+        let flow = flow_of(&self.exchange.request);
+        let bytes = self.exchange.memory_bytes() + self.input.memory_bytes();
+        self.lease.accept(flow, bytes)?;
+        self.picker.pick(&mut self.exchange, &self.record).await
+    }
+
+    fn is_paused(&self) -> bool {
+        self.exchange.output_bytes() >= BATCH_BYTES
     }
 
     fn update_lease(&self) {
-        self.lease
-            .set_request_bytes(self.input.memory_bytes() + self.exchange.memory_bytes());
+        let mut bytes = self.input.memory_bytes() + self.exchange.memory_bytes();
+        if self.is_paused() {
+            // h2 keeps what the gateway sends until the window is used up.
+            bytes += STREAM_WINDOW_BYTES;
+        }
+        self.lease.set_request_bytes(bytes);
     }
 }
 

@@ -46,7 +46,9 @@ pub(crate) use prompt::MAX_QUERY_TOKENS;
 pub(crate) use prompt::PreparedPrompt;
 use queueing::Objectives;
 pub use queueing::QueueOptions;
-pub(crate) use queueing::{FAIRNESS_HEADERS, HeaderAuthor, MAX_SILENCE, OBJECTIVE_HEADERS};
+pub(crate) use queueing::{
+    FAIRNESS_HEADERS, HeaderAuthor, MAX_SILENCE, OBJECTIVE_HEADERS, flow_of_request,
+};
 use rendering::Rendering;
 pub(crate) use request::{ClientRequest, RequestHead};
 pub(crate) use route::{Reservations, Route, RouteOptions, RouteTarget};

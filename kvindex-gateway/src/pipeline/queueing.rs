@@ -111,17 +111,12 @@ impl Objectives {
         let priority = objective
             .and_then(|name| self.priority_of(name))
             .unwrap_or(0);
-        let of_credential = || flow_of_credential(headers);
-        match author {
-            HeaderAuthor::Gateway => TrafficClass {
-                priority,
-                flow: first_value(headers, &FAIRNESS_HEADERS)
-                    .map_or_else(of_credential, |id| flow_of("fairness id", id)),
+        TrafficClass {
+            priority: match author {
+                HeaderAuthor::Gateway => priority,
+                HeaderAuthor::EndUser => priority.min(0),
             },
-            HeaderAuthor::EndUser => TrafficClass {
-                priority: priority.min(0),
-                flow: of_credential(),
-            },
+            flow: flow_of_request(headers, author),
         }
     }
 }
@@ -136,6 +131,14 @@ impl QueueOptions {
             ResponseForm::Whole => self.timeout,
             ResponseForm::Streamed => self.timeout.min(MAX_STREAM_WAIT.saturating_sub(age)),
         }
+    }
+}
+
+/// Returns the flow of a request: the fairness id that a gateway has set, or else that of its key.
+pub(crate) fn flow_of_request(headers: &HeaderMap, author: HeaderAuthor) -> FlowId {
+    match (author, first_value(headers, &FAIRNESS_HEADERS)) {
+        (HeaderAuthor::Gateway, Some(id)) => flow_of("fairness id", id),
+        _ => flow_of_credential(headers),
     }
 }
 

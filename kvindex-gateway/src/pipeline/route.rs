@@ -13,7 +13,6 @@ use super::candidates::EligibleEngines;
 use super::outcome::{BlindReason, Outcome};
 use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
-use crate::budget::Wait;
 use crate::fleet::{Engine, LocalReservation, Rank};
 use crate::refusal::Refusal;
 
@@ -260,7 +259,7 @@ impl Routing<'_> {
         if self.options.is_retry || time_left.is_zero() {
             return Duration::ZERO;
         }
-        // A waiting request keeps its body and its token ids in memory, and a full budget ends requests.
+        // A waiting request keeps its body and its token ids in memory, and a full budget refuses requests.
         let max_bytes = pipeline.budget.max_bytes();
         if pipeline.budget.used_bytes() <= max_bytes / 2 {
             return time_left;
@@ -332,17 +331,16 @@ impl Routing<'_> {
         let engines = self.engines.for_node();
         let engines = engines.ok_or(NoRoute::Blind(BlindReason::NotIndexed))?;
         // The token ids travel once. They stay in memory in case another node must schedule the request.
-        let lease = pipeline.budget.lease(self.prompt.memory_bytes());
-        lease.wait_for(Wait::Engine);
+        let flow = self.request.class.flow;
+        let _lease = pipeline
+            .budget
+            .accepted_lease(flow, self.prompt.memory_bytes());
         let headers = kvindex_net::trace::headers_of(&self.request.span);
         let call = pipeline.client.schedule_among(message, &engines, headers);
-        let (response, reservation) = match lease.run(call).await {
-            Ok(Ok(scheduled)) => scheduled,
-            Ok(Err(ScheduleError::Shed { retry_after })) => return Err(NoRoute::Shed(retry_after)),
-            Ok(Err(ScheduleError::Call(error))) => {
-                return Err(NoRoute::Blind(self.explain(&error)));
-            }
-            Err(_) => return Err(NoRoute::Blind(BlindReason::Displaced)),
+        let (response, reservation) = match call.await {
+            Ok(scheduled) => scheduled,
+            Err(ScheduleError::Shed { retry_after }) => return Err(NoRoute::Shed(retry_after)),
+            Err(ScheduleError::Call(error)) => return Err(NoRoute::Blind(self.explain(&error))),
         };
         match response.blind() {
             v1::BlindReason::Unspecified => {}

@@ -6,17 +6,14 @@ mod forward;
 mod keep_alive;
 mod paths;
 mod relay;
+mod upload;
 
-use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::header;
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Json, Router as Routes};
-use bytes::Bytes;
-use futures_util::StreamExt;
-use hyper::body::Body as _;
 use kvindex_client::Client;
 use kvindex_engines::{EngineAddress, EngineCall, RequestBody};
 use kvindex_net::HostPort;
@@ -29,15 +26,14 @@ use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 
 use crate::access_log::{REQUEST_ID, RequestEnd, RequestRecord};
-use crate::block_buffer::BlockBuffer;
 use crate::budget::{Lease, Wait};
 use crate::fleet::{AddressForm, Engine, Fleet};
 use crate::headers::{DECODE, HeaderList, PREFILL};
 use crate::pipeline::{
     ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, MAX_SILENCE, Pipeline,
-    PreparedPrompt, RankHeader, RequestHead, Reservations, Route, RouteOptions,
+    PreparedPrompt, RankHeader, RequestHead, Reservations, Route, RouteOptions, flow_of_request,
 };
-use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
+use crate::refusal::{Refusal, RefusalReason};
 use crate::server::Server;
 use crate::serving::serve_until_failure;
 use crate::status::{PickRecord, ServedBy, admin_server};
@@ -47,6 +43,7 @@ use events::ErrorForm;
 use forward::{Attempt, Failure, headers_for_engine, insert};
 use keep_alive::KeepAlive;
 use relay::relay;
+use upload::accept_body;
 
 /// Maximum number of engines tried for a request.
 const MAX_ATTEMPTS: usize = 3;
@@ -178,19 +175,21 @@ impl Router {
     ) -> Result<Response, Refusal> {
         let (parts, body) = request.into_parts();
         paths::check_plain(parts.uri.path())?;
-        let body = read_body(body, downstream.lease).await?;
         let mut headers = headers_for_engine(&parts.headers);
+        let author = if self.options.trusts_gateway_headers {
+            HeaderAuthor::Gateway
+        } else {
+            HeaderAuthor::EndUser
+        };
+        let flow = flow_of_request(&headers, author);
+        let body = accept_body(body, flow, downstream.lease).await?;
         paths::settle_content_type(parts.uri.path(), &mut headers);
         insert(&mut headers, REQUEST_ID, &downstream.record.id());
         let head = RequestHead {
             method: Some(parts.method.as_str()),
             path: Some(parts.uri.path()),
             headers: &headers,
-            author: if self.options.trusts_gateway_headers {
-                HeaderAuthor::Gateway
-            } else {
-                HeaderAuthor::EndUser
-            },
+            author,
             body_bytes: body.len(),
             is_upgrade: false,
             record: downstream.record,
@@ -231,7 +230,6 @@ impl Router {
         mut kept: KeptRequest,
         downstream: Downstream<'_>,
     ) -> Result<Response, Refusal> {
-        downstream.lease.wait_for(Wait::Engine);
         let mut routed = self.route(&mut kept, &[]).await?;
         self.pipeline
             .status
@@ -406,30 +404,6 @@ async fn run_attempt(attempt: Attempt<'_>, on_written: impl FnOnce()) -> Result<
         _ = written => on_written(),
     }
     running.await
-}
-
-/// Reads a client's body, and counts it in the lease as it arrives.
-async fn read_body(body: Body, lease: &Lease) -> Result<Bytes, Refusal> {
-    if body.size_hint().lower() > MAX_BODY as u64 {
-        return Err(Refusal::body_too_large());
-    }
-    let mut pieces = body.into_data_stream();
-    let mut text = BlockBuffer::default();
-    while let Some(piece) = pieces.next().await {
-        let incomplete = |error| {
-            Refusal::new(
-                RefusalReason::InvalidBody,
-                format!("the body is incomplete: {error}"),
-            )
-        };
-        let piece = piece.map_err(incomplete)?;
-        if text.len() + piece.len() > MAX_BODY {
-            return Err(Refusal::body_too_large());
-        }
-        text.push(&piece);
-        lease.set_request_bytes(text.memory_bytes());
-    }
-    Ok(text.take_after(&[]).into())
 }
 
 async fn forward_request(

@@ -42,8 +42,10 @@ const HEADER_OVERHEAD: usize = 512;
 const INCLUDED_HEADER_BYTES: usize = 8 << 10;
 /// Size of the buffers of HTTP/1, and so the maximum size of a message's headers.
 pub(crate) const BUFFER_BYTES: usize = 32 << 10;
-/// Bytes in transit on one HTTP/2 connection. They do not pile up, because all handlers read without pause.
-const CONNECTION_WINDOW: u32 = 64 << 20;
+/// Bytes that a peer may send on an HTTP/2 stream that is not being read. With 1 ms between the two, that is 128 MiB/s.
+pub(crate) const STREAM_WINDOW_BYTES: usize = 128 << 10;
+/// The most streams of one connection. Their windows add up to half of the largest window that HTTP/2 allows.
+const MAX_STREAMS: usize = 8192;
 /// A gateway resets a stream whenever a client leaves. By default, 20 such resets at once close the connection.
 const MAX_PENDING_RESETS: usize = 65_536;
 /// Idle time before an HTTP/2 ping, which finds peers that vanished, and the time for its reply.
@@ -52,6 +54,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a failed accept. The usual cause, a lack of file descriptors, does not pass at once.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
+/// Interval at which a new connection looks for room in a full budget. A refusal frees room in about this time.
+const ROOM_INTERVAL: Duration = Duration::from_millis(1);
 
 tokio::task_local! {
     /// The lease of the connection or stream that this task serves.
@@ -96,8 +100,9 @@ impl Server {
         loop {
             match listener.accept().await {
                 Ok((socket, _)) => {
+                    let lease = self.lease_connection().await;
                     let connection = self.clone().serve_socket(socket, stopping.subscribe());
-                    spawn_leased(self.budget.lease(CONNECTION_BYTES), connection);
+                    spawn_leased(lease, connection);
                 }
                 Err(error) if error.kind() == std::io::ErrorKind::ConnectionAborted => {}
                 Err(error) => {
@@ -105,6 +110,16 @@ impl Server {
                     sleep(ACCEPT_PAUSE).await;
                 }
             }
+        }
+    }
+
+    /// Waits for room for a new connection. Further ones wait in the listener's backlog, so a burst gets 429 and no resets.
+    async fn lease_connection(&self) -> Lease {
+        loop {
+            if let Some(lease) = self.budget.try_lease(CONNECTION_BYTES) {
+                return lease;
+            }
+            sleep(ROOM_INTERVAL).await;
         }
     }
 
@@ -132,7 +147,7 @@ impl Server {
         // The empty streams of one connection get a quarter of the budget. A gateway opens further connections.
         let table = StreamTable::new(
             LEASE.with(Arc::clone),
-            self.budget.max_bytes() / 4 / STREAM_BYTES,
+            MAX_STREAMS.min(self.budget.max_bytes() / 4 / STREAM_BYTES),
         );
         let head_timer = HeadTimer::default();
         let socket = head_timer.watch(socket);
@@ -164,6 +179,7 @@ impl Server {
 
 fn http_settings(table: &Arc<StreamTable>, head_timer: HeadTimer) -> auto::Builder<StreamSpawner> {
     let max_streams = u32::try_from(table.max_streams).unwrap_or(u32::MAX);
+    let stream_window = STREAM_WINDOW_BYTES as u32;
     let mut http = auto::Builder::new(StreamSpawner {
         table: Arc::clone(table),
     });
@@ -175,7 +191,9 @@ fn http_settings(table: &Arc<StreamTable>, head_timer: HeadTimer) -> auto::Build
         .timer(TokioTimer::new())
         .keep_alive_interval(PING_INTERVAL)
         .keep_alive_timeout(PING_INTERVAL)
-        .initial_connection_window_size(CONNECTION_WINDOW)
+        .initial_stream_window_size(stream_window)
+        // Streams that are not being read can never use up the window of the others.
+        .initial_connection_window_size(max_streams * stream_window)
         .max_concurrent_streams(max_streams)
         .max_pending_accept_reset_streams(MAX_PENDING_RESETS)
         // Late data of refused requests counts as errors. One client must not close the gateway's connection so.

@@ -11,10 +11,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Poll, ready};
 
-use crate::budget::{Lease, Wait};
+use crate::budget::Lease;
 
-/// No further piece is taken while this much is unread.
-const MAX_UNREAD_BYTES: usize = 128 << 10;
+/// No further piece is taken while this much is unread. It lets small pieces share a write; the socket buffers the rest.
+const MAX_UNREAD_BYTES: usize = 4 << 10;
 /// Memory of a piece besides its bytes.
 const PIECE_OVERHEAD: usize = 256;
 
@@ -130,7 +130,6 @@ impl HttpBody for LeasedBody {
 
 impl Drop for LeasedBody {
     fn drop(&mut self) {
-        self.unread.lease.set_overhead(0);
-        self.unread.lease.wait_for(Wait::NextRequest);
+        self.unread.lease.finish_request();
     }
 }

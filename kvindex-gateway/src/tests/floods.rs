@@ -5,15 +5,13 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::ext_proc::{
-    GatewayConnection, Stream, request_headers, request_piece, response_headers, response_piece,
-};
+use super::ext_proc::{GatewayConnection, Stream, request_headers, request_piece};
 use super::rig::{FRONTS, Front, PATH, Rig, gateway_options, prompt, wait_until_idle, with};
 use crate::GatewayOptions;
 use crate::budget::CLIENT_TIMEOUT;
 use crate::pipeline::MAX_QUERY_TOKENS;
 
-const BUDGET: usize = 4 << 20;
+pub(super) const BUDGET: usize = 4 << 20;
 
 async fn small_rig(front: Front) -> Rig {
     Rig::start(
@@ -27,7 +25,7 @@ async fn small_rig(front: Front) -> Rig {
 }
 
 /// Makes the open calls older than any request of this test can get, without reaching their deadline.
-async fn expect_others_served(rig: &Rig, case: &str) {
+pub(super) async fn expect_others_served(rig: &Rig, case: &str) {
     wait::until(case, async || rig.budget.used_bytes() > BUDGET / 2).await;
     for bytes in [0, 300_000] {
         wait_until_idle();
@@ -40,7 +38,7 @@ async fn expect_others_served(rig: &Rig, case: &str) {
     }
 }
 
-async fn send_to_router(rig: &Rig, length: usize, body: &[u8]) -> TcpStream {
+pub(super) async fn send_to_router(rig: &Rig, length: usize, body: &[u8]) -> TcpStream {
     let mut socket = TcpStream::connect(rig.address).await.unwrap();
     let head = format!("POST {PATH} HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n");
     // Fails if the router has ended this upload.
@@ -68,21 +66,6 @@ async fn open_uploads_at_the_router_give_way() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn unread_responses_at_the_router_give_way() {
-    let rig = small_rig(Front::Router).await;
-    let request = with(prompt("a"), "answer", "endless").to_string();
-    let mut unread = Vec::new();
-    for _ in 0..70 {
-        unread.push(send_to_router(&rig, request.len(), request.as_bytes()).await);
-    }
-    wait::until("some responses are ended", async || {
-        (1..70).contains(&rig.load())
-    })
-    .await;
-    expect_others_served(&rig, "unread responses").await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn router_tells_an_ended_upload_why() {
     let rig = small_rig(Front::Router).await;
     let mut upload = send_to_router(&rig, 100_001, &[b' '; 100_000]).await;
@@ -101,12 +84,6 @@ async fn router_tells_an_ended_upload_why() {
 async fn open_streams_at_the_picker_give_way() {
     let head = request_headers(&[]);
     let piece = request_piece(vec![b' '; 200_000], Stream::Continues);
-    let answered = [
-        head.clone(),
-        request_piece(prompt("a").to_string(), Stream::Ends),
-        response_headers(200),
-    ]
-    .concat();
     for (case, count, bytes) in [
         ("silent streams", 300, Vec::new()),
         ("large uploads", 40, [head.clone(), piece.clone()].concat()),
@@ -124,11 +101,6 @@ async fn open_streams_at_the_picker_give_way() {
             "many headers",
             40,
             request_headers(&[("", ""); 1000]).into(),
-        ),
-        (
-            "unread responses",
-            20,
-            [&answered, &*response_piece(400_000)].concat(),
         ),
     ] {
         let rig = small_rig(Front::Picker).await;

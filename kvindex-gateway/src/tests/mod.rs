@@ -11,6 +11,7 @@ mod fitting_engines;
 mod floods;
 mod index_loss;
 mod long_prompts;
+mod overload;
 mod privacy;
 mod queueing;
 mod rig;

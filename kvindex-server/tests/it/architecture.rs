@@ -91,6 +91,7 @@ fn no_crate_has_two_types_with_one_name() {
         "crates/kubernetes",
         "crates/demo",
         "crates/net",
+        "crates/resilience",
         "crates/scheduler",
     ] {
         let mut types = BTreeMap::new();
@@ -101,7 +102,8 @@ fn no_crate_has_two_types_with_one_name() {
                 .join("src"),
             &mut types,
         );
-        assert!(types.len() > 10, "{folder}: {types:?}");
+        let too_few = if folder == "crates/resilience" { 2 } else { 10 };
+        assert!(types.len() > too_few, "{folder}: {types:?}");
         types.retain(|_, files| files.len() > 1);
         assert!(types.is_empty(), "{types:#?}");
     }
