@@ -227,7 +227,7 @@ struct RouterServeArgs {
     /// Address to listen on
     #[arg(long, default_value = "127.0.0.1:8080")]
     listen: String,
-    /// Address for metrics and the status page [default: none]
+    /// Address for health checks, metrics and the status page [default: none]
     #[arg(long, value_name = "ADDR")]
     admin_listen: Option<std::net::SocketAddr>,
     /// Proxy for requests to a prefill-decode group; it gets the chosen pair in headers. Without it the router calls
@@ -244,7 +244,13 @@ struct RouterServeArgs {
     /// Origins of the web pages that may call the router from a browser (CORS), with commas; * for all, or none
     #[arg(long, value_name = "ORIGINS", default_value = "*")]
     allow_origins: AllowedOrigins,
-    /// Maximum time to finish open responses after SIGTERM or Ctrl-C; a second signal stops the router immediately
+    /// File that keeps the last list of engines, so that the router can restart while no node answers [default: none]
+    #[arg(long, value_name = "PATH")]
+    engines_file: Option<std::path::PathBuf>,
+    /// Time to keep accepting requests after SIGTERM or Ctrl-C while /readyz fails, so that load balancers notice
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = units::wait)]
+    drain_delay: Duration,
+    /// Maximum time to finish open responses after --drain-delay; a second signal stops the router immediately
     #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = units::wait)]
     drain: Duration,
     #[command(flatten)]
@@ -363,6 +369,8 @@ async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
         proxy: args.proxy,
         answer_timeout: args.answer_timeout,
         trusts_gateway_headers: args.trust_gateway_headers,
+        engines_file: args.engines_file,
+        drain_delay: args.drain_delay,
         allowed_origins: args.allow_origins,
         tls: certificate.map_or(ServingTls::Plaintext, ServingTls::Files),
         gateway,
@@ -376,7 +384,7 @@ async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
     }
     tokio::select! {
         served = serving => served,
-        () = tokio::time::sleep(args.drain) => {
+        () = tokio::time::sleep(args.drain_delay + args.drain) => {
             eprintln!("open responses closed after the drain time of {:?}", args.drain);
             Ok(())
         }

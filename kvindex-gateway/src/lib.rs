@@ -18,6 +18,7 @@ mod block_buffer;
 mod budget;
 mod fleet;
 mod headers;
+mod models;
 pub mod picker;
 mod pipeline;
 mod refusal;

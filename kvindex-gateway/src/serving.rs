@@ -1,10 +1,15 @@
-//! Ends picker and router when one of their background tasks fails.
+//! Ends picker and router: when they have shut down, or when one of their background tasks fails.
 
 use anyhow::anyhow;
 use kvindex_client::Client;
 use kvindex_net::Tasks;
+use std::time::Duration;
+use tokio::time::timeout;
 
-/// Runs `serving` to its end, and then aborts `tasks`.
+/// Time limit for the last reports. A node that works takes milliseconds, and one that hangs must not delay the exit.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Runs `serving` to its end, waits briefly for the last reports of `client`, and then aborts `tasks`.
 ///
 /// # Errors
 /// As soon as one of `tasks`, or a task of `client`, ends or panics. The error names it, and is logged.
@@ -14,7 +19,10 @@ pub(crate) async fn serve_until_failure(
     serving: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
     let (task, cause) = tokio::select! {
-        () = serving => return Ok(()),
+        () = serving => {
+            flush_reports(client).await;
+            return Ok(());
+        }
         task = client.failed_task() => (task, "ended unexpectedly".to_owned()),
         failure = tasks.failed() => (failure.task, failure.cause),
     };
@@ -24,12 +32,45 @@ pub(crate) async fn serve_until_failure(
     ))
 }
 
+/// Sends the ends of the last requests. Without them, a node counts those as load until their leases expire.
+async fn flush_reports(client: &Client) {
+    match timeout(FLUSH_TIMEOUT, client.flush()).await {
+        Ok(Ok(())) => {}
+        // The loss may be days old.
+        Ok(Err(error)) => {
+            tracing::info!(%error, "some reports since the start have reached no node");
+        }
+        Err(_) => {
+            tracing::warn!("no node has taken the last reports in time; exiting without them");
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use kvindex_client::ClientConfig;
+    use kvindex_client::{ClientConfig, v1};
     use std::future::pending;
+
+    #[tokio::test(start_paused = true)]
+    async fn shutdown_waits_for_the_last_reports_but_not_for_a_silent_node() {
+        let silent_node = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let config = ClientConfig::new(silent_node.local_addr().unwrap().to_string());
+        let client = Client::connect(config.admin_timeout(60 * FLUSH_TIMEOUT)).unwrap();
+        let start = tokio::time::Instant::now();
+        let serving = async {
+            client.report_route(v1::ReportRouteRequest::default());
+        };
+        serve_until_failure(Tasks::default(), &client, serving)
+            .await
+            .unwrap();
+        let waited = start.elapsed();
+        assert!(
+            !waited.is_zero() && waited < 2 * FLUSH_TIMEOUT,
+            "{waited:?}"
+        );
+    }
 
     #[tokio::test]
     async fn exit_or_panic_of_a_task_ends_serving_with_its_name() {

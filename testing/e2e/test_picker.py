@@ -215,7 +215,7 @@ def test_the_rank_with_the_prefix_is_picked(node):
 @both_ways
 def test_requests_without_a_body_are_spread(by):
     gateway = Gateway(by=by)
-    assert {gateway.served(None, path="/v1/models") for _ in range(2)} == {0, 1}
+    assert {gateway.served(None, path="/version") for _ in range(2)} == {0, 1}
 
 
 def test_bodies_of_every_shape_arrive_unchanged():
@@ -529,7 +529,7 @@ def test_the_decode_pod_is_the_destination_and_headers_name_the_pair(pods):
             decode,
         ]
         gateway.wait_at_node("requests", 0)
-    assert PAIR_HEADERS[0] not in gateway.json(None, path="/v1/models")["headers"]
+    assert PAIR_HEADERS[0] not in gateway.json(None, path="/version")["headers"]
 
 
 def test_without_response_bodies_the_pickers_stream_ends_before_the_response():

@@ -7,6 +7,7 @@ mod health;
 mod local;
 mod monitor;
 mod own_lists;
+mod saved;
 mod snapshot;
 mod state;
 mod workers;
@@ -30,6 +31,8 @@ pub use engine::Engine;
 pub(crate) use health::{Condition, OpenRequest, ResponseForm};
 pub(crate) use local::{LocalReservation, LocalScheduler};
 use own_lists::OwnLists;
+pub(crate) use saved::EnginesFile;
+use saved::{ListRevision, SavedWorkers};
 pub(crate) use snapshot::{FleetSnapshot, NumberedEngine, Rank, Selection};
 pub(crate) use state::{LiveState, LoadGuard};
 use workers::{ListAge, WorkerList};
@@ -119,18 +122,7 @@ impl Fleet {
         };
         let asked_at = std::time::Instant::now();
         let listed = self.client.list_workers(request).await?;
-        let (known, registered) = {
-            let state = self.state.read();
-            let workers = listed.workers.iter().chain(state.workers.all());
-            let addresses = workers
-                .flat_map(engine::addresses_of)
-                .map(|(address, _)| address.clone());
-            (
-                Arc::clone(&state.addresses),
-                Vec::from_iter(addresses.collect::<HashSet<_>>()),
-            )
-        };
-        let addresses = known.updated(registered, self.form).await;
+        let addresses = self.addresses_with(&listed.workers).await;
         let mut state = self.state.write();
         state.addresses = Arc::new(addresses);
         let version = listed.list_version.unwrap_or_default();
@@ -147,6 +139,46 @@ impl Fleet {
         drop(state);
         self.record_engine_states(&listed.engine_states, asked_at);
         Ok(())
+    }
+
+    /// Returns the usable addresses of the known workers and of further ones.
+    async fn addresses_with(&self, further: &[v1::Worker]) -> AddressTable {
+        let (known, registered) = {
+            let state = self.state.read();
+            let workers = further.iter().chain(state.workers.all());
+            let addresses = workers
+                .flat_map(engine::addresses_of)
+                .map(|(address, _)| address.clone());
+            (
+                Arc::clone(&state.addresses),
+                Vec::from_iter(addresses.collect::<HashSet<_>>()),
+            )
+        };
+        known.updated(registered, self.form).await
+    }
+
+    /// Replaces the workers with those that an earlier process has saved.
+    async fn restore_workers(&self, saved: SavedWorkers) {
+        let _refreshing = self.refreshing.lock().await;
+        self.state.write().workers = WorkerList::restore(saved);
+        let addresses = self.addresses_with(&[]).await;
+        let mut state = self.state.write();
+        state.addresses = Arc::new(addresses);
+        state.update_engines(&self.scheduler);
+    }
+
+    /// Returns a copy of the workers for a later process. O(workers).
+    fn saved_workers(&self) -> SavedWorkers {
+        self.state.read().workers.to_saved()
+    }
+
+    fn list_revision(&self) -> ListRevision {
+        let state = self.state.read();
+        ListRevision {
+            engines: Arc::clone(&state.snapshot),
+            cluster_id: state.workers.cluster_id().map(str::to_owned),
+            lost_workers: state.workers.lost().count(),
+        }
     }
 
     /// Checks the engines of the workers that the index has lost. Drops those that have stopped.

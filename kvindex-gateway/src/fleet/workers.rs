@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
+use super::saved::SavedWorkers;
+
 /// Number of remembered earlier clusters.
 const MAX_FORMER_CLUSTERS: usize = 16;
 /// Failed checks in a row after which a lost worker is dropped. A busy engine may miss a few.
@@ -71,6 +73,45 @@ fn is_current(position: &v1::ShardPosition) -> bool {
 }
 
 impl WorkerList {
+    /// Returns the list that [`to_saved`](Self::to_saved) has described.
+    pub(super) fn restore(saved: SavedWorkers) -> Self {
+        let mut list = Self::default();
+        list.update(saved.listed, &saved.version.unwrap_or_default());
+        for worker in saved.lost {
+            let listing = Listing::Lost { failed_checks: 0 };
+            list.workers.push(KnownWorker { worker, listing });
+        }
+        list
+    }
+
+    /// Returns the workers, and the version of the list that they came from.
+    pub(super) fn to_saved(&self) -> SavedWorkers {
+        let position = |(applied, _): &(Option<u64>, Instant)| v1::ShardPosition {
+            applied: *applied,
+            age_ms: None,
+        };
+        let version = self.cluster.as_ref().map(|cluster| v1::ListVersion {
+            cluster_id: cluster.id.clone(),
+            shards: cluster.positions.values().map(position).collect(),
+            origin: cluster.origin,
+            recoveries: cluster.recoveries,
+        });
+        let listed = self
+            .workers
+            .iter()
+            .filter(|known| known.listing == Listing::Listed);
+        SavedWorkers {
+            version,
+            listed: listed.map(|known| known.worker.clone()).collect(),
+            lost: self.lost().cloned().collect(),
+        }
+    }
+
+    /// Returns the id of the followed cluster.
+    pub(super) fn cluster_id(&self) -> Option<&str> {
+        self.cluster.as_ref().map(|cluster| cluster.id.as_str())
+    }
+
     /// Returns all workers, listed or lost.
     pub(crate) fn all(&self) -> impl Iterator<Item = &v1::Worker> {
         self.workers.iter().map(|known| &known.worker)

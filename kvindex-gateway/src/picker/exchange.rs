@@ -13,6 +13,7 @@ use super::wire::processing_request::Request as Incoming;
 use super::wire::processing_response::Response as Outgoing;
 use super::wire::{self, ProcessingRequest, ProcessingResponse};
 use crate::headers::{DESTINATION, HeaderList, is_reserved};
+use crate::models::{ModelAnswer, ModelQuery};
 use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
 
 /// Values of Envoy's `BodySendMode`.
@@ -75,6 +76,16 @@ impl GatewayRequest {
             Some("CONNECT") => asks(":protocol"),
             _ => false,
         }
+    }
+
+    /// Returns the query of a request that the picker answers by itself. With a subset hint it answers none: the list
+    /// would show the models of engines that the gateway has excluded.
+    pub(super) fn model_query(&self) -> Option<ModelQuery> {
+        let is_plain_get = self.header(":method") == Some("GET") && !self.is_upgrade();
+        if !is_plain_get || self.subset.is_some() {
+            return None;
+        }
+        ModelQuery::of_path(self.header(":path")?)
     }
 
     /// Returns the length of the body.
@@ -304,14 +315,31 @@ impl Exchange {
         ]);
         let retry_after = refusal.retry_after_seconds();
         headers.extend(retry_after.map(|seconds| ("retry-after", seconds.to_string())));
-        self.send(Outgoing::ImmediateResponse(wire::ImmediateResponse {
+        self.end_with(wire::ImmediateResponse {
             status: Some(wire::HttpStatus {
                 code: refusal.status().into(),
             }),
             headers: Some(mutation(headers, Vec::new())),
             body: refusal.body().to_string().into(),
             details: reason.into(),
-        }));
+        });
+    }
+
+    /// Like [`Exchange::refuse`], with the answer to a request for the models.
+    pub(super) fn answer(&mut self, answer: ModelAnswer, mut headers: HeaderList) {
+        headers.push(("content-type", "application/json".into()));
+        self.end_with(wire::ImmediateResponse {
+            status: Some(wire::HttpStatus {
+                code: answer.status.as_u16().into(),
+            }),
+            headers: Some(mutation(headers, Vec::new())),
+            body: answer.body,
+            details: "models".into(),
+        });
+    }
+
+    fn end_with(&mut self, response: wire::ImmediateResponse) {
+        self.send(Outgoing::ImmediateResponse(response));
         self.request = GatewayRequest::default();
         self.request_has_ended = true;
         self.may_close = true;

@@ -30,6 +30,7 @@ use tonic_health::pb::health_server::{Health, HealthServer};
 use tonic_health::server::HealthReporter;
 
 use crate::fleet::AddressForm;
+use crate::models::ModelCatalog;
 use crate::pipeline::{GatewayOptions, Pipeline};
 use crate::server::Server;
 use crate::serving::serve_until_failure;
@@ -67,6 +68,7 @@ pub struct PickerOptions {
 pub(crate) struct Picker {
     options: PickerOptions,
     pub(crate) pipeline: Arc<Pipeline>,
+    models: Arc<ModelCatalog>,
     /// Each stream holds a receiver.
     open_streams: Mutex<watch::Sender<()>>,
 }
@@ -100,6 +102,7 @@ impl Picker {
         let pipeline = Pipeline::new("picker", client, &options.gateway, form);
         Arc::new(Self {
             options,
+            models: ModelCatalog::new(Arc::clone(&pipeline.fleet)),
             pipeline,
             open_streams: Mutex::default(),
         })

@@ -212,7 +212,7 @@ pub(super) fn flow_of(request: &GatewayRequest) -> FlowId {
 }
 
 /// Returns the headers that the pipeline reads.
-fn headers_to_read(request: &GatewayRequest) -> HeaderMap {
+pub(super) fn headers_to_read(request: &GatewayRequest) -> HeaderMap {
     let mut headers = HeaderMap::new();
     let for_queue = OBJECTIVE_HEADERS.into_iter().chain(FAIRNESS_HEADERS);
     for name in for_queue

@@ -19,11 +19,12 @@ use tokio::sync::mpsc;
 use super::Picker;
 use super::exchange::{Exchange, ExchangeEvent};
 use super::messages::{self, MAX_STRUCTURE_BYTES, MessageReader};
-use super::pick::{OpenPick, flow_of};
+use super::pick::{OpenPick, flow_of, headers_to_read};
 use super::wire::ProcessingRequest;
 use super::wire::processing_request::Request as GatewayMessage;
 use crate::access_log::{REQUEST_ID, RequestEnd, RequestRecord};
-use crate::budget::Lease;
+use crate::budget::{Lease, Wait};
+use crate::models::ModelQuery;
 use crate::refusal::Refusal;
 use crate::server::STREAM_WINDOW_BYTES;
 
@@ -138,7 +139,10 @@ impl GatewayStream {
         match event {
             None => {}
             Some(ExchangeEvent::Invalid(refusal)) => return Err(refusal),
-            Some(ExchangeEvent::Request) => self.pick = Some(Box::pin(self.pick_endpoint()).await?),
+            Some(ExchangeEvent::Request) => match self.exchange.request.model_query() {
+                Some(query) => Box::pin(self.list_models(&query)).await?,
+                None => self.pick = Some(Box::pin(self.pick_endpoint()).await?),
+            },
             Some(ExchangeEvent::Response { status, served }) => {
                 self.record.set_status(status);
                 let headers = self
@@ -172,6 +176,16 @@ impl GatewayStream {
         let bytes = self.exchange.memory_bytes() + self.input.memory_bytes();
         self.lease.accept(flow, bytes)?;
         self.picker.pick(&mut self.exchange, &self.record).await
+    }
+
+    async fn list_models(&mut self, query: &ModelQuery) -> Result<(), Refusal> {
+        self.lease.wait_for(Wait::Engine);
+        let sent = headers_to_read(&self.exchange.request);
+        let answer = self.picker.models.answer(query, &sent).await?;
+        answer.add_to(&self.record);
+        self.exchange
+            .answer(answer, vec![(REQUEST_ID, self.record.id())]);
+        Ok(())
     }
 
     fn is_paused(&self) -> bool {

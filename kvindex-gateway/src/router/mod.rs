@@ -5,6 +5,7 @@ mod events;
 mod forward;
 mod keep_alive;
 mod paths;
+mod readiness;
 mod relay;
 mod upload;
 
@@ -13,22 +14,22 @@ use axum::http::header;
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::{Extension, Json, Router as Routes};
+use axum::{Extension, Router as Routes};
 use kvindex_client::Client;
 use kvindex_engines::{EngineAddress, EngineCall, RequestBody};
-use kvindex_net::HostPort;
-use serde_json::{Value, json};
-use std::collections::BTreeSet;
+use kvindex_net::{HostPort, Tasks};
+use std::path::PathBuf;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
 
 use crate::access_log::{REQUEST_ID, RequestEnd, RequestRecord};
 use crate::budget::{Lease, Wait};
-use crate::fleet::{AddressForm, Engine, Fleet};
+use crate::fleet::{AddressForm, Engine, EnginesFile, Fleet};
 use crate::headers::{DECODE, HeaderList, PREFILL};
+use crate::models::{MODELS_PATH, ModelCatalog, ModelQuery};
 use crate::pipeline::{
     ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, MAX_SILENCE, Pipeline,
     PreparedPrompt, RankHeader, RequestHead, Reservations, Route, RouteOptions, flow_of_request,
@@ -42,6 +43,7 @@ pub use cors::AllowedOrigins;
 use events::ErrorForm;
 use forward::{Attempt, Failure, headers_for_engine, insert};
 use keep_alive::KeepAlive;
+use readiness::Readiness;
 use relay::relay;
 use upload::accept_body;
 
@@ -66,6 +68,10 @@ pub struct RouterOptions {
     pub trusts_gateway_headers: bool,
     /// The web pages that may call the router from a browser.
     pub allowed_origins: AllowedOrigins,
+    /// File that keeps the last list of engines, so that the router can restart while no node answers.
+    pub engines_file: Option<PathBuf>,
+    /// Time for which a stopping router still accepts requests, while load balancers notice that it is not ready.
+    pub drain_delay: Duration,
 }
 
 impl Default for RouterOptions {
@@ -77,6 +83,8 @@ impl Default for RouterOptions {
             answer_timeout: Duration::from_secs(600),
             trusts_gateway_headers: false,
             allowed_origins: AllowedOrigins::default(),
+            engines_file: None,
+            drain_delay: Duration::ZERO,
         }
     }
 }
@@ -86,6 +94,7 @@ impl Default for RouterOptions {
 pub struct Router {
     pub(crate) pipeline: Arc<Pipeline>,
     options: RouterOptions,
+    models: Arc<ModelCatalog>,
 }
 
 /// A client's request, while it may be needed for another attempt.
@@ -111,8 +120,10 @@ impl Router {
     pub fn new(client: Client, mut options: RouterOptions) -> Arc<Self> {
         // The decode engines may be reachable only through the proxy.
         options.gateway.always_split |= options.proxy.is_some();
+        let pipeline = Pipeline::new("router", client, &options.gateway, AddressForm::HostPort);
         Arc::new(Self {
-            pipeline: Pipeline::new("router", client, &options.gateway, AddressForm::HostPort),
+            models: ModelCatalog::new(Arc::clone(&pipeline.fleet)),
+            pipeline,
             options,
         })
     }
@@ -123,8 +134,8 @@ impl Router {
         &self.pipeline.fleet
     }
 
-    /// Serves clients on `listener`, and metrics and the status page on `admin`. After `shutdown` has resolved, it
-    /// returns when the last response has ended.
+    /// Serves clients on `listener`, and probes, metrics and the status page on `admin`. After `shutdown` has resolved,
+    /// it is not ready, and returns when the last response has ended.
     ///
     /// # Errors
     /// If the certificate is invalid, or a background task fails.
@@ -134,10 +145,16 @@ impl Router {
         admin: Option<TcpListener>,
         shutdown: impl Future<Output = ()>,
     ) -> anyhow::Result<()> {
-        let mut tasks = self.pipeline.follow_engines(|| {});
+        let mut tasks = self.follow_engines().await;
         let tls = self.options.tls.start(&mut tasks)?;
+        let readiness = Readiness::new(Arc::clone(self.fleet()), &self.options);
+        let shutdown = async {
+            shutdown.await;
+            readiness.stop();
+            tokio::time::sleep(self.options.drain_delay).await;
+        };
         if let Some(admin) = admin {
-            let server = admin_server(&self.pipeline, Routes::new());
+            let server = admin_server(&self.pipeline, readiness.routes());
             tasks.spawn("admin port", server.serve(admin, std::future::pending()));
         }
         let allowed_origins = Arc::new(self.options.allowed_origins.clone());
@@ -149,8 +166,9 @@ impl Router {
                 paths::STORED_RESPONSE,
                 get(forward_request).delete(forward_request),
             )
-            .route("/v1/models", get(models))
-            .route("/healthz", get(async || "ok\n"))
+            .route(MODELS_PATH, get(models))
+            .route("/v1/models/{*id}", get(models))
+            .merge(readiness.routes())
             .fallback(unknown_route)
             .method_not_allowed_fallback(unknown_route)
             .layer(from_fn_with_state(allowed_origins, cors::answer))
@@ -166,6 +184,19 @@ impl Router {
             server.serve(listener, shutdown),
         )
         .await
+    }
+
+    /// Starts the tasks that keep the fleet current, after reading the saved list of engines.
+    async fn follow_engines(&self) -> Tasks {
+        let Some(path) = self.options.engines_file.clone() else {
+            return self.pipeline.follow_engines(|| {});
+        };
+        let file = EnginesFile::restore(path, Arc::clone(self.fleet())).await;
+        let refreshed = Arc::new(Notify::new());
+        let saving = file.save_loop(Arc::clone(&refreshed));
+        let mut tasks = self.pipeline.follow_engines(move || refreshed.notify_one());
+        tasks.spawn("saved engines", saving);
+        tasks
     }
 
     async fn handle(
@@ -466,18 +497,20 @@ async fn unknown_route(
     identified(refusal.into_response(), &record)
 }
 
-/// Lists all names of models and adapters.
-async fn models(State(router): State<Arc<Router>>) -> Json<Value> {
-    let engines = router.fleet().all();
-    let served = engines
-        .iter()
-        .filter_map(|engine| engine.model.served.as_ref());
-    let told = served.flat_map(|served| served.names.iter().chain(&served.adapters));
-    let names: BTreeSet<_> = engines
-        .iter()
-        .filter_map(|engine| engine.model.indexed.as_ref())
-        .chain(told)
-        .collect();
-    let card = |id| json!({"id": id, "object": "model", "owned_by": "kvindex-router"});
-    Json(json!({"object": "list", "data": Vec::from_iter(names.into_iter().map(card))}))
+/// Answers with the cards of all models, or with one.
+async fn models(
+    State(router): State<Arc<Router>>,
+    Extension(lease): Extension<Arc<Lease>>,
+    request: Request,
+) -> Response {
+    let record = begin_record(&router, &lease, &request);
+    let (head, _) = request.into_parts();
+    let query = ModelQuery::of_path(head.uri.path()).unwrap_or(ModelQuery::List);
+    lease.wait_for(Wait::Engine);
+    let answer = router.models.answer(&query, &head.headers).await;
+    match &answer {
+        Ok(answer) => answer.add_to(&record),
+        Err(refusal) => record.refuse(refusal),
+    }
+    identified(answer.into_response(), &record)
 }

@@ -66,6 +66,19 @@ impl GatewayConnection {
         }
     }
 
+    /// Sends a GET request that the picker answers by itself. Returns the status and the body.
+    pub(super) async fn get(&self, path: &str, headers: &[(&str, &str)]) -> (u16, Value) {
+        let mut call = self.call().await;
+        let mut headers = http_headers(&[&[(":method", "GET"), (":path", path)], headers].concat());
+        headers.end_of_stream = true;
+        call.send(encode(ToPicker::RequestHeaders(headers)));
+        let Some(FromPicker::ImmediateResponse(answer)) = call.next().await else {
+            panic!("the picker did not answer {path} by itself");
+        };
+        let status = answer.status.unwrap().code.try_into().unwrap();
+        (status, serde_json::from_slice(&answer.body).unwrap())
+    }
+
     /// Does what Envoy does: asks the picker, calls the engines until one does not fail, and passes the response through
     /// the picker. Returns the picker's refusal as a reply too.
     pub(super) async fn post(&self, path: &str, headers: &[(&str, &str)], body: &Value) -> Reply {

@@ -1,0 +1,248 @@
+//! Merges the cards that engines have sent with the names that the index knows.
+
+use axum::http::StatusCode;
+use bytes::Bytes;
+use kvindex_engines::UnknownModel;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use super::{ModelAnswer, ModelQuery};
+use crate::fleet::Engine;
+use crate::refusal::Refusal;
+
+/// An engine's response to `GET /v1/models`.
+#[derive(Debug, Clone)]
+pub(super) struct EngineReply {
+    pub(super) engine: Arc<Engine>,
+    pub(super) content: ReplyContent,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum ReplyContent {
+    /// The cards as the engine has sent them.
+    Cards(Arc<[Value]>),
+    /// The engine needs a credential, and has not accepted this one. This is the client's answer.
+    Denial(ModelAnswer),
+}
+
+/// The names that the index knows, by its name of their model.
+#[derive(Debug)]
+pub(super) struct KnownNames(BTreeMap<String, NamesOfModel>);
+
+#[derive(Debug, Default)]
+struct NamesOfModel {
+    /// Empty if no engine has told the index its names.
+    names: BTreeSet<String>,
+    adapters: BTreeSet<String>,
+}
+
+/// The models that one client may see.
+#[derive(Debug)]
+pub(super) enum CardList {
+    Listed {
+        body: Bytes,
+        by_id: HashMap<String, Bytes>,
+    },
+    Denied(ModelAnswer),
+    Empty,
+}
+
+/// One card for each id, in the order of their arrival.
+#[derive(Default)]
+struct MergedCards<'a> {
+    cards: Vec<&'a Value>,
+    positions: HashMap<&'a str, usize>,
+}
+
+impl EngineReply {
+    /// Returns the reply that stands for an engine which needs a credential, and did not answer the call with one.
+    pub(super) fn unanswered(engine: &Arc<Engine>) -> Self {
+        let refusal = Refusal::no_endpoints("no engine has sent its list of models; retry later");
+        Self {
+            engine: Arc::clone(engine),
+            content: ReplyContent::Denial(ModelAnswer {
+                status: StatusCode::SERVICE_UNAVAILABLE,
+                body: refusal.body().to_string().into(),
+            }),
+        }
+    }
+
+    pub(super) fn is_denial(&self) -> bool {
+        matches!(self.content, ReplyContent::Denial(_))
+    }
+
+    pub(super) fn has_cards(&self) -> bool {
+        matches!(self.content, ReplyContent::Cards(_))
+    }
+}
+
+impl ReplyContent {
+    /// Returns `None` if the response is neither a list with cards nor a refusal of the credential.
+    pub(super) fn parse(status: StatusCode, body: Bytes) -> Option<Self> {
+        let parsed = serde_json::from_slice::<Value>(&body);
+        if status == StatusCode::UNAUTHORIZED || status == StatusCode::FORBIDDEN {
+            let body = if parsed.is_ok() {
+                body
+            } else {
+                denial_body(status)
+            };
+            return Some(Self::Denial(ModelAnswer { status, body }));
+        }
+        if !status.is_success() {
+            return None;
+        }
+        let mut list = parsed.ok()?;
+        let Value::Array(mut cards) = list.get_mut("data")?.take() else {
+            return None;
+        };
+        cards.retain(|card| card["id"].is_string());
+        (!cards.is_empty()).then(|| Self::Cards(cards.into()))
+    }
+}
+
+impl KnownNames {
+    pub(super) fn of(engines: &[Arc<Engine>]) -> Self {
+        let mut models = BTreeMap::<String, NamesOfModel>::new();
+        for engine in engines {
+            let Some(model) = &engine.model.indexed else {
+                continue;
+            };
+            let known = models.entry(model.clone()).or_default();
+            if let Some(served) = &engine.model.served {
+                known.names.extend(served.names.iter().cloned());
+                known.adapters.extend(served.adapters.iter().cloned());
+            }
+        }
+        Self(models)
+    }
+
+    /// Returns a card without details for each name, except those of models whose engines have refused the client.
+    fn plain_cards(&self, replies: &[EngineReply]) -> Vec<Value> {
+        let mut listed = HashSet::<&String>::new();
+        let mut denied = HashSet::<&String>::new();
+        for reply in replies {
+            if reply.has_cards() {
+                listed.extend(&reply.engine.model.indexed);
+            } else {
+                denied.extend(&reply.engine.model.indexed);
+            }
+        }
+        let mut cards = Vec::new();
+        for (model, known) in &self.0 {
+            let is_listed = listed.contains(model);
+            if !is_listed && denied.contains(model) {
+                continue;
+            }
+            if !is_listed && known.names.is_empty() {
+                cards.push(plain_card(model, None));
+            }
+            cards.extend(known.names.iter().map(|name| plain_card(name, None)));
+            let parent = if known.names.contains(model) {
+                model
+            } else {
+                known.names.first().unwrap_or(model)
+            };
+            for adapter in &known.adapters {
+                cards.push(plain_card(adapter, Some(parent.as_str())));
+            }
+        }
+        cards
+    }
+}
+
+impl CardList {
+    /// Returns the engines' cards, and plain ones for the other known names. If engines have refused the client and
+    /// none has sent cards, returns the first refusal.
+    pub(super) fn merge(known: &KnownNames, replies: &[EngineReply]) -> Self {
+        let mut merged = MergedCards::default();
+        let mut denials = Vec::new();
+        for reply in replies {
+            match &reply.content {
+                ReplyContent::Cards(cards) => cards.iter().for_each(|card| merged.add(card)),
+                ReplyContent::Denial(denial) => denials.push(denial),
+            }
+        }
+        if merged.cards.is_empty()
+            && let Some(&denial) = denials.first()
+        {
+            return Self::Denied(denial.clone());
+        }
+        let plain_cards = known.plain_cards(replies);
+        for card in &plain_cards {
+            merged.add(card);
+        }
+        let mut cards = merged.cards;
+        if cards.is_empty() {
+            return Self::Empty;
+        }
+        // Many clients take the first card, which is a base model in an engine's own list.
+        cards.sort_by_key(|card| card["parent"].is_string());
+        let mut by_id = HashMap::new();
+        for card in &cards {
+            by_id.insert(id_of(card).to_owned(), Bytes::from(card.to_string()));
+        }
+        let body = json!({"object": "list", "data": cards}).to_string().into();
+        Self::Listed { body, by_id }
+    }
+
+    pub(super) fn answer(&self, query: &ModelQuery) -> Result<ModelAnswer, Refusal> {
+        let body = match (self, query) {
+            (Self::Empty, _) => return Err(Refusal::no_endpoints("no engine is ready")),
+            (Self::Denied(denial), _) => return Ok(denial.clone()),
+            (Self::Listed { body, .. }, ModelQuery::List) => body,
+            (Self::Listed { by_id, .. }, ModelQuery::Card { id }) => {
+                by_id.get(id).ok_or_else(|| UnknownModel(id.clone()))?
+            }
+        };
+        Ok(ModelAnswer {
+            status: StatusCode::OK,
+            body: body.clone(),
+        })
+    }
+}
+
+impl<'a> MergedCards<'a> {
+    /// Adds a card. Of two with one id, keeps the one with the longer context: a prompt goes to an engine that it fits.
+    fn add(&mut self, card: &'a Value) {
+        let position = *self
+            .positions
+            .entry(id_of(card))
+            .or_insert(self.cards.len());
+        match self.cards.get_mut(position) {
+            None => self.cards.push(card),
+            Some(kept) if context_of(card) > context_of(kept) => *kept = card,
+            Some(_) => {}
+        }
+    }
+}
+
+fn id_of(card: &Value) -> &str {
+    card["id"].as_str().unwrap_or_default()
+}
+
+fn context_of(card: &Value) -> Option<u64> {
+    card["max_model_len"].as_u64()
+}
+
+/// Returns a card with the fields that OpenAI's schema requires. As in vLLM, `created` is the time of the answer.
+fn plain_card(id: &str, parent: Option<&str>) -> Value {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    json!({
+        "id": id,
+        "object": "model",
+        "created": now.as_secs(),
+        "owned_by": "kvindex",
+        "parent": parent,
+        "max_model_len": null,
+    })
+}
+
+/// Returns the error for an engine whose own is no JSON.
+fn denial_body(status: StatusCode) -> Bytes {
+    let message = "the engines need a valid credential; send it in the header authorization";
+    let error =
+        json!({"message": message, "type": "invalid_request_error", "code": status.as_u16()});
+    json!({"error": error}).to_string().into()
+}

@@ -1,0 +1,360 @@
+//! Answers `GET /v1/models` and `GET /v1/models/ID` with the cards of all models, although each engine has only its own.
+//!
+//! A sample of the engines (`sample.rs`) is asked without a credential, at most once a second for all clients together.
+//! Only the engines that refuse that call get a client's credential, and only that client sees their cards.
+//! `cards.rs` merges the answers. See docs/decisions/0059-router-in-place-of-an-engine.md.
+
+mod cards;
+mod sample;
+
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use bytes::Bytes;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use kvindex_engines::EngineCall;
+use kvindex_net::LogThrottle;
+use parking_lot::Mutex;
+use percent_encoding::percent_decode_str;
+use quick_cache::sync::Cache;
+use std::collections::HashSet;
+use std::convert::Infallible;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
+
+use crate::access_log::{RequestEnd, RequestRecord};
+use crate::fleet::{Engine, Fleet};
+use crate::pipeline::CREDENTIAL_HEADERS;
+use crate::refusal::Refusal;
+use cards::{CardList, EngineReply, KnownNames, ReplyContent};
+
+/// The path of the list. A model's card is below it.
+pub(crate) const MODELS_PATH: &str = "/v1/models";
+/// Time for which a list is reused. The list of engines is refreshed as often.
+const LIST_LIFETIME: Duration = Duration::from_secs(1);
+/// Time limit of the calls to engines. An API server that renders long prompts can take a second.
+const READ_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time that the other engines get once each model has an answer, so that a hanging engine delays a list only briefly.
+const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(250);
+/// Maximum size of an engine's list: about 2,000 of vLLM's cards.
+const MAX_LIST_BYTES: usize = 1 << 20;
+/// Number of credentials whose lists are kept. A list that is forgotten is read again.
+const MAX_CREDENTIALS: usize = 64;
+/// Calls that an [`Allowance`] grants in each second. Together they cost the engines about a fifth of one core.
+const CALLS_PER_SECOND: usize = 200;
+
+/// What a request asks about the models.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum ModelQuery {
+    List,
+    Card { id: String },
+}
+
+/// The answer to a [`ModelQuery`]: the engines' cards, or their refusal of the credential.
+#[derive(Debug, Clone)]
+pub(crate) struct ModelAnswer {
+    pub(crate) status: StatusCode,
+    /// JSON.
+    pub(crate) body: Bytes,
+}
+
+/// The models of a fleet.
+#[derive(Debug)]
+pub(crate) struct ModelCatalog {
+    fleet: Arc<Fleet>,
+    public: Arc<ReadingSlot<PublicReading>>,
+    /// By the hash of a credential.
+    private: Cache<u64, Arc<ReadingSlot<CardList>>>,
+    hasher: RandomState,
+    /// For credentials that the first engine accepts, and for the others. So invented keys cannot use up the calls of
+    /// real ones.
+    accepted_calls: Allowance,
+    unproven_calls: Allowance,
+    failed_calls: LogThrottle,
+    skipped_calls: LogThrottle,
+}
+
+/// Locked during a reading, so that simultaneous requests share one.
+type ReadingSlot<T> = tokio::sync::Mutex<Option<Dated<T>>>;
+
+#[derive(Debug)]
+struct Dated<T> {
+    value: Arc<T>,
+    at: Instant,
+}
+
+/// What the engines tell a client without a credential.
+#[derive(Debug)]
+struct PublicReading {
+    known: KnownNames,
+    replies: Vec<EngineReply>,
+    list: Arc<CardList>,
+}
+
+/// Limits the calls that credentials cause beyond the one that a plain load balancer would make for each request.
+#[derive(Debug, Default)]
+struct Allowance {
+    window: Mutex<Option<AllowanceWindow>>,
+}
+
+#[derive(Debug)]
+struct AllowanceWindow {
+    began: Instant,
+    calls: usize,
+}
+
+impl ModelQuery {
+    /// Returns the query of a GET request; `None` for another route. The path may have a prefix that a gateway removes.
+    pub(crate) fn of_path(path: &str) -> Option<Self> {
+        let path = path.split_once('?').map_or(path, |(path, _)| path);
+        let (_, rest) = path.split_once(MODELS_PATH)?;
+        if rest.is_empty() || rest == "/" {
+            return Some(Self::List);
+        }
+        let id = percent_decode_str(rest.strip_prefix('/')?).decode_utf8_lossy();
+        Some(Self::Card { id: id.into() })
+    }
+}
+
+impl ModelAnswer {
+    /// Records that a request ends with this answer.
+    pub(crate) fn add_to(&self, record: &RequestRecord) {
+        record.set_status(self.status.as_u16());
+        record.end(if self.status.is_success() {
+            RequestEnd::Served
+        } else if self.status.is_client_error() {
+            RequestEnd::EngineRefused
+        } else {
+            RequestEnd::EngineFailed
+        });
+    }
+}
+
+impl IntoResponse for ModelAnswer {
+    fn into_response(self) -> Response {
+        let headers = [(header::CONTENT_TYPE, "application/json")];
+        (self.status, headers, self.body).into_response()
+    }
+}
+
+impl ModelCatalog {
+    pub(crate) fn new(fleet: Arc<Fleet>) -> Arc<Self> {
+        Arc::new(Self {
+            fleet,
+            public: Arc::default(),
+            private: Cache::new(MAX_CREDENTIALS),
+            hasher: RandomState::new(),
+            accepted_calls: Allowance::default(),
+            unproven_calls: Allowance::default(),
+            failed_calls: LogThrottle::default(),
+            skipped_calls: LogThrottle::default(),
+        })
+    }
+
+    /// Answers a client's query. Of its `headers`, only the credential is used.
+    ///
+    /// # Errors
+    /// If no model is known, or none has the id.
+    pub(crate) async fn answer(
+        self: &Arc<Self>,
+        query: &ModelQuery,
+        headers: &HeaderMap,
+    ) -> Result<ModelAnswer, Refusal> {
+        let public = self.public_reading().await?;
+        let credential = credential_of(headers);
+        if credential.is_empty() || !public.replies.iter().any(EngineReply::is_denial) {
+            return public.list.answer(query);
+        }
+        self.private_list(&public, &credential).await.answer(query)
+    }
+
+    async fn public_reading(self: &Arc<Self>) -> Result<Arc<PublicReading>, Refusal> {
+        let mut slot = Arc::clone(&self.public).lock_owned().await;
+        if let Some(reading) = slot.as_ref().and_then(Dated::if_fresh) {
+            return Ok(reading);
+        }
+        let catalog = Arc::clone(self);
+        // A task, because clients that leave at once would otherwise start one reading each.
+        let reading = tokio::spawn(async move {
+            let engines = catalog.fleet.all();
+            let known = KnownNames::of(&engines);
+            let sample = sample::of(engines);
+            let replies = catalog.ask(&sample, &HeaderMap::new()).await;
+            let list = Arc::new(CardList::merge(&known, &replies));
+            let reading = Arc::new(PublicReading {
+                known,
+                replies,
+                list,
+            });
+            *slot = Some(Dated::now(&reading));
+            reading
+        });
+        reading.await.map_err(|error| {
+            tracing::error!(%error, "reading the engines' models was interrupted");
+            Refusal::no_endpoints("the list of models could not be read; retry later")
+        })
+    }
+
+    async fn private_list(&self, public: &PublicReading, credential: &HeaderMap) -> Arc<CardList> {
+        let key = self.hasher.hash_one(Vec::from_iter(credential));
+        let new_slot = || Ok::<_, Infallible>(Arc::default());
+        let Ok(slot) = self.private.get_or_insert_with(&key, new_slot);
+        let mut slot = slot.lock().await;
+        if let Some(list) = slot.as_ref().and_then(Dated::if_fresh) {
+            return list;
+        }
+        let mut replies = Vec::new();
+        let mut guarded = Vec::new();
+        for reply in &public.replies {
+            if reply.is_denial() {
+                guarded.push(Arc::clone(&reply.engine));
+            } else {
+                replies.push(reply.clone());
+            }
+        }
+        replies.extend(self.ask_guarded(&guarded, credential).await);
+        let list = Arc::new(CardList::merge(&public.known, &replies));
+        *slot = Some(Dated::now(&list));
+        list
+    }
+
+    /// Asks engines that need a credential: the first one always, and the others if an allowance covers them.
+    async fn ask_guarded(
+        &self,
+        engines: &[Arc<Engine>],
+        credential: &HeaderMap,
+    ) -> Vec<EngineReply> {
+        let (first, others) = engines.split_at(engines.len().min(1));
+        let mut replies = self.ask(first, credential).await;
+        let is_accepted = replies.iter().any(EngineReply::has_cards);
+        let allowance = if is_accepted {
+            &self.accepted_calls
+        } else {
+            &self.unproven_calls
+        };
+        if allowance.take(others.len(), Instant::now()) {
+            replies.extend(self.ask(others, credential).await);
+        } else if self.skipped_calls.is_due() {
+            tracing::warn!(
+                is_accepted,
+                "too many credentials ask for the list of models; asking only one engine for each"
+            );
+        }
+        if !is_accepted && replies.is_empty() {
+            // These engines show their names only to an accepted credential, and this one is not known to be.
+            replies.extend(first.iter().map(EngineReply::unanswered));
+        }
+        replies
+    }
+
+    /// Asks the engines at once. Returns the replies that arrive in time, in the order of `engines`.
+    async fn ask(&self, engines: &[Arc<Engine>], credential: &HeaderMap) -> Vec<EngineReply> {
+        let mut unanswered_models = HashSet::new();
+        let mut calls = FuturesUnordered::new();
+        for (position, engine) in engines.iter().enumerate() {
+            unanswered_models.insert(&engine.model.indexed);
+            calls.push(async move { (position, self.ask_one(engine, credential).await) });
+        }
+        let mut replies = vec![None; engines.len()];
+        let mut deadline = Instant::now() + READ_TIMEOUT;
+        while let Ok(Some((position, reply))) = timeout_at(deadline, calls.next()).await {
+            if let Some(reply) = &reply {
+                unanswered_models.remove(&reply.engine.model.indexed);
+            }
+            replies[position] = reply;
+            if unanswered_models.is_empty() {
+                deadline = deadline.min(Instant::now() + STRAGGLER_TIMEOUT);
+            }
+        }
+        if !unanswered_models.is_empty() && self.failed_calls.is_due() {
+            tracing::warn!(
+                models = ?unanswered_models,
+                "no engine of these models has sent its /v1/models in time; listing only their names"
+            );
+        }
+        replies.into_iter().flatten().collect()
+    }
+
+    async fn ask_one(&self, engine: &Arc<Engine>, credential: &HeaderMap) -> Option<EngineReply> {
+        let call = EngineCall::get(MODELS_PATH).with_headers(credential.clone());
+        let fetched = self.fleet.http.fetch(&engine.address, call, MAX_LIST_BYTES);
+        let (status, body) = fetched.await.ok()?;
+        Some(EngineReply {
+            engine: Arc::clone(engine),
+            content: ReplyContent::parse(status, body)?,
+        })
+    }
+}
+
+impl<T> Dated<T> {
+    fn now(value: &Arc<T>) -> Self {
+        Self {
+            value: Arc::clone(value),
+            at: Instant::now(),
+        }
+    }
+
+    fn if_fresh(&self) -> Option<Arc<T>> {
+        (self.at.elapsed() < LIST_LIFETIME).then(|| Arc::clone(&self.value))
+    }
+}
+
+impl Allowance {
+    /// Returns true, and counts the calls, if this second has enough left.
+    fn take(&self, calls: usize, now: Instant) -> bool {
+        let mut window = self.window.lock();
+        window.take_if(|window| now - window.began >= Duration::from_secs(1));
+        let window = window.get_or_insert(AllowanceWindow {
+            began: now,
+            calls: 0,
+        });
+        if window.calls + calls > CALLS_PER_SECOND {
+            return false;
+        }
+        window.calls += calls;
+        true
+    }
+}
+
+fn credential_of(headers: &HeaderMap) -> HeaderMap {
+    let mut credential = HeaderMap::new();
+    for name in CREDENTIAL_HEADERS {
+        for value in headers.get_all(name) {
+            credential.append(name, value.clone());
+        }
+    }
+    credential
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn path_names_the_list_or_one_card() {
+        let card = |id: &str| Some(ModelQuery::Card { id: id.into() });
+        for (path, expected) in [
+            ("/v1/models", Some(ModelQuery::List)),
+            ("/v1/models/?limit=20", Some(ModelQuery::List)),
+            ("/team/llm/v1/models", Some(ModelQuery::List)),
+            ("/v1/models/org/name", card("org/name")),
+            ("/v1/models/org%2Fname?a=b", card("org/name")),
+            ("/v1/modelsets", None),
+            ("/version?next=/v1/models", None),
+        ] {
+            assert_eq!(ModelQuery::of_path(path), expected, "{path}");
+        }
+    }
+
+    #[test]
+    fn allowance_is_renewed_each_second() {
+        let allowance = Allowance::default();
+        let start = Instant::now();
+        assert!(allowance.take(CALLS_PER_SECOND - 1, start));
+        assert!(!allowance.take(2, start + Duration::from_millis(999)));
+        assert!(allowance.take(1, start));
+        assert!(allowance.take(CALLS_PER_SECOND, start + Duration::from_secs(1)));
+    }
+}

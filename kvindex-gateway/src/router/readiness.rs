@@ -1,0 +1,103 @@
+//! Tells load balancers whether the router can serve.
+//!
+//! Only facts that no client can cause make a router unready, because all its replicas would leave their load balancer
+//! together. So neither a full memory nor engines that answer with errors do.
+
+use axum::Router as Routes;
+use axum::http::StatusCode;
+use axum::routing::get;
+use kvindex_scheduler::Role;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use super::RouterOptions;
+use crate::fleet::{Condition, Engine, Fleet};
+
+/// Decides whether a router is ready.
+#[derive(Debug)]
+pub(super) struct Readiness {
+    fleet: Arc<Fleet>,
+    /// Whether a proxy may reach engines to which the router cannot connect.
+    has_proxy: bool,
+    is_stopping: AtomicBool,
+}
+
+/// Why a router cannot serve.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum NotReady {
+    Stopping,
+    NoEngines,
+    NoUsableEngine,
+}
+
+impl NotReady {
+    fn message(self) -> &'static str {
+        match self {
+            Self::Stopping => "not ready: the router is shutting down\n",
+            Self::NoEngines => {
+                "not ready: the router knows no engine; check that a node answers, and that `kvindex workers` lists \
+                 workers with an address\n"
+            }
+            Self::NoUsableEngine => {
+                "not ready: all engines that can decode are drained, unready, asleep or unreachable; see the status page of \
+                 the admin port\n"
+            }
+        }
+    }
+}
+
+impl Readiness {
+    pub(super) fn new(fleet: Arc<Fleet>, options: &RouterOptions) -> Arc<Self> {
+        Arc::new(Self {
+            fleet,
+            has_proxy: options.proxy.is_some(),
+            is_stopping: AtomicBool::new(false),
+        })
+    }
+
+    /// Makes the router unready for good.
+    pub(super) fn stop(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the routes for probes: `/healthz` for liveness, and `/readyz` and vLLM's `/health` for readiness.
+    pub(super) fn routes<S: Clone + Send + Sync + 'static>(self: &Arc<Self>) -> Routes<S> {
+        let readiness = Arc::clone(self);
+        let probe = move || {
+            std::future::ready(match readiness.check() {
+                Ok(()) => (StatusCode::OK, "ready\n"),
+                Err(reason) => (StatusCode::SERVICE_UNAVAILABLE, reason.message()),
+            })
+        };
+        Routes::new()
+            .route("/healthz", get(async || "ok\n"))
+            .route("/health", get(probe.clone()))
+            .route("/readyz", get(probe))
+    }
+
+    /// Checks the engines up to the first usable one.
+    fn check(&self) -> Result<(), NotReady> {
+        if self.is_stopping.load(Ordering::Relaxed) {
+            return Err(NotReady::Stopping);
+        }
+        let fleet = self.fleet.snapshot();
+        if fleet.engines().next().is_none() {
+            return Err(NotReady::NoEngines);
+        }
+        if !fleet.engines().any(|engine| self.is_usable(engine)) {
+            return Err(NotReady::NoUsableEngine);
+        }
+        Ok(())
+    }
+
+    fn is_usable(&self, engine: &Engine) -> bool {
+        if engine.is_withdrawn() || !matches!(engine.role, Role::Aggregate | Role::Decode) {
+            return false;
+        }
+        match engine.state.condition() {
+            Condition::Asleep => false,
+            Condition::Unreachable => self.has_proxy,
+            Condition::Ready | Condition::OnTrial | Condition::Failing { .. } => true,
+        }
+    }
+}
