@@ -167,6 +167,11 @@ impl Budget {
         self.table.lock().bytes
     }
 
+    /// Returns the bytes of the accepted requests. Idle connections and uploads do not count, because they give way.
+    pub(crate) fn accepted_bytes(&self) -> usize {
+        self.table.lock().admission.accepted_bytes()
+    }
+
     /// Creates a lease on `base` bytes that waits for its client. A full budget costs a sort of all
     /// leases for each 64th of it that is evicted.
     pub(crate) fn lease(self: &Arc<Self>, base: usize) -> Lease {

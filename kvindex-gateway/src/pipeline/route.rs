@@ -261,7 +261,7 @@ impl Routing<'_> {
         }
         // A waiting request keeps its body and its token ids in memory, and a full budget refuses requests.
         let max_bytes = pipeline.budget.max_bytes();
-        if pipeline.budget.used_bytes() <= max_bytes / 2 {
+        if pipeline.budget.accepted_bytes() <= max_bytes / 2 {
             return time_left;
         }
         pipeline.status.count_skipped_queue();

@@ -375,7 +375,7 @@ impl Router {
         };
         let release_unless_cheap = || {
             // Only a retry needs the request now. That must not cost other requests their memory.
-            if self.pipeline.budget.used_bytes() > self.pipeline.budget.max_bytes() / 4 {
+            if self.pipeline.budget.accepted_bytes() > self.pipeline.budget.max_bytes() / 4 {
                 *kept = None;
                 lease.set_request_bytes(0);
             }

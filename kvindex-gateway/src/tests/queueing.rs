@@ -2,6 +2,7 @@
 
 use futures_util::future::join_all;
 use kvindex_client::{PromptTokens, Reservation, v1};
+use kvindex_scheduler::FlowId;
 use kvindex_testkit::wait;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -284,11 +285,13 @@ async fn requests_wait_until_half_of_the_memory_is_in_use_and_then_are_still_ser
     for front in FRONTS {
         let rig = Rig::start(front, patient_options()).await;
         let _running = occupy_only_engine(&rig).await;
-        let _two_fifths = rig.budget.lease(rig.budget.max_bytes() / 5 * 2);
+        let fifth = rig.budget.max_bytes() / 5;
+        let _idle_connections = rig.budget.lease(fifth);
+        let _two_fifths = rig.budget.accepted_lease(FlowId(1), 2 * fifth);
         let waiting = prompt(&"a".repeat(5000));
         let beside_waiting = async {
             until_waiting(&rig, 1).await;
-            let _one_fifth = rig.budget.lease(rig.budget.max_bytes() / 5);
+            let _one_fifth = rig.budget.accepted_lease(FlowId(1), fifth);
             let request = prompt(&"b".repeat(5000));
             rig.post_beside_others(PATH, &[], &request).await
         };
