@@ -78,6 +78,9 @@ fn replay_ends_with_the_end_marker() {
         &Replay::WithEndMarker((40..46).collect()),
     );
     assert_answer(&publisher, &context, 1000, &Replay::WithEndMarker(vec![]));
+    wait::until_blocking("the requests are counted", || {
+        publisher.stats().replay_requests >= 2
+    });
     assert_eq!(publisher.stats().replay_requests, 2);
 }
 
@@ -196,6 +199,9 @@ fn stalled_socket_stays_open() {
             &Replay::WithoutEndMarker(vec![10, 11, 12]),
         );
     }
+    wait::until_blocking("the requests are counted", || {
+        publisher.stats().replay_requests >= 2
+    });
     assert_eq!(
         publisher.stats().replay_requests,
         2,
