@@ -764,7 +764,7 @@ class Pool(_message.Message):
     def __init__(self, pool_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., state: _Optional[_Union[PoolState, str]] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Worker(_message.Message):
-    __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk", "https", "drained", "served", "problems", "shard")
+    __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk", "https", "drained", "served", "problems", "shard", "pod_unready")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -796,6 +796,7 @@ class Worker(_message.Message):
     SERVED_FIELD_NUMBER: _ClassVar[int]
     PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     SHARD_FIELD_NUMBER: _ClassVar[int]
+    POD_UNREADY_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     model: str
     tenant: str
@@ -820,7 +821,8 @@ class Worker(_message.Message):
     served: Served
     problems: _containers.RepeatedCompositeFieldContainer[EngineProblem]
     shard: int
-    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[WorkerStream, _Mapping]]] = ..., hash_profile: _Optional[_Union[HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., https: bool = ..., drained: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[EngineProblem, _Mapping]]] = ..., shard: _Optional[int] = ...) -> None: ...
+    pod_unready: bool
+    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[WorkerStream, _Mapping]]] = ..., hash_profile: _Optional[_Union[HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., https: bool = ..., drained: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[EngineProblem, _Mapping]]] = ..., shard: _Optional[int] = ..., pod_unready: bool = ...) -> None: ...
 
 class EngineProblem(_message.Message):
     __slots__ = ("message", "remedy", "alarm")
@@ -833,16 +835,18 @@ class EngineProblem(_message.Message):
     def __init__(self, message: _Optional[str] = ..., remedy: _Optional[str] = ..., alarm: bool = ...) -> None: ...
 
 class Served(_message.Message):
-    __slots__ = ("names", "adapters", "block_size", "cache_tokens")
+    __slots__ = ("names", "adapters", "block_size", "cache_tokens", "max_model_len")
     NAMES_FIELD_NUMBER: _ClassVar[int]
     ADAPTERS_FIELD_NUMBER: _ClassVar[int]
     BLOCK_SIZE_FIELD_NUMBER: _ClassVar[int]
     CACHE_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    MAX_MODEL_LEN_FIELD_NUMBER: _ClassVar[int]
     names: _containers.RepeatedScalarFieldContainer[str]
     adapters: _containers.RepeatedScalarFieldContainer[str]
     block_size: int
     cache_tokens: int
-    def __init__(self, names: _Optional[_Iterable[str]] = ..., adapters: _Optional[_Iterable[str]] = ..., block_size: _Optional[int] = ..., cache_tokens: _Optional[int] = ...) -> None: ...
+    max_model_len: int
+    def __init__(self, names: _Optional[_Iterable[str]] = ..., adapters: _Optional[_Iterable[str]] = ..., block_size: _Optional[int] = ..., cache_tokens: _Optional[int] = ..., max_model_len: _Optional[int] = ...) -> None: ...
 
 class WorkerStream(_message.Message):
     __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "trust", "blocks", "hash_check", "accepts_reports", "address", "rank_header")

@@ -64,7 +64,7 @@ PROGRESS_STATE_CANCELLED: ProgressState
 PROGRESS_STATE_FAILED: ProgressState
 
 class ScheduleRequest(_message.Message):
-    __slots__ = ("prompt", "candidates", "total_tokens", "conversation", "streamed", "request_id", "queue_timeout_ms", "wait_ms", "lease_ms", "policy", "fallbacks", "always_split", "scope", "previous", "unmatched", "skip_hits", "priority", "flow", "request_priority", "request_priority_crosses_flows", "sheddable", "sequences", "max_output_tokens", "keep_candidates", "candidates_id", "excluded", "client_id")
+    __slots__ = ("prompt", "candidates", "total_tokens", "conversation", "streamed", "request_id", "queue_timeout_ms", "wait_ms", "lease_ms", "policy", "fallbacks", "always_split", "scope", "previous", "unmatched", "skip_hits", "priority", "flow", "request_priority", "request_priority_crosses_flows", "sheddable", "sequences", "max_output_tokens", "keep_candidates", "candidates_id", "excluded", "client_id", "adapter_on_demand")
     PROMPT_FIELD_NUMBER: _ClassVar[int]
     CANDIDATES_FIELD_NUMBER: _ClassVar[int]
     TOTAL_TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -92,6 +92,7 @@ class ScheduleRequest(_message.Message):
     CANDIDATES_ID_FIELD_NUMBER: _ClassVar[int]
     EXCLUDED_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
+    ADAPTER_ON_DEMAND_FIELD_NUMBER: _ClassVar[int]
     prompt: _query_pb2.Prompt
     candidates: _containers.RepeatedCompositeFieldContainer[CandidateSet]
     total_tokens: int
@@ -119,7 +120,8 @@ class ScheduleRequest(_message.Message):
     candidates_id: str
     excluded: _containers.RepeatedScalarFieldContainer[int]
     client_id: int
-    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., queue_timeout_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., skip_hits: bool = ..., priority: _Optional[int] = ..., flow: _Optional[str] = ..., request_priority: _Optional[int] = ..., request_priority_crosses_flows: bool = ..., sheddable: bool = ..., sequences: _Optional[int] = ..., max_output_tokens: _Optional[int] = ..., keep_candidates: bool = ..., candidates_id: _Optional[str] = ..., excluded: _Optional[_Iterable[int]] = ..., client_id: _Optional[int] = ...) -> None: ...
+    adapter_on_demand: bool
+    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., queue_timeout_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., skip_hits: bool = ..., priority: _Optional[int] = ..., flow: _Optional[str] = ..., request_priority: _Optional[int] = ..., request_priority_crosses_flows: bool = ..., sheddable: bool = ..., sequences: _Optional[int] = ..., max_output_tokens: _Optional[int] = ..., keep_candidates: bool = ..., candidates_id: _Optional[str] = ..., excluded: _Optional[_Iterable[int]] = ..., client_id: _Optional[int] = ..., adapter_on_demand: bool = ...) -> None: ...
 
 class CandidateSet(_message.Message):
     __slots__ = ("names", "dp_rank", "role", "pd_group")
