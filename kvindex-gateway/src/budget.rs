@@ -20,7 +20,7 @@ use std::task::Poll;
 use std::time::Duration;
 use tokio::time::Instant;
 
-use crate::refusal::RefusalReason;
+use crate::refusal::{Refusal, RefusalReason};
 
 /// Default size of the budget for connections and requests: four bodies of the maximum size.
 pub const DEFAULT_MEMORY_BUDGET_BYTES: usize = 256 << 20;
@@ -293,6 +293,15 @@ impl LeaseTable {
         self.admission.check(flow, bytes)
     }
 
+    /// Returns the bytes that a lease and its connection need without a body.
+    fn fixed_bytes(&self, id: u64) -> usize {
+        let Some(entry) = self.entries.get(&id) else {
+            return 0;
+        };
+        let connection = entry.connection.and_then(|id| self.entries.get(&id));
+        entry.base + entry.overhead + connection.map_or(0, |connection| connection.base)
+    }
+
     /// Charges a lease, and its connection unless another stream has done so.
     fn accept(&mut self, id: u64, flow: FlowId, request_bytes: usize) {
         self.release(id);
@@ -502,6 +511,21 @@ impl Lease {
         table.accept(self.id, flow, request_bytes);
         table.evict(self.budget.max_bytes);
         Ok(())
+    }
+
+    /// Returns the answer to a request that was not accepted: 413 if an empty budget would refuse it too, because no
+    /// retry can succeed, and 429 otherwise.
+    pub(crate) fn refusal(&self, flow: FlowId, body_bytes: usize) -> Refusal {
+        let fixed_bytes = self.budget.table.lock().fixed_bytes(self.id);
+        let bytes = fixed_bytes + BODY_COPIES * body_bytes;
+        let max_bytes = self.budget.max_bytes;
+        if Admission::new(max_bytes).check(flow, bytes).is_ok() {
+            return Overloaded.into();
+        }
+        let message = format!(
+            "a body of {body_bytes} bytes never fits the gateway's memory for requests ({max_bytes} bytes); send a smaller one, or raise --memory-budget"
+        );
+        Refusal::new(RefusalReason::BodyTooLarge, message)
     }
 
     /// Records the end of a response. The lease then waits for the next request.

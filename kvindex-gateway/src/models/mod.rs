@@ -74,6 +74,7 @@ pub(crate) struct ModelCatalog {
     unproven_calls: Allowance,
     failed_calls: LogThrottle,
     skipped_calls: LogThrottle,
+    large_answers: LogThrottle,
 }
 
 /// Locked during a reading, so that simultaneous requests share one.
@@ -150,6 +151,7 @@ impl ModelCatalog {
             unproven_calls: Allowance::default(),
             failed_calls: LogThrottle::default(),
             skipped_calls: LogThrottle::default(),
+            large_answers: LogThrottle::default(),
         })
     }
 
@@ -168,6 +170,16 @@ impl ModelCatalog {
             return public.list.answer(query);
         }
         self.private_list(&public, &credential).await.answer(query)
+    }
+
+    /// Logs that the picker cannot send an answer of this size.
+    pub(crate) fn warn_of_large_answer(&self, bytes: usize) {
+        if self.large_answers.is_due() {
+            tracing::warn!(
+                bytes,
+                "the list of models is too large for one message to the gateway, so one engine answers with its own; for the whole list, use the router"
+            );
+        }
     }
 
     async fn public_reading(self: &Arc<Self>) -> Result<Arc<PublicReading>, Refusal> {

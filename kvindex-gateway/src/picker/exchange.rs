@@ -22,7 +22,7 @@ const FULL_DUPLEX_STREAMED: i32 = 4;
 /// Value of Envoy's `HeaderAppendAction`.
 const OVERWRITE_IF_EXISTS_OR_ADD: i32 = 2;
 /// Some gateways reject messages above 64 KiB.
-const MAX_PIECE: usize = 62_000;
+pub(super) const MAX_PIECE: usize = 62_000;
 /// Added to the size of each piece, for the memory that it takes besides its bytes.
 const PIECE_OVERHEAD: usize = 64;
 /// The same for a header, and for a message in the output, whose queue may be twice as large as needed.

@@ -13,7 +13,8 @@ use crate::fleet::Engine;
 use crate::headers::{DECODE, HeaderList, LLMD_PREFILL, PREFILL, RANK};
 use crate::pipeline::{
     CREDENTIAL_HEADERS, ClientRequest, EligibleEngines, FAIRNESS_HEADERS, HeaderAuthor, InFlight,
-    OBJECTIVE_HEADERS, RankHeader, RequestHead, Route, RouteOptions, flow_of_request,
+    OBJECTIVE_HEADERS, RankHeader, RequestHead, Route, RouteOptions, TransferOwner,
+    flow_of_request,
 };
 use crate::refusal::Refusal;
 use crate::status::{PickRecord, ServedBy};
@@ -43,6 +44,7 @@ impl Picker {
         let sent = &exchange.request;
         let pipeline = &self.pipeline;
         let head = RequestHead {
+            transfer_owner: TransferOwner::Gateway,
             method: sent.header(":method"),
             path: sent.header(":path"),
             headers: &headers_to_read(sent),

@@ -17,7 +17,7 @@ use std::task::{Context, Poll, ready};
 use tokio::sync::mpsc;
 
 use super::Picker;
-use super::exchange::{Exchange, ExchangeEvent};
+use super::exchange::{Exchange, ExchangeEvent, MAX_PIECE};
 use super::messages::{self, MAX_STRUCTURE_BYTES, MessageReader};
 use super::pick::{OpenPick, flow_of, headers_to_read};
 use super::wire::ProcessingRequest;
@@ -174,14 +174,26 @@ impl GatewayStream {
     async fn pick_endpoint(&mut self) -> Result<OpenPick, Refusal> {
         let flow = flow_of(&self.exchange.request);
         let bytes = self.exchange.memory_bytes() + self.input.memory_bytes();
-        self.lease.accept(flow, bytes)?;
+        if self.lease.accept(flow, bytes).is_err() {
+            return Err(self.lease.refusal(flow, self.exchange.request.body_bytes()));
+        }
         self.picker.pick(&mut self.exchange, &self.record).await
     }
 
+    /// Answers with the merged cards. Passes the request on to one engine if the engines have refused it, because the
+    /// gateway may add their key later, or if the answer does not fit one message.
     async fn list_models(&mut self, query: &ModelQuery) -> Result<(), Refusal> {
         self.lease.wait_for(Wait::Engine);
         let sent = headers_to_read(&self.exchange.request);
         let answer = self.picker.models.answer(query, &sent).await?;
+        let is_too_large = answer.body.len() > MAX_PIECE;
+        if is_too_large {
+            self.picker.models.warn_of_large_answer(answer.body.len());
+        }
+        if is_too_large || !answer.status.is_success() {
+            self.pick = Some(self.pick_endpoint().await?);
+            return Ok(());
+        }
         answer.add_to(&self.record);
         self.exchange
             .answer(answer, vec![(REQUEST_ID, self.record.id())]);

@@ -50,7 +50,7 @@ pub(crate) use queueing::{
     FAIRNESS_HEADERS, HeaderAuthor, MAX_SILENCE, OBJECTIVE_HEADERS, flow_of_request,
 };
 use rendering::Rendering;
-pub(crate) use request::{ClientRequest, RequestHead};
+pub(crate) use request::{ClientRequest, RequestHead, TransferOwner};
 pub(crate) use route::{Reservations, Route, RouteOptions, RouteTarget};
 use stored_responses::StoredResponses;
 use unknown_prefixes::UnknownPrefixes;

@@ -23,6 +23,15 @@ use crate::refusal::{Refusal, RefusalReason};
 /// The ends of the paths that an engine's HTTP server answers by itself.
 const TOKENIZER_PATHS: [&str; 4] = ["tokenize", "/count_tokens", "/render", "/derender"];
 
+/// Who decides whether a request's prompts can be transferred from a prefill engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum TransferOwner {
+    /// The picker or the router, by what the engines' protocol allows.
+    Gateway,
+    /// The router's proxy, which may be the only way to the decode engines.
+    Proxy,
+}
+
 /// What a front knows about a request besides its body. Some gateways send neither method nor path.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct RequestHead<'a> {
@@ -34,6 +43,7 @@ pub(crate) struct RequestHead<'a> {
     pub(crate) body_bytes: usize,
     /// Whether the request opens a WebSocket.
     pub(crate) is_upgrade: bool,
+    pub(crate) transfer_owner: TransferOwner,
     pub(crate) record: &'a RequestRecord,
 }
 
@@ -42,6 +52,7 @@ pub(crate) struct RequestHead<'a> {
 pub(crate) struct ClientRequest {
     /// Without its reserved fields. `None` if it is empty or no JSON.
     pub(crate) body: Option<RequestBody>,
+    transfer_owner: TransferOwner,
     /// The API of a request with a prompt, or why the request is not understood.
     pub(crate) api: Result<Api, OtherRequest>,
     pub(super) demand: Demand,
@@ -187,7 +198,8 @@ impl ClientRequest {
             // It derives a `bootstrap_room` for each sequence.
             EngineKind::Sglang => true,
         };
-        self.api.is_ok() && has_transfer_for_each_sequence
+        let is_left_to_proxy = self.transfer_owner == TransferOwner::Proxy;
+        self.api.is_ok() && (is_left_to_proxy || has_transfer_for_each_sequence)
     }
 }
 
@@ -238,6 +250,7 @@ impl Pipeline {
             },
             class: self.objectives.classify(head.headers, head.author),
             body_bytes: head.body_bytes,
+            transfer_owner: head.transfer_owner,
             computes: head.is_post() && head.body_bytes > 0 && !head.is_for_tokenizer(),
             model,
             credentials: credentials

@@ -32,7 +32,8 @@ use crate::headers::{DECODE, HeaderList, PREFILL};
 use crate::models::{MODELS_PATH, ModelCatalog, ModelQuery};
 use crate::pipeline::{
     ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, MAX_SILENCE, Pipeline,
-    PreparedPrompt, RankHeader, RequestHead, Reservations, Route, RouteOptions, flow_of_request,
+    PreparedPrompt, RankHeader, RequestHead, Reservations, Route, RouteOptions, TransferOwner,
+    flow_of_request,
 };
 use crate::refusal::{Refusal, RefusalReason};
 use crate::server::Server;
@@ -217,6 +218,11 @@ impl Router {
         paths::settle_content_type(parts.uri.path(), &mut headers);
         insert(&mut headers, REQUEST_ID, &downstream.record.id());
         let head = RequestHead {
+            transfer_owner: if self.options.proxy.is_some() {
+                TransferOwner::Proxy
+            } else {
+                TransferOwner::Gateway
+            },
             method: Some(parts.method.as_str()),
             path: Some(parts.uri.path()),
             headers: &headers,

@@ -68,8 +68,9 @@ pub(super) fn not_forwarded() -> Refusal {
 
 /// Refuses a path that could lead to another route. A proxy in front of an engine may resolve the id `..%2f..%2fsleep`.
 pub(super) fn check_plain(path: &str) -> Result<(), Refusal> {
-    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/_-".contains(&byte);
-    if path.bytes().all(is_plain) {
+    let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/_-.:".contains(&byte);
+    let has_dot_segment = path.split('/').any(|segment| matches!(segment, "." | ".."));
+    if path.bytes().all(is_plain) && !has_dot_segment {
         Ok(())
     } else {
         Err(not_forwarded())
@@ -87,5 +88,21 @@ pub(super) fn settle_content_type(path: &str, headers: &mut HeaderMap) {
         .is_ok_and(RequestForm::is_content_type);
     if is_form && FORM_PATHS.contains(&path) {
         headers.insert(header::CONTENT_TYPE, content_type);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_may_have_dots_and_colons_but_lead_to_no_other_route() {
+        let passes = |id: &str| check_plain(&format!("/v1/responses/{id}/cancel")).is_ok();
+        for id in ["resp_1-a", "resp_1.2", "team:resp", "a..b"] {
+            assert!(passes(id), "{id}");
+        }
+        for id in [".", "..", "a/../b", "%2e%2e", "..%2fsleep", "..;"] {
+            assert!(!passes(id), "{id}");
+        }
     }
 }

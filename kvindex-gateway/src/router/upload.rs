@@ -15,12 +15,14 @@ pub(super) async fn accept_body(body: Body, flow: FlowId, lease: &Lease) -> Resu
     if announced_bytes > MAX_BODY as u64 {
         return Err(Refusal::body_too_large());
     }
-    if let Err(overloaded) = lease.check(flow, announced_bytes as usize) {
+    if lease.check(flow, announced_bytes as usize).is_err() {
         discard(body).await;
-        return Err(overloaded.into());
+        return Err(lease.refusal(flow, announced_bytes as usize));
     }
     let text = read_body(body, lease).await?;
-    lease.accept(flow, text.len())?;
+    lease
+        .accept(flow, text.len())
+        .map_err(|_| lease.refusal(flow, text.len()))?;
     Ok(text)
 }
 

@@ -66,17 +66,20 @@ impl GatewayConnection {
         }
     }
 
-    /// Sends a GET request that the picker answers by itself. Returns the status and the body.
-    pub(super) async fn get(&self, path: &str, headers: &[(&str, &str)]) -> (u16, Value) {
+    /// Sends a GET request. Returns the status and the body of the picker's own answer.
+    /// Returns `None` if the picker passes the request on to an engine.
+    pub(super) async fn get(&self, path: &str, headers: &[(&str, &str)]) -> Option<(u16, Value)> {
         let mut call = self.call().await;
         let mut headers = http_headers(&[&[(":method", "GET"), (":path", path)], headers].concat());
         headers.end_of_stream = true;
         call.send(encode(ToPicker::RequestHeaders(headers)));
-        let Some(FromPicker::ImmediateResponse(answer)) = call.next().await else {
-            panic!("the picker did not answer {path} by itself");
+        let answer = match call.next().await {
+            Some(FromPicker::ImmediateResponse(answer)) => answer,
+            Some(FromPicker::RequestHeaders(_)) => return None,
+            other => panic!("{path}: {other:?}"),
         };
         let status = answer.status.unwrap().code.try_into().unwrap();
-        (status, serde_json::from_slice(&answer.body).unwrap())
+        Some((status, serde_json::from_slice(&answer.body).unwrap()))
     }
 
     /// Does what Envoy does: asks the picker, calls the engines until one does not fail, and passes the response through

@@ -13,6 +13,9 @@ use super::ext_proc::GatewayConnection;
 use super::rig::{FRONTS, Front, Rig, gateway_options};
 use crate::models::{MODELS_PATH, ModelCatalog, ModelQuery};
 
+/// Stands for the status of a request that the picker passes on to an engine.
+const PASSED_ON: u16 = 0;
+
 fn card(id: &str, max_model_len: u64) -> Value {
     json!({"id": id, "created": 7, "max_model_len": max_model_len, "parent": null, "of_a_later_release": [1]})
 }
@@ -29,7 +32,8 @@ fn list(cards: &[Value]) -> Value {
 async fn get(rig: &Rig, path: &str, key: &str) -> (u16, Value) {
     if rig.front == Front::Picker {
         let connection = GatewayConnection::open(rig.address).await;
-        return connection.get(path, &[("authorization", key)]).await;
+        let answer = connection.get(path, &[("authorization", key)]).await;
+        return answer.unwrap_or((PASSED_ON, Value::Null));
     }
     let request = Request::get(format!("http://{}{path}", rig.address));
     let response = request.header("authorization", key).send().await;
@@ -133,7 +137,12 @@ async fn client_sees_only_the_cards_of_engines_that_accept_its_credential() {
         for path in [MODELS_PATH, "/v1/models/m"] {
             let (_, first) = get(&rig, path, "Bearer invented").await;
             assert!(!first.to_string().contains("4096"), "{first}");
-            expect(&rig, path, "Bearer invented", 401, &denial()).await;
+            let (status, body) = match front {
+                Front::Router => (401, denial()),
+                // The gateway may add the engines' key.
+                Front::Picker => (PASSED_ON, Value::Null),
+            };
+            expect(&rig, path, "Bearer invented", status, &body).await;
         }
     }))
     .await;
@@ -215,4 +224,19 @@ async fn calls_grow_neither_with_the_requests_nor_with_the_fleet() {
         &list(&[card("m", 4096)]),
     )
     .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn picker_passes_on_a_request_whose_answer_exceeds_one_message() {
+    let rig = Rig::start(Front::Picker, gateway_options()).await;
+    let mut cards = vec![card("m", 4096)];
+    cards.extend((0..200).map(|number| adapter(&format!("{number:0>100}"))));
+    for large in &mut cards[1..] {
+        large["root"] = json!("x".repeat(400));
+    }
+    for worker in &rig.engines {
+        worker.engine.answer(MODELS_PATH, Json(list(&cards)));
+    }
+    expect(&rig, MODELS_PATH, "Bearer a", PASSED_ON, &Value::Null).await;
+    expect(&rig, "/v1/models/m", "Bearer a", 200, &cards[0]).await;
 }

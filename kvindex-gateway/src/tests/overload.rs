@@ -54,6 +54,16 @@ async fn full_front_refuses_newcomers_and_serves_another_flow() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn body_that_never_fits_is_not_told_to_retry() {
+    let large = with(prompt("a"), "user", &"x".repeat(BUDGET / 64 * 31));
+    for front in FRONTS {
+        let rig = rig_without_queue(front).await;
+        let reply = rig.post_beside_others(PATH, &[], &large).await;
+        assert_eq!(reply.status, 413, "{front:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_at_the_router_go_on_beside_other_requests() {
     let rig = rig_without_queue(Front::Router).await;
     let request = with(prompt("a"), "answer", "endless").to_string();

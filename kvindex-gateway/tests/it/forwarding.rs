@@ -142,6 +142,36 @@ async fn proxy_receives_the_pair_chosen_by_the_router() {
     assert!(head.get("x-data-parallel-rank").is_none(), "{head:?}");
 }
 
+/// Regression test: such requests went straight to a decode engine, which only the proxy may be able to reach.
+#[tokio::test(flavor = "multi_thread")]
+async fn proxy_receives_requests_with_several_sequences() {
+    let proxy = accepting_engine();
+    let how = RouterOptions {
+        proxy: HostPort::parse(&proxy.address().to_string()).ok(),
+        gateway: gateway_options(),
+        ..RouterOptions::default()
+    };
+    let stage = Testbed::with_router(&GROUPS, EngineOptions::default(), how)
+        .await
+        .unwrap();
+    let fields = [
+        ("n", json!(2)),
+        ("use_beam_search", json!(true)),
+        ("prompt", json!([[1, 2], [3, 4]])),
+    ];
+    for (field, value) in fields {
+        let mut request = ids(&stage);
+        request[field] = value;
+        let reply = stage.post(COMPLETIONS, &request).await.unwrap();
+        assert_eq!(reply.status, 200, "{field}: {}", reply.text());
+        let received = proxy.requests_to(COMPLETIONS).pop().expect(field);
+        assert_eq!(received.json()[field], request[field]);
+        for name in PAIR {
+            assert!(received.headers.contains_key(name), "{field}: {name}");
+        }
+    }
+}
+
 /// Regression test: a request that exceeded the timeout was computed at three engines, one after the other.
 #[tokio::test(flavor = "multi_thread")]
 async fn request_is_retried_at_one_engine_after_a_timeout() {
