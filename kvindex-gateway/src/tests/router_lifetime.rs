@@ -1,6 +1,7 @@
 //! A router's start and end: its readiness, and its saved list of engines.
 
-use kvindex_client::{Client, ClientConfig};
+use kvindex_client::{Client, ClientConfig, v1};
+use kvindex_testkit::engine::ScriptedEngine;
 use kvindex_testkit::http::Request;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::{TestNode, config};
@@ -95,6 +96,28 @@ async fn router_is_ready_while_one_engine_can_serve() {
         rig.client.unregister(worker.address.clone()).await.unwrap();
     }
     router.wait_for(503).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn one_engine_of_any_model_makes_the_router_ready() {
+    let mut rig = Rig::start(Front::Router, gateway_options()).await;
+    let router = Replica::start(&rig.client, RouterOptions::default()).await;
+    router.wait_for(200).await;
+    for worker in &mut rig.engines {
+        worker.engine.stop_http();
+    }
+    router.wait_for(503).await;
+
+    let other = ScriptedEngine::without_routes();
+    other.answer("/metrics", "");
+    let worker = v1::RegisterRequest {
+        worker_id: "other".into(),
+        address: Some(other.address().to_string()),
+        model: "b".into(),
+        ..Default::default()
+    };
+    rig.client.register(worker).await.unwrap();
+    router.wait_for(200).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
