@@ -33,6 +33,8 @@ pub(crate) enum RefusalReason {
     OtherRoute,
     /// A browser asks for a web page that may not call the router.
     OtherOrigin,
+    /// The engines check keys, but not at this route, and none has accepted the request's key.
+    UnverifiedKey,
     SlowClient,
     BodyTooLarge,
     CompressedBody,
@@ -60,6 +62,7 @@ impl RefusalReason {
             Self::InvalidBody => StatusCode::BAD_REQUEST,
             Self::UnknownModel | Self::OtherRoute => StatusCode::NOT_FOUND,
             Self::OtherOrigin => StatusCode::FORBIDDEN,
+            Self::UnverifiedKey => StatusCode::UNAUTHORIZED,
             Self::SlowClient => StatusCode::REQUEST_TIMEOUT,
             Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Self::CompressedBody => StatusCode::UNSUPPORTED_MEDIA_TYPE,

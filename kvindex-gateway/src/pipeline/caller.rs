@@ -89,6 +89,12 @@ impl Callers {
         self.accepted_keys.get(&caller.key).is_some()
     }
 
+    /// Returns true if the engines check credentials, and none has accepted the key in these headers for a prompt.
+    pub(crate) fn lacks_accepted_key(&self, headers: &HeaderMap) -> bool {
+        let key = flow_of_credential(headers);
+        self.are_checked.load(Ordering::Relaxed) && self.accepted_keys.get(&key).is_none()
+    }
+
     /// Records the status of an engine's response to a prompt.
     pub(crate) fn record_status(&self, caller: Caller, status: u16) {
         match status {

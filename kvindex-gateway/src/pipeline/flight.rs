@@ -41,6 +41,8 @@ pub(crate) struct InFlight {
     /// The engines that work on the request. The last one sends the response.
     stages: Vec<Stage>,
     caller: Option<Caller>,
+    /// `None` at other routes, which a healthy engine may lack.
+    api: Option<Api>,
     /// The request's adapter or unlisted name, until the response's status has told whether the engine serves it.
     requested_name: Option<RequestedName>,
     /// `None` once an engine has accepted or refused the request.
@@ -113,8 +115,9 @@ impl Pipeline {
                 request.computes.then_some(work),
             )
         };
-        // Status 404 may also be about a stored response.
-        let tells_about_name = request.computes && !request.names_stored_response();
+        // Status 404 may also be about a stored response, or about a route that the engine lacks.
+        let tells_about_name =
+            request.api.is_ok() && request.computes && !request.names_stored_response();
         reservations
             .shared
             .iter_mut()
@@ -128,6 +131,7 @@ impl Pipeline {
             record,
             stages: route.targets().zip([prompt, loaded]).map(stage).collect(),
             caller: matched.caller,
+            api: request.api.ok(),
             requested_name: if tells_about_name {
                 request.requested_name.clone()
             } else {
@@ -203,9 +207,15 @@ impl InFlight {
         if is_accepted {
             self.confirm();
         } else {
-            self.on_engine_error(EngineFault::of_status(status));
+            let fault = EngineFault::of_status(status).filter(|_| !self.is_missing_route(status));
+            self.on_engine_error(fault);
         }
         is_accepted
+    }
+
+    /// Returns true if the status may only mean that the engine lacks the request's route, which is no fault.
+    pub(crate) fn is_missing_route(&self, status: StatusCode) -> bool {
+        self.api.is_none() && status == StatusCode::NOT_FOUND
     }
 
     /// Records that the client gets an engine's error, as a status or as an event.

@@ -109,7 +109,7 @@ pub(crate) struct Pipeline {
     pub(crate) status: GatewayStatus,
     pub(crate) objectives: Objectives,
     options: GatewayOptions,
-    callers: Callers,
+    pub(crate) callers: Callers,
     rendering: Arc<Rendering>,
     last_routes: LastRoutes,
     model_names: Arc<ModelNames>,

@@ -2,6 +2,7 @@
 //!
 //! **An unlisted name** may be an adapter that was loaded a moment ago, so the engines' lists are read before the choice.
 //! Clients choose the names, so the readings have a rate limit. Above it, a request uses the known lists.
+//! A reading reaches the engines of all models and serves all clients, so it has no client's credential.
 //!
 //! **An adapter that engines load on demand** may go to every vLLM engine of its model. No engine tells whether it does
 //! that. The evidence is that an engine lacks the adapter, accepts a call that names it, and then lists it:
@@ -128,20 +129,16 @@ impl ModelNames {
         })
     }
 
-    /// Looks up a request's `model`, and reads the engines' lists with its credentials if none has that name. Returns
+    /// Looks up a request's `model`, and reads the engines' lists if none has that name. Returns
     /// `None` for a base model, in O(1).
-    pub(super) async fn look_up(
-        self: &Arc<Self>,
-        name: &str,
-        credentials: &HeaderMap,
-    ) -> Option<RequestedName> {
+    pub(super) async fn look_up(self: &Arc<Self>, name: &str) -> Option<RequestedName> {
         let mut listing = self.listing(name);
         let mut reading = None;
         if listing == NameListing::Unlisted
             && !matches!(self.finding(name), Some(Finding::AcceptedUnlisted { .. }))
         {
             // It may wait for a reading that had begun before it, and then for its own.
-            let fresh = timeout(2 * self.reading_time, self.fresh_reading(name, credentials));
+            let fresh = timeout(2 * self.reading_time, self.fresh_reading(name));
             reading = fresh.await.ok().flatten();
             listing = self.listing(name);
         }
@@ -167,8 +164,8 @@ impl ModelNames {
         })
     }
 
-    /// Returns a reading that begins after this call; `None` if none is needed any more, or the rate allows none.
-    async fn fresh_reading(&self, name: &str, credentials: &HeaderMap) -> Option<Arc<ListReading>> {
+    /// Returns a reading that begins after this call; `None` if the name is listed by now, or the rate allows none.
+    async fn fresh_reading(&self, name: &str) -> Option<Arc<ListReading>> {
         let called_at = Instant::now();
         let mut log = self.readings.lock().await;
         if log.last.as_ref().is_some_and(|last| last.began > called_at) {
@@ -183,12 +180,21 @@ impl ModelNames {
         }
         let mut calls = Vec::new();
         for engine in engines {
-            calls.push(self.read_list(engine, credentials));
+            calls.push(self.read_list(engine));
         }
         let mut answers = stream::iter(calls).buffer_unordered(CALLS_PER_READING);
         let mut lists = HashMap::new();
         while let Ok(Some(answer)) = timeout_at(began + self.reading_time, answers.next()).await {
+            let has_name = answer.as_ref().is_some_and(|(_, served)| {
+                let mut names = served.names.iter().chain(&served.adapters);
+                names.any(|listed| listed == name)
+            });
             lists.extend(answer);
+            if has_name {
+                // The reading is incomplete, so requests for other names must not share it.
+                self.fleet.record_lists(lists);
+                return None;
+            }
         }
         let answered = lists.keys().cloned().collect();
         self.fleet.record_lists(lists);
@@ -197,16 +203,12 @@ impl ModelNames {
     }
 
     /// Returns an engine's `host:port` and its list. A node reports why an engine lists nothing.
-    async fn read_list(
-        &self,
-        engine: Arc<Engine>,
-        credentials: &HeaderMap,
-    ) -> Option<(String, ServedModels)> {
+    async fn read_list(&self, engine: Arc<Engine>) -> Option<(String, ServedModels)> {
         let meter = Arc::clone(&engine.state.read_meter);
         meter.until_allowed().await;
         let asked = AskedEngine {
             address: engine.address.clone(),
-            headers: credentials.clone(),
+            headers: HeaderMap::new(),
             owner: kvindex_net::NameOwner::Process,
             meter,
         };

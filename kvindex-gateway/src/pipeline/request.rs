@@ -266,7 +266,7 @@ impl Pipeline {
         // `/v1/responses/render` names no stored response.
         let path = head.path.filter(|_| !head.is_for_tokenizer());
         if let Some(name) = &request.model {
-            request.requested_name = self.model_names.look_up(name, &request.credentials).await;
+            request.requested_name = self.model_names.look_up(name).await;
         }
         if let Some(id) = named_response(path, request.body.as_ref()) {
             request.owner = self.stored_responses.find(&id, &request, &self.fleet).await;

@@ -208,6 +208,11 @@ impl Router {
         let (parts, body) = request.into_parts();
         paths::check_plain(parts.uri.path())?;
         let mut headers = headers_for_engine(&parts.headers);
+        if paths::is_unprotected(parts.uri.path())
+            && self.pipeline.callers.lacks_accepted_key(&headers)
+        {
+            return Err(paths::key_not_accepted());
+        }
         let author = if self.options.trusts_gateway_headers {
             HeaderAuthor::Gateway
         } else {
@@ -239,11 +244,7 @@ impl Router {
                 &EligibleEngines::find(&request, self.fleet().snapshot())?,
             )
             .await;
-        let path = parts
-            .uri
-            .path_and_query()
-            .map_or("/", |path| path.as_str())
-            .to_owned();
+        let path = paths::at_engine(&parts.uri);
         let call = EngineCall {
             method: parts.method,
             path,
@@ -401,10 +402,14 @@ impl Router {
                     .first_engine()
                     .unwrap_or(&route.prefill.engine)
                     .clone();
+                let mut fault = failure.fault();
                 if let Failure::Fault(_, response) = &failure {
                     flight.record_name_status(response.status());
+                    if flight.is_missing_route(response.status()) {
+                        fault = None;
+                    }
                 }
-                flight.fail(failure.fault());
+                flight.fail(fault);
                 keep_alive.record_failure();
                 Err((failure, engine))
             }

@@ -4,7 +4,7 @@
 //! lists the inference routes, and refuses all others. It also leaves out `/invocations` and `/vertex_generate`, which
 //! wrap other routes: vLLM checks no key for the first, and the second nests fields that clients must not set.
 
-use axum::http::{HeaderMap, header};
+use axum::http::{HeaderMap, Uri, header};
 use kvindex_engines::{Api, RequestForm};
 use strum::VariantArray;
 
@@ -52,6 +52,40 @@ const JSON_PATHS: [&str; 30] = [
 
 /// Routes whose body is a form.
 const FORM_PATHS: [&str; 2] = ["/v1/audio/transcriptions", "/v1/audio/translations"];
+
+/// Routes for which vLLM checks no key, although it does for the same route below `/v1`.
+const PATHS_WITH_TWIN: [&str; 2] = ["/score", "/rerank"];
+
+/// Routes for which vLLM checks no key, and has no such twin.
+const UNPROTECTED_PATHS: [&str; 5] = [
+    "/pooling",
+    "/classify",
+    "/generative_scoring",
+    "/tokenize",
+    "/detokenize",
+];
+
+/// Returns the path and query that the engine gets: those of the protected twin, if the route has one.
+pub(super) fn at_engine(uri: &Uri) -> String {
+    let target = uri.path_and_query().map_or("/", |target| target.as_str());
+    if PATHS_WITH_TWIN.contains(&uri.path()) {
+        format!("/v1{target}")
+    } else {
+        target.to_owned()
+    }
+}
+
+/// Returns true if an engine that needs a key may serve the path without one.
+pub(super) fn is_unprotected(path: &str) -> bool {
+    UNPROTECTED_PATHS.contains(&path)
+}
+
+/// Returns the answer to a request for an unprotected route whose key no engine has accepted.
+pub(super) fn key_not_accepted() -> Refusal {
+    let message = "this route needs an API key that an engine has accepted through this router; \
+        first send a prompt with the key, for example to /v1/completions";
+    Refusal::new(RefusalReason::UnverifiedKey, message)
+}
 
 /// Returns the paths at which the router forwards POST requests.
 pub(super) fn posted() -> impl Iterator<Item = &'static str> {

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::rig::{ENGINE, FRONTS, Front, PATH, Rig, gateway_options, prompt, with};
+use super::rig::{ENGINE, FRONTS, Front, PATH, Rig, WRONG_KEY, gateway_options, prompt, with};
 use super::worker::Worker;
 use crate::GatewayOptions;
 
@@ -255,5 +255,55 @@ async fn adapter_that_engines_load_on_demand_spreads_until_one_refuses_it() {
     of_added.lock().loadable.insert("sql".into());
     for _ in 0..6 {
         assert_ne!(served_by(&rig, &request).await, added.address);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_are_read_without_the_credential_of_a_client() {
+    let (rig, _) = rig_with_adapters(Front::Router).await;
+    assert_eq!(rig.post(KEY, &for_adapter("typo")).await.status, 404);
+    for worker in &rig.engines {
+        for reading in worker.engine.requests_to(MODELS) {
+            assert_ne!(reading.header("authorization"), KEY);
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn route_that_engines_lack_is_not_their_fault() {
+    let rig = Rig::start(Front::Router, gateway_options()).await;
+    for worker in &rig.engines {
+        worker.engine.answer("/pooling", StatusCode::NOT_FOUND);
+        // A probe would not clear a suspected engine.
+        worker.fail_prompts(500, "");
+    }
+    let reply = rig.post_to("/pooling", &[], &prompt("a")).await;
+    assert_eq!(reply.status, 404);
+    for worker in &rig.engines {
+        assert_eq!(rig.condition(worker), "ready");
+        assert!(worker.prompts().is_empty());
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn routes_that_engines_leave_unprotected_need_a_key() {
+    let rig = Rig::start(Front::Router, gateway_options()).await;
+    for worker in &rig.engines {
+        worker.engine.answer("/pooling", "{}");
+        worker.engine.answer("/v1/score", StatusCode::UNAUTHORIZED);
+        worker.engine.answer("/v1/rerank", StatusCode::UNAUTHORIZED);
+    }
+    let request = prompt("a");
+    assert_eq!(rig.post_to("/pooling", &[], &request).await.status, 200);
+    assert_eq!(rig.post(WRONG_KEY, &request).await.status, 401);
+    for path in ["/pooling", "/classify", "/tokenize", "/score", "/rerank"] {
+        let reply = rig.post_to(path, &[("authorization", KEY)], &request).await;
+        assert_eq!(reply.status, 401, "{path}");
+    }
+    served_by(&rig, &request).await;
+    for (key, status) in [(KEY, 200), (WRONG_KEY, 401)] {
+        let headers = [("authorization", key)];
+        let reply = rig.post_to("/pooling", &headers, &request).await;
+        assert_eq!(reply.status, status);
     }
 }
