@@ -230,7 +230,9 @@ def requests_flowing(envoy):
 
 
 def queries(node):
-    return web.metric(node, 'kvindex_query_tokens_total{kind="asked"}') / PROMPT_TOKENS
+    """Returns the number of `Schedule` calls that a node has answered, also those that it has forwarded."""
+    series = 'kvindex_api_calls_total{method="schedule",transport="grpc",code="ok"}'
+    return web.metric(node, series)
 
 
 def passed_conformance_tests(name, api_server_flags, filters):
