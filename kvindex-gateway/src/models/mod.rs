@@ -155,7 +155,7 @@ impl ModelCatalog {
         })
     }
 
-    /// Answers a client's query. Of its `headers`, only the credential is used.
+    /// Returns the cards that a client has asked for. Of its `headers`, only the credential is used.
     ///
     /// # Errors
     /// If no model is known, or none has the id.

@@ -180,8 +180,8 @@ impl GatewayStream {
         self.picker.pick(&mut self.exchange, &self.record).await
     }
 
-    /// Answers with the merged cards. Passes the request on to one engine if the engines have refused it, because the
-    /// gateway may add their key later, or if the answer does not fit one message.
+    /// Sends the merged cards to the client, or passes the request on to one engine if they do not fit one message.
+    /// It also passes on a request that the engines have refused, because the gateway may add their key later.
     async fn list_models(&mut self, query: &ModelQuery) -> Result<(), Refusal> {
         self.lease.wait_for(Wait::Engine);
         let sent = headers_to_read(&self.exchange.request);

@@ -23,7 +23,7 @@ use crate::refusal::{Refusal, RefusalReason};
 /// The ends of the paths that an engine's HTTP server answers by itself.
 const TOKENIZER_PATHS: [&str; 4] = ["tokenize", "/count_tokens", "/render", "/derender"];
 
-/// Who decides whether a request's prompts can be transferred from a prefill engine.
+/// The component that decides whether a request's prompts can be transferred from a prefill engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum TransferOwner {
     /// The picker or the router, by what the engines' protocol allows.

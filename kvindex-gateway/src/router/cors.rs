@@ -63,7 +63,7 @@ impl AllowedOrigins {
     }
 }
 
-/// Answers a preflight, and sets the CORS headers of any other response to a web page.
+/// Returns the response to a preflight request. Adds the CORS headers to any other response to a web page.
 pub(super) async fn answer(
     State(allowed): State<Arc<AllowedOrigins>>,
     request: Request,

@@ -508,7 +508,7 @@ async fn unknown_route(
     identified(refusal.into_response(), &record)
 }
 
-/// Answers with the cards of all models, or with one.
+/// Returns the cards of all models, or the card of one.
 async fn models(
     State(router): State<Arc<Router>>,
     Extension(lease): Extension<Arc<Lease>>,
