@@ -1,10 +1,27 @@
-//! Decides what a gateway does under overload.
+//! Decides what a gateway does under overload, and when engines fail.
 //!
-//! The crate is pure: it has no clock, no I/O and no locks. [`Admission`] decides which requests are accepted, and
-//! `docs/decisions/0056-refuse-on-arrival.md` gives the reasons.
+//! The crate is pure: it has no clock, no I/O and no locks. `now` is always the time since a fixed start.
+//!
+//! - [`Admission`] decides which requests are accepted. See `docs/decisions/0056-refuse-on-arrival.md`.
+//! - [`Breakers`] decides where a request is retried, when it leaves an engine, and when an engine is ejected and
+//!   returns. See `docs/decisions/0062-evidence-against-an-engine.md`.
 
 #![forbid(unsafe_code)]
 
 mod admission;
+mod attempt;
+mod breaker;
+mod breakers;
+mod condition;
+mod errors;
+mod history;
+mod rules;
+mod silence;
 
 pub use admission::{Admission, Charge, Overloaded};
+pub use attempt::{Attempt, Blame, Failure, OpenAttempt, Outcome, ResponseForm, Work};
+pub use breakers::{Action, Breakers, EngineKey, GroupId, RetryTargets};
+pub use condition::{Condition, Presence, Probe, Reason};
+pub use history::History;
+pub use rules::{PROBE_TIMEOUT, Rules, TICK};
+pub use silence::{Hang, Observation, Verdict};

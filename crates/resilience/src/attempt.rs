@@ -1,0 +1,114 @@
+//! One request at one engine.
+
+use crate::EngineKey;
+use std::time::Duration;
+
+/// Why an attempt has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Failure {
+    /// The engine did not get the request, for example because it accepts no connections.
+    NotSent,
+    /// The engine is alive and did no work: status 404, 429 or 503.
+    Refused,
+    /// Another status from 500 on, or an error event.
+    Error,
+    /// The connection was lost after the request was sent.
+    Broken,
+    /// The gateway gave up an engine that hangs. See [`Verdict`](crate::Verdict).
+    Left,
+    /// The operator's time limit has passed. The request is not retried, and counts against no engine.
+    TimedOut,
+}
+
+impl Failure {
+    /// Returns true if the request may be the reason why the engine has crashed or hangs.
+    pub(crate) fn may_have_harmed(self) -> bool {
+        matches!(self, Self::Error | Self::Broken | Self::Left)
+    }
+}
+
+/// Whether an attempt's errors and silence can be attributed to its engine.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Blame {
+    /// The gateway calls the engine itself.
+    #[default]
+    Own,
+    /// A sidecar or proxy calls a pair of engines, so either may be the cause. Only a probe is evidence then.
+    Shared,
+}
+
+/// How an engine sends its response.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ResponseForm {
+    /// All at once, so the engine sends nothing while it generates.
+    #[default]
+    Whole,
+    /// Token by token.
+    Streamed,
+}
+
+/// What an engine has to do for a request.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Work {
+    /// How the engine responds.
+    pub form: ResponseForm,
+    /// Prompt tokens that the engine has to compute.
+    pub uncached_tokens: u64,
+    /// Prompt tokens that the engine probably has in its cache.
+    pub cached_tokens: u64,
+    /// Whether silence can be attributed to this engine.
+    pub blame: Blame,
+}
+
+/// The state of an attempt that has not ended. The caller keeps it, so that output needs no call to this crate.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct OpenAttempt {
+    /// What the engine has to do.
+    pub work: Work,
+    /// When the request was sent.
+    pub sent_at: Duration,
+    /// True once the engine has sent a part of the answer. Headers and comments do not count.
+    pub has_output: bool,
+    /// True while the response is not read, because the client has not taken the last piece.
+    pub waits_for_client: bool,
+}
+
+impl OpenAttempt {
+    /// Returns true if a working engine would show that it works on this attempt.
+    pub(crate) fn expects_work(&self, shows_silence: bool) -> bool {
+        !self.waits_for_client && (shows_silence || self.work.form == ResponseForm::Streamed)
+    }
+}
+
+/// An attempt that has begun. Pass it to [`Breakers::end`](crate::Breakers::end).
+#[derive(Debug)]
+#[must_use = "an attempt that is not ended stays open at its engine"]
+pub struct Attempt {
+    pub(crate) engine: EngineKey,
+    pub(crate) blame: Blame,
+    pub(crate) is_trial: bool,
+}
+
+impl Attempt {
+    /// Returns the engine that has the request.
+    #[must_use]
+    pub fn engine(&self) -> EngineKey {
+        self.engine
+    }
+}
+
+/// How an attempt has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outcome {
+    /// The engine has sent its whole answer.
+    Served,
+    /// The client has left, or the engine has rejected the request for the client's fault.
+    Cancelled,
+    /// The engine has not served the request.
+    Failed {
+        /// The cause.
+        failure: Failure,
+        /// False if no attempt can follow, for example because the client has a part of the answer.
+        may_retry: bool,
+    },
+}

@@ -1,0 +1,251 @@
+//! The state of one engine.
+//!
+//! | from | event | to |
+//! | --- | --- | --- |
+//! | serving, on trial | a probe fails, or ends while the errors show a fault | out for errors |
+//! | serving, on trial | it is silent while a peer works | out as stalled |
+//! | out | after a pause, a probe is answered | on trial |
+//! | out as stalled | it works | serving |
+//! | on trial | a request succeeds | serving |
+//! | on trial | a confirmed or lone error | out, with a longer pause |
+
+use crate::errors::{Evidence, Flows, Run, Successes, UnsettledError};
+use crate::silence::Silence;
+use crate::{Blame, Condition, GroupId, Presence, Probe, Reason, Rules, TICK};
+use kvindex_scheduler::FlowId;
+use std::time::Duration;
+
+/// The longest pause before an ejected engine gets a trial. It bounds the time that a repaired engine stays idle.
+const MAX_PAUSE: Duration = Duration::from_secs(30);
+
+/// Identifies the engines that can take each other's requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Peers {
+    pub(crate) group: GroupId,
+    /// False for prefill engines.
+    pub(crate) responds: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    Serving,
+    Out {
+        since: Duration,
+        reason: Reason,
+        trial_at: Duration,
+    },
+    OnTrial {
+        reason: Reason,
+    },
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Probing {
+    /// True if an error asks for a probe that has not begun yet.
+    pub(crate) is_wanted: bool,
+    pub(crate) is_open: bool,
+    began_at: Option<Duration>,
+    pub(crate) last_result: Option<Probe>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Breaker {
+    pub(crate) peers: Peers,
+    standing: Standing,
+    /// Ejections since the last success.
+    ejections: u32,
+    presence: Presence,
+    presence_since: Duration,
+    /// The condition that the caller was last told.
+    pub(crate) condition: Condition,
+    pub(crate) open_attempts: usize,
+    pub(crate) open_trials: usize,
+    pub(crate) probing: Probing,
+    pub(crate) run: Run,
+    pub(crate) successes: Successes,
+    /// The flows whose requests have failed or were refused since the last success.
+    pub(crate) failed_flows: Flows,
+    pub(crate) error_at: Option<Duration>,
+    pub(crate) worked_at: Option<Duration>,
+    pub(crate) silence: Silence,
+}
+
+impl Breaker {
+    pub(crate) fn new(peers: Peers) -> Self {
+        Self {
+            peers,
+            standing: Standing::Serving,
+            ejections: 0,
+            presence: Presence::Up,
+            presence_since: Duration::ZERO,
+            condition: Condition::Ready,
+            open_attempts: 0,
+            open_trials: 0,
+            probing: Probing::default(),
+            run: Run::default(),
+            successes: Successes::default(),
+            failed_flows: Flows::Empty,
+            error_at: None,
+            worked_at: None,
+            silence: Silence::default(),
+        }
+    }
+
+    pub(crate) fn current_condition(&self, rules: &Rules) -> Condition {
+        let is_avoided = self.silence.is_silent(rules)
+            && self.silence.probes_prove_nothing()
+            && self.silence.is_attributable();
+        match (self.presence, self.standing) {
+            (Presence::Unreachable, _) => Condition::Unreachable,
+            (Presence::Asleep, _) => Condition::Asleep,
+            (_, Standing::Out { since, reason, .. }) => Condition::Out { since, reason },
+            (Presence::StaleMetrics, _) => Condition::Out {
+                since: self.presence_since,
+                reason: Reason::StaleMetrics,
+            },
+            (_, Standing::OnTrial { .. }) => Condition::OnTrial,
+            (_, Standing::Serving) if is_avoided => Condition::Avoided,
+            (_, Standing::Serving) => Condition::Ready,
+        }
+    }
+
+    /// Returns true if the engine is reachable, awake and not ejected for errors or silence.
+    pub(crate) fn is_in_service(&self) -> bool {
+        self.is_present() && !matches!(self.standing, Standing::Out { .. })
+    }
+
+    fn is_present(&self) -> bool {
+        matches!(self.presence, Presence::Up | Presence::StaleMetrics)
+    }
+
+    /// Returns true if nothing speaks against another request.
+    pub(crate) fn takes_requests(&self) -> bool {
+        match self.condition {
+            Condition::Ready => true,
+            Condition::OnTrial => self.open_trials == 0,
+            _ => false,
+        }
+    }
+
+    /// Returns true if nothing suggests that a request of this flow would fail here.
+    pub(crate) fn is_clean_for(&self, flow: FlowId) -> bool {
+        self.failed_flows.is_at_most_one_besides(flow)
+    }
+
+    pub(crate) fn is_on_trial(&self) -> bool {
+        matches!(self.standing, Standing::OnTrial { .. })
+    }
+
+    pub(crate) fn set_presence(&mut self, now: Duration, presence: Presence) {
+        if presence != self.presence {
+            self.presence = presence;
+            self.presence_since = now;
+            // It may have restarted with other options.
+            self.probing.last_result = None;
+        }
+    }
+
+    pub(crate) fn record_work(&mut self, worked_at: Duration) {
+        self.worked_at = self.worked_at.max(Some(worked_at));
+        self.silence = Silence::default();
+        if let Standing::Out { reason, .. } | Standing::OnTrial { reason } = self.standing
+            && reason == Reason::Stalled
+        {
+            self.standing = Standing::Serving;
+        }
+    }
+
+    pub(crate) fn record_success(&mut self, now: Duration, flow: FlowId) {
+        self.record_work(now);
+        self.successes.record(now, flow);
+        self.failed_flows = Flows::Empty;
+        self.run.clear();
+        self.probing.is_wanted = false;
+        if !matches!(self.standing, Standing::Out { .. }) {
+            self.standing = Standing::Serving;
+            self.ejections = 0;
+        }
+    }
+
+    pub(crate) fn settle(
+        &mut self,
+        now: Duration,
+        error: UnsettledError,
+        evidence: Evidence,
+        flow: FlowId,
+    ) {
+        if error.run != self.run.number {
+            return;
+        }
+        if error.is_trial && self.is_on_trial() {
+            self.eject(now, Reason::Errors);
+            return;
+        }
+        self.run.add(evidence, flow);
+        self.probing.is_wanted = true;
+    }
+
+    /// Ejects the engine unless it is out already. The pauses before a trial are 0, 1, 3, 7, 15 and 30 s.
+    pub(crate) fn eject(&mut self, now: Duration, reason: Reason) {
+        if matches!(self.standing, Standing::Out { .. }) {
+            return;
+        }
+        let pause = Duration::from_secs((1 << self.ejections.min(8)) - 1).min(MAX_PAUSE);
+        self.standing = Standing::Out {
+            since: now,
+            reason,
+            trial_at: now + pause,
+        };
+        self.ejections = self.ejections.saturating_add(1);
+        self.run.clear();
+    }
+
+    /// Puts an engine that has answered a probe on trial, if it is out and its pause is over.
+    pub(crate) fn offer_trial(&mut self, now: Duration, rules: &Rules) {
+        let Standing::Out {
+            reason, trial_at, ..
+        } = self.standing
+        else {
+            return;
+        };
+        // Requests that wait at a silent engine test it already, and a trial would restart their deadline.
+        let is_being_tested = self.silence.is_silent(rules)
+            && self.silence.waiting == Some(Blame::Own)
+            && self.silence.alone <= rules.abandon_after + TICK;
+        if now >= trial_at && !is_being_tested {
+            self.standing = Standing::OnTrial { reason };
+            self.silence = Silence::default();
+            self.run.clear();
+        }
+    }
+
+    pub(crate) fn needs_probe(&self, now: Duration, rules: &Rules) -> bool {
+        let silence = &self.silence;
+        if silence.is_silent(rules) && silence.waiting.is_some() {
+            return true;
+        }
+        if !self.is_present() {
+            return false;
+        }
+        if silence.is_silent(rules) && !silence.probes_prove_nothing() {
+            return true;
+        }
+        match self.standing {
+            Standing::Out { trial_at, .. } => now >= trial_at,
+            Standing::Serving | Standing::OnTrial { .. } => self.probing.is_wanted,
+        }
+    }
+}
+
+impl Probing {
+    /// Returns true if no probe is open, and none has begun within a tick.
+    pub(crate) fn may_begin(&self, now: Duration) -> bool {
+        !self.is_open && self.began_at.is_none_or(|began_at| now >= began_at + TICK)
+    }
+
+    pub(crate) fn begin(&mut self, now: Duration) {
+        self.is_wanted = false;
+        self.is_open = true;
+        self.began_at = Some(now);
+    }
+}

@@ -1,0 +1,274 @@
+//! The breakers of all engines. They are one object, because evidence against an engine is relative to its peers.
+
+mod requests;
+mod watching;
+
+pub use requests::RetryTargets;
+
+use crate::breaker::{Breaker, Peers};
+use crate::{Condition, Hang, Presence, Rules};
+use kvindex_scheduler::Role;
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// Identifies an engine in [`Breakers`]. A key is never used again, and calls with a removed one change no engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct EngineKey(u64);
+
+/// Identifies a group: the engines of one model.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct GroupId(pub u32);
+
+/// What the caller of [`Breakers`] has to do.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    /// Send a probe, and pass its result to [`Breakers::probed`]. The engine gets no other probe until then.
+    Probe(EngineKey),
+    /// Apply [`Hang::verdict`] to the engine's open attempts. It is repeated in each tick for which it holds.
+    Hangs(EngineKey, Hang),
+    /// The engine has a new condition.
+    Changed(EngineKey, Condition),
+}
+
+/// Decides where requests are retried, when they leave an engine, and which engines are ejected.
+///
+/// Call [`take_actions`](Self::take_actions) after each call that changes it.
+///
+/// ```
+/// use kvindex_resilience::{Action, Blame, Breakers, Failure, GroupId, Outcome, Rules};
+/// use kvindex_scheduler::{FlowId, Role};
+/// use std::time::Duration;
+///
+/// let mut breakers = Breakers::new(Rules::default());
+/// let group = GroupId(0);
+/// let first = breakers.add(group, Role::Aggregate);
+/// let second = breakers.add(group, Role::Aggregate);
+/// let now = Duration::ZERO;
+///
+/// let mut history = breakers.arrive(group, FlowId(1));
+/// let attempt = breakers.begin(now, &mut history, first, Blame::Own);
+/// let failure = Failure::Error;
+/// breakers.end(now, &mut history, attempt, Outcome::Failed { failure, may_retry: true });
+/// assert_eq!(breakers.take_actions(), [Action::Probe(first)]);
+///
+/// let targets = breakers.retry_targets(&history, failure, &[first, second]).unwrap();
+/// assert_eq!(targets.engines, [second]);
+/// breakers.pay(&history, &targets);
+/// let attempt = breakers.begin(now, &mut history, second, Blame::Own);
+/// breakers.end(now, &mut history, attempt, Outcome::Served);
+/// breakers.finish(now, history);
+/// ```
+#[derive(Debug)]
+pub struct Breakers {
+    rules: Rules,
+    engines: BTreeMap<EngineKey, Breaker>,
+    groups: BTreeMap<GroupId, Group>,
+    next_key: u64,
+    /// The number of engines that are not [`Condition::Ready`].
+    unready: usize,
+    ticked_at: Option<Duration>,
+    actions: Vec<Action>,
+}
+
+#[derive(Debug)]
+struct Group {
+    members: Vec<EngineKey>,
+    retry_tokens: f64,
+}
+
+impl Breakers {
+    /// Creates breakers without engines.
+    #[must_use]
+    pub fn new(rules: Rules) -> Self {
+        Self {
+            rules,
+            engines: BTreeMap::new(),
+            groups: BTreeMap::new(),
+            next_key: 0,
+            unready: 0,
+            ticked_at: None,
+            actions: Vec::new(),
+        }
+    }
+
+    /// Adds an engine, which is ready. If its group or role changes, remove it and add it again.
+    pub fn add(&mut self, group: GroupId, role: Role) -> EngineKey {
+        let engine = EngineKey(self.next_key);
+        self.next_key += 1;
+        let responds = role.responds();
+        self.engines
+            .insert(engine, Breaker::new(Peers { group, responds }));
+        let group = self.groups.entry(group).or_insert(Group {
+            members: Vec::new(),
+            retry_tokens: self.rules.retry_reserve,
+        });
+        group.members.push(engine);
+        engine
+    }
+
+    /// Forgets an engine, with its open attempts and its probe.
+    pub fn remove(&mut self, engine: EngineKey) {
+        let Some(breaker) = self.engines.remove(&engine) else {
+            return;
+        };
+        if breaker.condition != Condition::Ready {
+            self.unready -= 1;
+        }
+        if let Some(group) = self.groups.get_mut(&breaker.peers.group) {
+            group.members.retain(|member| *member != engine);
+            if group.members.is_empty() {
+                self.groups.remove(&breaker.peers.group);
+            }
+        }
+    }
+
+    /// Records what connections to the engine and its metrics show.
+    pub fn set_presence(&mut self, now: Duration, engine: EngineKey, presence: Presence) {
+        self.update(now, engine, |breaker| breaker.set_presence(now, presence));
+    }
+
+    /// Returns the engine's condition. A removed engine is unreachable.
+    #[must_use]
+    pub fn condition(&self, engine: EngineKey) -> Condition {
+        let breaker = self.engines.get(&engine);
+        breaker.map_or(Condition::Unreachable, |breaker| breaker.condition)
+    }
+
+    /// Returns true if every engine is ready, so that [`excluded`](Self::excluded) would return none. O(1).
+    #[must_use]
+    pub fn are_all_ready(&self) -> bool {
+        self.unready == 0
+    }
+
+    /// Returns the candidates that must not get a request's first attempt. O(1) while all engines are ready.
+    ///
+    /// These are the engines that are unreachable or asleep, and at most half of the others: those that have been out
+    /// longest. For prefill engines, the limit is half of all engines, because a request can do without them. If any
+    /// candidate generates responses, one that does is left.
+    #[must_use]
+    pub fn excluded(&self, candidates: &[EngineKey]) -> Vec<EngineKey> {
+        if self.are_all_ready() {
+            return Vec::new();
+        }
+        let mut responding = Tally::default();
+        let mut prefill = Tally::default();
+        for (engine, breaker) in self.known(candidates) {
+            if breaker.peers.responds {
+                responding.add(engine, breaker);
+            } else {
+                prefill.add(engine, breaker);
+            }
+        }
+        // As a last resort, an unreachable engine is better than a sleeping one: it may be back, and fails quickly.
+        if responding.present == 0 {
+            if responding.unreachable.is_empty() {
+                responding.asleep.clear();
+            }
+            responding.unreachable.clear();
+        }
+        let max_responding = responding.present / 2;
+        let max_prefill = usize::midpoint(responding.present, prefill.present);
+        let excluded = responding.excluded(max_responding);
+        excluded.chain(prefill.excluded(max_prefill)).collect()
+    }
+
+    /// Returns what the caller has to do, in order.
+    pub fn take_actions(&mut self) -> Vec<Action> {
+        std::mem::take(&mut self.actions)
+    }
+
+    /// Returns true if no attempt and no probe is open.
+    #[must_use]
+    pub fn is_settled(&self) -> bool {
+        self.engines.values().all(|breaker| {
+            breaker.open_attempts == 0 && breaker.open_trials == 0 && !breaker.probing.is_open
+        })
+    }
+
+    /// Changes a breaker, and adds the actions that follow from its new state.
+    fn update(&mut self, now: Duration, engine: EngineKey, change: impl FnOnce(&mut Breaker)) {
+        let Some(breaker) = self.engines.get_mut(&engine) else {
+            return;
+        };
+        change(breaker);
+        let condition = breaker.current_condition(&self.rules);
+        if condition != breaker.condition {
+            if breaker.condition == Condition::Ready {
+                self.unready += 1;
+            } else if condition == Condition::Ready {
+                self.unready -= 1;
+            }
+            breaker.condition = condition;
+            self.actions.push(Action::Changed(engine, condition));
+        }
+        if breaker.needs_probe(now, &self.rules) && breaker.probing.may_begin(now) {
+            breaker.probing.begin(now);
+            self.actions.push(Action::Probe(engine));
+        }
+    }
+
+    /// Returns those of the engines that have not been removed.
+    fn known<'a>(
+        &'a self,
+        engines: &'a [EngineKey],
+    ) -> impl Iterator<Item = (EngineKey, &'a Breaker)> {
+        engines
+            .iter()
+            .filter_map(|engine| Some((*engine, self.engines.get(engine)?)))
+    }
+
+    fn members(&self, peers: Peers) -> impl Iterator<Item = (EngineKey, &Breaker)> {
+        let group = self.groups.get(&peers.group);
+        let members = group.map_or(&[][..], |group| &group.members);
+        self.known(members)
+            .filter(move |(_, breaker)| breaker.peers == peers)
+    }
+
+    /// Returns the other engines that are in service and could take this engine's requests.
+    fn peers_in_service(&self, engine: EngineKey) -> impl Iterator<Item = &Breaker> {
+        let breaker = self.engines.get(&engine);
+        let members = breaker
+            .into_iter()
+            .flat_map(|breaker| self.members(breaker.peers));
+        members
+            .filter(move |(member, peer)| *member != engine && peer.is_in_service())
+            .map(|(_, peer)| peer)
+    }
+}
+
+/// Candidates by their condition.
+#[derive(Debug, Default)]
+struct Tally {
+    unreachable: Vec<EngineKey>,
+    asleep: Vec<EngineKey>,
+    /// The number of all others.
+    present: usize,
+    /// Those of them that take no request, with the time of their ejection.
+    failing: Vec<(Duration, EngineKey)>,
+}
+
+impl Tally {
+    fn add(&mut self, engine: EngineKey, breaker: &Breaker) {
+        match breaker.condition {
+            Condition::Unreachable => self.unreachable.push(engine),
+            Condition::Asleep => self.asleep.push(engine),
+            Condition::Out { since, .. } => {
+                self.present += 1;
+                self.failing.push((since, engine));
+            }
+            Condition::Ready | Condition::OnTrial | Condition::Avoided => {
+                self.present += 1;
+                if !breaker.takes_requests() {
+                    self.failing.push((Duration::MAX, engine));
+                }
+            }
+        }
+    }
+
+    fn excluded(mut self, max_failing: usize) -> impl Iterator<Item = EngineKey> {
+        self.failing.sort_unstable();
+        self.failing.truncate(max_failing);
+        let failing = self.failing.into_iter().map(|(_, engine)| engine);
+        failing.chain(self.unreachable).chain(self.asleep)
+    }
+}

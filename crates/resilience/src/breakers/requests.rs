@@ -1,0 +1,251 @@
+//! Follows a request through its attempts, and decides on retries.
+//!
+//! The retry budget asks about the target, not about the cause. An engine is *clean* for a flow if, since its last
+//! success, it has failed no request, or only those of one other flow. A retry at a clean engine is free, and any other
+//! costs a token. So if one engine dies with 500 requests, all are retried. If all engines refuse, none is clean after
+//! its first answer, and the tokens allow one retry for five requests.
+
+use super::Breakers;
+use crate::breaker::Breaker;
+use crate::errors::{Evidence, UnsettledError};
+use crate::{Attempt, Blame, EngineKey, Failure, GroupId, History, Outcome};
+use kvindex_scheduler::{Ending, FlowId};
+use std::time::Duration;
+
+/// The engines at which a request may be retried.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RetryTargets {
+    /// At least one engine, in the order of the candidates.
+    pub engines: Vec<EngineKey>,
+    is_free: bool,
+}
+
+impl Breakers {
+    /// Records a new request, which adds to the retry budget of its group.
+    pub fn arrive(&mut self, group: GroupId, flow: FlowId) -> History {
+        if let Some(group) = self.groups.get_mut(&group) {
+            let tokens = group.retry_tokens + self.rules.retry_share;
+            group.retry_tokens = tokens.min(self.rules.retry_reserve);
+        }
+        History::new(group, flow)
+    }
+
+    /// Records that the request is sent to an engine. Two attempts with [`Blame::Shared`] that are open together count
+    /// as one for the limits on retries.
+    pub fn begin(
+        &mut self,
+        now: Duration,
+        history: &mut History,
+        engine: EngineKey,
+        blame: Blame,
+    ) -> Attempt {
+        history.record_begin(engine, blame);
+        let mut is_trial = false;
+        self.update(now, engine, |breaker| {
+            breaker.open_attempts += 1;
+            is_trial = breaker.is_on_trial();
+            if is_trial {
+                breaker.open_trials += 1;
+            }
+            // A silent engine gets only one request to prove itself, even before the next tick sees that request.
+            if blame == Blame::Own && breaker.silence.probes_prove_nothing() {
+                breaker.silence.waiting = Some(blame);
+            }
+        });
+        Attempt {
+            engine,
+            blame,
+            is_trial,
+        }
+    }
+
+    /// Records the first output of the newest attempt, which confirms the error of an earlier one.
+    pub fn first_output(&mut self, now: Duration, history: &mut History) {
+        for engine in history.last_engines().to_vec() {
+            self.update(now, engine, |breaker| breaker.record_work(now));
+            self.confirm(now, history, engine);
+        }
+    }
+
+    /// Records the end of an attempt. Returns what the scheduler is to be told.
+    #[expect(clippy::needless_pass_by_value, reason = "an attempt ends only once")]
+    pub fn end(
+        &mut self,
+        now: Duration,
+        history: &mut History,
+        attempt: Attempt,
+        outcome: Outcome,
+    ) -> Ending {
+        let engine = attempt.engine;
+        self.update(now, engine, |breaker| {
+            breaker.open_attempts -= 1;
+            if attempt.is_trial {
+                breaker.open_trials -= 1;
+            }
+            if outcome == Outcome::Served {
+                breaker.record_success(now, history.flow);
+            }
+        });
+        match outcome {
+            Outcome::Served => {
+                self.confirm(now, history, engine);
+                history.forget(engine);
+                Ending::Served
+            }
+            Outcome::Cancelled => {
+                history.unsettled = None;
+                history.forget(engine);
+                Ending::Cancelled
+            }
+            Outcome::Failed { failure, may_retry } => {
+                self.record_failure(now, history, &attempt, failure);
+                let is_lone = !may_retry && history.unsettled.is_some();
+                let is_suspect = match failure {
+                    Failure::NotSent | Failure::Left => return Ending::Failed,
+                    Failure::TimedOut => false,
+                    Failure::Refused => true,
+                    Failure::Error | Failure::Broken => is_lone || self.has_confirmed_error(engine),
+                };
+                // Otherwise a client whose requests fail everywhere would move the conversations of others.
+                if is_suspect && self.has_clean_peer(engine, history.flow) {
+                    Ending::Failed
+                } else {
+                    Ending::Cancelled
+                }
+            }
+        }
+    }
+
+    /// Returns the candidates at which the request may be retried after its newest attempt has failed, or `None` if it
+    /// may not be retried.
+    ///
+    /// It changes nothing, so it can also be asked while that attempt is still open. Call [`pay`](Self::pay) if the
+    /// retry takes place.
+    #[must_use]
+    pub fn retry_targets(
+        &self,
+        history: &History,
+        after: Failure,
+        candidates: &[EngineKey],
+    ) -> Option<RetryTargets> {
+        if !history.allows_retry(after, &self.rules) {
+            return None;
+        }
+        let mut targets: Vec<(EngineKey, &Breaker)> = self
+            .known(candidates)
+            .filter(|(engine, breaker)| breaker.is_in_service() && !history.has_tried(*engine))
+            .collect();
+        let is_fit =
+            |breaker: &Breaker| breaker.takes_requests() && !breaker.silence.is_silent(&self.rules);
+        // A doubtful engine is better than an error, but not better than the engine where the request still waits.
+        if after == Failure::Left || any_responder(&targets, is_fit) {
+            targets.retain(|(_, breaker)| is_fit(breaker));
+        }
+        let is_clean = |breaker: &Breaker| breaker.is_clean_for(history.flow);
+        let mut is_free = after == Failure::NotSent;
+        if !is_free && any_responder(&targets, is_clean) {
+            targets.retain(|(_, breaker)| is_clean(breaker));
+            is_free = true;
+        }
+        let group = self.groups.get(&history.group);
+        let has_token = group.is_some_and(|group| group.retry_tokens >= 1.0);
+        if targets.is_empty() || !(is_free || has_token) {
+            return None;
+        }
+        let engines = targets.into_iter().map(|(engine, _)| engine).collect();
+        Some(RetryTargets { engines, is_free })
+    }
+
+    /// Takes the cost of a retry from the budget, as far as the budget has it.
+    pub fn pay(&mut self, history: &History, targets: &RetryTargets) {
+        if !targets.is_free
+            && let Some(group) = self.groups.get_mut(&history.group)
+        {
+            group.retry_tokens = (group.retry_tokens - 1.0).max(0.0);
+        }
+    }
+
+    /// Records that the request has no further attempt.
+    pub fn finish(&mut self, now: Duration, mut history: History) {
+        self.settle(now, &mut history, Evidence::Lone);
+    }
+
+    fn record_failure(
+        &mut self,
+        now: Duration,
+        history: &mut History,
+        attempt: &Attempt,
+        failure: Failure,
+    ) {
+        let Attempt {
+            engine,
+            blame,
+            is_trial,
+        } = *attempt;
+        let is_first = !history.has_failed_at_an_engine();
+        history.record_failure(engine, failure);
+        if failure != Failure::NotSent {
+            history.unsettled = None;
+        }
+        self.update(now, engine, |breaker| match failure {
+            Failure::NotSent | Failure::Left | Failure::TimedOut => {}
+            Failure::Refused => breaker.failed_flows.insert(history.flow),
+            Failure::Error | Failure::Broken => {
+                breaker.failed_flows.insert(history.flow);
+                breaker.error_at = Some(now);
+                breaker.probing.is_wanted = true;
+                if is_first && blame == Blame::Own {
+                    let run = breaker.run.number;
+                    history.unsettled = Some(UnsettledError {
+                        engine,
+                        run,
+                        is_trial,
+                    });
+                }
+            }
+        });
+    }
+
+    /// Confirms the request's error, now that `working` has worked on the request.
+    fn confirm(&mut self, now: Duration, history: &mut History, working: EngineKey) {
+        let Some(error) = history.unsettled else {
+            return;
+        };
+        let responds = |engine| {
+            self.engines
+                .get(&engine)
+                .is_some_and(|breaker| breaker.peers.responds)
+        };
+        // A prefill does not show that the answer can be generated.
+        if responds(working) || !responds(error.engine) {
+            self.settle(now, history, Evidence::Confirmed);
+        }
+    }
+
+    fn settle(&mut self, now: Duration, history: &mut History, evidence: Evidence) {
+        if let Some(error) = history.unsettled.take() {
+            self.update(now, error.engine, |breaker| {
+                breaker.settle(now, error, evidence, history.flow);
+            });
+        }
+    }
+
+    fn has_confirmed_error(&self, engine: EngineKey) -> bool {
+        let breaker = self.engines.get(&engine);
+        breaker.is_some_and(|breaker| breaker.run.has_confirmed_error())
+    }
+
+    fn has_clean_peer(&self, engine: EngineKey, flow: FlowId) -> bool {
+        self.peers_in_service(engine)
+            .any(|peer| peer.is_clean_for(flow))
+    }
+}
+
+/// Returns true if a target passes the test. If any target generates responses, only those count, because a request
+/// cannot do with prefill engines alone.
+fn any_responder(targets: &[(EngineKey, &Breaker)], test: impl Fn(&Breaker) -> bool) -> bool {
+    let has_responder = targets.iter().any(|(_, breaker)| breaker.peers.responds);
+    targets
+        .iter()
+        .any(|(_, breaker)| breaker.peers.responds == has_responder && test(breaker))
+}

@@ -1,0 +1,192 @@
+//! Watches engines for silence, and judges the results of probes.
+//!
+//! Silence counts against an engine only while it has a *witness*: a peer that works. For example, engine A stops at
+//! 0 s and B is idle. At 3 s, A is silent and both are probed. B serves its probe, so A is *alone* from then on. At
+//! 7 s, A is ejected, and its requests without generated tokens leave. At 33 s, the others are given up too. If B had
+//! stopped as well, nothing would have happened.
+
+use super::{Action, Breakers};
+use crate::breaker::{Breaker, Peers};
+use crate::errors::Evidence;
+use crate::silence::Silence;
+use crate::{Condition, EngineKey, Observation, Probe, Reason, TICK};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+/// The time for which a peer's work makes it a witness. A reading of its metrics is usually less than 2.3 s old.
+const WITNESS_TIME: Duration = Duration::from_secs(3);
+/// The time in which peers must have served without any error, for lone errors to count. It covers a client's usual
+/// pauses between retries, in which its bad request would reach a peer.
+const COMPARISON_TIME: Duration = Duration::from_secs(10);
+
+/// What the peers of a silent engine show.
+#[derive(Debug, Clone, Copy)]
+enum Company {
+    /// A peer works.
+    Witness,
+    /// No peer works, and one is silent too.
+    Paused,
+    Unknown,
+}
+
+impl Breakers {
+    /// Lets time pass. Call it once in each [`TICK`], with all engines.
+    ///
+    /// A late call counts as one tick, because a gateway that was frozen has seen nothing of its engines.
+    pub fn tick(&mut self, now: Duration, engines: &[Observation<'_>]) {
+        let ticked_at = self.ticked_at.replace(now);
+        let elapsed = ticked_at.map_or(TICK, |ticked_at| now.saturating_sub(ticked_at).min(TICK));
+        for observation in engines {
+            self.update(now, observation.engine, |breaker| {
+                observe(breaker, observation, elapsed);
+            });
+        }
+        let mut companies = BTreeMap::new();
+        for observation in engines {
+            let Some(breaker) = self.engines.get(&observation.engine) else {
+                continue;
+            };
+            if !breaker.silence.is_silent(&self.rules) {
+                continue;
+            }
+            let peers = breaker.peers;
+            let company = *companies.entry(peers).or_insert_with(|| {
+                self.seek_witness(now, peers);
+                self.company(now, peers)
+            });
+            match company {
+                Company::Witness => self.count_alone(now, observation, elapsed),
+                Company::Paused => {
+                    self.update(now, observation.engine, |breaker| {
+                        breaker.silence.alone = Duration::ZERO;
+                    });
+                }
+                Company::Unknown => {}
+            }
+        }
+    }
+
+    /// Records the result of the probe that [`Action::Probe`] has asked for.
+    pub fn probed(&mut self, now: Duration, engine: EngineKey, result: Probe) {
+        let rules = self.rules;
+        let is_at_fault = match result {
+            Probe::Failed => true,
+            Probe::Refused => false,
+            Probe::Served | Probe::Rejected | Probe::TimedOut => {
+                self.errors_show_fault(now, engine)
+            }
+        };
+        self.update(now, engine, |breaker| {
+            breaker.probing.is_open = false;
+            if breaker.condition == Condition::Asleep {
+                return;
+            }
+            breaker.probing.last_result = Some(result);
+            if result == Probe::Served {
+                breaker.record_work(now);
+            } else {
+                breaker.silence.probe = Some(result);
+            }
+            if result == Probe::Refused {
+                breaker.run.clear();
+            }
+            let is_answered = !matches!(result, Probe::Failed | Probe::TimedOut);
+            if is_at_fault {
+                breaker.eject(now, Reason::Errors);
+            } else if is_answered {
+                breaker.offer_trial(now, &rules);
+            }
+        });
+    }
+
+    fn errors_show_fault(&self, now: Duration, engine: EngineKey) -> bool {
+        let breaker = self.engines.get(&engine);
+        let Some(breaker) = breaker.filter(|breaker| breaker.is_in_service()) else {
+            return false;
+        };
+        let is_recent =
+            |time: Option<Duration>| time.is_some_and(|time| now < time + COMPARISON_TIME);
+        match breaker.run.evidence(now, &breaker.successes) {
+            None => false,
+            Some(Evidence::Confirmed) => true,
+            Some(Evidence::Lone) => {
+                let peers = || self.peers_in_service(engine);
+                peers().any(|peer| is_recent(peer.successes.last_at))
+                    && !peers().any(|peer| is_recent(peer.error_at))
+            }
+        }
+    }
+
+    fn company(&self, now: Duration, peers: Peers) -> Company {
+        if !self.rules.needs_witness || self.has_work_within(WITNESS_TIME, now, peers) {
+            return Company::Witness;
+        }
+        let stopped = self.members(peers).filter(|(_, breaker)| {
+            breaker.silence.is_silent(&self.rules) || breaker.silence.probe == Some(Probe::TimedOut)
+        });
+        if stopped.count() > 1 {
+            Company::Paused
+        } else {
+            Company::Unknown
+        }
+    }
+
+    fn has_work_within(&self, time: Duration, now: Duration, peers: Peers) -> bool {
+        self.members(peers).any(|(_, breaker)| {
+            let has_worked = breaker
+                .worked_at
+                .is_some_and(|worked_at| now < worked_at + time);
+            has_worked && !breaker.silence.is_silent(&self.rules)
+        })
+    }
+
+    /// Probes the peer that is most likely to serve the probe, unless a peer has just worked.
+    fn seek_witness(&mut self, now: Duration, peers: Peers) {
+        if self.has_work_within(TICK, now, peers) {
+            return;
+        }
+        let idle = self.members(peers).filter(|(_, breaker)| {
+            breaker.is_in_service()
+                && !breaker.silence.is_silent(&self.rules)
+                && breaker.probing.may_begin(now)
+                && breaker.probing.last_result != Some(Probe::Rejected)
+        });
+        let best =
+            idle.max_by_key(|(_, breaker)| (breaker.silence.probe.is_none(), breaker.worked_at));
+        if let Some((engine, _)) = best {
+            self.update(now, engine, |breaker| breaker.probing.is_wanted = true);
+        }
+    }
+
+    fn count_alone(&mut self, now: Duration, observation: &Observation<'_>, elapsed: Duration) {
+        let rules = self.rules;
+        let mut hang = None;
+        self.update(now, observation.engine, |breaker| {
+            if !breaker.silence.is_attributable() {
+                return;
+            }
+            breaker.silence.alone += elapsed;
+            hang = breaker
+                .silence
+                .hang(breaker.worked_at, observation.shows_silence, &rules);
+            if hang.is_some() {
+                breaker.eject(now, Reason::Stalled);
+            }
+        });
+        if let Some(hang) = hang {
+            self.actions.push(Action::Hangs(observation.engine, hang));
+        }
+    }
+}
+
+fn observe(breaker: &mut Breaker, observation: &Observation<'_>, elapsed: Duration) {
+    if let Some(worked_at) = observation.worked_at
+        && observation.worked_at > breaker.worked_at
+    {
+        breaker.record_work(worked_at);
+    } else if breaker.condition == Condition::Asleep {
+        breaker.silence = Silence::default();
+    } else {
+        breaker.silence.pass(elapsed, observation);
+    }
+}

@@ -1,0 +1,87 @@
+//! What a gateway knows about an engine.
+
+use std::time::Duration;
+
+/// The result of a probe: a completion of two tokens, without a client's credential.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Probe {
+    /// The engine has generated the tokens.
+    Served,
+    /// The answer proves nothing: the engine may need a key, or serve only embeddings.
+    Rejected,
+    /// The engine is alive, but full.
+    Refused,
+    /// The engine has answered with an error of its own, or the connection was lost.
+    Failed,
+    /// No answer within [`PROBE_TIMEOUT`](crate::PROBE_TIMEOUT).
+    TimedOut,
+}
+
+/// What connections to an engine and its metrics show.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Presence {
+    /// Nothing is wrong.
+    #[default]
+    Up,
+    /// Its metrics have stopped coming.
+    StaleMetrics,
+    /// Its metrics show that it sleeps.
+    Asleep,
+    /// It accepts no connections.
+    Unreachable,
+}
+
+/// Why an engine is out.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reason {
+    /// It fails probes, or requests that its peers serve.
+    Errors,
+    /// It is silent while a peer works.
+    Stalled,
+    /// Its metrics have stopped coming.
+    StaleMetrics,
+}
+
+/// Whether an engine gets requests.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Condition {
+    /// It gets requests.
+    Ready,
+    /// It is back from an ejection, and gets one request at a time until one succeeds.
+    OnTrial,
+    /// It is silent, and probes prove nothing. New requests go to its peers, to show whether those work.
+    Avoided,
+    /// It is ejected. The cause may also be the network, so at most half of the engines are kept out.
+    Out {
+        /// The time of the ejection.
+        since: Duration,
+        /// The evidence.
+        reason: Reason,
+    },
+    /// Its metrics show that it sleeps.
+    Asleep,
+    /// It accepts no connections.
+    Unreachable,
+}
+
+impl Condition {
+    /// The names of all conditions that count as an ejection.
+    pub const FAILURES: [&str; 4] = ["errors", "stalled", "stale_metrics", "unreachable"];
+
+    /// Returns one word for logs, metrics and the status page.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::OnTrial => "on_trial",
+            Self::Avoided => "avoided",
+            Self::Out { reason, .. } => match reason {
+                Reason::Errors => "errors",
+                Reason::Stalled => "stalled",
+                Reason::StaleMetrics => "stale_metrics",
+            },
+            Self::Asleep => "asleep",
+            Self::Unreachable => "unreachable",
+        }
+    }
+}

@@ -1,0 +1,125 @@
+//! The errors of one engine, and what they prove.
+//!
+//! An error alone proves nothing, because the request may be its cause. It is *confirmed* if another engine then serves
+//! the request, and *lone* if the request has no second attempt. A request that fails twice is neither.
+
+use crate::EngineKey;
+use kvindex_scheduler::FlowId;
+use std::time::Duration;
+
+/// Confirmed errors in a row that show a fault. One or two also happen at a healthy engine, when a connection is reset.
+const CONFIRMED_ERRORS: u32 = 3;
+/// Lone errors in a row that show a fault. They prove less, so more are needed.
+const LONE_ERRORS: u32 = 10;
+/// The time for which a served request protects an engine from the errors of another flow. It covers a user's pause
+/// between two turns.
+const PROTECTION_TIME: Duration = Duration::from_secs(30);
+
+/// A set of flows, as far as the rules need to know it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) enum Flows {
+    #[default]
+    Empty,
+    One(FlowId),
+    Several,
+}
+
+impl Flows {
+    pub(crate) fn insert(&mut self, flow: FlowId) {
+        *self = match *self {
+            Self::Empty => Self::One(flow),
+            Self::One(known) if known == flow => Self::One(flow),
+            Self::One(_) | Self::Several => Self::Several,
+        };
+    }
+
+    /// Returns true if the set is empty, or has just one other flow.
+    pub(crate) fn is_at_most_one_besides(self, flow: FlowId) -> bool {
+        self != Self::Several && self != Self::One(flow)
+    }
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Evidence {
+    Confirmed,
+    Lone,
+}
+
+/// An error that is not yet known to be confirmed or lone.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct UnsettledError {
+    pub(crate) engine: EngineKey,
+    /// The [`Run::number`] at its time. The error is void once the run has been cleared.
+    pub(crate) run: u64,
+    pub(crate) is_trial: bool,
+}
+
+/// An engine's errors since its last success.
+#[derive(Debug, Default)]
+pub(crate) struct Run {
+    pub(crate) number: u64,
+    confirmed: u32,
+    lone: u32,
+    flows: Flows,
+}
+
+impl Run {
+    pub(crate) fn clear(&mut self) {
+        *self = Self {
+            number: self.number + 1,
+            ..Self::default()
+        };
+    }
+
+    pub(crate) fn add(&mut self, evidence: Evidence, flow: FlowId) {
+        match evidence {
+            Evidence::Confirmed => self.confirmed = self.confirmed.saturating_add(1),
+            Evidence::Lone => self.lone = self.lone.saturating_add(1),
+        }
+        self.flows.insert(flow);
+    }
+
+    pub(crate) fn has_confirmed_error(&self) -> bool {
+        self.confirmed > 0
+    }
+
+    /// Returns the kind of errors of which there are enough to show a fault. One flow's errors show none while the
+    /// engine serves another flow.
+    pub(crate) fn evidence(&self, now: Duration, successes: &Successes) -> Option<Evidence> {
+        if let Flows::One(flow) = self.flows
+            && let Some(served_at) = successes.last_besides(flow)
+            && now < served_at + PROTECTION_TIME
+        {
+            return None;
+        }
+        if self.confirmed >= CONFIRMED_ERRORS {
+            return Some(Evidence::Confirmed);
+        }
+        (self.lone >= LONE_ERRORS).then_some(Evidence::Lone)
+    }
+}
+
+/// The last requests that an engine has served.
+#[derive(Debug, Default)]
+pub(crate) struct Successes {
+    last_flow: FlowId,
+    pub(crate) last_at: Option<Duration>,
+    /// The last success of any flow but `last_flow`.
+    other_flow_at: Option<Duration>,
+}
+
+impl Successes {
+    pub(crate) fn record(&mut self, now: Duration, flow: FlowId) {
+        self.other_flow_at = self.last_besides(flow);
+        self.last_flow = flow;
+        self.last_at = Some(now);
+    }
+
+    fn last_besides(&self, flow: FlowId) -> Option<Duration> {
+        if flow == self.last_flow {
+            self.other_flow_at
+        } else {
+            self.last_at
+        }
+    }
+}
