@@ -167,6 +167,11 @@ impl Breakers {
 
     /// Records that the request has no further attempt.
     pub fn finish(&mut self, now: Duration, mut history: History) {
+        if let Some(error) = &mut history.unsettled {
+            // A client whose requests fail at the peers too must not make an engine fail its trial.
+            let mut peers = self.peers_in_service(error.engine);
+            error.is_trial = error.is_trial && peers.all(|peer| peer.is_clean_for(history.flow));
+        }
         self.settle(now, &mut history, Evidence::Lone);
     }
 

@@ -1,0 +1,175 @@
+//! Which errors eject an engine, and how it returns.
+
+use crate::rig::{GROUP, OTHER_USER, Rig, USER, failed};
+use kvindex_resilience::{Failure, Outcome, Presence, Probe};
+use kvindex_scheduler::{Ending, FlowId, Role};
+
+const LONE_ERROR: Outcome = Outcome::Failed {
+    failure: Failure::Error,
+    may_retry: false,
+};
+
+fn first_engine_fails(engine: usize) -> Outcome {
+    if engine == 0 {
+        failed(Failure::Error)
+    } else {
+        Outcome::Served
+    }
+}
+
+/// Returns the number of requests, one a second, that the first engine fails until it is ejected.
+fn errors_until_ejection(rig: &mut Rig, mut fail: impl FnMut(&mut Rig)) -> Option<u32> {
+    (1..100).find(|_| {
+        fail(rig);
+        rig.pass(1);
+        rig.engines[0].ejections > 0
+    })
+}
+
+#[test]
+fn probe_decides_how_many_confirmed_errors_eject() {
+    for (probe, expected) in [
+        (Probe::Failed, Some(1)),
+        (Probe::Served, Some(3)),
+        (Probe::Rejected, Some(3)),
+        (Probe::TimedOut, Some(3)),
+        (Probe::Refused, None),
+    ] {
+        let mut rig = Rig::new(2);
+        rig.engines[0].probe = probe;
+        let errors =
+            errors_until_ejection(&mut rig, |rig| drop(rig.send(USER, 0, first_engine_fails)));
+        assert_eq!(errors, expected, "{probe:?}");
+    }
+}
+
+#[test]
+fn requests_that_fail_everywhere_eject_nothing() {
+    for outcome in [
+        failed(Failure::Error),
+        failed(Failure::Broken),
+        failed(Failure::Refused),
+        failed(Failure::TimedOut),
+        LONE_ERROR,
+    ] {
+        for probe in [Probe::Served, Probe::Rejected] {
+            let mut rig = Rig::new(3);
+            for engine in &mut rig.engines {
+                engine.probe = probe;
+            }
+            for number in 0..200 {
+                rig.send(USER, number % 3, |_| outcome);
+                rig.serve(USER, 2);
+                rig.pass(1);
+            }
+            assert_eq!(rig.ejections(), 0, "{outcome:?}, {probe:?}");
+        }
+    }
+}
+
+#[test]
+fn one_flow_cannot_eject_an_engine_that_has_just_served_another() {
+    let mut rig = Rig::new(2);
+    rig.serve(OTHER_USER, 0);
+    rig.serve(USER, 0);
+    let errors = errors_until_ejection(&mut rig, |rig| drop(rig.send(USER, 0, first_engine_fails)));
+    assert_eq!(errors, Some(30));
+
+    let mut rig = Rig::new(2);
+    rig.serve(OTHER_USER, 0);
+    let mut flow = FlowId(10);
+    let errors = errors_until_ejection(&mut rig, |rig| {
+        flow.0 += 1;
+        rig.send(flow, 0, first_engine_fails);
+    });
+    assert_eq!(errors, Some(3));
+}
+
+#[test]
+fn lone_errors_eject_only_while_a_peer_serves() {
+    for (peer_outcome, expected) in [(Outcome::Served, Some(10)), (Outcome::Cancelled, None)] {
+        let mut rig = Rig::new(2);
+        let errors = errors_until_ejection(&mut rig, |rig| {
+            rig.send(USER, 1, |_| peer_outcome);
+            rig.send(USER, 0, |_| LONE_ERROR);
+        });
+        assert_eq!(errors, expected);
+    }
+}
+
+#[test]
+fn success_voids_earlier_errors_even_if_they_are_confirmed_later() {
+    let mut rig = Rig::new(2);
+    let mut retries = Vec::new();
+    for _ in 0..10 {
+        let mut history = rig.breakers.arrive(GROUP, USER);
+        let attempt = rig.begin(&mut history, 0);
+        rig.breakers
+            .end(rig.now, &mut history, attempt, failed(Failure::Broken));
+        let retry = rig.begin(&mut history, 1);
+        retries.push((history, retry));
+    }
+    rig.serve(USER, 0);
+    for (mut history, retry) in retries {
+        rig.breakers
+            .end(rig.now, &mut history, retry, Outcome::Served);
+        rig.pass(1);
+    }
+    assert_eq!(rig.ejections(), 0);
+}
+
+#[test]
+fn each_failed_trial_doubles_the_pause_and_a_success_ends_the_trial() {
+    let mut rig = Rig::new(2);
+    errors_until_ejection(&mut rig, |rig| drop(rig.send(USER, 0, first_engine_fails)));
+    let is_on_trial = |rig: &Rig| rig.condition(0) == "on_trial";
+    assert_eq!(rig.seconds_until(is_on_trial), Some(1));
+    for pause in [1, 3, 7, 15, 30, 30] {
+        rig.send(USER, 0, first_engine_fails);
+        assert_eq!(rig.condition(0), "errors");
+        assert_eq!(rig.seconds_until(is_on_trial), Some(pause));
+    }
+
+    rig.send(OTHER_USER, 0, |_| failed(Failure::Error));
+    rig.send(OTHER_USER, 0, |_| LONE_ERROR);
+    assert!(is_on_trial(&rig), "this client's requests fail everywhere");
+
+    let mut history = rig.breakers.arrive(GROUP, USER);
+    assert!(rig.excluded().is_empty());
+    let trial = rig.begin(&mut history, 0);
+    assert_eq!(rig.excluded(), [0]);
+    rig.breakers
+        .end(rig.now, &mut history, trial, Outcome::Served);
+    assert!(rig.breakers.are_all_ready());
+}
+
+#[test]
+fn scheduler_avoids_an_engine_only_while_a_peer_does_better() {
+    let mut rig = Rig::new(2);
+    let mut ending = |engine, outcome| {
+        let mut history = rig.breakers.arrive(GROUP, USER);
+        let attempt = rig.begin(&mut history, engine);
+        rig.breakers.end(rig.now, &mut history, attempt, outcome)
+    };
+    assert_eq!(ending(0, failed(Failure::Error)), Ending::Cancelled);
+    assert_eq!(ending(0, failed(Failure::TimedOut)), Ending::Cancelled);
+    assert_eq!(ending(0, failed(Failure::Refused)), Ending::Failed);
+    assert_eq!(ending(0, LONE_ERROR), Ending::Failed);
+    assert_eq!(ending(1, failed(Failure::Refused)), Ending::Cancelled);
+    assert_eq!(ending(1, LONE_ERROR), Ending::Cancelled);
+}
+
+#[test]
+fn at_most_half_of_the_reachable_engines_are_kept_out_the_oldest_first() {
+    let mut rig = Rig::new(5);
+    rig.add(GROUP, Role::Prefill);
+    let keys = rig.keys();
+    rig.breakers
+        .set_presence(rig.now, keys[0], Presence::Unreachable);
+    for engine in [4, 2, 3, 1, 5] {
+        rig.breakers
+            .set_presence(rig.now, keys[engine], Presence::StaleMetrics);
+        rig.pass(1);
+    }
+    assert_eq!(rig.excluded(), [4, 2, 0, 5]);
+}

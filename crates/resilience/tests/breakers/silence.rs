@@ -1,0 +1,211 @@
+//! When silence ejects an engine, and which requests leave it.
+
+use crate::rig::{GROUP, Rig, USER};
+use kvindex_resilience::ResponseForm::{Streamed, Whole};
+use kvindex_resilience::Verdict::{EndWithError, Leave, Stay};
+use kvindex_resilience::{Blame, GroupId, OpenAttempt, Presence, Probe};
+use kvindex_scheduler::Role;
+use std::time::Duration;
+
+fn first_engine_hangs(rig: &Rig) -> bool {
+    !rig.engines[0].verdicts.is_empty()
+}
+
+/// Returns engines of which the first is paused with a stream.
+fn rig_with_paused_stream(engines: usize) -> Rig {
+    let mut rig = Rig::new(engines);
+    rig.open(0, Streamed);
+    rig.pause(0);
+    rig
+}
+
+#[test]
+fn requests_without_tokens_leave_first_and_begun_answers_much_later() {
+    let mut rig = Rig::new(2);
+    rig.open(0, Whole);
+    rig.open(0, Streamed).has_output = true;
+    rig.open(0, Streamed).waits_for_client = true;
+    rig.open(0, Streamed);
+    rig.resume(0);
+    rig.pass(1);
+    rig.pause(0);
+    rig.pass(1);
+    rig.open(0, Whole);
+
+    assert_eq!(rig.seconds_until(first_engine_hangs), Some(6));
+    assert_eq!(rig.condition(0), "stalled");
+    assert_eq!(rig.engines[0].verdicts, [Stay, Stay, Stay, Leave, Leave]);
+    let seconds = rig.seconds_until(|rig| rig.engines[0].verdicts[0] != Stay);
+    assert_eq!(seconds, Some(26));
+    assert_eq!(
+        rig.engines[0].verdicts,
+        [Leave, EndWithError, Stay, Leave, Leave]
+    );
+
+    rig.resume(0);
+    rig.pass(1);
+    assert_eq!(rig.condition(0), "ready");
+}
+
+#[test]
+fn pause_of_all_engines_changes_nothing_even_if_it_is_a_little_staggered() {
+    for engines in 1..5 {
+        for busy in 1..=engines {
+            for stagger in 0..=2 {
+                let mut rig = Rig::new(engines);
+                for engine in 0..busy {
+                    rig.open(engine, Whole);
+                    rig.resume(engine);
+                }
+                for _ in 0..3 {
+                    rig.pass(5);
+                    rig.pause(0);
+                    rig.pass(stagger);
+                    (1..engines).for_each(|engine| rig.pause(engine));
+                    rig.pass(100);
+                    (1..engines).for_each(|engine| rig.resume(engine));
+                    rig.pass(stagger);
+                    rig.resume(0);
+                }
+                assert_eq!(
+                    rig.ejections(),
+                    0,
+                    "{busy} of {engines} are busy, {stagger} s"
+                );
+            }
+        }
+    }
+}
+
+#[test]
+fn engine_of_another_model_or_role_is_no_witness() {
+    let mut rig = rig_with_paused_stream(1);
+    rig.add(GroupId(1), Role::Aggregate);
+    rig.add(GROUP, Role::Prefill);
+    rig.resume(1);
+    rig.resume(2);
+    assert_eq!(rig.seconds_until(first_engine_hangs), None);
+}
+
+#[test]
+fn search_for_a_witness_passes_over_idle_engines_that_hang_and_sends_one_probe_a_second() {
+    let mut rig = rig_with_paused_stream(6);
+    (2..6).for_each(|engine| rig.pause(engine));
+    let seconds = rig
+        .seconds_until(first_engine_hangs)
+        .expect("engine 1 is a witness");
+    let probes: u32 = rig.engines[1..].iter().map(|engine| engine.probes).sum();
+    assert!(
+        probes <= seconds && seconds <= 15,
+        "{probes} probes in {seconds} s"
+    );
+}
+
+#[test]
+fn engine_is_probed_only_if_nothing_explains_its_silence() {
+    let seconds_until_probe = |shows_silence, change: fn(&mut OpenAttempt)| {
+        let mut rig = rig_with_paused_stream(1);
+        rig.engines[0].shows_silence = shows_silence;
+        change(&mut rig.engines[0].open[0]);
+        rig.seconds_until(|rig| rig.engines[0].probes > 0)
+    };
+    assert_eq!(seconds_until_probe(false, |_| {}), Some(3));
+    assert_eq!(
+        seconds_until_probe(true, |open| open.work.form = Whole),
+        Some(3)
+    );
+    assert_eq!(
+        seconds_until_probe(false, |open| open.work.form = Whole),
+        None
+    );
+    assert_eq!(
+        seconds_until_probe(true, |open| open.waits_for_client = true),
+        None
+    );
+    assert_eq!(
+        seconds_until_probe(true, |open| open.work.uncached_tokens = 150_000),
+        Some(78)
+    );
+    assert_eq!(
+        seconds_until_probe(true, |open| open.work.cached_tokens = 150_000),
+        Some(10)
+    );
+    assert_eq!(
+        seconds_until_probe(false, |open| open.work.cached_tokens = 150_000),
+        Some(78)
+    );
+}
+
+#[test]
+fn clients_that_give_up_early_do_not_hide_a_hang() {
+    let mut rig = Rig::new(2);
+    rig.pause(0);
+    for _ in 0..6 {
+        rig.open(0, Streamed);
+        rig.pass(1);
+        rig.engines[0].open.clear();
+        rig.pass(1);
+    }
+    assert_eq!(rig.condition(0), "stalled");
+}
+
+#[test]
+fn sleeping_engine_does_not_hang() {
+    let mut rig = rig_with_paused_stream(2);
+    rig.breakers
+        .set_presence(rig.now, rig.engines[0].key, Presence::Asleep);
+    assert_eq!(rig.seconds_until(first_engine_hangs), None);
+    assert_eq!(rig.engines[0].probes, 0);
+}
+
+#[test]
+fn time_in_which_the_gateway_was_frozen_proves_nothing() {
+    let mut rig = rig_with_paused_stream(2);
+    rig.resume(1);
+    rig.pass(3);
+    rig.now += Duration::from_secs(600);
+    rig.pass(1);
+    assert_eq!(rig.condition(0), "ready");
+}
+
+#[test]
+fn real_requests_are_witness_and_trial_if_probes_need_a_key() {
+    let mut rig = rig_with_paused_stream(2);
+    for engine in &mut rig.engines {
+        engine.probe = Probe::Rejected;
+    }
+    assert_eq!(rig.seconds_until(first_engine_hangs), None);
+    assert_eq!(rig.condition(0), "avoided");
+    assert_eq!(rig.excluded(), [0]);
+    assert_eq!(rig.engines[1].probes, 1);
+
+    rig.engines[1].works = true;
+    assert_eq!(rig.seconds_until(first_engine_hangs), Some(4));
+    rig.pass(10);
+    assert_eq!(
+        rig.condition(0),
+        "stalled",
+        "the waiting request tests the engine"
+    );
+    rig.engines[0].open.clear();
+    rig.pass(1);
+    assert_eq!(rig.condition(0), "on_trial");
+    rig.serve(USER, 0);
+    assert_eq!(rig.condition(0), "ready");
+}
+
+#[test]
+fn silence_of_a_pair_counts_only_against_the_engine_whose_probe_times_out() {
+    for (probe, expected) in [
+        (Probe::Served, "ready"),
+        (Probe::Rejected, "ready"),
+        (Probe::TimedOut, "stalled"),
+    ] {
+        let mut rig = Rig::new(2);
+        rig.open(0, Streamed).work.blame = Blame::Shared;
+        rig.engines[0].probe = probe;
+        rig.resume(1);
+        rig.pass(60);
+        assert_eq!(rig.condition(0), expected, "{probe:?}");
+    }
+}
