@@ -1,4 +1,4 @@
-# Envoy in front of `kvindex picker serve --plaintext --fallbacks 2`, without Kubernetes. List your engines in the
+# Envoy in front of `kvindex picker serve --plaintext --fallbacks 1`, without Kubernetes. List your engines in the
 # cluster `engines`. Tested with Envoy 1.40. `kvindex picker try` and the tests use this file.
 static_resources:
   listeners:
@@ -24,7 +24,7 @@ static_resources:
                             timeout: 0s   # responses are streamed for minutes
                             # `5xx` includes failed connections and resets. There is no timeout for a try, because
                             # Envoy cannot tell a long prefill from an engine that hangs. The picker ejects those.
-                            retry_policy: {retry_on: 5xx}
+                            retry_policy: {retry_on: "5xx,retriable-status-codes", retriable_status_codes: [404, 429]}
                 http_filters:
                   - name: envoy.filters.http.ext_proc
                     typed_config:
@@ -38,7 +38,8 @@ static_resources:
                       metadata_options:
                         forwarding_namespaces: {untyped: [envoy.lb, envoy.lb.subset_hint]}
                         receiving_namespaces: {untyped: [envoy.lb]}
-                  # One retry for each fallback. A further one would go to any engine, even a drained or sleeping one.
+                  # One retry, so that a request that crashes engines reaches only two. None without a fallback: it
+                  # would go to any engine, even a drained or sleeping one.
                   - name: limit_retries
                     typed_config:
                       "@type": type.googleapis.com/envoy.extensions.filters.http.lua.v3.Lua
@@ -47,7 +48,7 @@ static_resources:
                           function envoy_on_request(request)
                             local pick = request:streamInfo():dynamicMetadata():get("envoy.lb") or {}
                             local _, commas = (pick["x-gateway-destination-endpoint"] or ""):gsub(",", "")
-                            request:headers():replace("x-envoy-max-retries", commas)
+                            request:headers():replace("x-envoy-max-retries", math.min(commas, 1))
                           end
                   - name: router
                     typed_config: {"@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router}

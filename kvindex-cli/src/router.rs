@@ -7,8 +7,8 @@ use kvindex_demo::engine::{Engine, EngineOptions, EventEndpoints};
 use kvindex_demo::testbed;
 use kvindex_engines::{EngineAddress, TransferOptions};
 use kvindex_gateway::{
-    AllowedOrigins, GatewayOptions, IDLE_TIMEOUT, Policy, QueueOptions, Router, RouterOptions,
-    ServingTls, read_authorities,
+    AllowedOrigins, GatewayOptions, IDLE_TIMEOUT, Policy, ProbeKey, QueueOptions, Router,
+    RouterOptions, ServingTls, read_authorities,
 };
 use kvindex_net::{
     ClientAuth, HostPort, ServerTrust, TlsError, TlsFile, TlsFiles, examine_public_certificate,
@@ -84,6 +84,9 @@ pub(crate) struct GatewayArgs {
     /// contain the address that is called [default: any certificate is accepted]
     #[arg(long, value_name = "PATH")]
     engine_ca: Option<PathBuf>,
+    /// File with the API key of the engines (their --api-key), which only probes of doubtful engines use; read at the start
+    #[arg(long, value_name = "PATH")]
+    engine_key_file: Option<PathBuf>,
     /// Log level; info logs every request. `--output json` selects JSON logs
     #[arg(long, value_name = "FILTER", default_value = "info")]
     log_filter: String,
@@ -157,8 +160,20 @@ impl GatewayArgs {
         read_authorities(&TlsFile::new("--engine-ca", path)).map_err(|error| unusable_file(&error))
     }
 
+    fn probe_key(&self) -> anyhow::Result<ProbeKey> {
+        let Some(path) = &self.engine_key_file else {
+            return Ok(ProbeKey::default());
+        };
+        let unusable = |reason: &str| {
+            failure::usage(format!("--engine-key-file {}: {reason}", path.display()))
+        };
+        let text = std::fs::read_to_string(path).map_err(|error| unusable(&error.to_string()))?;
+        ProbeKey::parse(&text).ok_or_else(|| unusable("must contain the key as one line of text"))
+    }
+
     pub(crate) fn options(&self) -> anyhow::Result<GatewayOptions> {
         Ok(GatewayOptions {
+            probe_key: self.probe_key()?,
             engine_trust: self.engine_trust()?,
             tokenize_timeout: self.tokenize_timeout,
             render_service: self.render_service.clone(),
@@ -234,7 +249,7 @@ struct RouterServeArgs {
     /// both engines itself
     #[arg(long, value_name = "HOST:PORT", value_parser = HostPort::parse)]
     proxy: Option<HostPort>,
-    /// Maximum time until the first byte of an engine's answer; after it, one other engine is tried
+    /// Maximum time until the first byte of an engine's answer; after it, the request fails without a retry
     #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = units::duration::<1000, MAX_ANSWER_MS>)]
     answer_timeout: Duration,
     /// Believe the headers x-gateway-inference-objective and x-gateway-inference-fairness-id; only behind a gateway that

@@ -31,7 +31,7 @@ mod tests;
 mod tls;
 
 pub use budget::{DEFAULT_MEMORY_BUDGET_BYTES, IDLE_TIMEOUT};
-pub use fleet::{Engine, Fleet};
+pub use fleet::{Engine, Fleet, ProbeKey};
 pub use kvindex_scheduler::Policy;
 pub use pipeline::{GatewayOptions, QueueOptions, TOKENIZE_TIMEOUT};
 pub use router::{AllowedOrigins, Router, RouterOptions};

@@ -303,7 +303,7 @@ async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
     registry.register(
         "ejections",
         "Times that an endpoint began to fail",
-        pipeline.fleet.ejections.clone(),
+        pipeline.fleet.supervisor.ejections.clone(),
     );
     let sum = |of: fn(&Engine) -> u64| engines.iter().map(|engine| of(engine)).sum::<u64>();
     let is_available = |engine: &Engine| {

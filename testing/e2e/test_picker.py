@@ -299,14 +299,13 @@ def test_the_second_address_serves_if_the_first_is_dead():
 
 @pytest.mark.parametrize("fault", ["500", "reset"])
 @pytest.mark.parametrize("padding", [0, 12 << 20], ids=["small", "12_MiB"])
-def test_envoy_sends_a_failed_request_to_the_fallbacks(fault, padding):
+def test_envoy_sends_a_failed_request_to_the_fallback(fault, padding):
     gateway = Gateway(
-        [EchoEngine() for _ in range(3)], flags=[*PATIENT, "--fallbacks", 2]
+        [EchoEngine() for _ in range(2)], flags=[*PATIENT, "--fallbacks", 2]
     )
     body = json.dumps({"prompt": list(STORY.encode()), "user": "x" * padding}).encode()
-    healthy, *failing = gateway.engines
-    for engine in failing:
-        engine.fault = fault
+    healthy, failing = gateway.engines
+    failing.fault = fault
     echo = gateway.json(body, path="/v1/completions")
     assert (echo["engine"], echo["body"]) == (
         healthy.address,

@@ -358,7 +358,7 @@ def test_a_long_prefill_ejects_nothing(fleet, fronts, record):
         response = fronts.send(front, *question(prefix))
         assert response.readline()
         seconds = time.monotonic() - began
-        # Without progress, an engine is probed after 2 s and 0.5 ms for each token. The probe has 3 s.
+        # Without progress, an engine is probed after 2 s and 0.5 ms for each token. It is ejected 4 s later.
         assert (
             seconds
             > 2 + 0.0005 * prompt_tokens(read(response)) + 3 + 2 * SCRAPE_SECONDS
@@ -380,6 +380,48 @@ def test_a_long_prefill_ejects_nothing(fleet, fronts, record):
     ):
         list(threads.map(wait_for_first_token, FRONTS, prompts))
     assert fronts.metric("ejections_total") == {"picker": 0, "router": 0}
+
+
+# Twice the time after which an engine that hangs alone is ejected, and loses requests.
+PAUSE_SECONDS = 16
+
+
+def test_a_pause_of_all_engines_ejects_nothing_and_moves_no_request(fleet, fronts):
+    def rollout(front, prefix):
+        request = chat(
+            prefix, message("user", "Go on."), max_tokens=100, ignore_eos=True
+        )
+        return read(fronts.send(front, *request, timeout=120))
+
+    def call_all(path):
+        for engine in fleet.engines:
+            web.call(engine.address, path, method="POST")
+
+    prefixes = [fleet.cache_prefix(engine) for engine in fleet.engines]
+    for engine in fleet.engines:
+        engine.set_token_seconds(0.05)
+    with ThreadPoolExecutor(len(prefixes)) as threads:
+        rollouts = [
+            threads.submit(rollout, front, prefix)
+            for front, prefix in zip(FRONTS * 2, prefixes, strict=True)
+        ]
+        until(
+            "all rollouts run",
+            lambda: (
+                sum(engine.running_requests() for engine in fleet.engines)
+                == len(rollouts)
+            ),
+        )
+        try:
+            call_all("/pause?mode=keep&clear_cache=false")
+            time.sleep(PAUSE_SECONDS)
+            assert not all(request.done() for request in rollouts)
+        finally:
+            call_all("/resume")
+        for request in rollouts:
+            assert '"completion_tokens":100' in request.result()
+    for series in "ejections_total", 'served_total{by="fallback"}':
+        assert fronts.metric(series) == {"picker": 0, "router": 0}, series
 
 
 # Requests per second at each front, and the seconds for which failures are counted.

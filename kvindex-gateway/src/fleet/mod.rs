@@ -2,14 +2,17 @@
 //! `InferencePool` with the workers that belong to them.
 
 mod address;
+mod attempts;
 mod engine;
 mod health;
 mod local;
 mod monitor;
 mod own_lists;
+mod probe;
 mod saved;
 mod snapshot;
 mod state;
+mod supervisor;
 mod workers;
 
 use futures_util::future::join_all;
@@ -24,17 +27,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-use crate::status::CountsByLabel;
 pub(crate) use address::AddressForm;
 use address::AddressTable;
+pub(crate) use attempts::{Attempts, AwaitedParty};
 pub use engine::Engine;
-pub(crate) use health::{Condition, OpenRequest, ResponseForm};
+pub(crate) use kvindex_resilience::{Condition, ResponseForm};
 pub(crate) use local::{LocalReservation, LocalScheduler};
 use own_lists::OwnLists;
+pub use probe::ProbeKey;
+pub(crate) use probe::probe_loop;
 pub(crate) use saved::EnginesFile;
 use saved::{ListRevision, SavedWorkers};
 pub(crate) use snapshot::{FleetSnapshot, NumberedEngine, Rank, Selection};
-pub(crate) use state::{LiveState, LoadGuard};
+pub(crate) use state::{Effort, LiveState, LoadGuard};
+pub(crate) use supervisor::Supervisor;
 use workers::{ListAge, WorkerList};
 
 /// Interval at which the list of workers is refreshed.
@@ -58,7 +64,7 @@ pub struct Fleet {
     /// Held during a refresh, so that older addresses cannot replace newer ones.
     refreshing: tokio::sync::Mutex<()>,
     pub(crate) scheduler: Arc<LocalScheduler>,
-    pub(crate) ejections: CountsByLabel,
+    pub(crate) supervisor: Arc<Supervisor>,
 }
 
 #[derive(Debug, Default)]
@@ -74,11 +80,6 @@ struct FleetState {
 
 impl Fleet {
     pub(crate) fn new(client: Client, form: AddressForm, trust: &ServerTrust) -> Arc<Self> {
-        let ejections = CountsByLabel::default();
-        // Alerts on an increase need these series from the start.
-        for reason in Condition::FAILURES {
-            ejections.get_or_create(&[("reason", reason)]).inc_by(0);
-        }
         Arc::new(Self {
             client,
             http: EngineClient::with_trust(trust.clone()),
@@ -87,7 +88,7 @@ impl Fleet {
             state: RwLock::default(),
             refreshing: tokio::sync::Mutex::default(),
             scheduler: LocalScheduler::new(),
-            ejections,
+            supervisor: Supervisor::new(),
         })
     }
 
@@ -135,7 +136,7 @@ impl Fleet {
                 );
             }
         }
-        state.update_engines(&self.scheduler);
+        state.update_engines(&self.scheduler, &self.supervisor);
         drop(state);
         self.record_engine_states(&listed.engine_states, asked_at);
         Ok(())
@@ -164,7 +165,7 @@ impl Fleet {
         let addresses = self.addresses_with(&[]).await;
         let mut state = self.state.write();
         state.addresses = Arc::new(addresses);
-        state.update_engines(&self.scheduler);
+        state.update_engines(&self.scheduler, &self.supervisor);
     }
 
     /// Returns a copy of the workers for a later process. O(workers).
@@ -210,7 +211,7 @@ impl Fleet {
         }
         let mut state = self.state.write();
         state.workers.record_check(&answering);
-        state.update_engines(&self.scheduler);
+        state.update_engines(&self.scheduler, &self.supervisor);
     }
 
     /// Adds the names that this process has just read from engines, by their `host:port`.
@@ -219,14 +220,14 @@ impl Fleet {
         for (address, served) in lists {
             state.own_lists.insert(address, served);
         }
-        state.update_engines(&self.scheduler);
+        state.update_engines(&self.scheduler, &self.supervisor);
     }
 
     fn expire_own_lists(&self) {
         let mut state = self.state.write();
         if !state.own_lists.is_empty() {
             state.own_lists.remove_expired();
-            state.update_engines(&self.scheduler);
+            state.update_engines(&self.scheduler, &self.supervisor);
         }
     }
 
@@ -234,7 +235,7 @@ impl Fleet {
     pub(crate) fn set_pods(&self, pods: Vec<PoolPod>) {
         let mut state = self.state.write();
         state.pods = Some(pods);
-        state.update_engines(&self.scheduler);
+        state.update_engines(&self.scheduler, &self.supervisor);
     }
 
     /// Returns all engines. O(engines).
@@ -279,7 +280,7 @@ impl Fleet {
 }
 
 impl FleetState {
-    fn update_engines(&mut self, scheduler: &LocalScheduler) {
+    fn update_engines(&mut self, scheduler: &LocalScheduler, supervisor: &Supervisor) {
         let mut engines = engine::of_workers(self.workers.all(), &self.addresses);
         if let Some(pods) = &self.pods {
             engines = engine::of_pods(pods, &engines);
@@ -309,6 +310,7 @@ impl FleetState {
         if !is_unchanged {
             let engines = engines.into_iter().map(Arc::new).collect();
             self.snapshot = Arc::new(FleetSnapshot::new(engines, scheduler));
+            supervisor.set_engines(self.snapshot.engines());
             for engine in self.snapshot.engines() {
                 scheduler.set_cache_tokens(engine);
             }

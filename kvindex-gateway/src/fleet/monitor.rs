@@ -1,27 +1,19 @@
-//! Watches the engines, and probes doubtful ones. Their metrics, which include the requests of other replicas, come
+//! Watches the engines. Their metrics, which include the requests of other replicas, come
 //! from a node with the list of workers. This process reads only those for which no node has a recent reading.
 
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::HeaderMap;
 use kvindex_client::v1;
-use kvindex_engines::{
-    AskedEngine, EngineCall, EngineError, EngineFault, EngineMetrics, MetricsError, RankLoad,
-    ResponsePiece, ResponseReader,
-};
+use kvindex_engines::{AskedEngine, EngineError, EngineMetrics, MetricsError, RankLoad};
+use kvindex_resilience::TICK;
 use kvindex_scheduler::EngineReading;
-use serde_json::json;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep_until, timeout};
 
-use super::health::{Condition, NodeReading, PROBE_TIMEOUT, Probe, ReadingUse, Scrape};
+use super::health::{NodeReading, ReadingUse, Scrape};
 use super::{Engine, Fleet};
-
-/// Time between two checks of an engine.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum size of the response to a probe.
-const MAX_PROBE_BYTES: usize = 1 << 20;
 
 impl Fleet {
     /// Checks each engine once in each interval, without end.
@@ -34,24 +26,20 @@ impl Fleet {
                 }
             }
             self.scheduler.tick();
+            self.supervisor.tick();
             let mut engines = self.all();
             let began = tokio::time::Instant::now();
             engines.sort_by(|one, other| one.address.authority.cmp(&other.address.authority));
             engines.dedup_by(|one, other| Arc::ptr_eq(&one.state, &other.state));
             // Spread over the interval, so that no burst delays a request.
-            let pause = CHECK_INTERVAL / engines.len().max(1) as u32;
+            let pause = TICK / engines.len().max(1) as u32;
             for (i, engine) in (0..).zip(engines) {
                 sleep_until(began + pause * i).await;
-                checks.spawn(Arc::clone(&self).check(engine));
+                let fleet = Arc::clone(&self);
+                checks.spawn(async move { fleet.scrape_if_needed(&engine).await });
             }
-            sleep_until(began + CHECK_INTERVAL).await;
+            sleep_until(began + TICK).await;
         }
-    }
-
-    async fn check(self: Arc<Self>, engine: Arc<Engine>) {
-        engine.state.tick(CHECK_INTERVAL);
-        self.log_change(&engine);
-        tokio::join!(self.scrape_if_needed(&engine), self.probe_if_due(&engine));
     }
 
     /// Takes over the readings of a node, which was asked for them at `asked_at`.
@@ -75,6 +63,7 @@ impl Fleet {
                 .health
                 .lock()
                 .record_node_reading(reading, Instant::now());
+            self.supervisor.update_presence(&engine.state);
             match used {
                 ReadingUse::Newest => self
                     .scheduler
@@ -89,7 +78,7 @@ impl Fleet {
     async fn scrape_if_needed(&self, engine: &Engine) {
         let node_failed = engine.state.node_failed.notified();
         let is_needed = engine.state.health.lock().needs_scrape(Instant::now());
-        if is_needed || timeout(CHECK_INTERVAL, node_failed).await.is_ok() {
+        if is_needed || timeout(TICK, node_failed).await.is_ok() {
             self.scrape(engine).await;
         }
     }
@@ -125,71 +114,7 @@ impl Fleet {
             .health
             .lock()
             .record_scrape(scrape, Instant::now());
-    }
-
-    /// Asks a suspected or ejected engine for two tokens. Its health route would not tell whether it computes.
-    async fn probe_if_due(&self, engine: &Engine) {
-        let Ok(_probing) = engine.state.probing.try_lock() else {
-            return;
-        };
-        if !engine.state.health.lock().needs_probe(Instant::now()) {
-            return;
-        }
-        let mut body = json!({"prompt": "a", "max_tokens": 2, "stream": true});
-        let served = engine
-            .model
-            .served
-            .as_ref()
-            .and_then(|served| served.names.first());
-        if let Some(name) = served.or(engine.model.indexed.as_ref()) {
-            body["model"] = name.as_str().into();
-        }
-        let call = EngineCall::post("/v1/completions", body.to_string());
-        let call = call.with_headers(engine.state.credentials.lock().clone());
-        let probe = match timeout(
-            PROBE_TIMEOUT,
-            self.http.fetch(&engine.address, call, MAX_PROBE_BYTES),
-        )
-        .await
-        {
-            Ok(Ok((status, body))) => judge_probe(status, &body),
-            Ok(_) => Probe::Failed,
-            Err(_) => Probe::TimedOut,
-        };
-        if engine
-            .state
-            .health
-            .lock()
-            .record_probe(probe, Instant::now())
-        {
-            engine.state.hangs.notify_waiters();
-        }
-    }
-
-    fn log_change(&self, engine: &Engine) {
-        let endpoint = &engine.address.authority;
-        let worker = &engine.worker;
-        let condition = engine.state.condition();
-        let name = condition.name();
-        let before = engine
-            .state
-            .logged_condition
-            .lock()
-            .replace(condition.name());
-        match condition {
-            _ if name == before.unwrap_or(Condition::Ready.name()) => {}
-            Condition::Failing { .. } | Condition::Unreachable => {
-                tracing::warn!(endpoint, worker, reason = name, "engine ejected");
-                self.ejections.get_or_create(&[("reason", name)]).inc();
-            }
-            Condition::Asleep => {
-                tracing::info!(endpoint, worker, "engine sleeps; it gets no requests");
-            }
-            Condition::OnTrial => {
-                tracing::info!(endpoint, worker, "engine answered a probe; it is on trial");
-            }
-            Condition::Ready => tracing::info!(endpoint, worker, "engine is back"),
-        }
+        self.supervisor.update_presence(&engine.state);
     }
 }
 
@@ -216,19 +141,4 @@ fn node_reading(state: &v1::EngineState, asked_at: Instant) -> Option<NodeReadin
         taken_at: asked_at.checked_sub(Duration::from_millis(state.age_ms))?,
         metrics,
     })
-}
-
-fn judge_probe(status: StatusCode, body: &[u8]) -> Probe {
-    let fault = match ResponseReader::default().read(body) {
-        _ if status == StatusCode::NOT_FOUND => None,
-        _ if !status.is_success() => EngineFault::of_status(status),
-        ResponsePiece::Output => return Probe::Served,
-        ResponsePiece::Failure(fault) => fault,
-        ResponsePiece::Filler => None,
-    };
-    match fault {
-        Some(EngineFault::Error) => Probe::Failed,
-        Some(EngineFault::Refusal) => Probe::Overloaded,
-        None => Probe::Rejected,
-    }
 }

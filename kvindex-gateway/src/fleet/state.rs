@@ -1,33 +1,32 @@
 //! What this process knows about the engine at one address: its load and its health.
 
-use axum::http::HeaderMap;
-use kvindex_engines::{EngineFault, ReadMeter};
+use kvindex_engines::ReadMeter;
+use kvindex_resilience::{Condition, EngineKey, GroupId, Hang, OpenAttempt};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 use tokio::sync::Notify;
 
-use super::health::{Condition, Health, OpenRequest, ResponseForm};
+use super::attempts::RequestSignals;
+use super::health::Health;
 
 /// The state of an engine. It outlives changes of the engine's worker.
 #[derive(Debug, Default)]
 pub(crate) struct LiveState {
     load: Mutex<Load>,
     pub(super) health: Mutex<Health>,
-    /// Notified each time that a probe shows the engine to hang.
-    pub(super) hangs: Notify,
+    /// Written only by the [`Supervisor`](super::Supervisor). `None` until the engine is in a fleet.
+    breaker: Mutex<Option<KnownBreaker>>,
+    /// Whether the engine has sent output since the last tick.
+    has_new_output: AtomicBool,
     /// Notified when the node can no longer read the metrics.
     pub(super) node_failed: Notify,
     /// Spaces the scrapes of an engine whose page is costly.
     pub(crate) read_meter: Arc<ReadMeter>,
-    /// Held during a scrape, and during a probe.
+    /// Held during a scrape.
     pub(super) scraping: tokio::sync::Mutex<()>,
-    pub(super) probing: tokio::sync::Mutex<()>,
-    /// The name of the condition that was last logged.
-    pub(super) logged_condition: Mutex<Option<&'static str>>,
-    /// The credential that the engine has accepted last. Without one it could only refuse a probe.
-    pub(crate) credentials: Mutex<HeaderMap>,
     /// The calls to the engine's tokenizer.
     pub(crate) renders: Mutex<RenderLoad>,
 }
@@ -47,12 +46,36 @@ pub(crate) struct RenderLoad {
     pub(crate) bytes: usize,
 }
 
+/// An engine's breaker, with a copy of its condition, so that reading that needs no lock of the whole fleet.
+#[derive(Debug, Clone, Copy)]
+struct KnownBreaker {
+    key: EngineKey,
+    group: GroupId,
+    condition: Condition,
+}
+
+/// What a request asks of its engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Effort {
+    Computation,
+    /// The engine's HTTP server answers by itself, so the request does not tell whether the engine works.
+    Lookup,
+}
+
 #[derive(Debug)]
 struct OwnRequest {
-    /// `None` if the engine has nothing to compute.
-    watched: Option<OpenRequest>,
-    /// Whether it was sent on trial, and has no output yet.
-    is_trial: bool,
+    /// `None` until it is sent. Its `waits_for_client` is in `signals`.
+    sent: Option<OpenAttempt>,
+    effort: Effort,
+    signals: Arc<RequestSignals>,
+}
+
+/// What an engine has shown since the last tick.
+#[derive(Debug)]
+pub(super) struct Activity {
+    pub(super) worked_at: Option<Instant>,
+    pub(super) shows_silence: bool,
+    pub(super) open: Vec<OpenAttempt>,
 }
 
 /// A request's share of an engine's load. Released when dropped.
@@ -69,17 +92,33 @@ impl PartialEq for LiveState {
     }
 }
 
+impl OwnRequest {
+    fn attempt(&self) -> Option<OpenAttempt> {
+        Some(OpenAttempt {
+            waits_for_client: self.signals.waits_for_client(),
+            ..self.sent?
+        })
+    }
+}
+
 impl LiveState {
-    /// Adds a request to the load. `watched` is `None` for a request that computes nothing, whose silence does not
-    /// count toward a stall.
-    pub(crate) fn add_request(self: &Arc<Self>, watched: Option<OpenRequest>) -> LoadGuard {
-        let is_trial = watched.is_some() && self.condition() == Condition::OnTrial;
+    /// Adds a request to the load.
+    pub(crate) fn add_request(
+        self: &Arc<Self>,
+        effort: Effort,
+        signals: &Arc<RequestSignals>,
+    ) -> LoadGuard {
+        let request = OwnRequest {
+            sent: None,
+            effort,
+            signals: Arc::clone(signals),
+        };
         let mut load = self.load.lock();
         let id = load
             .requests
             .last_key_value()
             .map_or(0, |(last, _)| last + 1);
-        load.requests.insert(id, OwnRequest { watched, is_trial });
+        load.requests.insert(id, request);
         load.last_chosen = Some(Instant::now());
         LoadGuard {
             state: Arc::clone(self),
@@ -104,67 +143,83 @@ impl LiveState {
     }
 
     pub(crate) fn condition(&self) -> Condition {
-        self.health.lock().condition()
+        let breaker = *self.breaker.lock();
+        breaker.map_or(Condition::Ready, |breaker| breaker.condition)
     }
 
-    /// Returns true while a request that was sent on trial has no answer.
-    pub(crate) fn has_open_trial(&self) -> bool {
-        self.load
-            .lock()
-            .requests
-            .values()
-            .any(|request| request.is_trial)
+    pub(crate) fn key(&self) -> Option<EngineKey> {
+        self.breaker.lock().map(|breaker| breaker.key)
     }
 
-    /// Resolves when a probe shows that the engine hangs, and such a request cannot be close to its end.
-    pub(crate) async fn hanging(&self, form: ResponseForm) {
-        loop {
-            self.hangs.notified().await;
-            if self.health.lock().expects_output(form) {
-                return;
-            }
+    pub(super) fn group(&self) -> GroupId {
+        let breaker = *self.breaker.lock();
+        breaker.map(|breaker| breaker.group).unwrap_or_default()
+    }
+
+    pub(super) fn set_breaker(&self, key: EngineKey, group: GroupId) {
+        *self.breaker.lock() = Some(KnownBreaker {
+            key,
+            group,
+            condition: Condition::Ready,
+        });
+    }
+
+    /// Returns the former condition.
+    pub(super) fn replace_condition(&self, condition: Condition) -> Condition {
+        match &mut *self.breaker.lock() {
+            Some(breaker) => std::mem::replace(&mut breaker.condition, condition),
+            None => condition,
         }
     }
 
-    pub(crate) fn record_fault(&self, fault: EngineFault) {
-        self.health.lock().record_fault(fault, Instant::now());
+    /// Records that the engine has computed something. It takes no lock, because each piece of a stream calls it.
+    pub(crate) fn record_output(&self) {
+        if !self.has_new_output.load(Ordering::Relaxed) {
+            self.has_new_output.store(true, Ordering::Relaxed);
+        }
     }
 
-    /// Records a response that has ended without an error.
-    pub(crate) fn record_success(&self) {
-        self.health.lock().record_success();
+    pub(super) fn take_activity(&self) -> Activity {
+        let has_output = self.has_new_output.swap(false, Ordering::Relaxed);
+        let load = self.load.lock();
+        let requests = load.requests.values();
+        let computing = requests.filter(|request| request.effort == Effort::Computation);
+        let health = self.health.lock();
+        Activity {
+            worked_at: has_output.then(Instant::now).or(health.stepped_at()),
+            shows_silence: health.shows_silence(),
+            open: computing.filter_map(OwnRequest::attempt).collect(),
+        }
     }
 
-    pub(crate) fn record_unreachable(&self) {
-        self.health.lock().record_unreachable();
-    }
-
-    /// Lets `elapsed` pass, and checks for a stall.
-    pub(super) fn tick(&self, elapsed: Duration) {
-        let mut load = self.load.lock();
-        let watched = Vec::from_iter(load.requests.values().filter_map(|request| request.watched));
-        let mut health = self.health.lock();
-        health.tick(&watched, elapsed, Instant::now());
-        if health.condition() != Condition::OnTrial {
-            // A failed trial may never end, and must not block the next one.
-            load.requests
-                .values_mut()
-                .for_each(|request| request.is_trial = false);
+    /// Tells each request at the engine what becomes of it.
+    pub(super) fn signal_hang(&self, hang: Hang) {
+        for request in self.load.lock().requests.values() {
+            if let Some(attempt) = request.attempt() {
+                request.signals.send(hang.verdict(&attempt));
+            }
         }
     }
 }
 
 impl LoadGuard {
-    /// Records output for the request: its prompt is computed, and the engine works.
-    pub(crate) fn record_output(&self) {
+    pub(super) fn engine_key(&self) -> Option<EngineKey> {
+        self.state.key()
+    }
+
+    pub(super) fn record_sent(&self, attempt: OpenAttempt) {
         if let Some(request) = self.state.load.lock().requests.get_mut(&self.id) {
-            request.is_trial = false;
-            request.watched = request.watched.map(|watched| OpenRequest {
-                response_form: watched.response_form,
-                ..OpenRequest::default()
-            });
+            request.sent = Some(attempt);
         }
-        self.state.health.lock().record_output(Instant::now());
+    }
+
+    /// Records that the request's prompt is computed.
+    pub(crate) fn record_first_output(&self) {
+        let mut load = self.state.load.lock();
+        let request = load.requests.get_mut(&self.id);
+        if let Some(attempt) = request.and_then(|request| request.sent.as_mut()) {
+            attempt.has_output = true;
+        }
     }
 }
 

@@ -1,7 +1,7 @@
 //! Picks the endpoint for one request with the pipeline, and tells the pipeline what the gateway then did.
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
-use kvindex_engines::EngineFault;
+use kvindex_resilience::{Failure, Outcome, RetryTargets};
 use kvindex_scheduler::FlowId;
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -30,6 +30,8 @@ const TEST_SERVED: &str = "x-conformance-test-served-endpoint";
 pub(super) struct OpenPick {
     /// The picked engine, then its fallbacks.
     destinations: Vec<Arc<Engine>>,
+    /// What the breakers have allowed as fallbacks.
+    retry_targets: Option<RetryTargets>,
     pub(super) flight: InFlight,
     explanation: HeaderList,
 }
@@ -63,14 +65,31 @@ impl Picker {
         let (route, reservations) = pipeline
             .route(&request, &mut matched, eligible, options)
             .await?;
-        let destinations = self.destinations(&route);
         let pick = PickRecord::new(&request, &matched, &route);
         let rank_header = if route.decode.is_none() {
             RankHeader::Sent
         } else {
             RankHeader::Omitted
         };
-        let mut flight = pipeline.dispatch(&request, &matched, &route, reservations, rank_header);
+        let attempts = request.open_attempts(&pipeline.fleet.supervisor, &route);
+        let mut flight = pipeline.dispatch(
+            &request,
+            &matched,
+            &route,
+            reservations,
+            rank_header,
+            attempts,
+        );
+        // The gateway retries without asking, so the budget applies now.
+        let fallbacks = possible_fallbacks(&route);
+        let retry_targets = if fallbacks.is_empty() {
+            None
+        } else {
+            flight
+                .attempts()
+                .retry_targets(Failure::Error, fallbacks.iter().copied())
+        };
+        let destinations = self.destinations(&route, &fallbacks, retry_targets.as_ref());
         if head.path.is_none() {
             // NGINX Gateway Fabric sends no path, and no response either.
             flight.confirm();
@@ -97,6 +116,7 @@ impl Picker {
         );
         Ok(OpenPick {
             destinations,
+            retry_targets,
             flight,
             explanation,
         })
@@ -108,7 +128,7 @@ impl Picker {
         sent: &GatewayRequest,
         request: &ClientRequest,
     ) -> Result<EligibleEngines, Refusal> {
-        let fleet = self.pipeline.fleet.snapshot();
+        let fleet = &self.pipeline.fleet;
         let mut subsets: Vec<HashSet<&str>> = Vec::new();
         if let Some(subset) = &sent.subset {
             subsets.push(subset.iter().map(String::as_str).collect());
@@ -119,24 +139,24 @@ impl Picker {
             subsets.push(list.split(',').map(str::trim).collect());
         }
         if subsets.is_empty() {
-            return EligibleEngines::find(request, fleet);
+            return EligibleEngines::find(request, fleet, None);
         }
         let is_allowed = |engine: &Engine| subsets.iter().all(|names| is_named(engine, names));
         EligibleEngines::find_in_subset(request, fleet, is_allowed)
     }
 
-    /// Returns the engine that gets the request, followed by the next best ones. A pair has no fallbacks.
-    fn destinations(&self, route: &Route) -> Vec<Arc<Engine>> {
+    /// Returns the engine that gets the request, followed by the best fallbacks among `targets`.
+    fn destinations(
+        &self,
+        route: &Route,
+        fallbacks: &[&Arc<Engine>],
+        targets: Option<&RetryTargets>,
+    ) -> Vec<Arc<Engine>> {
         let mut chosen = vec![Arc::clone(&route.responder().engine)];
-        // A fallback gets the same headers.
-        let accepts_rank = |engine: &Engine| {
-            let has_rank = |header| {
-                engine.has_ranks() && engine.ranks.iter().any(|rank| rank.header == header)
-            };
-            route.prefill.rank.is_none_or(has_rank)
-        };
-        for engine in route.fallbacks.iter().filter(|engine| accepts_rank(engine)) {
+        let allowed = targets.map_or(&[][..], |targets| &targets.engines);
+        for &engine in fallbacks {
             if chosen.len() <= self.options.fallbacks
+                && engine.state.key().is_some_and(|key| allowed.contains(&key))
                 && chosen.iter().all(|other| other.address != engine.address)
             {
                 chosen.push(Arc::clone(engine));
@@ -182,15 +202,22 @@ impl Picker {
             Some(position) => {
                 status.count_served(ServedBy::Fallback);
                 // The gateway tries the engines in order, and does not tell their status. One with a queue may be full.
-                for engine in &pick.destinations[..position] {
-                    let has_queue = engine.state.waiting_requests() > 0;
-                    engine.state.record_fault(if has_queue {
-                        EngineFault::Refusal
+                for step in pick.destinations[..=position].windows(2) {
+                    let has_queue = step[0].state.waiting_requests() > 0;
+                    let failure = if has_queue {
+                        Failure::Refused
                     } else {
-                        EngineFault::Error
-                    });
+                        Failure::Error
+                    };
+                    let outcome = Outcome::Failed {
+                        failure,
+                        may_retry: true,
+                    };
+                    pick.flight.move_to(&step[1], outcome);
+                    if let Some(targets) = &pick.retry_targets {
+                        pick.flight.attempts().pay(targets);
+                    }
                 }
-                pick.flight.move_to(&pick.destinations[position]);
             }
             None => {
                 let count = status.count_served(ServedBy::Other);
@@ -200,12 +227,22 @@ impl Picker {
                     tracing::warn!(picked, served, count, message);
                 }
                 match self.pipeline.fleet.all().into_iter().find(is_served) {
-                    Some(engine) => pick.flight.move_to(&engine),
-                    None => pick.flight.fail(None),
+                    Some(engine) => pick.flight.move_to(&engine, Outcome::Cancelled),
+                    None => pick.flight.fail(Outcome::Cancelled),
                 }
             }
         }
     }
+}
+
+/// Returns the next best engines that accept the headers of the pick. A pair has none.
+fn possible_fallbacks(route: &Route) -> Vec<&Arc<Engine>> {
+    let accepts_rank = |engine: &&Arc<Engine>| {
+        let has_rank =
+            |header| engine.has_ranks() && engine.ranks.iter().any(|rank| rank.header == header);
+        route.prefill.rank.is_none_or(has_rank)
+    };
+    route.fallbacks.iter().filter(accepts_rank).collect()
 }
 
 /// Returns the flow of a request.

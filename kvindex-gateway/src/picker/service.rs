@@ -24,6 +24,7 @@ use super::wire::ProcessingRequest;
 use super::wire::processing_request::Request as GatewayMessage;
 use crate::access_log::{REQUEST_ID, RequestEnd, RequestRecord};
 use crate::budget::{Lease, Wait};
+use crate::fleet::AwaitedParty;
 use crate::models::ModelQuery;
 use crate::refusal::Refusal;
 use crate::server::STREAM_WINDOW_BYTES;
@@ -162,6 +163,7 @@ impl GatewayStream {
         if let Some(mut pick) = self.pick.take_if(|_| self.exchange.response_has_ended) {
             // A gateway may not send the body. The end of the response then stands for its output.
             pick.flight.on_output();
+            pick.flight.complete();
             self.record.end(if self.exchange.skips_response_body {
                 RequestEnd::Unreported
             } else {
@@ -211,6 +213,13 @@ impl GatewayStream {
             bytes += STREAM_WINDOW_BYTES;
         }
         self.lease.set_request_bytes(bytes);
+        if let Some(pick) = &self.pick {
+            pick.flight.wait_for(if self.is_paused() {
+                AwaitedParty::Client
+            } else {
+                AwaitedParty::Engine
+            });
+        }
     }
 }
 

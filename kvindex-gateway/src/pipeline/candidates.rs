@@ -3,14 +3,16 @@
 
 use kvindex_client::EngineSelection;
 use kvindex_core::EngineKind;
-use kvindex_engines::{EngineAddress, MAX_MODEL_BYTES};
+use kvindex_engines::MAX_MODEL_BYTES;
+use kvindex_resilience::{EngineKey, Failure, RetryTargets};
 use kvindex_scheduler::{EngineId, EngineSet, Matches, Offer, Role};
 use std::sync::Arc;
-use std::time::Instant;
 
 use super::length::PromptLength;
 use super::request::ClientRequest;
-use crate::fleet::{Condition, Engine, FleetSnapshot, NumberedEngine, Rank, Selection};
+use crate::fleet::{
+    Attempts, Condition, Engine, Fleet, FleetSnapshot, NumberedEngine, Rank, Selection, Supervisor,
+};
 use crate::refusal::{Refusal, RefusalReason};
 
 /// The engines that can serve one request at one moment.
@@ -22,53 +24,60 @@ pub(crate) struct EligibleEngines {
     pub(super) ranks: EngineSet,
     /// The ranks that have what the request names, in any condition.
     suitable: EngineSet,
-    /// The ranks that the request has already failed at.
-    removed: EngineSet,
+    supervisor: Arc<Supervisor>,
+    /// `None` for a request's first attempt.
+    retry: Option<Retry>,
+    /// The engines that the breakers allow for the retry.
+    pub(super) retry_targets: Option<RetryTargets>,
 }
 
-/// The engines of one role, by what the breaker knows about them.
-#[derive(Default)]
-struct RoleHealth<'a> {
-    count: usize,
-    unreachable: Vec<&'a NumberedEngine>,
-    /// Each with the time since which it fails. An engine with an open trial counts as failing since now.
-    failing: Vec<(Instant, &'a NumberedEngine)>,
+/// A further attempt at a request.
+#[derive(Debug, Clone)]
+pub(crate) struct Retry {
+    pub(crate) attempts: Arc<Attempts>,
+    /// How the newest attempt has ended, or is going to end.
+    pub(crate) after: Failure,
 }
 
 impl EligibleEngines {
-    /// Returns the engines of `fleet` for a request. Reads the condition of each engine of its model once.
+    /// Returns the engines of `fleet` for an attempt at a request. Reads the condition of each engine of its model once.
     pub(crate) fn find(
         request: &ClientRequest,
-        fleet: Arc<FleetSnapshot>,
+        fleet: &Fleet,
+        retry: Option<Retry>,
     ) -> Result<Self, Refusal> {
-        if fleet.engines().next().is_none() {
+        let snapshot = fleet.snapshot();
+        if snapshot.engines().next().is_none() {
             return Err(Refusal::no_endpoints("no engine is ready"));
         }
-        let selection = fleet.select(request.model.as_deref())?;
-        Self::of_selection(request, fleet, &selection)
+        let selection = snapshot.select(request.model.as_deref())?;
+        Self::of_selection(request, snapshot, &selection, &fleet.supervisor, retry)
     }
 
-    /// Like [`find`](Self::find), within the subset that a gateway allows.
+    /// Like [`find`](Self::find) for a first attempt, within the subset that a gateway allows.
     pub(crate) fn find_in_subset(
         request: &ClientRequest,
-        fleet: Arc<FleetSnapshot>,
+        fleet: &Fleet,
         is_allowed: impl Fn(&Engine) -> bool,
     ) -> Result<Self, Refusal> {
-        if fleet.engines().next().is_none() {
-            return Self::find(request, fleet);
+        let snapshot = fleet.snapshot();
+        if snapshot.engines().next().is_none() {
+            return Err(Refusal::no_endpoints("no engine is ready"));
         }
-        if !fleet.engines().any(|engine| is_allowed(engine)) {
+        if !snapshot.engines().any(|engine| is_allowed(engine)) {
             let message = "no engine of the gateway's subset is ready";
             return Err(Refusal::new(RefusalReason::EmptySubset, message));
         }
-        let selection = fleet.select_among(request.model.as_deref(), is_allowed)?;
-        Self::of_selection(request, fleet, &selection)
+        let selection = snapshot.select_among(request.model.as_deref(), is_allowed)?;
+        Self::of_selection(request, snapshot, &selection, &fleet.supervisor, None)
     }
 
     fn of_selection(
         request: &ClientRequest,
         fleet: Arc<FleetSnapshot>,
         selection: &Arc<Selection>,
+        supervisor: &Arc<Supervisor>,
+        retry: Option<Retry>,
     ) -> Result<Self, Refusal> {
         let selection = match &selection.with_loaders {
             Some(with_loaders) if request.has_adapter_on_demand() => Arc::clone(with_loaders),
@@ -77,7 +86,9 @@ impl EligibleEngines {
         let mut eligible = Self {
             ranks: selection.ranks.clone(),
             suitable: EngineSet::default(),
-            removed: EngineSet::default(),
+            supervisor: Arc::clone(supervisor),
+            retry,
+            retry_targets: None,
             fleet,
             selection,
         };
@@ -97,8 +108,6 @@ impl EligibleEngines {
     /// Leaves out the engines that are withdrawn, asleep or failing, or have no role in the request.
     fn without_unusable(mut self, request: &ClientRequest) -> Result<Self, Refusal> {
         let owner = request.owner.as_ref().map(|(address, _)| address);
-        let mut decoding = RoleHealth::default();
-        let mut prefill = RoleHealth::default();
         let mut left_out = Vec::new();
         let mut is_any_awake = false;
         for numbered in self.numbered() {
@@ -111,13 +120,13 @@ impl EligibleEngines {
                 continue;
             }
             is_any_awake = true;
-            match engine.role {
-                Role::Encode => left_out.push(numbered),
-                Role::Prefill if !request.can_be_split(engine.model.kind) => {
-                    left_out.push(numbered);
-                }
-                Role::Prefill => prefill.add(numbered, condition),
-                Role::Aggregate | Role::Decode => decoding.add(numbered, condition),
+            let has_role = match engine.role {
+                Role::Encode => false,
+                Role::Prefill => request.can_be_split(engine.model.kind),
+                Role::Aggregate | Role::Decode => true,
+            };
+            if !has_role {
+                left_out.push(numbered);
             }
         }
         if !is_any_awake {
@@ -125,20 +134,36 @@ impl EligibleEngines {
                 "all engines for this request are drained or asleep, or their pods are not ready";
             return Err(Refusal::no_endpoints(message));
         }
-        if decoding.unreachable.len() == decoding.count {
-            decoding.unreachable.clear();
-        }
-        // All prefill engines may go, because a decode engine can compute the prompt.
-        let max_prefill = usize::midpoint(decoding.reachable(), prefill.reachable());
-        let max_decoding = decoding.reachable() / 2;
-        left_out.extend(prefill.ejected(max_prefill));
-        left_out.extend(decoding.ejected(max_decoding));
         let left_out = ranks_of(left_out);
         self.ranks = self.ranks.difference(&left_out);
+        self.apply_breakers();
         if self.ranks.is_empty() {
             return Err(Refusal::nothing_decodes());
         }
         Ok(self)
+    }
+
+    /// Keeps the engines that the breakers allow. For a retry, that may be none.
+    fn apply_breakers(&mut self) {
+        if let Some(retry) = &self.retry {
+            let targets = retry.attempts.retry_targets(retry.after, self.engines());
+            let allowed = targets.as_ref().map_or(&[][..], |targets| &targets.engines);
+            self.ranks = self.ranks_with_keys(allowed);
+            self.retry_targets = targets;
+            return;
+        }
+        let mut excluded = self.supervisor.excluded(self.engines());
+        if !excluded.is_empty() {
+            excluded.sort_unstable();
+            self.ranks = self.ranks.difference(&self.ranks_with_keys(&excluded));
+        }
+    }
+
+    fn ranks_with_keys(&self, sorted_keys: &[EngineKey]) -> EngineSet {
+        ranks_of(self.numbered().filter(|numbered| {
+            let key = numbered.engine.state.key();
+            key.is_some_and(|key| sorted_keys.binary_search(&key).is_ok())
+        }))
     }
 
     /// Keeps the engines whose `max_model_len` fits the prompt and its answer. If none does, the largest ones stay, and
@@ -172,7 +197,7 @@ impl EligibleEngines {
                 .any(|numbered| numbered.engine.role.responds())
             {
                 // The limit on ejections must hold among these engines.
-                self.ranks = ranks_of(accepting).difference(&self.removed);
+                self.ranks = ranks_of(accepting);
                 self = self.without_unusable(request)?;
             }
         }
@@ -237,14 +262,6 @@ impl EligibleEngines {
         }
     }
 
-    /// Removes the engine at an address.
-    pub(crate) fn remove(&mut self, address: &EngineAddress) {
-        for rank in self.fleet.ranks_at(&address.authority) {
-            self.ranks.remove(rank.id);
-            self.removed.insert(rank.id);
-        }
-    }
-
     fn numbered(&self) -> impl DoubleEndedIterator<Item = &NumberedEngine> {
         let all = self.selection.engines.iter().map(Arc::as_ref);
         all.filter(|numbered| self.ranks.contains(numbered.ids[0]))
@@ -301,33 +318,6 @@ impl EligibleEngines {
             excluded: self.excluded(),
             matches: Matches::default(),
         }
-    }
-}
-
-impl<'a> RoleHealth<'a> {
-    fn add(&mut self, numbered: &'a NumberedEngine, condition: Condition) {
-        self.count += 1;
-        match condition {
-            Condition::Unreachable => self.unreachable.push(numbered),
-            Condition::Failing { since, .. } => self.failing.push((since, numbered)),
-            Condition::OnTrial if numbered.engine.state.has_open_trial() => {
-                self.failing.push((Instant::now(), numbered));
-            }
-            _ => {}
-        }
-    }
-
-    fn reachable(&self) -> usize {
-        self.count - self.unreachable.len()
-    }
-
-    /// Returns the unreachable engines, and at most `limit` of the failing ones: those that have failed longest.
-    fn ejected(mut self, limit: usize) -> impl Iterator<Item = &'a NumberedEngine> {
-        self.failing.sort_by_key(|(since, _)| *since);
-        let failing = self.failing.into_iter().take(limit);
-        failing
-            .map(|(_, numbered)| numbered)
-            .chain(self.unreachable)
     }
 }
 

@@ -3,9 +3,10 @@
 //! The request counts as load, and its prompt as cached. Its response tells whether the engines work, and what the
 //! schedulers are told. Nothing of a prompt is remembered unless an engine accepts it.
 
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::StatusCode;
 use kvindex_client::Reservation;
 use kvindex_engines::{Api, EngineFault, PromptUsage, RequestBody, ResponsePiece, ResponseReader};
+use kvindex_resilience::{Attempt, Blame, Failure, Outcome, Work};
 use kvindex_scheduler::{Cached, Ending, Placement, Request};
 use quick_cache::sync::Cache;
 use std::sync::Arc;
@@ -19,7 +20,7 @@ use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
 use super::route::{Reservations, Route, RouteTarget};
 use crate::access_log::{RequestEnd, RequestRecord, TokenUsage};
-use crate::fleet::{Engine, LoadGuard, OpenRequest, ResponseForm};
+use crate::fleet::{Attempts, AwaitedParty, Effort, Engine, LoadGuard, ResponseForm, Supervisor};
 use crate::status::PickRecord;
 
 /// Time between two reports of a stream's tokens to the local scheduler, whose lock all requests share.
@@ -29,7 +30,7 @@ const OUTPUT_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RankHeader {
     Sent,
-    /// The engine chooses the rank itself.
+    /// A sidecar or proxy calls the pair, and each engine chooses its rank itself.
     Omitted,
 }
 
@@ -38,6 +39,7 @@ pub(crate) enum RankHeader {
 pub(crate) struct InFlight {
     pipeline: Arc<Pipeline>,
     record: RequestRecord,
+    attempts: Arc<Attempts>,
     /// The engines that work on the request. The last one sends the response.
     stages: Vec<Stage>,
     caller: Option<Caller>,
@@ -58,9 +60,8 @@ pub(crate) struct InFlight {
     events_recorded: Instant,
     has_output: bool,
     /// What the engine that computes the prompt has to do.
-    prompt: OpenRequest,
-    /// Whether the response tells about the engines' health.
-    computes: bool,
+    prompt: Work,
+    effort: Effort,
     /// Whether the response's usage is that of a decode engine, which has loaded the prompt from its peer.
     is_pair: bool,
     /// Whether the response has an id that later requests may name, until that id is known.
@@ -72,6 +73,9 @@ struct Stage {
     engine: Arc<Engine>,
     rank: Option<u32>,
     load: LoadGuard,
+    work: Work,
+    /// `None` until the engine is called.
+    attempt: Option<Attempt>,
 }
 
 /// What is remembered if an engine accepts the request.
@@ -80,7 +84,17 @@ struct Unconfirmed {
     affinity: Option<Affinity>,
     /// Where the prompt is computed.
     prefill: Destination,
-    credentials: HeaderMap,
+}
+
+impl ClientRequest {
+    /// Opens the request's account with the breakers. `route` is that of its first attempt.
+    pub(crate) fn open_attempts(
+        &self,
+        supervisor: &Arc<Supervisor>,
+        route: &Route,
+    ) -> Arc<Attempts> {
+        Attempts::new(supervisor, &route.responder().engine, self.class.flow)
+    }
 }
 
 impl Pipeline {
@@ -92,29 +106,45 @@ impl Pipeline {
         route: &Route,
         mut reservations: Reservations,
         rank_header: RankHeader,
+        attempts: Arc<Attempts>,
     ) -> InFlight {
         let prefill = &route.prefill;
         let is_pair = route.decode.is_some();
         let cached_tokens = prefill.scheduled.cached_tokens.min(matched.tokens);
         let uncached_tokens = matched.tokens - cached_tokens;
-        let prompt = OpenRequest {
-            response_form: request.response_form(),
+        let effort = if request.computes {
+            Effort::Computation
+        } else {
+            Effort::Lookup
+        };
+        let is_evidence = request.computes && rank_header == RankHeader::Sent;
+        let prompt = Work {
+            form: request.response_form(),
             uncached_tokens,
             cached_tokens,
+            blame: if is_evidence {
+                Blame::Own
+            } else {
+                Blame::Shared
+            },
         };
         // The decode engine waits for the prompt, and does not compute it.
-        let loaded = OpenRequest {
+        let loaded = Work {
             uncached_tokens: 0,
             cached_tokens: matched.tokens,
             ..prompt
         };
-        let stage = |(target, work): (&RouteTarget, _)| {
-            Stage::new(
-                &target.engine,
-                target.rank,
-                request.computes.then_some(work),
-            )
+        let stage = |(target, work): (&RouteTarget, Work)| {
+            Stage::new(&target.engine, target.rank, work, effort, &attempts)
         };
+        let mut stages = Vec::from_iter(route.targets().zip([prompt, loaded]).map(stage));
+        let called = match rank_header {
+            RankHeader::Sent => 1,
+            RankHeader::Omitted => stages.len(),
+        };
+        for stage in &mut stages[..called] {
+            stage.begin(&attempts);
+        }
         // Status 404 may also be about a stored response, or about a route that the engine lacks.
         let tells_about_name =
             request.api.is_ok() && request.computes && !request.names_stored_response();
@@ -129,7 +159,8 @@ impl Pipeline {
         InFlight {
             pipeline: Arc::clone(self),
             record,
-            stages: route.targets().zip([prompt, loaded]).map(stage).collect(),
+            attempts,
+            stages,
             caller: matched.caller,
             api: request.api.ok(),
             requested_name: if tells_about_name {
@@ -140,7 +171,6 @@ impl Pipeline {
             unconfirmed: Some(Unconfirmed {
                 affinity: matched.affinity.clone(),
                 prefill: (prefill.engine.address.authority.clone(), prefill.rank),
-                credentials: request.credentials.clone(),
             }),
             reservations: Some(reservations),
             is_rank_known: !prefill.engine.has_ranks()
@@ -150,7 +180,7 @@ impl Pipeline {
             events_recorded: Instant::now(),
             has_output: false,
             prompt,
-            computes: request.computes,
+            effort,
             is_pair,
             awaits_id: request.api == Ok(Api::Responses),
         }
@@ -177,12 +207,33 @@ impl Pipeline {
 }
 
 impl Stage {
-    fn new(engine: &Arc<Engine>, rank: Option<u32>, watched: Option<OpenRequest>) -> Self {
+    fn new(
+        engine: &Arc<Engine>,
+        rank: Option<u32>,
+        work: Work,
+        effort: Effort,
+        attempts: &Attempts,
+    ) -> Self {
         Self {
             engine: Arc::clone(engine),
             rank,
-            load: engine.state.add_request(watched),
+            load: engine.state.add_request(effort, &attempts.signals),
+            work,
+            attempt: None,
         }
+    }
+
+    /// Records that the engine is called, unless that is known already.
+    fn begin(&mut self, attempts: &Attempts) {
+        if self.attempt.is_none() {
+            self.attempt = attempts.begin(&self.load, self.work);
+        }
+    }
+
+    /// Returns what the schedulers are to be told.
+    fn end(self, attempts: &Attempts, outcome: Outcome) -> Ending {
+        self.attempt
+            .map_or(Ending::Cancelled, |attempt| attempts.end(attempt, outcome))
     }
 
     fn destination(&self) -> Destination {
@@ -194,6 +245,15 @@ impl InFlight {
     /// Returns the request's record for the access log.
     pub(crate) fn record(&self) -> &RequestRecord {
         &self.record
+    }
+
+    pub(crate) fn attempts(&self) -> &Attempts {
+        &self.attempts
+    }
+
+    /// Records whom the response waits for.
+    pub(crate) fn wait_for(&self, party: AwaitedParty) {
+        self.attempts.signals.wait_for(party);
     }
 
     /// Records the status of the response. Returns false if the engine has refused the request; the client must learn
@@ -221,7 +281,10 @@ impl InFlight {
     /// Records that the client gets an engine's error, as a status or as an event.
     fn on_engine_error(&mut self, fault: Option<EngineFault>) {
         self.record.end(RequestEnd::of_engine_error(fault));
-        self.fail(fault);
+        self.fail(fault.map_or(Outcome::Cancelled, |fault| Outcome::Failed {
+            failure: failure_of(fault),
+            may_retry: false,
+        }));
     }
 
     /// Learns from a status whether the engine that has sent it serves the request's name.
@@ -245,15 +308,6 @@ impl InFlight {
             *shared = unannounced
                 .take()
                 .map(|record| self.pipeline.client.announce(record));
-        }
-        // Engines may serve other routes without a credential.
-        for stage in self.stages.iter().filter(|_| self.caller.is_some()) {
-            stage
-                .engine
-                .state
-                .credentials
-                .lock()
-                .clone_from(&unconfirmed.credentials);
         }
         if let Some(affinity) = &unconfirmed.affinity {
             self.pipeline
@@ -287,7 +341,7 @@ impl InFlight {
         let Some(Reservations { local, shared, .. }) = self
             .reservations
             .as_mut()
-            .filter(|_| self.prompt.response_form == ResponseForm::Streamed)
+            .filter(|_| self.prompt.form == ResponseForm::Streamed)
         else {
             return;
         };
@@ -308,13 +362,39 @@ impl InFlight {
 
     /// Records that the engines have computed something for the request.
     pub(crate) fn on_output(&mut self) {
-        if self.computes {
+        if self.effort == Effort::Lookup {
+            return;
+        }
+        if !self.has_output {
             self.has_output = true;
             self.release_prefill_stage();
-            self.stages
-                .iter()
-                .for_each(|stage| stage.load.record_output());
+            if let Some(stage) = self.stages.last() {
+                stage.load.record_first_output();
+                self.attempts.record_first_output();
+            }
         }
+        if let Some(stage) = self.stages.last() {
+            stage.engine.state.record_output();
+        }
+    }
+
+    /// Records that the whole response has arrived. A client that leaves earlier proves nothing about the engine.
+    pub(crate) fn complete(&mut self) {
+        if self.has_output {
+            self.end_stages(Outcome::Served);
+        }
+    }
+
+    /// Returns [`Ending::Failed`] if the schedulers are to count the outcome against the engines.
+    fn end_stages(&mut self, outcome: Outcome) -> Ending {
+        let mut ending = Ending::Cancelled;
+        for stage in self.stages.drain(..) {
+            let is_failed = stage.end(&self.attempts, outcome) == Ending::Failed;
+            if is_failed && self.effort == Effort::Computation {
+                ending = Ending::Failed;
+            }
+        }
+        ending
     }
 
     /// Records that the prefill engine of a pair has just computed the prompt.
@@ -328,9 +408,8 @@ impl InFlight {
 
     fn release_prefill_stage(&mut self) {
         if self.stages.len() > 1 {
-            let prefill = self.stages.remove(0);
-            prefill.load.record_output();
-            prefill.engine.state.record_success();
+            self.stages.remove(0).end(&self.attempts, Outcome::Served);
+            self.stages[0].begin(&self.attempts);
         }
     }
 
@@ -339,15 +418,12 @@ impl InFlight {
         self.stages.first().map(|stage| &stage.engine)
     }
 
-    /// Releases the decode engine of a pair, which has not been called because the prefill has failed.
-    pub(crate) fn cancel_decode(&mut self) {
-        self.stages.truncate(1);
-    }
-
-    /// Moves the request to the engine that a gateway has used in place of the chosen one.
-    pub(crate) fn move_to(&mut self, engine: &Arc<Engine>) {
+    /// Moves the request to the engine that a gateway has used in place of the last one, which ends with `outcome`.
+    pub(crate) fn move_to(&mut self, engine: &Arc<Engine>, outcome: Outcome) {
         let rank = self.stages.first().and_then(|stage| stage.rank);
-        let stage = Stage::new(engine, rank, self.computes.then_some(self.prompt));
+        self.end_stages(outcome);
+        let mut stage = Stage::new(engine, rank, self.prompt, self.effort, &self.attempts);
+        stage.begin(&self.attempts);
         self.is_rank_known = !engine.has_ranks();
         let fleet = self.pipeline.fleet.snapshot();
         let ranks = fleet.ranks_at(&engine.address.authority);
@@ -380,20 +456,10 @@ impl InFlight {
         self.stages = vec![stage];
     }
 
-    /// Ends the request without a complete answer. A fault counts against all its engines; a probe clears a healthy one.
-    pub(crate) fn fail(&mut self, fault: Option<EngineFault>) {
-        let fault = fault.filter(|_| self.computes);
-        if let Some(fault) = fault {
-            self.stages
-                .iter()
-                .for_each(|stage| stage.engine.state.record_fault(fault));
-        }
-        self.release(if fault.is_some() {
-            Ending::Failed
-        } else {
-            Ending::Cancelled
-        });
-        self.stages.clear();
+    /// Ends the request at these engines without a complete answer.
+    pub(crate) fn fail(&mut self, outcome: Outcome) {
+        let ending = self.end_stages(outcome);
+        self.release(ending);
         self.unconfirmed = None;
     }
 
@@ -420,7 +486,7 @@ impl InFlight {
     }
 
     /// Adds what the response has shown to the request's record.
-    fn record_response(&self) {
+    fn record_response(&mut self) {
         let Some(usage) = self.response.usage() else {
             return;
         };
@@ -432,6 +498,7 @@ impl InFlight {
         // Many clients leave after the last event, before the body ends.
         if self.events > 0 && usage.is_final {
             self.record.end(RequestEnd::Served);
+            self.complete();
         }
     }
 
@@ -458,16 +525,20 @@ impl InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         self.record_response();
-        if self.has_output {
-            self.stages
-                .iter()
-                .for_each(|stage| stage.engine.state.record_success());
-        }
+        self.end_stages(Outcome::Cancelled);
         self.release(if self.unconfirmed.is_none() {
             Ending::Served
         } else {
             Ending::Cancelled
         });
+    }
+}
+
+/// Returns what an engine's fault means for the breakers.
+pub(crate) fn failure_of(fault: EngineFault) -> Failure {
+    match fault {
+        EngineFault::Error => Failure::Error,
+        EngineFault::Refusal => Failure::Refused,
     }
 }
 

@@ -32,13 +32,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::budget::{Budget, DEFAULT_MEMORY_BUDGET_BYTES};
-use crate::fleet::{AddressForm, Fleet};
+use crate::fleet::{AddressForm, Fleet, ProbeKey, probe_loop};
 use crate::status::GatewayStatus;
 use affinity::LastRoutes;
 pub(crate) use caller::CREDENTIAL_HEADERS;
 use caller::Callers;
-pub(crate) use candidates::EligibleEngines;
-pub(crate) use flight::{InFlight, RankHeader};
+pub(crate) use candidates::{EligibleEngines, Retry};
+pub(crate) use flight::{InFlight, RankHeader, failure_of};
 use model_names::ModelNames;
 pub(crate) use outcome::{BlindReason, Outcome};
 #[cfg(test)]
@@ -70,6 +70,8 @@ pub struct GatewayOptions {
     /// The engines that are accepted; by default all. With authorities, every call to an engine, a render service or a
     /// proxy uses TLS, and the certificate must contain the host that is called.
     pub engine_trust: ServerTrust,
+    /// The API key that probes of the engines have.
+    pub probe_key: ProbeKey,
     /// Whether accepted requests may get headers that explain the choice. They show engines and cached prefixes.
     pub explain_headers: bool,
     /// Memory for connections, requests and unread responses.
@@ -90,6 +92,7 @@ impl Default for GatewayOptions {
             tokenize_timeout: TOKENIZE_TIMEOUT,
             render_service: None,
             engine_trust: ServerTrust::AnyCertificate,
+            probe_key: ProbeKey::default(),
             explain_headers: false,
             memory_budget_bytes: DEFAULT_MEMORY_BUDGET_BYTES,
             policy: Policy::Cost,
@@ -159,6 +162,8 @@ impl Pipeline {
             Arc::clone(&self.fleet).refresh_loop(on_refresh),
         );
         tasks.spawn("engine monitor", Arc::clone(&self.fleet).monitor_loop());
+        let probes = probe_loop(Arc::clone(&self.fleet), self.options.probe_key.clone());
+        tasks.spawn("engine probes", probes);
         tasks
     }
 }

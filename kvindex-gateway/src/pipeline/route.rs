@@ -2,6 +2,7 @@
 
 use kvindex_client::{CallError, Reservation, ScheduleError, v1};
 use kvindex_core::EngineKind;
+use kvindex_resilience::RetryTargets;
 use kvindex_scheduler::{
     Cached, Decision, EngineId, Placement, Policy, Precedence, Reason, Request, Target,
 };
@@ -35,8 +36,8 @@ pub(crate) struct Route {
     pub(crate) reason: Reason,
     /// The time that the request has spent in the queue.
     pub(crate) waited: Duration,
-    /// Whether more than one engine could serve the request.
-    pub(crate) has_alternatives: bool,
+    /// Set for a retry, which must be paid if it takes place.
+    pub(crate) retry_targets: Option<RetryTargets>,
 }
 
 /// A chosen engine.
@@ -149,6 +150,7 @@ impl Pipeline {
             let is_eligible = |target: &RouteTarget| engines.contains(&target.engine);
             if route.targets().all(is_eligible) || routing.departures == MAX_DEPARTURES {
                 route.fallbacks.retain(|engine| engines.contains(engine));
+                route.retry_targets = engines.retry_targets;
                 return Ok((route, reservations));
             }
             // It waits again. That engine looks idle, so the whole queue would otherwise leave by way of it.
@@ -206,10 +208,6 @@ impl Routing<'_> {
         let has_accepted_key = |caller| self.pipeline.callers.has_accepted_key(caller);
         self.prompt.outcome == Outcome::Blind(BlindReason::NewCredential)
             && !self.prompt.caller.is_some_and(has_accepted_key)
-    }
-
-    fn has_alternatives(&self) -> bool {
-        self.engines.engines().nth(1).is_some()
     }
 
     fn shed(&self, retry_after: Duration) -> Refusal {
@@ -406,7 +404,7 @@ impl Routing<'_> {
             best_match: assignment.best_match.into(),
             reason: assignment.reason,
             waited: Duration::ZERO,
-            has_alternatives: self.has_alternatives(),
+            retry_targets: None,
         })
     }
 
@@ -437,7 +435,7 @@ impl Routing<'_> {
             best_match: response.best_match_tokens,
             reason,
             waited: Duration::from_millis(response.waited_ms.into()),
-            has_alternatives: self.has_alternatives(),
+            retry_targets: None,
         })
     }
 

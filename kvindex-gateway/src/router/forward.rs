@@ -11,6 +11,7 @@ use kvindex_engines::{
     Api, EngineAddress, EngineCall, EngineError, EngineFault, RequestBody, ResponsePiece,
     ResponseReader, TRANSFER,
 };
+use kvindex_resilience::Failure;
 use serde_json::{Map, Value};
 use std::fmt;
 use tokio::sync::oneshot;
@@ -20,7 +21,7 @@ use super::Router;
 use super::keep_alive::KeepAlive;
 use crate::fleet::ResponseForm;
 use crate::headers::{DECODE, HeaderList, PREFILL, RANK, is_reserved};
-use crate::pipeline::{InFlight, Route, RouteTarget};
+use crate::pipeline::{InFlight, Route, RouteTarget, failure_of};
 use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
 
 /// The most bytes that are kept back before the first output. Opening events and comments have far fewer.
@@ -55,50 +56,42 @@ pub(super) struct Attempt<'a> {
     pub(super) keep_alive: &'a KeepAlive,
     /// When a client or a proxy needs a sign of life. Equal for all attempts.
     pub(super) silent_until: Instant,
-    /// Whether another engine could take the request. If not, it stays at an engine that seems to hang.
-    pub(super) may_leave: bool,
 }
 
 /// A failed attempt. Its texts are for the client, so they do not name the engine.
 #[derive(Debug)]
-pub(super) enum Failure {
+pub(super) enum AttemptError {
     /// The request was not sent.
     Unreachable(String),
     /// The engine's own error.
     Fault(EngineFault, Response),
-    /// A probe shows that the engine hangs.
-    Hanging,
-    /// A timeout or a broken connection. The request may be its cause, and do the same at all other engines.
-    NoAnswer(String),
+    /// The connection has broken after the request was sent.
+    Broken(String),
+    /// The operator's time limit has passed.
+    TimedOut(String),
     /// No engine is to blame, and no other one would do better.
     Final(Response),
 }
 
-impl Failure {
-    /// Returns the maximum number of further attempts.
-    pub(super) fn max_retries(&self) -> usize {
+impl AttemptError {
+    /// Returns what the breakers are told; `None` if nothing counts against an engine, and no retry follows.
+    pub(super) fn failure(&self) -> Option<Failure> {
         match self {
-            Self::Unreachable(_) | Self::Fault(..) | Self::Hanging => usize::MAX,
-            Self::NoAnswer(_) => 1,
-            Self::Final(_) => 0,
-        }
-    }
-
-    /// Returns what counts against the engine.
-    pub(super) fn fault(&self) -> Option<EngineFault> {
-        match self {
-            Self::Fault(fault, _) => Some(*fault),
-            Self::NoAnswer(_) => Some(EngineFault::Error),
-            Self::Unreachable(_) | Self::Hanging | Self::Final(_) => None,
+            Self::Unreachable(_) => Some(Failure::NotSent),
+            Self::Fault(fault, _) => Some(failure_of(*fault)),
+            Self::Broken(_) => Some(Failure::Broken),
+            Self::TimedOut(_) => Some(Failure::TimedOut),
+            Self::Final(_) => None,
         }
     }
 }
 
-impl fmt::Display for Failure {
+impl fmt::Display for AttemptError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Unreachable(text) | Self::NoAnswer(text) => f.write_str(text),
-            Self::Hanging => f.write_str("the engine hangs"),
+            Self::Unreachable(text) | Self::Broken(text) | Self::TimedOut(text) => {
+                f.write_str(text)
+            }
             Self::Fault(_, response) | Self::Final(response) => {
                 write!(f, "error with status {}", response.status())
             }
@@ -106,7 +99,7 @@ impl fmt::Display for Failure {
     }
 }
 
-impl IntoResponse for Failure {
+impl IntoResponse for AttemptError {
     fn into_response(self) -> Response {
         match self {
             Self::Fault(_, response) | Self::Final(response) => response,
@@ -129,7 +122,10 @@ impl AsRef<[u8]> for OutgoingBody {
 
 impl Attempt<'_> {
     /// Returns the response for the client. Drops `writing`, and the request, when the last engine has its body.
-    pub(super) async fn run(mut self, writing: oneshot::Sender<()>) -> Result<Response, Failure> {
+    pub(super) async fn run(
+        mut self,
+        writing: oneshot::Sender<()>,
+    ) -> Result<Response, AttemptError> {
         let router = self.router;
         let route = self.route;
         if let Some(decode) = &route.decode {
@@ -144,10 +140,7 @@ impl Attempt<'_> {
                 &decode.engine.address.authority,
             );
             if router.options.proxy.is_none()
-                && let Some(refused) = self
-                    .prefill()
-                    .await
-                    .inspect_err(|_| self.flight.cancel_decode())?
+                && let Some(refused) = self.prefill().await?
             {
                 return Ok(refused);
             }
@@ -174,12 +167,12 @@ impl Attempt<'_> {
         };
         self.exchange(&proxy, call, self.response_form)
             .await
-            .map_err(|failure| Failure::Final(failure.into_response()))
+            .map_err(|failure| AttemptError::Final(failure.into_response()))
     }
 
     /// Has the prefill engine compute the prompt, and adds where its blocks can be read to the request: vLLM's protocol.
     /// Returns the engine's response if it refuses the request, for example for a prompt that is too long.
-    async fn prefill(&mut self) -> Result<Option<Response>, Failure> {
+    async fn prefill(&mut self) -> Result<Option<Response>, AttemptError> {
         let Some((api, mut body)) = self.prompt.take() else {
             return Ok(None);
         };
@@ -225,19 +218,19 @@ impl Attempt<'_> {
         target: &RouteTarget,
         mut call: EngineCall,
         form: ResponseForm,
-    ) -> Result<Response, Failure> {
+    ) -> Result<Response, AttemptError> {
         call.headers.extend(
             target
                 .rank
                 .map(|rank| (HeaderName::from_static(RANK), HeaderValue::from(rank))),
         );
         let engine = &target.engine;
-        let sent = tokio::select! {
-            sent = self.exchange(&engine.address, call, form) => sent,
-            () = engine.state.hanging(self.response_form), if self.may_leave => Err(Failure::Hanging),
-        };
-        if let Err(Failure::Unreachable(_)) = sent {
-            engine.state.record_unreachable();
+        let sent = self.exchange(&engine.address, call, form).await;
+        if let Err(AttemptError::Unreachable(_)) = sent {
+            self.router
+                .fleet()
+                .supervisor
+                .record_unreachable(&engine.state);
         }
         sent
     }
@@ -247,7 +240,7 @@ impl Attempt<'_> {
         address: &EngineAddress,
         call: EngineCall,
         form: ResponseForm,
-    ) -> Result<Response, Failure> {
+    ) -> Result<Response, AttemptError> {
         let http = &self.router.pipeline.fleet.http;
         let limit = self.router.options.answer_timeout;
         let first_output = async {
@@ -270,12 +263,12 @@ impl Attempt<'_> {
         };
         match timeout(limit, first_output).await {
             Ok(Ok((response, None))) => Ok(response),
-            Ok(Ok((response, Some(fault)))) => Err(Failure::Fault(fault, response)),
+            Ok(Ok((response, Some(fault)))) => Err(AttemptError::Fault(fault, response)),
             Ok(Err(error @ EngineError::Unreachable(_))) => {
-                Err(Failure::Unreachable(error.to_string()))
+                Err(AttemptError::Unreachable(error.to_string()))
             }
-            Ok(Err(error)) => Err(Failure::NoAnswer(error.to_string())),
-            Err(_) => Err(Failure::NoAnswer(format!(
+            Ok(Err(error)) => Err(AttemptError::Broken(error.to_string())),
+            Err(_) => Err(AttemptError::TimedOut(format!(
                 "the engine gave no answer within {} s",
                 limit.as_secs_f64()
             ))),
@@ -333,9 +326,9 @@ fn prefill_request(api: Api, mut request: RequestBody) -> Bytes {
 }
 
 /// Reads the `kv_transfer_params` from the prefill engine's response.
-async fn transfer_of(computed: Response) -> Result<Map<String, Value>, Failure> {
+async fn transfer_of(computed: Response) -> Result<Map<String, Value>, AttemptError> {
     let broken = |reason: String| {
-        Failure::Final(
+        AttemptError::Final(
             Refusal::new(
                 RefusalReason::EngineFailed,
                 format!("the prefill engine: {reason}"),

@@ -7,6 +7,7 @@ mod keep_alive;
 mod paths;
 mod readiness;
 mod relay;
+mod retries;
 mod upload;
 
 use axum::extract::{Request, State};
@@ -16,40 +17,34 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router as Routes};
 use kvindex_client::Client;
-use kvindex_engines::{EngineAddress, EngineCall, RequestBody};
+use kvindex_engines::EngineCall;
 use kvindex_net::{HostPort, Tasks};
 use std::path::PathBuf;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::{Notify, oneshot};
+use tokio::sync::Notify;
 
-use crate::access_log::{REQUEST_ID, RequestEnd, RequestRecord};
+use crate::access_log::{REQUEST_ID, RequestRecord};
 use crate::budget::{Lease, Wait};
-use crate::fleet::{AddressForm, Engine, EnginesFile, Fleet};
+use crate::fleet::{AddressForm, EnginesFile, Fleet};
 use crate::headers::{DECODE, HeaderList, PREFILL};
 use crate::models::{MODELS_PATH, ModelCatalog, ModelQuery};
 use crate::pipeline::{
-    ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, MAX_SILENCE, Pipeline,
-    PreparedPrompt, RankHeader, RequestHead, Reservations, Route, RouteOptions, TransferOwner,
-    flow_of_request,
+    ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, Pipeline, PreparedPrompt,
+    RequestHead, Route, TransferOwner, flow_of_request,
 };
 use crate::refusal::{Refusal, RefusalReason};
 use crate::server::Server;
 use crate::serving::serve_until_failure;
-use crate::status::{PickRecord, ServedBy, admin_server};
+use crate::status::{PickRecord, admin_server};
 use crate::tls::ServingTls;
 pub use cors::AllowedOrigins;
 use events::ErrorForm;
-use forward::{Attempt, Failure, headers_for_engine, insert};
+use forward::{headers_for_engine, insert};
 use keep_alive::KeepAlive;
 use readiness::Readiness;
-use relay::relay;
 use upload::accept_body;
-
-/// Maximum number of engines tried for a request.
-const MAX_ATTEMPTS: usize = 3;
 
 /// Options of the router.
 #[derive(Debug, Clone)]
@@ -62,7 +57,7 @@ pub struct RouterOptions {
     /// router calls both engines.
     pub proxy: Option<HostPort>,
     /// Maximum time until a response's first token; without streaming that is the whole response. After it,
-    /// one other engine is tried. At most [`IDLE_TIMEOUT`](crate::IDLE_TIMEOUT).
+    /// the request fails without a retry. At most [`IDLE_TIMEOUT`](crate::IDLE_TIMEOUT).
     pub answer_timeout: Duration,
     /// Whether a gateway in front sets the headers with a request's objective and fairness id. If not, they come from
     /// end users, and can only lower a priority.
@@ -241,7 +236,7 @@ impl Router {
             .pipeline
             .prepare_prompt(
                 &request,
-                &EligibleEngines::find(&request, self.fleet().snapshot())?,
+                &EligibleEngines::find(&request, self.fleet(), None)?,
             )
             .await;
         let path = paths::at_engine(&parts.uri);
@@ -262,160 +257,6 @@ impl Router {
         .await
     }
 
-    /// Sends a request to the best engine, and to others while that fails.
-    async fn forward_with_retries(
-        &self,
-        mut kept: KeptRequest,
-        downstream: Downstream<'_>,
-    ) -> Result<Response, Refusal> {
-        let mut routed = self.route(&mut kept, &[]).await?;
-        self.pipeline
-            .status
-            .record_pick(PickRecord::new(&kept.request, &kept.matched, &routed.0));
-        let mut kept = Some(kept);
-        let mut left = MAX_ATTEMPTS - 1;
-        let mut failed = Vec::new();
-        loop {
-            let (route, reservations) = routed;
-            let (failure, engine) = match self
-                .attempt(&mut kept, &route, reservations, left, downstream)
-                .await
-            {
-                Ok(response) => {
-                    self.pipeline.status.count_served(if failed.is_empty() {
-                        ServedBy::Pick
-                    } else {
-                        ServedBy::Fallback
-                    });
-                    return Ok(response);
-                }
-                Err(failure) => failure,
-            };
-            let endpoint = &engine.address.authority;
-            let is_body_kept = kept.is_some();
-            tracing::warn!(endpoint, worker = engine.worker, is_body_kept, error = %failure, "forwarding failed");
-            failed.push(engine.address.clone());
-            left = left.min(failure.max_retries());
-            let next = match &mut kept {
-                Some(kept) if left > 0 => self.route(kept, &failed).await.ok(),
-                _ => None,
-            };
-            let Some(next) = next else {
-                downstream.record.end(RequestEnd::EngineFailed);
-                return Ok(failure.into_response());
-            };
-            routed = next;
-            left -= 1;
-        }
-    }
-
-    /// Chooses among the engines that have not failed.
-    async fn route(
-        &self,
-        kept: &mut KeptRequest,
-        failed: &[EngineAddress],
-    ) -> Result<(Route, Reservations), Refusal> {
-        let eligible = || {
-            let mut engines = EligibleEngines::find(&kept.request, self.fleet().snapshot())?;
-            failed.iter().for_each(|address| engines.remove(address));
-            Ok(engines)
-        };
-        let options = RouteOptions {
-            is_retry: !failed.is_empty(),
-            ..RouteOptions::default()
-        };
-        self.pipeline
-            .route(&kept.request, &mut kept.matched, eligible, options)
-            .await
-    }
-
-    /// Sends the request along one route. An error has the engine that failed. Drops the request if memory is scarce.
-    async fn attempt(
-        &self,
-        kept: &mut Option<KeptRequest>,
-        route: &Route,
-        reservations: Reservations,
-        retries_left: usize,
-        downstream: Downstream<'_>,
-    ) -> Result<Response, (Failure, Arc<Engine>)> {
-        let Downstream {
-            lease, keep_alive, ..
-        } = downstream;
-        let KeptRequest {
-            request,
-            matched,
-            call,
-        } = kept
-            .as_mut()
-            .expect("a request is retried only if it is kept");
-        let rank_header = if route.decode.is_none() || self.options.proxy.is_none() {
-            RankHeader::Sent
-        } else {
-            RankHeader::Omitted
-        };
-        let mut flight = self
-            .pipeline
-            .dispatch(request, matched, route, reservations, rank_header);
-        let explanation = self.explanation(request, matched, route);
-        let body = self.pipeline.body_for(request, matched, route);
-        let changed = body.as_ref().and_then(RequestBody::changed_text);
-        let copies = 1 + usize::from(changed.is_some()) + usize::from(route.decode.is_some());
-        let overhead = 2 * body.as_ref().map_or(0, RequestBody::overhead_bytes);
-        lease.set_request_bytes(copies * call.body.len() + overhead + matched.memory_bytes());
-        lease.wait_for(Wait::Engine);
-        let call = EngineCall {
-            body: changed.unwrap_or_else(|| call.body.clone()),
-            ..call.clone()
-        };
-        let prompt = request.api.ok().zip(body);
-        let attempt = Attempt {
-            router: self,
-            route,
-            flight: &mut flight,
-            call,
-            prompt,
-            response_form: request.response_form(),
-            explanation: &explanation,
-            keep_alive,
-            silent_until: (request.arrived + MAX_SILENCE).into(),
-            may_leave: retries_left > 0 && route.has_alternatives,
-        };
-        let release_unless_cheap = || {
-            // Only a retry needs the request now. That must not cost other requests their memory.
-            if self.pipeline.budget.accepted_bytes() > self.pipeline.budget.max_bytes() / 4 {
-                *kept = None;
-                lease.set_request_bytes(0);
-            }
-        };
-        match run_attempt(attempt, release_unless_cheap).await {
-            Ok(mut response) => {
-                if !flight.on_status(response.status()) {
-                    return Ok(response);
-                }
-                for (name, value) in explanation {
-                    insert(response.headers_mut(), name, &value);
-                }
-                Ok(relay(response, flight, downstream.error_form, lease))
-            }
-            Err(failure) => {
-                let engine = flight
-                    .first_engine()
-                    .unwrap_or(&route.prefill.engine)
-                    .clone();
-                let mut fault = failure.fault();
-                if let Failure::Fault(_, response) = &failure {
-                    flight.record_name_status(response.status());
-                    if flight.is_missing_route(response.status()) {
-                        fault = None;
-                    }
-                }
-                flight.fail(fault);
-                keep_alive.record_failure();
-                Err((failure, engine))
-            }
-        }
-    }
-
     /// Returns the headers that explain the choice, if the options allow them.
     fn explanation(
         &self,
@@ -433,19 +274,6 @@ impl Router {
         }
         headers
     }
-}
-
-/// Runs an attempt. Calls `on_written` when its last engine has been sent the body.
-async fn run_attempt(attempt: Attempt<'_>, on_written: impl FnOnce()) -> Result<Response, Failure> {
-    let (writing, written) = oneshot::channel();
-    let mut running = pin!(attempt.run(writing));
-    tokio::select! {
-        // First, because a failure to connect drops the body too.
-        biased;
-        result = &mut running => return result,
-        _ = written => on_written(),
-    }
-    running.await
 }
 
 async fn forward_request(

@@ -97,7 +97,9 @@ impl Readiness {
         match engine.state.condition() {
             Condition::Asleep => false,
             Condition::Unreachable => self.has_proxy,
-            Condition::Ready | Condition::OnTrial | Condition::Failing { .. } => true,
+            Condition::Ready | Condition::OnTrial | Condition::Avoided | Condition::Out { .. } => {
+                true
+            }
         }
     }
 }

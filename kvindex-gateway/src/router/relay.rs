@@ -6,13 +6,14 @@
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
-use kvindex_engines::EngineFault;
+use kvindex_resilience::{Failure, Outcome};
 use std::io;
 use std::sync::Arc;
 
 use super::events::{ErrorForm, EventBuffer, is_event_stream};
 use crate::access_log::RequestEnd;
 use crate::budget::Lease;
+use crate::fleet::AwaitedParty;
 use crate::pipeline::InFlight;
 use crate::refusal::{Refusal, RefusalReason};
 
@@ -21,13 +22,25 @@ use crate::refusal::{Refusal, RefusalReason};
 enum Interruption {
     /// The connection to the engine has broken.
     ConnectionLost,
+    /// The engine has been silent for long while its peers worked.
+    EngineHangs,
 }
 
 impl Interruption {
+    fn failure(self) -> Failure {
+        match self {
+            Self::ConnectionLost => Failure::Broken,
+            Self::EngineHangs => Failure::Left,
+        }
+    }
+
     fn refusal(self) -> Refusal {
         let message = match self {
             Self::ConnectionLost => {
                 "the connection to the engine broke before the answer was complete; send the request again"
+            }
+            Self::EngineHangs => {
+                "the engine stopped generating before the answer was complete; send the request again"
             }
         };
         Refusal::new(RefusalReason::EngineFailed, message)
@@ -104,8 +117,15 @@ impl RelayState {
 impl Relay {
     /// Waits for the next piece of the engine. Returns `None` at the end of the body.
     async fn read(&mut self) -> Result<Option<Bytes>, Interruption> {
-        let piece = self.body.next().await.transpose();
-        piece.map_err(|_| Interruption::ConnectionLost)
+        self.flight.wait_for(AwaitedParty::Engine);
+        let signals = &self.flight.attempts().signals;
+        let piece = tokio::select! {
+            biased;
+            piece = self.body.next() => piece.transpose().map_err(|_| Interruption::ConnectionLost),
+            () = signals.should_end() => Err(Interruption::EngineHangs),
+        };
+        self.flight.wait_for(AwaitedParty::Client);
+        piece
     }
 
     fn has_last_event(&self) -> bool {
@@ -138,13 +158,17 @@ impl Relay {
             self.flight.on_piece(&rest);
         }
         self.flight.record().end(RequestEnd::Served);
+        self.flight.complete();
         rest
     }
 
     /// Returns the last bytes of an incomplete response: an error event, if the body can have one.
     fn interrupt(&mut self, cause: Interruption) -> Bytes {
         self.flight.record().end(RequestEnd::EngineFailed);
-        self.flight.fail(Some(EngineFault::Error));
+        self.flight.fail(Outcome::Failed {
+            failure: cause.failure(),
+            may_retry: false,
+        });
         let Some(events) = &self.events else {
             return Bytes::new();
         };
@@ -154,6 +178,10 @@ impl Relay {
 
 impl Drop for Relay {
     fn drop(&mut self) {
+        // Many clients leave after the last event, before the body ends.
+        if self.has_last_event() {
+            self.flight.complete();
+        }
         // The lease is that of the connection, which may serve further requests.
         self.lease.set_request_bytes(0);
     }

@@ -23,7 +23,7 @@ async fn rig_with_cached_prompt(front: Front) -> Rig {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn engine_that_fails_in_any_way_is_ejected_and_returns_after_a_probe() {
+async fn engine_that_has_errors_is_ejected_and_returns_after_a_probe() {
     let run = async |(front, (status, body))| {
         let rig = rig_with_cached_prompt(front).await;
         let case = format!("{front:?}, {status}, {body:?}");
@@ -42,7 +42,6 @@ async fn engine_that_fails_in_any_way_is_ejected_and_returns_after_a_probe() {
                 );
             }
         }
-        // A probe with status 404 proves nothing, so such an engine is soon on trial.
         wait::until(&case, async || rig.condition(failing) != "ready").await;
         assert_eq!(rig.condition(other), "ready", "{case}");
         failing.serve_prompts();
@@ -54,14 +53,7 @@ async fn engine_that_fails_in_any_way_is_ejected_and_returns_after_a_probe() {
         "data: {\"error\": {\"code\": 500}}\n\n",
         "event: message_start\n\nevent: error\ndata: {}\n\n",
     ];
-    let failures = [
-        (500, ""),
-        (503, ""),
-        (429, ""),
-        (404, ""),
-        (200, events[0]),
-        (200, events[1]),
-    ];
+    let failures = [(500, ""), (200, events[0]), (200, events[1])];
     join_all(
         FRONTS
             .into_iter()
@@ -69,25 +61,6 @@ async fn engine_that_fails_in_any_way_is_ejected_and_returns_after_a_probe() {
             .map(run),
     )
     .await;
-}
-
-/// Without a credential, the probe would be refused, and the failing engine would return.
-#[tokio::test(flavor = "multi_thread")]
-async fn probe_has_the_credential_that_the_engine_has_accepted() {
-    let run = async |front| {
-        let rig = rig_with_cached_prompt(front).await;
-        let failing = &rig.engines[0];
-        assert_eq!(served_by(&rig).await, rig.engines[0].address);
-        failing.fail_prompts(500, "");
-        for caller in ["a", "b", "c"] {
-            rig.post(caller, &prompt(&"c".repeat(4800))).await;
-        }
-        wait::until("a probe has the credential", async || {
-            failing.prompts().last().unwrap().header("authorization") == KEY
-        })
-        .await;
-    };
-    join_all(FRONTS.map(run)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -15,6 +15,7 @@ mod model_list;
 mod overload;
 mod privacy;
 mod queueing;
+mod retries;
 mod rig;
 mod router_lifetime;
 mod transfer_options;

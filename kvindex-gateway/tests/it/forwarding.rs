@@ -174,7 +174,7 @@ async fn proxy_receives_requests_with_several_sequences() {
 
 /// Regression test: a request that exceeded the timeout was computed at three engines, one after the other.
 #[tokio::test(flavor = "multi_thread")]
-async fn request_is_retried_at_one_engine_after_a_timeout() {
+async fn request_is_not_retried_after_a_timeout() {
     const TIMEOUT: Duration = Duration::from_secs(1);
     let how = RouterOptions {
         answer_timeout: TIMEOUT,
@@ -201,7 +201,9 @@ async fn request_is_retried_at_one_engine_after_a_timeout() {
     let prompts = engines
         .iter()
         .flat_map(|(_, engine)| engine.requests_to(COMPLETIONS));
-    assert!(prompts.count() <= 2);
+    // The prompt of a probe is "a".
+    let sent = prompts.filter(|prompt| prompt.json()["prompt"] != "a");
+    assert_eq!(sent.count(), 1);
 }
 
 /// Regression test: the hit statistics counted the failed attempt, and left out the retry.

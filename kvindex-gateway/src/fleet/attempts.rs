@@ -1,0 +1,135 @@
+//! One request's account with the breakers.
+
+use kvindex_resilience::{
+    Attempt, Breakers, Failure, History, OpenAttempt, Outcome, RetryTargets, Verdict, Work,
+};
+use kvindex_scheduler::{Ending, FlowId};
+use parking_lot::Mutex;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::Notify;
+
+use super::supervisor::{Supervisor, keys_of};
+use super::{Engine, LoadGuard};
+
+/// The attempts of a request. Dropping it tells the breakers that no further one follows.
+#[derive(Debug)]
+pub(crate) struct Attempts {
+    supervisor: Arc<Supervisor>,
+    /// `None` only while this value is dropped.
+    history: Mutex<Option<History>>,
+    pub(crate) signals: Arc<RequestSignals>,
+}
+
+/// Whom a response waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AwaitedParty {
+    Engine,
+    /// The client has not taken the last piece, so the engine's silence proves nothing.
+    Client,
+}
+
+/// What a request and the supervisor tell each other. A verdict is repeated in each tick for which it holds.
+#[derive(Debug, Default)]
+pub(crate) struct RequestSignals {
+    waits_for_client: AtomicBool,
+    leave: Notify,
+    end: Notify,
+}
+
+impl Attempts {
+    /// Records a new request, whose first attempt goes to `engine`.
+    pub(crate) fn new(supervisor: &Arc<Supervisor>, engine: &Engine, flow: FlowId) -> Arc<Self> {
+        let group = engine.state.group();
+        let history = supervisor.with_breakers(|breakers, _| breakers.arrive(group, flow));
+        Arc::new(Self {
+            supervisor: Arc::clone(supervisor),
+            history: Mutex::new(Some(history)),
+            signals: Arc::default(),
+        })
+    }
+
+    /// Records that the request is sent to the engine of `load`. Returns `None` if that has no breaker.
+    pub(crate) fn begin(&self, load: &LoadGuard, work: Work) -> Option<Attempt> {
+        let key = load.engine_key()?;
+        Some(self.with_history(|breakers, now, history| {
+            load.record_sent(OpenAttempt {
+                work,
+                sent_at: now,
+                ..OpenAttempt::default()
+            });
+            breakers.begin(now, history, key, work.blame)
+        }))
+    }
+
+    pub(crate) fn record_first_output(&self) {
+        self.with_history(Breakers::first_output);
+    }
+
+    /// Ends an attempt. Returns what the schedulers are to be told.
+    pub(crate) fn end(&self, attempt: Attempt, outcome: Outcome) -> Ending {
+        self.with_history(|breakers, now, history| breakers.end(now, history, attempt, outcome))
+    }
+
+    /// Returns the candidates that may get the request if its newest attempt ends, or has ended, with `after`. They are
+    /// sorted by key.
+    pub(crate) fn retry_targets<'a>(
+        &self,
+        after: Failure,
+        candidates: impl Iterator<Item = &'a Arc<Engine>>,
+    ) -> Option<RetryTargets> {
+        let keys = keys_of(candidates);
+        self.with_history(|breakers, _, history| breakers.retry_targets(history, after, &keys))
+    }
+
+    /// Takes the cost of a retry from the budget.
+    pub(crate) fn pay(&self, targets: &RetryTargets) {
+        self.with_history(|breakers, _, history| breakers.pay(history, targets));
+    }
+
+    fn with_history<T>(&self, call: impl FnOnce(&mut Breakers, Duration, &mut History) -> T) -> T {
+        let mut history = self.history.lock();
+        let history = history.as_mut().expect("only `drop` takes the history");
+        self.supervisor
+            .with_breakers(|breakers, now| call(breakers, now, history))
+    }
+}
+
+impl Drop for Attempts {
+    fn drop(&mut self) {
+        if let Some(history) = self.history.get_mut().take() {
+            self.supervisor
+                .with_breakers(|breakers, now| breakers.finish(now, history));
+        }
+    }
+}
+
+impl RequestSignals {
+    pub(crate) fn wait_for(&self, party: AwaitedParty) {
+        let is_client = party == AwaitedParty::Client;
+        self.waits_for_client.store(is_client, Ordering::Relaxed);
+    }
+
+    pub(super) fn waits_for_client(&self) -> bool {
+        self.waits_for_client.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn send(&self, verdict: Verdict) {
+        match verdict {
+            Verdict::Stay => {}
+            Verdict::Leave => self.leave.notify_waiters(),
+            Verdict::EndWithError => self.end.notify_waiters(),
+        }
+    }
+
+    /// Resolves when the engine hangs, and the request should go to another one if it can.
+    pub(crate) async fn should_leave(&self) {
+        self.leave.notified().await;
+    }
+
+    /// Resolves when the engine hangs, and its begun answer is given up.
+    pub(crate) async fn should_end(&self) {
+        self.end.notified().await;
+    }
+}

@@ -1,0 +1,93 @@
+//! Asks doubtful engines for two tokens. Their health route would not tell whether they compute.
+//!
+//! A probe never has a client's credential: that client's quota or rights must not decide about an engine.
+
+use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use kvindex_engines::{EngineCall, EngineFault, ResponsePiece, ResponseReader};
+use kvindex_resilience::{EngineKey, PROBE_TIMEOUT, Probe};
+use serde_json::json;
+use std::sync::Arc;
+use tokio::time::timeout;
+
+use super::{Engine, Fleet};
+
+/// Maximum size of the response to a probe.
+const MAX_PROBE_BYTES: usize = 1 << 20;
+
+/// The operator's API key for the engines, which only probes have. The default is no key.
+#[derive(Debug, Clone, Default)]
+pub struct ProbeKey(HeaderMap);
+
+impl ProbeKey {
+    /// Returns the key in a text, or `None` if that is not one line of text.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        let key = Some(text.trim()).filter(|key| !key.is_empty())?;
+        let mut value = HeaderValue::from_str(&format!("Bearer {key}")).ok()?;
+        value.set_sensitive(true);
+        Some(Self(HeaderMap::from_iter([(header::AUTHORIZATION, value)])))
+    }
+}
+
+/// Sends the probes that the breakers ask for, without end.
+pub(crate) async fn probe_loop(fleet: Arc<Fleet>, key: ProbeKey) {
+    let mut open = FuturesUnordered::new();
+    loop {
+        tokio::select! {
+            due = fleet.supervisor.due_probes() => {
+                for (breaker, engine) in due {
+                    open.push(probe_and_record(&fleet, &key, breaker, engine));
+                }
+            }
+            Some(()) = open.next() => {}
+        }
+    }
+}
+
+async fn probe_and_record(fleet: &Fleet, key: &ProbeKey, breaker: EngineKey, engine: Arc<Engine>) {
+    let mut probe = ask_for_tokens(fleet, key, &engine).await;
+    if probe == Probe::Rejected && has_dead_core(fleet, &engine).await {
+        probe = Probe::Failed;
+    }
+    fleet.supervisor.record_probe(breaker, probe);
+}
+
+async fn ask_for_tokens(fleet: &Fleet, key: &ProbeKey, engine: &Engine) -> Probe {
+    let mut body = json!({"prompt": "a", "max_tokens": 2, "stream": true});
+    let served = engine.model.served.as_ref();
+    let served = served.and_then(|served| served.names.first());
+    if let Some(name) = served.or(engine.model.indexed.as_ref()) {
+        body["model"] = name.as_str().into();
+    }
+    let call = EngineCall::post("/v1/completions", body.to_string()).with_headers(key.0.clone());
+    let answer = fleet.http.fetch(&engine.address, call, MAX_PROBE_BYTES);
+    match timeout(PROBE_TIMEOUT, answer).await {
+        Ok(Ok((status, body))) => judge(status, &body),
+        Ok(Err(_)) => Probe::Failed,
+        Err(_) => Probe::TimedOut,
+    }
+}
+
+/// vLLM needs no key for its health route, and answers 503 there once its core has died.
+async fn has_dead_core(fleet: &Fleet, engine: &Engine) -> bool {
+    let answer = fleet.http.send(&engine.address, EngineCall::get("/health"));
+    let answer = timeout(PROBE_TIMEOUT, answer).await;
+    matches!(answer, Ok(Ok(response)) if response.status() == StatusCode::SERVICE_UNAVAILABLE)
+}
+
+fn judge(status: StatusCode, body: &[u8]) -> Probe {
+    let fault = match ResponseReader::default().read(body) {
+        _ if status == StatusCode::NOT_FOUND => None,
+        _ if !status.is_success() => EngineFault::of_status(status),
+        ResponsePiece::Output => return Probe::Served,
+        ResponsePiece::Failure(fault) => fault,
+        ResponsePiece::Filler => None,
+    };
+    match fault {
+        Some(EngineFault::Error) => Probe::Failed,
+        Some(EngineFault::Refusal) => Probe::Refused,
+        None => Probe::Rejected,
+    }
+}

@@ -1,0 +1,220 @@
+//! Connects [`Breakers`] to the engines: it has their clock and their lock, and carries out their actions.
+//!
+//! The lock of the breakers is taken before any lock of a [`LiveState`], never after one.
+
+use kvindex_resilience::{
+    Action, Breakers, Condition, EngineKey, GroupId, Observation, Probe, Rules,
+};
+use parking_lot::Mutex;
+use std::collections::{HashMap, HashSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::Notify;
+
+use super::Engine;
+use super::state::LiveState;
+use crate::status::CountsByLabel;
+
+/// The breakers of a fleet.
+#[derive(Debug)]
+pub(crate) struct Supervisor {
+    started: Instant,
+    state: Mutex<SupervisorState>,
+    has_due_probes: Notify,
+    pub(crate) ejections: CountsByLabel,
+}
+
+#[derive(Debug)]
+struct SupervisorState {
+    breakers: Breakers,
+    /// The first engine at each address.
+    members: HashMap<EngineKey, Arc<Engine>>,
+    /// The group of each model.
+    groups: HashMap<Option<String>, GroupId>,
+    next_group: u32,
+    due_probes: Vec<(EngineKey, Arc<Engine>)>,
+}
+
+impl Supervisor {
+    pub(super) fn new() -> Arc<Self> {
+        let ejections = CountsByLabel::default();
+        // Alerts on an increase need these series from the start.
+        for reason in Condition::FAILURES {
+            ejections.get_or_create(&[("reason", reason)]).inc_by(0);
+        }
+        Arc::new(Self {
+            started: Instant::now(),
+            state: Mutex::new(SupervisorState {
+                breakers: Breakers::new(Rules::default()),
+                members: HashMap::new(),
+                groups: HashMap::new(),
+                next_group: 0,
+                due_probes: Vec::new(),
+            }),
+            has_due_probes: Notify::new(),
+            ejections,
+        })
+    }
+
+    /// Replaces the engines. One that keeps its address, its model and its kind of role keeps its breaker.
+    pub(super) fn set_engines<'a>(&self, engines: impl Iterator<Item = &'a Arc<Engine>>) {
+        let mut state = self.state.lock();
+        let mut former = std::mem::take(&mut state.members);
+        for engine in engines {
+            let known = engine.state.key();
+            if known.is_some_and(|key| state.members.contains_key(&key)) {
+                continue;
+            }
+            let kept = known.filter(|key| {
+                former.get(key).is_some_and(|before| {
+                    before.model.indexed == engine.model.indexed
+                        && before.role.responds() == engine.role.responds()
+                })
+            });
+            let key = kept.unwrap_or_else(|| state.add(engine, self.started.elapsed()));
+            former.remove(&key);
+            state.members.insert(key, Arc::clone(engine));
+        }
+        for key in former.into_keys() {
+            state.breakers.remove(key);
+        }
+        let members = state.members.values();
+        let used: HashSet<_> = members.map(|engine| engine.state.group()).collect();
+        state.groups.retain(|_, group| used.contains(group));
+        self.carry_out_actions(&mut state);
+    }
+
+    /// Calls the breakers with the current time, and carries out the actions that follow.
+    pub(super) fn with_breakers<T>(&self, call: impl FnOnce(&mut Breakers, Duration) -> T) -> T {
+        let mut state = self.state.lock();
+        let result = call(&mut state.breakers, self.started.elapsed());
+        self.carry_out_actions(&mut state);
+        result
+    }
+
+    /// Returns the candidates that must not get a request's first attempt. O(1) while all engines are ready.
+    pub(crate) fn excluded<'a>(
+        &self,
+        candidates: impl Iterator<Item = &'a Arc<Engine>>,
+    ) -> Vec<EngineKey> {
+        if self.state.lock().breakers.are_all_ready() {
+            return Vec::new();
+        }
+        let keys = keys_of(candidates);
+        self.state.lock().breakers.excluded(&keys)
+    }
+
+    /// Records that an engine accepts no connection. It is out until it answers a scrape.
+    pub(crate) fn record_unreachable(&self, engine: &LiveState) {
+        engine.health.lock().record_unreachable();
+        self.update_presence(engine);
+    }
+
+    /// Tells the breakers what an engine's connections and metrics show now.
+    pub(super) fn update_presence(&self, engine: &LiveState) {
+        self.with_breakers(|breakers, now| {
+            if let Some(key) = engine.key() {
+                breakers.set_presence(now, key, engine.health.lock().presence());
+            }
+        });
+    }
+
+    /// Shows the breakers all engines and their open attempts. O(engines + requests).
+    pub(super) fn tick(&self) {
+        let members = self.state.lock().members.clone();
+        let mut activities = Vec::new();
+        for (key, engine) in members {
+            activities.push((key, engine.state.take_activity()));
+        }
+        let observations = Vec::from_iter(activities.iter().map(|(key, activity)| {
+            let since_start = |time: Instant| time.saturating_duration_since(self.started);
+            Observation {
+                engine: *key,
+                worked_at: activity.worked_at.map(since_start),
+                shows_silence: activity.shows_silence,
+                open: &activity.open,
+            }
+        }));
+        self.with_breakers(|breakers, now| breakers.tick(now, &observations));
+    }
+
+    /// Waits until engines need a probe. Each must get a call of [`record_probe`](Self::record_probe). Cancel-safe.
+    pub(super) async fn due_probes(&self) -> Vec<(EngineKey, Arc<Engine>)> {
+        self.has_due_probes.notified().await;
+        std::mem::take(&mut self.state.lock().due_probes)
+    }
+
+    pub(super) fn record_probe(&self, key: EngineKey, probe: Probe) {
+        self.with_breakers(|breakers, now| breakers.probed(now, key, probe));
+    }
+
+    fn carry_out_actions(&self, state: &mut SupervisorState) {
+        for action in state.breakers.take_actions() {
+            let (Action::Probe(key) | Action::Hangs(key, _) | Action::Changed(key, _)) = action;
+            let Some(engine) = state.members.get(&key) else {
+                continue;
+            };
+            match action {
+                Action::Probe(_) => {
+                    state.due_probes.push((key, Arc::clone(engine)));
+                    self.has_due_probes.notify_one();
+                }
+                Action::Hangs(_, hang) => engine.state.signal_hang(hang),
+                Action::Changed(_, condition) => self.record_change(engine, condition),
+            }
+        }
+    }
+
+    fn record_change(&self, engine: &Engine, condition: Condition) {
+        let name = condition.name();
+        if engine.state.replace_condition(condition).name() == name {
+            return;
+        }
+        let endpoint = &engine.address.authority;
+        let worker = &engine.worker;
+        match condition {
+            Condition::Out { .. } | Condition::Unreachable => {
+                tracing::warn!(endpoint, worker, reason = name, "engine ejected");
+                self.ejections.get_or_create(&[("reason", name)]).inc();
+            }
+            Condition::Avoided => {
+                tracing::info!(
+                    endpoint,
+                    worker,
+                    "engine is silent and serves no probe; avoiding it"
+                );
+            }
+            Condition::Asleep => {
+                tracing::info!(endpoint, worker, "engine sleeps; it gets no requests");
+            }
+            Condition::OnTrial => {
+                tracing::info!(endpoint, worker, "engine answered a probe; it is on trial");
+            }
+            Condition::Ready => tracing::info!(endpoint, worker, "engine is back"),
+        }
+    }
+}
+
+impl SupervisorState {
+    /// Gives an engine a new breaker.
+    fn add(&mut self, engine: &Engine, now: Duration) -> EngineKey {
+        let model = engine.model.indexed.clone();
+        let group = *self.groups.entry(model).or_insert_with(|| {
+            self.next_group = self.next_group.wrapping_add(1);
+            GroupId(self.next_group)
+        });
+        let key = self.breakers.add(group, engine.role);
+        engine.state.set_breaker(key, group);
+        let presence = engine.state.health.lock().presence();
+        self.breakers.set_presence(now, key, presence);
+        key
+    }
+}
+
+/// Returns the keys of engines, sorted and each once: an address may have several models.
+pub(super) fn keys_of<'a>(engines: impl Iterator<Item = &'a Arc<Engine>>) -> Vec<EngineKey> {
+    let mut keys = Vec::from_iter(engines.filter_map(|engine| engine.state.key()));
+    keys.sort_unstable();
+    keys.dedup();
+    keys
+}

@@ -1,0 +1,255 @@
+//! Sends a request to the best engine, and to others while that fails and the breakers allow it.
+
+use axum::response::{IntoResponse, Response};
+use futures_util::FutureExt;
+use kvindex_engines::{EngineCall, RequestBody};
+use kvindex_resilience::{Failure, Outcome};
+use std::pin::pin;
+use std::sync::Arc;
+use tokio::sync::oneshot;
+
+use super::forward::{Attempt, AttemptError, insert};
+use super::relay::relay;
+use super::{Downstream, KeptRequest, Router};
+use crate::access_log::RequestEnd;
+use crate::budget::{Lease, Wait};
+use crate::fleet::Attempts;
+use crate::pipeline::{
+    EligibleEngines, InFlight, MAX_SILENCE, RankHeader, Reservations, Retry, Route, RouteOptions,
+};
+use crate::refusal::Refusal;
+use crate::status::{PickRecord, ServedBy};
+
+/// Engines that are chosen and reserved.
+#[derive(Debug)]
+struct ReservedRoute {
+    route: Route,
+    reservations: Reservations,
+}
+
+/// How an attempt has ended.
+#[derive(Debug)]
+enum AttemptEnd {
+    Answered(Response),
+    Failed(AttemptError),
+    /// The engine hangs, and the request has this new route.
+    Left(Box<ReservedRoute>),
+}
+
+impl Router {
+    pub(super) async fn forward_with_retries(
+        &self,
+        mut kept: KeptRequest,
+        downstream: Downstream<'_>,
+    ) -> Result<Response, Refusal> {
+        let mut next = self.route(&mut kept, None).await?;
+        let status = &self.pipeline.status;
+        status.record_pick(PickRecord::new(&kept.request, &kept.matched, &next.route));
+        let attempts = kept
+            .request
+            .open_attempts(&self.fleet().supervisor, &next.route);
+        let mut kept = Some(kept);
+        let mut served_by = ServedBy::Pick;
+        loop {
+            next = match self.attempt(&mut kept, next, &attempts, downstream).await {
+                AttemptEnd::Answered(response) => {
+                    status.count_served(served_by);
+                    return Ok(response);
+                }
+                AttemptEnd::Left(reserved) => *reserved,
+                AttemptEnd::Failed(error) => {
+                    let retry = self.route_retry(&mut kept, &attempts, error.failure());
+                    let Some(reserved) = retry.await else {
+                        downstream.record.end(RequestEnd::EngineFailed);
+                        return Ok(error.into_response());
+                    };
+                    reserved
+                }
+            };
+            served_by = ServedBy::Fallback;
+        }
+    }
+
+    async fn route(
+        &self,
+        kept: &mut KeptRequest,
+        retry: Option<Retry>,
+    ) -> Result<ReservedRoute, Refusal> {
+        let eligible = || EligibleEngines::find(&kept.request, self.fleet(), retry.clone());
+        let options = RouteOptions {
+            is_retry: retry.is_some(),
+            ..RouteOptions::default()
+        };
+        let (route, reservations) = self
+            .pipeline
+            .route(&kept.request, &mut kept.matched, eligible, options)
+            .await?;
+        Ok(ReservedRoute {
+            route,
+            reservations,
+        })
+    }
+
+    /// Chooses the engines of a retry, and pays for it. Returns `None` if the request gets no retry.
+    async fn route_retry(
+        &self,
+        kept: &mut Option<KeptRequest>,
+        attempts: &Arc<Attempts>,
+        after: Option<Failure>,
+    ) -> Option<ReservedRoute> {
+        let retry = Retry {
+            attempts: Arc::clone(attempts),
+            after: after?,
+        };
+        // Boxed, because few requests need it.
+        let reserved = Box::pin(self.route(kept.as_mut()?, Some(retry)))
+            .await
+            .ok()?;
+        if let Some(targets) = &reserved.route.retry_targets {
+            attempts.pay(targets);
+        }
+        Some(reserved)
+    }
+
+    /// Sends the request along one route.
+    async fn attempt(
+        &self,
+        kept: &mut Option<KeptRequest>,
+        reserved: ReservedRoute,
+        attempts: &Arc<Attempts>,
+        downstream: Downstream<'_>,
+    ) -> AttemptEnd {
+        let ReservedRoute {
+            route,
+            reservations,
+        } = reserved;
+        let route = &route;
+        let Downstream {
+            lease, keep_alive, ..
+        } = downstream;
+        let KeptRequest {
+            request,
+            matched,
+            call,
+        } = kept
+            .as_mut()
+            .expect("a request is retried only if it is kept");
+        let rank_header = if route.decode.is_none() || self.options.proxy.is_none() {
+            RankHeader::Sent
+        } else {
+            RankHeader::Omitted
+        };
+        let mut flight = self.pipeline.dispatch(
+            request,
+            matched,
+            route,
+            reservations,
+            rank_header,
+            Arc::clone(attempts),
+        );
+        let explanation = self.explanation(request, matched, route);
+        let body = self.pipeline.body_for(request, matched, route);
+        let changed = body.as_ref().and_then(RequestBody::changed_text);
+        let copies = 1 + usize::from(changed.is_some()) + usize::from(route.decode.is_some());
+        let overhead = 2 * body.as_ref().map_or(0, RequestBody::overhead_bytes);
+        lease.set_request_bytes(copies * call.body.len() + overhead + matched.memory_bytes());
+        lease.wait_for(Wait::Engine);
+        let call = EngineCall {
+            body: changed.unwrap_or_else(|| call.body.clone()),
+            ..call.clone()
+        };
+        let prompt = request.api.ok().zip(body);
+        let attempt = Attempt {
+            router: self,
+            route,
+            flight: &mut flight,
+            call,
+            prompt,
+            response_form: request.response_form(),
+            explanation: &explanation,
+            keep_alive,
+            silent_until: (request.arrived + MAX_SILENCE).into(),
+        };
+        match self.run_attempt(attempt, kept, attempts, lease).await {
+            AttemptEnd::Answered(mut response) => {
+                if !flight.on_status(response.status()) {
+                    return AttemptEnd::Answered(response);
+                }
+                for (name, value) in explanation {
+                    insert(response.headers_mut(), name, &value);
+                }
+                AttemptEnd::Answered(relay(response, flight, downstream.error_form, lease))
+            }
+            end => {
+                record_failure(&mut flight, &end, kept.as_ref());
+                keep_alive.record_failure();
+                end
+            }
+        }
+    }
+
+    /// Waits for an attempt's first output, or until its engine hangs and the request has another route. Drops the kept
+    /// request once it is sent, if memory is scarce.
+    async fn run_attempt(
+        &self,
+        attempt: Attempt<'_>,
+        kept: &mut Option<KeptRequest>,
+        attempts: &Arc<Attempts>,
+        lease: &Lease,
+    ) -> AttemptEnd {
+        // Another pair would use the same proxy.
+        let may_leave = attempt.route.decode.is_none() || self.options.proxy.is_none();
+        let (writing, written) = oneshot::channel::<()>();
+        let running = pin!(attempt.run(writing));
+        let leaving = async {
+            let mut written = pin!(written.fuse());
+            loop {
+                tokio::select! {
+                    _ = &mut written => {
+                        // Only a retry needs the request now. That must not cost other requests their memory.
+                        let budget = &self.pipeline.budget;
+                        if budget.accepted_bytes() > budget.max_bytes() / 4 {
+                            *kept = None;
+                            lease.set_request_bytes(0);
+                        }
+                    }
+                    () = attempts.signals.should_leave(), if may_leave => {
+                        let retry = self.route_retry(kept, attempts, Some(Failure::Left));
+                        if let Some(reserved) = retry.await {
+                            return Box::new(reserved);
+                        }
+                    }
+                }
+            }
+        };
+        tokio::select! {
+            // First, because a failure to connect drops the body too.
+            biased;
+            result = running => result.map_or_else(AttemptEnd::Failed, AttemptEnd::Answered),
+            reserved = leaving => AttemptEnd::Left(reserved),
+        }
+    }
+}
+
+/// Logs an attempt that has no answer, and ends it.
+fn record_failure(flight: &mut InFlight, end: &AttemptEnd, kept: Option<&KeptRequest>) {
+    let (failure, cause) = match end {
+        AttemptEnd::Answered(_) => return,
+        AttemptEnd::Failed(error) => (error.failure(), error.to_string()),
+        AttemptEnd::Left(_) => (Some(Failure::Left), "the engine hangs".to_owned()),
+    };
+    let is_body_kept = kept.is_some();
+    if let Some(engine) = flight.first_engine() {
+        let endpoint = &engine.address.authority;
+        tracing::warn!(endpoint, worker = engine.worker, is_body_kept, error = %cause, "forwarding failed");
+    }
+    if let AttemptEnd::Failed(AttemptError::Fault(_, response)) = end {
+        flight.record_name_status(response.status());
+    }
+    flight.fail(
+        failure.map_or(Outcome::Cancelled, |failure| Outcome::Failed {
+            failure,
+            may_retry: is_body_kept,
+        }),
+    );
+}
