@@ -6,8 +6,12 @@
 use crate::{Blame, EngineKey, OpenAttempt, Probe, ResponseForm, Rules};
 use std::time::Duration;
 
-/// The time that a slow engine needs for a prompt token.
+/// The time that a slow engine needs for a token at the beginning of a prompt.
 const TIME_PER_TOKEN: Duration = Duration::from_micros(500);
+/// The position in a prompt at which attention doubles that time, as in a dense model with 32 B parameters.
+const DOUBLING_POSITION: f64 = 32_768.0;
+/// The most prompt tokens in one step of an engine: vLLM's largest default.
+const STEP_TOKENS: u32 = 16_384;
 /// The time that a cached token adds to the steps of a slow engine.
 const TIME_PER_CACHED_TOKEN: Duration = Duration::from_micros(50);
 
@@ -84,12 +88,10 @@ impl Silence {
     pub(crate) fn pass(&mut self, elapsed: Duration, observation: &Observation<'_>) {
         self.waiting = None;
         for attempt in observation.open {
-            if !attempt.expects_work(observation.shows_silence) {
-                continue;
-            }
-            if self.waiting != Some(Blame::Own) {
+            if attempt.expects_work(observation.shows_silence) && self.waiting != Some(Blame::Own) {
                 self.waiting = Some(attempt.work.blame);
             }
+            // A prompt delays the others even if its own answer would not show.
             let needed = prefill_time(attempt, observation.shows_silence);
             self.prefill_time = self.prefill_time.max(needed);
         }
@@ -142,6 +144,15 @@ fn prefill_time(attempt: &OpenAttempt, shows_silence: bool) -> Duration {
         TIME_PER_TOKEN
     };
     let count = |tokens: u64| u32::try_from(tokens).unwrap_or(u32::MAX);
-    TIME_PER_TOKEN * count(attempt.work.uncached_tokens)
-        + per_cached_token * count(attempt.work.cached_tokens)
+    let uncached = count(attempt.work.uncached_tokens);
+    let cached = count(attempt.work.cached_tokens);
+    // Attention makes late tokens slower. If the metrics show each step, only the slowest step has to be covered.
+    let unseen = if shows_silence {
+        uncached.min(STEP_TOKENS)
+    } else {
+        uncached
+    };
+    let mean_position = f64::from(cached) + f64::from(uncached) - f64::from(unseen) / 2.0;
+    let attention = (TIME_PER_TOKEN * unseen).mul_f64(mean_position / DOUBLING_POSITION);
+    TIME_PER_TOKEN * uncached + attention + per_cached_token * cached
 }

@@ -124,7 +124,13 @@ fn engine_is_probed_only_if_nothing_explains_its_silence() {
     );
     assert_eq!(
         seconds_until_probe(true, |open| open.work.uncached_tokens = 150_000),
-        Some(78)
+        Some(113),
+        "75 s for the tokens, and 35 s for attention in the last step"
+    );
+    assert_eq!(
+        seconds_until_probe(false, |open| open.work.uncached_tokens = 150_000),
+        Some(249),
+        "attention in all steps"
     );
     assert_eq!(
         seconds_until_probe(true, |open| open.work.cached_tokens = 150_000),
@@ -134,6 +140,14 @@ fn engine_is_probed_only_if_nothing_explains_its_silence() {
         seconds_until_probe(false, |open| open.work.cached_tokens = 150_000),
         Some(78)
     );
+}
+
+#[test]
+fn long_prompt_that_is_not_streamed_explains_the_silence_of_a_stream() {
+    let mut rig = rig_with_paused_stream(2);
+    rig.engines[0].shows_silence = false;
+    rig.open(0, Whole).work.uncached_tokens = 20_000;
+    assert_eq!(rig.seconds_until(|rig| rig.engines[0].probes > 0), Some(16));
 }
 
 #[test]
