@@ -12,7 +12,7 @@ use kvindex_routing_bench::generator::{Generator, REPORT_SEEDS, TUNING_SEEDS};
 use kvindex_routing_bench::store::Store;
 use kvindex_routing_bench::tables::cells::{CellOptions, Extent};
 use kvindex_routing_bench::tables::{
-    Bench, cells, joining, no_node, saturation, scenarios, variations,
+    Bench, cells, faults, joining, no_node, saturation, scenarios, variations,
 };
 use kvindex_routing_bench::trace::Trace;
 
@@ -74,6 +74,8 @@ enum Command {
     Saturation,
     /// Measures the share of an engine that joins a busy fleet
     Joining(Selection),
+    /// Compares the failed requests of kvindex and of a plain balancer, in scenarios with faults
+    Faults(Selection),
     /// Compares four replicas without a node with four of SGLang's policy
     NoNode {
         #[command(flatten)]
@@ -213,6 +215,7 @@ fn main() -> anyhow::Result<()> {
         }
         Command::Saturation => saturation::measure(&bench),
         Command::Joining(selection) => selection.measure(joining::measure, &bench, &traces),
+        Command::Faults(selection) => selection.measure(faults::compare, &bench, &traces),
         Command::NoNode { selection, cells } => {
             let mut results = selection.measure(no_node::compare, &bench, &traces);
             if cells {

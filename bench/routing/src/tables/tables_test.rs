@@ -8,6 +8,7 @@ use super::scenarios::Comparison;
 use super::variations::Varied;
 use super::*;
 use crate::client::{Delivery, Lookup, Path};
+use crate::faults::{Fault, Omission};
 use crate::figures::geometric_mean;
 use crate::generator::load::Pacing;
 use crate::generator::variation::Variation;
@@ -157,5 +158,29 @@ fn flows_get_equal_shares_that_least_requests_does_not_give() {
             assert!((0.45..=0.55).contains(&ours.first_flow), "{case}");
             assert!(ours.tokens_per_s >= 0.9 * plain.tokens_per_s, "{case}");
         }
+    }
+}
+
+#[test]
+fn invariants_hold_under_faults() {
+    let trials = Vec::from_iter(drafts(0..60).map(faults::Trial::run));
+    for fault in Fault::ALL {
+        let violations = faults::violations(&trials, fault);
+        assert!(violations.is_empty(), "{fault:?}: {violations:?}");
+    }
+}
+
+#[test]
+fn invariants_fail_without_a_rule() {
+    // A request that crashes three engines then leaves none, while the balancer keeps one.
+    let generator = Generator::new(&[])
+        .with_max_requests(REQUESTS)
+        .with_engines(3);
+    for omission in Omission::ALL {
+        let seeds = (0..60).filter(|seed| Fault::of_seed(*seed) == omission.fault());
+        let drafts = seeds.filter_map(|seed| generator.draw(seed));
+        let trials = Vec::from_iter(drafts.map(faults::Trial::run));
+        let violations = faults::violations_without(&trials, omission);
+        assert!(!violations.is_empty(), "{omission:?} is not found");
     }
 }

@@ -163,10 +163,16 @@ impl EngineModel {
         }
     }
 
+    /// Returns the number of steps that have ended until `now`.
+    #[must_use]
+    pub fn steps(&self, now: f64) -> u64 {
+        let steps_since = |steps: Steps| ((now - steps.start) / steps.each_s) as u64;
+        self.steps_done + self.current.map_or(0, steps_since)
+    }
+
     /// Returns the number of each request that is decoding, with the tokens that it has generated until `now`.
     pub fn generated(&self, now: f64) -> impl Iterator<Item = (usize, u64)> {
-        let steps_since = |steps: Steps| ((now - steps.start) / steps.each_s) as u64;
-        let step = self.steps_done + self.current.map_or(0, steps_since);
+        let step = self.steps(now);
         self.answers.values().map(move |answer| {
             let Sequence { job, generated } = &answer.sequence;
             (job.number, generated + 1 + step - answer.first_step)
@@ -180,6 +186,30 @@ impl EngineModel {
     /// Adds a request to the queue. It can start with the next step. It must fit into the empty cache.
     pub fn submit(&mut self, now: f64, job: Job) {
         self.waiting.push_back(Sequence { job, generated: 0 });
+        self.plan_again(now);
+    }
+
+    /// Removes the request with this number, if the engine has it. The blocks that it has computed stay cached.
+    pub fn abort(&mut self, now: f64, number: usize) {
+        self.waiting
+            .retain(|sequence| sequence.job.number != number);
+        let is_aborted = |prefill: &Prefill| prefill.sequence.job.number == number;
+        if let Some(position) = self.prefills.iter().position(is_aborted)
+            && let Some(prefill) = self.prefills.remove(position)
+        {
+            let stored = &prefill.sequence.job.blocks[..prefill.stored_blocks];
+            let all = self.blocks_of(&prefill.sequence);
+            self.cache.release(stored, all);
+        }
+        let key = self.answers.keys().find(|key| key.1 == number).copied();
+        if let Some(answer) = key.and_then(|key| self.answers.remove(&key)) {
+            self.release_answer(&answer);
+        }
+        self.plan_again(now);
+    }
+
+    /// Ends the current steps with the one that runs at `now`, because the requests have changed.
+    fn plan_again(&mut self, now: f64) {
         match &mut self.current {
             Some(steps) => {
                 steps.count =

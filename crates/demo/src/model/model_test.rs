@@ -174,3 +174,25 @@ fn generated_tokens_grow_within_steps_that_are_simulated_together() {
         [(7, 11)]
     );
 }
+
+#[test]
+fn aborted_request_frees_its_memory_in_every_stage() {
+    // After these numbers of rounds, the request waits, is partly computed, and decodes.
+    for rounds in 0..5 {
+        let mut engine = EngineModel::new(ModelSpec::new(100, 512, Stages::PrefillAndDecode));
+        engine.submit(0.0, request(0, 1100, 50, 0));
+        engine.submit(0.0, request(1, 20_000, 500, 0));
+        let mut now = 0.0;
+        for _ in 0..rounds {
+            now = engine.next_time();
+            engine.end_steps();
+        }
+        engine.abort(now, 1);
+        let mut events = Vec::new();
+        while engine.next_time().is_finite() {
+            events.extend(engine.end_steps());
+        }
+        assert!(events.contains(&Finished(0)) && !events.contains(&Finished(1)));
+        assert_eq!(engine.metrics().usage, 0.0, "after {rounds} rounds");
+    }
+}

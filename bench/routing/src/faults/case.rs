@@ -1,0 +1,354 @@
+//! Adds a fault to a generated scenario.
+//!
+//! The scenario first runs without a fault. Its requests then arrive at the times of that run, whatever becomes of
+//! earlier ones, so every balancer gets the same requests.
+
+use kvindex_demo::model::ModelSpec;
+
+use super::server::State;
+use crate::client::{Delivery, Path};
+use crate::figures::Served;
+use crate::generator::Draft;
+use crate::generator::dice::Dice;
+use crate::setup::{Peer, Routing};
+use crate::trace::{Request, block_count};
+
+/// A shorter run is stretched to this many seconds, so that it outlasts the gateway's deadlines.
+const MIN_DURATION_S: f64 = 150.0;
+/// The gateway's default memory budget.
+const MEMORY_BYTES: usize = 256 << 20;
+/// The memory of a request: its connection, and two copies of a body with four bytes for each token.
+const REQUEST_BYTES: usize = 64 << 10;
+const TOKEN_BYTES: usize = 8;
+/// A client waits as long as OpenAI's library does, and longer if it expects a long answer. In seconds.
+const PATIENCE_S: f64 = 600.0;
+const PATIENCE_PER_TOKEN_S: f64 = 0.5;
+/// The load in [`Fault::Overload`], in capacities.
+pub(crate) const OVERLOAD: usize = 3;
+/// The length of a very long answer, if the engines' memory allows it.
+const LONG_ANSWER_TOKENS: u64 = 100_000;
+
+/// A class of faults.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Fault {
+    Death,
+    Hang,
+    Pause,
+    Refusals,
+    Errors,
+    Crash,
+    BadClient,
+    LongAnswers,
+    Overload,
+    None,
+}
+
+impl Fault {
+    /// Their number has no divisor in common with that of the kinds of loads, so the seeds combine each with each.
+    pub(crate) const ALL: [Self; 10] = [
+        Self::Death,
+        Self::Hang,
+        Self::Pause,
+        Self::Refusals,
+        Self::Errors,
+        Self::Crash,
+        Self::BadClient,
+        Self::LongAnswers,
+        Self::Overload,
+        Self::None,
+    ];
+
+    pub(crate) fn of_seed(seed: u64) -> Self {
+        Self::ALL[seed as usize % Self::ALL.len()]
+    }
+
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Death => "engines die",
+            Self::Hang => "engines hang",
+            Self::Pause => "all engines pause",
+            Self::Refusals => "engines refuse when full",
+            Self::Errors => "engines answer with errors",
+            Self::Crash => "a request crashes engines",
+            Self::BadClient => "a client's requests always fail",
+            Self::LongAnswers => "very long answers",
+            Self::Overload => "three times the capacity",
+            Self::None => "none",
+        }
+    }
+}
+
+/// What a request does to any engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Effect {
+    Harmless,
+    Error,
+    Crash,
+}
+
+/// A request and its time.
+#[derive(Debug, Clone)]
+pub(super) struct Order {
+    pub(super) at_s: f64,
+    pub(super) request: Request,
+    pub(super) effect: Effect,
+}
+
+impl Order {
+    pub(super) fn bytes(&self) -> usize {
+        REQUEST_BYTES + TOKEN_BYTES * self.request.tokens as usize
+    }
+
+    pub(super) fn is_streamed(&self) -> bool {
+        self.request.client.delivery == Delivery::Streamed
+    }
+
+    /// Returns the time at which the client leaves.
+    pub(super) fn deadline_s(&self) -> f64 {
+        self.at_s + PATIENCE_S + PATIENCE_PER_TOKEN_S * self.request.output as f64
+    }
+}
+
+/// An engine changes its state.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Change {
+    pub(super) at_s: f64,
+    pub(super) engine: usize,
+    pub(super) state: State,
+}
+
+/// A scenario with a fault.
+pub(crate) struct Case {
+    pub(crate) seed: u64,
+    pub(crate) fault: Fault,
+    pub(crate) description: String,
+    pub(super) fleet: Vec<ModelSpec>,
+    /// In the order of their times.
+    pub(super) orders: Vec<Order>,
+    pub(super) changes: Vec<Change>,
+    /// The balancer's memory limit.
+    pub(super) memory_bytes: usize,
+    /// Whether the engines reject probes, because they need an API key that the gateway lacks.
+    pub(super) needs_key: bool,
+    /// Whether the engines' metrics count their steps.
+    pub(super) counts_steps: bool,
+}
+
+impl Case {
+    pub(crate) fn draw(mut draft: Draft) -> Self {
+        let fault = Fault::of_seed(draft.seed);
+        let dice = &mut Dice::new(draft.seed.rotate_left(32) + 1);
+        simplify_clients(&mut draft, dice);
+        draft.fleet.late_engines = 0;
+        draft.load_share = match fault {
+            Fault::Overload => 1.0,
+            _ => dice.uniform(0.3..0.8),
+        };
+        let level = draft.load_share * draft.capacity_of(&mut [Peer::LeastRequests]);
+        let scenario = draft.scenario(level);
+        let healthy = scenario.run(Routing::Peer(Peer::LeastRequests)).served;
+        let order_of = |served: &Served| Order {
+            at_s: served.came_s,
+            request: scenario.requests[served.request].clone(),
+            effect: Effect::Harmless,
+        };
+        let mut case = Self {
+            seed: draft.seed,
+            fault,
+            description: draft.describe(),
+            fleet: scenario.fleet.iter().map(|member| member.spec).collect(),
+            orders: healthy.iter().map(order_of).collect(),
+            changes: Vec::new(),
+            memory_bytes: MEMORY_BYTES,
+            needs_key: dice.chance(0.3),
+            counts_steps: dice.chance(0.8),
+        };
+        let mut duration_s = scenario.traffic.measured.end;
+        if fault != Fault::Overload && duration_s < MIN_DURATION_S {
+            for order in &mut case.orders {
+                order.at_s *= MIN_DURATION_S / duration_s;
+            }
+            duration_s = MIN_DURATION_S;
+        }
+        let begins_s = duration_s * dice.uniform(0.2..0.5);
+        match fault {
+            Fault::Death => case.add_outages(State::Dead, begins_s, dice),
+            Fault::Hang => case.add_outages(State::Hanging, begins_s, dice),
+            Fault::Errors => {
+                let state = dice.one_of(&[State::Failing, State::FailingRequests]);
+                case.add_outages(state, begins_s, dice);
+            }
+            Fault::Pause => case.add_pause(begins_s, dice),
+            Fault::Refusals => {
+                let busy_s = healthy
+                    .iter()
+                    .map(|served| served.finished_s - served.came_s);
+                case.add_limits(busy_s.sum::<f64>() / duration_s, dice);
+            }
+            Fault::Crash => case.add_crash(begins_s),
+            Fault::BadClient => case.add_bad_client(begins_s, dice),
+            Fault::LongAnswers => case.add_long_answers(dice),
+            Fault::Overload => {
+                case.memory_bytes = peak_bytes(&healthy, &case.orders);
+                case.add_overload(block_count(scenario.requests) as u64, dice);
+            }
+            Fault::None => {}
+        }
+        case.orders
+            .sort_by(|one, other| one.at_s.total_cmp(&other.at_s));
+        case.changes
+            .sort_by(|one, other| one.at_s.total_cmp(&other.at_s));
+        if case.needs_key {
+            case.description += "; probes are rejected";
+        }
+        if !case.counts_steps {
+            case.description += "; no step counters";
+        }
+        case
+    }
+
+    /// Returns the number of requests of well-behaved clients.
+    pub(crate) fn good_requests(&self) -> usize {
+        let is_good = |order: &&Order| order.effect == Effect::Harmless;
+        self.orders.iter().filter(is_good).count()
+    }
+
+    fn change(&mut self, at_s: f64, engine: usize, state: State) {
+        self.changes.push(Change {
+            at_s,
+            engine,
+            state,
+        });
+    }
+
+    /// Returns one engine, two, or half of them, but never all.
+    fn some_engines(&self, dice: &mut Dice) -> Vec<usize> {
+        let mut engines = Vec::from_iter(0..self.fleet.len());
+        dice.shuffle(&mut engines);
+        let count = dice.one_of(&[1, 1, 2, engines.len() / 2]);
+        engines.truncate(count.min(engines.len() - 1));
+        engines
+    }
+
+    /// Puts some engines into a state. Half of them are restarted later.
+    fn add_outages(&mut self, state: State, begins_s: f64, dice: &mut Dice) {
+        let engines = self.some_engines(dice);
+        self.description += &format!("; {} {state:?}", engines.len());
+        for engine in engines {
+            let at_s = begins_s + dice.uniform(0.0..5.0);
+            self.change(at_s, engine, state);
+            if dice.chance(0.5) {
+                let restart_s = at_s + dice.uniform(10.0..60.0);
+                self.change(restart_s, engine, State::Dead);
+                self.change(restart_s + 10.0, engine, State::Running);
+            }
+        }
+    }
+
+    /// Pauses all engines, as for new weights. They do not stop and resume at quite the same time.
+    fn add_pause(&mut self, begins_s: f64, dice: &mut Dice) {
+        let spread_s = dice.one_of(&[0.0, 2.0, 20.0]);
+        let pause_s = spread_s + dice.scale(5.0..120.0);
+        self.description += &format!("; paused for {pause_s:.0} s, within {spread_s} s");
+        for engine in 0..self.fleet.len() {
+            let stops_s = begins_s + dice.uniform(0.0..spread_s);
+            let resumes_s = begins_s + pause_s + dice.uniform(0.0..spread_s);
+            self.change(stops_s, engine, State::Paused);
+            self.change(resumes_s, engine, State::Running);
+        }
+    }
+
+    /// Gives some engines a limit below their share of the mean open requests, or all a limit above it.
+    fn add_limits(&mut self, open_requests: f64, dice: &mut Dice) {
+        let mut engines = Vec::from_iter(0..self.fleet.len());
+        let mut factor = dice.uniform(1.0..2.0);
+        if dice.chance(0.5) {
+            engines = self.some_engines(dice);
+            factor = dice.one_of(&[0.0, 0.3, 0.7]);
+        }
+        let limit = (factor * open_requests / self.fleet.len() as f64).ceil() as u64;
+        self.description += &format!("; {} full with {limit} requests", engines.len());
+        for engine in engines {
+            self.change(0.0, engine, State::Limited(limit));
+        }
+    }
+
+    fn add_crash(&mut self, at_s: f64) {
+        self.orders.push(Order {
+            at_s,
+            request: self.orders[0].request.clone(),
+            effect: Effect::Crash,
+        });
+    }
+
+    /// Adds failing requests, up to as many as the others. Their client has its own key, or none.
+    fn add_bad_client(&mut self, begins_s: f64, dice: &mut Dice) {
+        let share = dice.scale(0.05..1.0);
+        let flow = dice.one_of(&[0, u64::MAX]);
+        for number in 0..self.orders.len() {
+            if self.orders[number].at_s < begins_s || !dice.chance(share) {
+                continue;
+            }
+            let mut order = self.orders[number].clone();
+            order.at_s += dice.uniform(0.0..1.0);
+            order.request.client.flow = flow;
+            order.effect = Effect::Error;
+            self.orders.push(order);
+        }
+    }
+
+    /// Makes three answers very long. They are not streamed.
+    fn add_long_answers(&mut self, dice: &mut Dice) {
+        let cache_tokens = self.fleet.iter().map(ModelSpec::cache_tokens).min();
+        let tokens = LONG_ANSWER_TOKENS.min(cache_tokens.unwrap_or(0) / 3);
+        for _ in 0..3 {
+            let number = dice.below(self.orders.len());
+            let request = &mut self.orders[number].request;
+            request.output = tokens;
+            request.client.delivery = Delivery::Whole;
+        }
+    }
+
+    /// Adds copies of the load with other prompts. `blocks` is the number of distinct blocks in the load.
+    fn add_overload(&mut self, blocks: u64, dice: &mut Dice) {
+        let originals = self.orders.clone();
+        for copy in 1..OVERLOAD as u64 {
+            for mut order in originals.iter().cloned() {
+                order.at_s += dice.uniform(0.0..1.0);
+                order.request.conversation ^= copy.rotate_right(2);
+                for block in &mut order.request.blocks {
+                    *block += copy * blocks;
+                }
+                self.orders.push(order);
+            }
+        }
+    }
+}
+
+/// Sends every request through the balancer, with one choice. In half of the scenarios, the clients have several keys.
+fn simplify_clients(draft: &mut Draft, dice: &mut Dice) {
+    let flows = dice.one_of(&[1, 20]);
+    draft.clients.direct_share = 0.0;
+    draft.clients.choices_share = 0.0;
+    for request in &mut draft.load.requests {
+        request.client.path = Path::Router;
+        request.client.choices = 1;
+        if request.client.flow == 0 {
+            request.client.flow = request.conversation % flows;
+        }
+    }
+}
+
+/// Returns the most memory that the open requests of a run have needed. Both slices have the same order.
+fn peak_bytes(run: &[Served], orders: &[Order]) -> usize {
+    let bytes_at = |time: f64| {
+        let requests = run.iter().zip(orders);
+        let open =
+            requests.filter(|(served, _)| (served.came_s..served.finished_s).contains(&time));
+        open.map(|(_, order)| order.bytes()).sum()
+    };
+    run.iter()
+        .map(|served| bytes_at(served.came_s))
+        .max()
+        .unwrap_or(0)
+}

@@ -1,0 +1,514 @@
+//! One router with its node: [`Admission`] accepts a request, the scheduler places it, and [`Breakers`] decides the rest.
+//!
+//! The index is exact and has no lag. Only a first attempt may wait in the scheduler's queue, and only while half
+//! of the memory is free.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvindex_demo::model::Stages;
+use kvindex_resilience::{
+    Action, Admission, Attempt, Blame, Breakers, Charge, Condition, EngineKey, Failure, GroupId,
+    Hang, History, Observation, OpenAttempt, Outcome, PROBE_TIMEOUT, Presence, Probe, ResponseForm,
+    RetryTargets, Rules, Verdict, Work,
+};
+use kvindex_scheduler::{
+    self as scheduler, Cached, Candidate, Candidates, DEFAULT_QUEUE_TIMEOUT, Decision, Ending,
+    EngineId, EngineReading, EngineSet, FlowId, Offer, Precedence, Prefix, RequestId, Role,
+    Scheduler,
+};
+
+use super::Balancer;
+use super::case::Fault;
+use super::network::{Answer, Call, Network, Reply};
+use super::server::State;
+use crate::router::Timer;
+
+const GROUP: GroupId = GroupId(0);
+/// Seconds between two ticks of the scheduler while requests wait.
+const QUEUE_TICK_S: f64 = 0.05;
+
+/// A rule that is taken out, to show that the simulation notices it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Omission {
+    /// Silence counts against an engine even while no peer works.
+    Witness,
+    /// A request that may have crashed an engine is retried like any other.
+    HarmLimit,
+    /// Every request is accepted, and the oldest ones are ended to make room.
+    RefusalOnArrival,
+}
+
+impl Omission {
+    pub(crate) const ALL: [Self; 3] = [Self::Witness, Self::HarmLimit, Self::RefusalOnArrival];
+
+    pub(crate) fn rule(self) -> &'static str {
+        match self {
+            Self::Witness => "silence counts only while a peer works",
+            Self::HarmLimit => "at most one more engine after a possible harm",
+            Self::RefusalOnArrival => "overload is refused on arrival",
+        }
+    }
+
+    /// Returns the fault for which the rule exists.
+    pub(crate) fn fault(self) -> Fault {
+        match self {
+            Self::Witness => Fault::Pause,
+            Self::HarmLimit => Fault::Crash,
+            Self::RefusalOnArrival => Fault::Overload,
+        }
+    }
+}
+
+/// A request that has been accepted.
+struct Accepted {
+    charge: Charge,
+    history: History,
+    /// `None` while it waits in the queue.
+    sent: Option<Sent>,
+}
+
+struct Sent {
+    call: Call,
+    attempt: Attempt,
+    open: OpenAttempt,
+}
+
+/// What the gateway has last seen of an engine.
+#[derive(Default)]
+struct Watch {
+    steps: u64,
+    worked_at: Option<Duration>,
+    /// The open probe, and the end of its time.
+    probe: Option<(Call, Duration)>,
+}
+
+pub(super) struct Gateway {
+    omission: Option<Omission>,
+    admission: Admission,
+    breakers: Breakers,
+    scheduler: Scheduler,
+    candidates: Arc<Candidates>,
+    /// By engine.
+    keys: Vec<EngineKey>,
+    watches: Vec<Watch>,
+    /// By order.
+    accepted: BTreeMap<usize, Accepted>,
+    queue_ticks: Timer,
+}
+
+fn id_of(order: usize) -> RequestId {
+    RequestId(order as u64)
+}
+
+impl Gateway {
+    pub(super) fn new(network: &Network<'_>, omission: Option<Omission>) -> Self {
+        let mut rules = Rules::default();
+        match omission {
+            Some(Omission::Witness) => rules.needs_witness = false,
+            Some(Omission::HarmLimit) => rules.engines_after_harm = u8::MAX,
+            Some(Omission::RefusalOnArrival) | None => {}
+        }
+        let fleet = &network.case.fleet;
+        let mut breakers = Breakers::new(rules);
+        let mut scheduler = Scheduler::default();
+        let mut keys = Vec::new();
+        let mut candidates = Vec::new();
+        for spec in fleet {
+            let engine = scheduler.add_engine(Duration::ZERO);
+            scheduler.set_cache_tokens(engine, Some(spec.cache_tokens()));
+            candidates.push(Candidate::new(engine));
+            keys.push(breakers.add(GROUP, Role::Aggregate));
+        }
+        Self {
+            omission,
+            admission: Admission::new(network.case.memory_bytes),
+            breakers,
+            scheduler,
+            candidates: Arc::new(candidates.into_iter().collect()),
+            keys,
+            watches: fleet.iter().map(|_| Watch::default()).collect(),
+            accepted: BTreeMap::new(),
+            queue_ticks: Timer::new(QUEUE_TICK_S),
+        }
+    }
+
+    fn engine_of(&self, key: EngineKey) -> usize {
+        self.keys.binary_search(&key).expect("no engine is removed")
+    }
+
+    /// Asks the scheduler for one of the `allowed` engines.
+    fn route(
+        &mut self,
+        network: &mut Network<'_>,
+        order: usize,
+        allowed: &[EngineKey],
+        queue_timeout: Duration,
+    ) {
+        let placed = &network.case.orders[order];
+        let request = &placed.request;
+        let spec = network.case.fleet[0];
+        let block_tokens = spec.block_tokens as u32;
+        let described = scheduler::Request {
+            prefix: Prefix::new(&request.blocks, block_tokens, 0),
+            max_output_tokens: (spec.stages == Stages::Prefill).then_some(1),
+            conversation: Some(request.conversation),
+            precedence: Precedence {
+                flow: FlowId(request.client.flow),
+                ..Precedence::default()
+            },
+            queue_timeout,
+            is_streamed: placed.is_streamed(),
+            ..scheduler::Request::matched(request.tokens as u32)
+        };
+        let engines = self.candidates.engines().iter();
+        let match_at = |engine: EngineId| {
+            let blocks = network.servers[engine.index()]
+                .model()
+                .prefix(&request.blocks);
+            (engine, Cached::on_device(blocks as u32 * block_tokens))
+        };
+        let is_excluded = |engine: &EngineId| !allowed.contains(&self.keys[engine.index()]);
+        let offer = Offer {
+            candidates: Arc::clone(&self.candidates),
+            excluded: engines.clone().filter(is_excluded).collect(),
+            matches: engines.map(match_at).collect(),
+        };
+        let submitted = self
+            .scheduler
+            .submit(network.time(), id_of(order), described, offer);
+        if let Some(decision) = submitted.expect("an engine is allowed") {
+            self.send(network, order, &decision);
+        }
+    }
+
+    fn send(&mut self, network: &mut Network<'_>, order: usize, decision: &Decision) {
+        let Decision::Assigned(assignment) = decision else {
+            unreachable!("no simulated request is sheddable");
+        };
+        let engine = assignment.prefill.engine.index();
+        let placed = &network.case.orders[order];
+        let cached_tokens = u64::from(assignment.prefill.cached.all);
+        let form = if placed.is_streamed() {
+            ResponseForm::Streamed
+        } else {
+            ResponseForm::Whole
+        };
+        let open = OpenAttempt {
+            work: Work {
+                form,
+                uncached_tokens: placed.request.tokens.saturating_sub(cached_tokens),
+                cached_tokens,
+                blame: Blame::Own,
+            },
+            sent_at: network.time(),
+            ..OpenAttempt::default()
+        };
+        let accepted = self
+            .accepted
+            .get_mut(&order)
+            .expect("the request is accepted");
+        let attempt = self.breakers.begin(
+            network.time(),
+            &mut accepted.history,
+            self.keys[engine],
+            Blame::Own,
+        );
+        let call = network.send(engine, Some(order));
+        accepted.sent = Some(Sent {
+            call,
+            attempt,
+            open,
+        });
+    }
+
+    /// Ends the request's attempt, or its wait in the queue.
+    fn end_attempt(&mut self, now: Duration, order: usize, outcome: Outcome) {
+        let accepted = self
+            .accepted
+            .get_mut(&order)
+            .expect("the request is accepted");
+        let ending = match accepted.sent.take() {
+            Some(sent) => self
+                .breakers
+                .end(now, &mut accepted.history, sent.attempt, outcome),
+            None => Ending::Cancelled,
+        };
+        self.scheduler.finish(now, id_of(order), ending);
+    }
+
+    fn finish(&mut self, network: &mut Network<'_>, order: usize, answer: Answer) {
+        let accepted = self
+            .accepted
+            .remove(&order)
+            .expect("the request is accepted");
+        self.breakers.finish(network.time(), accepted.history);
+        self.admission.release(accepted.charge);
+        network.answer(order, answer);
+    }
+
+    fn retry_targets(&self, order: usize, failure: Failure) -> Option<RetryTargets> {
+        let history = &self.accepted[&order].history;
+        self.breakers.retry_targets(history, failure, &self.keys)
+    }
+
+    /// Ends an attempt that has failed, and retries the request if the rules allow it.
+    fn fail(&mut self, network: &mut Network<'_>, order: usize, failure: Failure) {
+        let sent = self.accepted[&order].sent.as_ref();
+        let may_retry = sent.is_some_and(|sent| !sent.open.has_output);
+        self.end_attempt(
+            network.time(),
+            order,
+            Outcome::Failed { failure, may_retry },
+        );
+        if may_retry && let Some(targets) = self.retry_targets(order, failure) {
+            self.breakers.pay(&self.accepted[&order].history, &targets);
+            self.route(network, order, &targets.engines, Duration::ZERO);
+        } else {
+            self.finish(network, order, Answer::Failed);
+        }
+    }
+
+    fn call_of(&self, order: usize) -> Option<Call> {
+        self.accepted[&order].sent.as_ref().map(|sent| sent.call)
+    }
+
+    /// Ends the oldest requests until the accepted ones fit. Only [`Omission::RefusalOnArrival`] does that.
+    fn make_room(&mut self, network: &mut Network<'_>) {
+        while self.admission.accepted_bytes() > network.case.memory_bytes
+            && let Some(order) = self.accepted.keys().next().copied()
+        {
+            if let Some(call) = self.call_of(order) {
+                network.abort(call);
+            }
+            self.end_attempt(network.time(), order, Outcome::Cancelled);
+            self.finish(network, order, Answer::Failed);
+        }
+    }
+
+    /// Returns the attempts at an engine, with their orders.
+    fn sent_to(&self, engine: usize) -> impl Iterator<Item = (usize, &Sent)> {
+        let all = self
+            .accepted
+            .iter()
+            .filter_map(|(order, accepted)| Some((*order, accepted.sent.as_ref()?)));
+        all.filter(move |(_, sent)| sent.call.engine == engine)
+    }
+
+    fn leave(&mut self, network: &mut Network<'_>, engine: usize, hang: Hang) {
+        let judge = |(order, sent): (usize, &Sent)| (order, sent.call, hang.verdict(&sent.open));
+        for (order, call, verdict) in Vec::from_iter(self.sent_to(engine).map(judge)) {
+            let ends = match verdict {
+                Verdict::Stay => false,
+                Verdict::Leave => self.retry_targets(order, Failure::Left).is_some(),
+                Verdict::EndWithError => true,
+            };
+            if ends {
+                network.abort(call);
+                self.fail(network, order, Failure::Left);
+            }
+        }
+    }
+
+    fn end_probe(&mut self, now: Duration, engine: usize, result: Probe) {
+        self.watches[engine].probe = None;
+        self.breakers.probed(now, self.keys[engine], result);
+    }
+
+    /// Reads an engine's metrics, and the tokens of its streams.
+    fn read(&mut self, network: &Network<'_>, engine: usize) {
+        let now = network.time();
+        let server = &network.servers[engine];
+        if server.state() == State::Dead {
+            self.breakers
+                .set_presence(now, self.keys[engine], Presence::Unreachable);
+            self.watches[engine].steps = 0;
+            return;
+        }
+        self.breakers
+            .set_presence(now, self.keys[engine], Presence::Up);
+        let metrics = server.model().metrics();
+        let reading = EngineReading {
+            running: metrics.running as u32,
+            waiting: metrics.waiting as u32,
+            kv_usage: Some(metrics.usage),
+        };
+        self.scheduler
+            .record_reading(now, &[EngineId(engine as u32)], reading);
+        let mut shows_steps = network.case.counts_steps;
+        for (order, tokens) in network.streams(engine) {
+            self.scheduler
+                .record_output(now, id_of(order), tokens as u32);
+            shows_steps = true;
+        }
+        let watch = &mut self.watches[engine];
+        let steps = server.steps(network.now);
+        if steps != watch.steps && shows_steps {
+            watch.worked_at = Some(now);
+        }
+        watch.steps = steps;
+    }
+
+    fn act(&mut self, network: &mut Network<'_>, action: Action) {
+        match action {
+            Action::Probe(key) => {
+                let engine = self.engine_of(key);
+                let call = network.send(engine, None);
+                self.watches[engine].probe = Some((call, network.time() + PROBE_TIMEOUT));
+            }
+            Action::Hangs(key, hang) => self.leave(network, self.engine_of(key), hang),
+            Action::Changed(_, Condition::Out { .. }) => network.tally.ejections += 1,
+            Action::Changed(..) => {}
+        }
+    }
+}
+
+impl Balancer for Gateway {
+    fn arrive(&mut self, network: &mut Network<'_>, order: usize) {
+        let placed = &network.case.orders[order];
+        let flow = FlowId(placed.request.client.flow);
+        let refuses = self.omission != Some(Omission::RefusalOnArrival);
+        if refuses && self.admission.check(flow, placed.bytes()).is_err() {
+            return network.answer(order, Answer::Failed);
+        }
+        let accepted = Accepted {
+            charge: self.admission.charge(flow, placed.bytes()),
+            history: self.breakers.arrive(GROUP, flow),
+            sent: None,
+        };
+        self.accepted.insert(order, accepted);
+        let excluded = self.breakers.excluded(&self.keys);
+        let mut allowed = self.keys.clone();
+        allowed.retain(|key| !excluded.contains(key));
+        let may_wait = self.admission.accepted_bytes() <= network.case.memory_bytes / 2;
+        let queue_timeout = if may_wait {
+            DEFAULT_QUEUE_TIMEOUT
+        } else {
+            Duration::ZERO
+        };
+        self.route(network, order, &allowed, queue_timeout);
+        if !refuses {
+            self.make_room(network);
+        }
+    }
+
+    fn hear(&mut self, network: &mut Network<'_>, call: Call, reply: Reply) {
+        let now = network.time();
+        if reply == Reply::NotConnected {
+            self.breakers
+                .set_presence(now, self.keys[call.engine], Presence::Unreachable);
+        }
+        let Some(order) = call.order else {
+            let result = match reply {
+                Reply::FirstOutput | Reply::Served => Probe::Served,
+                Reply::Unauthorized => Probe::Rejected,
+                Reply::Refused => Probe::Refused,
+                Reply::NotConnected | Reply::Error | Reply::Broken => Probe::Failed,
+            };
+            return self.end_probe(now, call.engine, result);
+        };
+        match reply {
+            Reply::FirstOutput => {
+                let accepted = self
+                    .accepted
+                    .get_mut(&order)
+                    .expect("the request is accepted");
+                let sent = accepted.sent.as_mut().expect("the call is open");
+                sent.open.has_output = true;
+                self.breakers.first_output(now, &mut accepted.history);
+                if sent.open.work.form == ResponseForm::Streamed {
+                    self.scheduler.end_prefill(now, id_of(order));
+                }
+            }
+            Reply::Served => {
+                if network.case.fleet[0].stages == Stages::PrefillAndDecode {
+                    let tokens = network.case.orders[order].request.output;
+                    self.scheduler
+                        .record_output(now, id_of(order), tokens as u32);
+                }
+                self.end_attempt(now, order, Outcome::Served);
+                self.finish(network, order, Answer::Served);
+            }
+            Reply::NotConnected => self.fail(network, order, Failure::NotSent),
+            Reply::Refused => self.fail(network, order, Failure::Refused),
+            Reply::Error => self.fail(network, order, Failure::Error),
+            Reply::Broken => self.fail(network, order, Failure::Broken),
+            Reply::Unauthorized => unreachable!("every client has a key"),
+        }
+    }
+
+    fn cancel(&mut self, network: &mut Network<'_>, order: usize) {
+        if let Some(call) = self.call_of(order) {
+            network.close(call);
+        }
+        self.end_attempt(network.time(), order, Outcome::Cancelled);
+        self.finish(network, order, Answer::Failed);
+    }
+
+    fn tick(&mut self, network: &mut Network<'_>) {
+        let now = network.time();
+        let mut dead = EngineSet::default();
+        let mut open = Vec::new();
+        for engine in 0..self.keys.len() {
+            self.read(network, engine);
+            if network.servers[engine].state() == State::Dead {
+                dead.insert(EngineId(engine as u32));
+            }
+            if let Some((call, ends_at)) = self.watches[engine].probe
+                && ends_at <= now
+            {
+                network.close(call);
+                self.end_probe(now, engine, Probe::TimedOut);
+            }
+            open.push(Vec::from_iter(
+                self.sent_to(engine).map(|(_, sent)| sent.open),
+            ));
+        }
+        let observe = |engine: usize| Observation {
+            engine: self.keys[engine],
+            worked_at: self.watches[engine].worked_at,
+            shows_silence: network.case.counts_steps || network.servers[engine].requests() == 0,
+            open: &open[engine],
+        };
+        let observations = Vec::from_iter((0..self.keys.len()).map(observe));
+        self.breakers.tick(now, &observations);
+        // The node knows which engines are down, but not which ones the gateway has ejected.
+        self.scheduler.set_unwanted(&dead);
+    }
+
+    fn advance(&mut self, network: &mut Network<'_>) {
+        if self.queue_ticks.has_fired(network.now) {
+            self.scheduler.tick(network.time());
+        }
+        loop {
+            for (id, decision) in self.scheduler.dispatch(network.time()) {
+                let decision = decision.expect("no engine is removed");
+                self.send(network, id.0 as usize, &decision);
+            }
+            let actions = self.breakers.take_actions();
+            if actions.is_empty() {
+                return;
+            }
+            for action in actions {
+                self.act(network, action);
+            }
+        }
+    }
+
+    fn next_time(&self) -> f64 {
+        if self.scheduler.queue_load().requests == 0 {
+            return f64::INFINITY;
+        }
+        self.queue_ticks.next
+    }
+
+    fn is_settled(&self) -> bool {
+        let mut engines = self.candidates.engines().iter();
+        self.accepted.is_empty()
+            && self.admission.accepted_bytes() == 0
+            && self.breakers.is_settled()
+            && self.scheduler.queue_load().requests == 0
+            && engines.all(|engine| self.scheduler.load(engine).requests == 0)
+    }
+}

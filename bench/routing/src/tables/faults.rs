@@ -1,0 +1,200 @@
+//! Failed requests under faults, with kvindex and with a plain balancer.
+
+use std::cmp::Reverse;
+use std::ops::RangeInclusive;
+
+use kvindex_bench_output::Results;
+
+use super::Bench;
+use crate::faults::{Case, Fault, OVERLOAD, Omission, Tally};
+use crate::generator::{Draft, Generator};
+
+/// The most requests of a scenario before its fault is added. More would only repeat the time before and after it.
+const MAX_REQUESTS: usize = 2000;
+/// Under overload, kvindex must complete this share of the requests of the fleet's capacity.
+const MIN_COMPLETED: f64 = 0.9;
+
+/// The runs of one case.
+pub(super) struct Contest {
+    seed: u64,
+    fault: Fault,
+    description: String,
+    requests: usize,
+    baseline: Tally,
+    kvindex: Tally,
+}
+
+impl Contest {
+    fn run(case: &Case, omission: Option<Omission>) -> Self {
+        Self {
+            seed: case.seed,
+            fault: case.fault,
+            description: case.description.clone(),
+            requests: case.good_requests(),
+            baseline: case.run_baseline(),
+            kvindex: case.run_kvindex(omission),
+        }
+    }
+
+    /// Returns how many more requests kvindex has failed than the baseline.
+    fn excess(&self) -> isize {
+        self.kvindex.failed as isize - self.baseline.failed as isize
+    }
+}
+
+/// The sums over the contests of one class of faults.
+#[derive(Default)]
+struct Sums {
+    scenarios: usize,
+    requests: usize,
+    baseline_failed: usize,
+    baseline_cut: usize,
+    failed: usize,
+    cut: usize,
+    /// The number of scenarios in which kvindex has failed more requests.
+    worse: usize,
+    aborted: usize,
+    ejections: usize,
+    unsettled: usize,
+}
+
+impl Sums {
+    fn of<'a>(contests: impl Iterator<Item = &'a Contest>, fault: Fault) -> Self {
+        let mut sums = Self::default();
+        for contest in contests.filter(|contest| contest.fault == fault) {
+            sums.scenarios += 1;
+            sums.requests += contest.requests;
+            sums.baseline_failed += contest.baseline.failed;
+            sums.failed += contest.kvindex.failed;
+            sums.baseline_cut += contest.baseline.cut;
+            sums.cut += contest.kvindex.cut;
+            sums.worse += usize::from(contest.kvindex.failed > contest.baseline.failed);
+            sums.aborted += contest.kvindex.aborted;
+            sums.ejections += contest.kvindex.ejections;
+            sums.unsettled += usize::from(!contest.kvindex.is_settled);
+        }
+        sums
+    }
+
+    /// Returns the completed requests of an overload, in capacities.
+    fn completed(&self) -> f64 {
+        (OVERLOAD * (self.requests - self.failed)) as f64 / self.requests as f64
+    }
+
+    /// Returns the invariants that do not hold.
+    fn violations(&self, fault: Fault) -> Vec<String> {
+        let mut found = Vec::new();
+        if self.failed > self.baseline_failed {
+            found.push(format!(
+                "{} failed, against {}",
+                self.failed, self.baseline_failed
+            ));
+        }
+        if self.aborted > 0 {
+            found.push(format!("{} aborted at engines that work", self.aborted));
+        }
+        if self.unsettled > 0 {
+            found.push(format!("{} runs with counters above zero", self.unsettled));
+        }
+        if fault == Fault::Overload && self.completed() < MIN_COMPLETED {
+            found.push(format!("{:.2} of the capacity completed", self.completed()));
+        }
+        found
+    }
+}
+
+/// The contests of one seed.
+pub(super) struct Trial {
+    with_all_rules: Contest,
+    /// Without the rule that is meant for the seed's fault, if there is one.
+    with_omission: Option<Contest>,
+}
+
+impl Trial {
+    pub(super) fn run(draft: Draft) -> Self {
+        let case = Case::draw(draft);
+        let omission = Omission::ALL
+            .into_iter()
+            .find(|omission| omission.fault() == case.fault);
+        Self {
+            with_all_rules: Contest::run(&case, None),
+            with_omission: omission.map(|omission| Contest::run(&case, Some(omission))),
+        }
+    }
+}
+
+fn sums_with_all_rules(trials: &[Trial], fault: Fault) -> Sums {
+    Sums::of(trials.iter().map(|trial| &trial.with_all_rules), fault)
+}
+
+/// Returns the invariants that do not hold for a class of faults.
+pub(super) fn violations(trials: &[Trial], fault: Fault) -> Vec<String> {
+    sums_with_all_rules(trials, fault).violations(fault)
+}
+
+/// Returns the invariants that do not hold without a rule.
+pub(super) fn violations_without(trials: &[Trial], omission: Omission) -> Vec<String> {
+    let contests = trials
+        .iter()
+        .filter_map(|trial| trial.with_omission.as_ref());
+    Sums::of(contests, omission.fault()).violations(omission.fault())
+}
+
+fn listed(violations: &[String]) -> String {
+    if violations.is_empty() {
+        return "none".to_owned();
+    }
+    violations.join("; ")
+}
+
+/// Adds a fault to the scenario of each seed, and names the `worst` scenarios.
+pub fn compare(
+    bench: &Bench,
+    generator: Generator<'_>,
+    seeds: RangeInclusive<u64>,
+    worst: usize,
+) -> Results {
+    let generator = generator.with_max_requests(MAX_REQUESTS);
+    let trials = bench.measure_seeds(generator, seeds, Trial::run);
+    let mut results = Results::default();
+    results.conditions.set("scenarios", trials.len());
+    for fault in Fault::ALL {
+        let sums = sums_with_all_rules(&trials, fault);
+        results
+            .row("faults")
+            .set("fault", fault.name())
+            .set("scenarios", sums.scenarios)
+            .set("requests", sums.requests)
+            .set("failed by the balancer", sums.baseline_failed)
+            .set("failed by the balancer (begun streams)", sums.baseline_cut)
+            .set("failed by kvindex", sums.failed)
+            .set("failed by kvindex (begun streams)", sums.cut)
+            .set("scenarios with more", sums.worse)
+            .set("ejections", sums.ejections)
+            .set("violations", listed(&violations(&trials, fault)));
+    }
+    let completed = sums_with_all_rules(&trials, Fault::Overload).completed();
+    results
+        .conditions
+        .set("completed under overload ÷ capacity", completed);
+    for omission in Omission::ALL {
+        results
+            .row("rules taken out")
+            .set("rule", omission.rule())
+            .set("fault", omission.fault().name())
+            .set("violations", listed(&violations_without(&trials, omission)));
+    }
+    let mut contests = Vec::from_iter(trials.iter().map(|trial| &trial.with_all_rules));
+    contests.sort_by_key(|contest| Reverse((contest.kvindex.aborted, contest.excess())));
+    for contest in contests.iter().take(worst) {
+        results
+            .row("worst seeds")
+            .set("seed", contest.seed)
+            .set("fault", contest.fault.name())
+            .set("failed by the balancer", contest.baseline.failed)
+            .set("failed by kvindex", contest.kvindex.failed)
+            .set("aborted", contest.kvindex.aborted)
+            .set("scenario", contest.description.as_str());
+    }
+    results
+}
