@@ -6,6 +6,7 @@ use bytes::Bytes;
 use memchr::memmem;
 
 use crate::body::{EXTRA_ARGS, MAX_MODEL_BYTES, RequestBody};
+use crate::transfer_options::TransferOptions;
 
 const MEDIA_TYPE: &str = "multipart/form-data";
 /// Maximum length of a boundary. RFC 2046 allows 70 bytes.
@@ -37,8 +38,8 @@ impl RequestForm {
     /// Reads a form. O(bytes).
     ///
     /// # Errors
-    /// If the form is invalid or ambiguous, or sets a reserved option. The error never repeats the form.
-    pub fn parse(content_type: &str, body: &Bytes) -> Result<Self, String> {
+    /// If the form is invalid or ambiguous, or sets a reserved key that `options` lacks. The error never repeats the form.
+    pub fn parse(content_type: &str, body: &Bytes, options: &TransferOptions) -> Result<Self, String> {
         let boundary = parameter(content_type, "boundary")
             .filter(|boundary| (1..=MAX_BOUNDARY_BYTES).contains(&boundary.len()))
             .ok_or("content-type: a form needs one boundary")?;
@@ -51,7 +52,7 @@ impl RequestForm {
                 b"model" => form.model = short_text(value).map(str::to_owned),
                 b"stream" => form.is_streamed = short_text(value).is_some_and(is_true),
                 _ if name == EXTRA_ARGS.as_bytes() && !value.is_empty() => {
-                    check_extra_args(&body.slice_ref(value))?;
+                    check_extra_args(&body.slice_ref(value), options)?;
                 }
                 _ => {}
             }
@@ -161,11 +162,11 @@ fn is_true(value: &str) -> bool {
 }
 
 /// Checks the JSON text that vLLM hands to its connectors.
-fn check_extra_args(json: &Bytes) -> Result<(), String> {
-    let options = RequestBody::parse(json).map_err(|error| format!("{EXTRA_ARGS}: {error}"))?;
-    if options.is_changed() {
+fn check_extra_args(json: &Bytes, options: &TransferOptions) -> Result<(), String> {
+    let extra_args = RequestBody::parse_with(json, options).map_err(|error| format!("{EXTRA_ARGS}: {error}"))?;
+    if extra_args.is_changed() {
         return Err(format!(
-            "{EXTRA_ARGS}: remove repeated keys, and those that only the gateway may set, such as kv_transfer_params"
+            "{EXTRA_ARGS}: remove repeated keys, and those that only the gateway may set, such as most keys of kv_transfer_params"
         ));
     }
     Ok(())
@@ -183,7 +184,12 @@ mod tests {
     }
 
     fn parse(parts: &[String]) -> Result<RequestForm, String> {
-        RequestForm::parse(CONTENT_TYPE, &(parts.concat() + "--b--\r\n").into())
+        parse_with(parts, &TransferOptions::default())
+    }
+
+    fn parse_with(parts: &[String], options: &TransferOptions) -> Result<RequestForm, String> {
+        let body = Bytes::from(parts.concat() + "--b--\r\n");
+        RequestForm::parse(CONTENT_TYPE, &body, options)
     }
 
     #[test]
@@ -212,7 +218,7 @@ mod tests {
         let content_type = r#"Multipart/Form-Data; charset=utf-8; boundary="b""#;
         assert!(RequestForm::is_content_type(content_type));
         let body = part("name=stream", "True") + "--b--";
-        let form = RequestForm::parse(content_type, &body.into()).unwrap();
+        let form = RequestForm::parse(content_type, &body.into(), &TransferOptions::default()).unwrap();
         assert!(form.is_streamed);
     }
 
@@ -240,10 +246,20 @@ mod tests {
     }
 
     #[test]
+    fn form_has_the_same_transfer_options_as_json() {
+        let options = TransferOptions::with_listed(vec!["ttl".into()]).without(vec!["lmcache.tag.*".into()]);
+        for key in ["ttl", "lmcache.skip_save", "lmcache.tag.user", "remote_host"] {
+            let value = format!(r#"{{"kv_transfer_params": {{"{key}": 1}}}}"#);
+            let form = parse_with(&[part("name=vllm_xargs", &value)], &options);
+            assert_eq!(form.is_ok(), options.allows(key), "{key}");
+        }
+    }
+
+    #[test]
     fn invalid_form_is_an_error() {
         let body = Bytes::from(part("name=model", "m"));
         for content_type in [MEDIA_TYPE, "multipart/form-data; boundary=c"] {
-            assert!(RequestForm::parse(content_type, &body).is_err());
+            assert!(RequestForm::parse(content_type, &body, &TransferOptions::default()).is_err());
         }
         assert!(parse(&vec![part("name=a", ""); MAX_PARTS]).is_ok());
         assert!(parse(&vec![part("name=a", ""); MAX_PARTS + 1]).is_err());

@@ -1,8 +1,9 @@
 //! Decides which keys of `kv_transfer_params` a client may set.
 //!
-//! vLLM's KV connectors read two kinds of keys from this one object. Options, such as `lmcache.skip_save`, affect only
-//! their own request. Other keys name a peer, pin blocks or replace the prompt. Each connector invents its own, so
-//! only the options can be listed.
+//! vLLM's KV connectors read two kinds of keys from this one object. Options, such as `lmcache.skip_save`, say how
+//! their request uses the cache. Other keys name a peer, pin blocks or replace the prompt. Each connector invents its
+//! own, so only the options can be listed. A prefix also covers keys that a later connector adds, so an operator can
+//! deny keys.
 
 /// The options of LMCache, and of vLLM's offloading and Mooncake store connectors.
 const KNOWN_OPTIONS: [&str; 4] = [
@@ -24,13 +25,21 @@ const KNOWN_OPTIONS: [&str; 4] = [
 #[derive(Debug, Clone, Default)]
 pub struct TransferOptions {
     listed: Vec<String>,
+    denied: Vec<String>,
 }
 
 impl TransferOptions {
     /// Creates the known options and the `listed` keys. A final `*` stands for any rest of a key.
     #[must_use]
     pub fn with_listed(listed: Vec<String>) -> Self {
-        Self { listed }
+        Self { listed, denied: Vec::new() }
+    }
+
+    /// Returns these options without the `denied` keys, which have the form of the listed ones.
+    #[must_use]
+    pub fn without(mut self, denied: Vec<String>) -> Self {
+        self.denied.extend(denied);
+        self
     }
 
     /// Returns true if a client may set `key`.
@@ -40,6 +49,9 @@ impl TransferOptions {
             Some(prefix) => key.starts_with(prefix),
             None => key == pattern,
         };
+        if self.denied.iter().map(String::as_str).any(is_match) {
+            return false;
+        }
         KNOWN_OPTIONS.into_iter().any(is_match)
             || self.listed.iter().map(String::as_str).any(is_match)
     }

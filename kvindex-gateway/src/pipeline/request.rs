@@ -135,7 +135,7 @@ impl RequestHead<'_> {
         self.check_encoding()?;
         let invalid = |error: String| Refusal::new(RefusalReason::InvalidBody, error);
         if let (None, Some(form_type)) = (api_of_path, form_type) {
-            let form = RequestForm::parse(form_type, &text()).map_err(invalid)?;
+            let form = RequestForm::parse(form_type, &text(), options).map_err(invalid)?;
             return Ok(ParsedBody {
                 model: form.model,
                 is_streamed: form.is_streamed,
@@ -225,7 +225,7 @@ impl Pipeline {
         {
             tracing::warn!(
                 ?key,
-                "removed a key from a client's kv_transfer_params; if clients may set it, add --transfer-option"
+                "removed a key from a client's kv_transfer_params; if clients may set it, add --transfer-option, and check --deny-transfer-option"
             );
         }
         head.record.set_request(api.map(Api::name), model.clone());
