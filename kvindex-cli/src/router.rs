@@ -11,7 +11,8 @@ use kvindex_gateway::{
     RouterOptions, ServingTls, read_authorities,
 };
 use kvindex_net::{
-    ClientAuth, HostPort, ServerTrust, TlsError, TlsFile, TlsFiles, examine_public_certificate,
+    ClientAuth, HostPort, ServerName, ServerTrust, TlsError, TlsFile, TlsFiles,
+    examine_public_certificate,
 };
 use kvindex_server::config::{LogConfig, LogFormat};
 use std::collections::BTreeMap;
@@ -55,9 +56,13 @@ pub(crate) struct GatewayArgs {
     #[arg(long)]
     always_split: bool,
     /// A further key of kv_transfer_params that clients may set; repeatable. A final * stands for any rest of a key. The
-    /// options of LMCache and of vLLM's offloading always pass
+    /// options of LMCache and of vLLM's offloading pass by default
     #[arg(long, value_name = "KEY")]
     transfer_option: Vec<String>,
+    /// A key of kv_transfer_params that clients may not set, although it is a known or listed option; repeatable. A
+    /// final * stands for any rest of a key
+    #[arg(long, value_name = "KEY")]
+    deny_transfer_option: Vec<String>,
     /// Time for which a short prompt waits for its token IDs; 10 ms more for each 1,000 tokens
     #[arg(long, value_name = "DURATION", default_value = "150ms", value_parser = units::duration::<1, 60_000>)]
     tokenize_timeout: Duration,
@@ -84,6 +89,9 @@ pub(crate) struct GatewayArgs {
     /// contain the address that is called [default: any certificate is accepted]
     #[arg(long, value_name = "PATH")]
     engine_ca: Option<PathBuf>,
+    /// Name that the engines' certificates must contain in place of the called address, such as that of their Service
+    #[arg(long, value_name = "NAME", requires = "engine_ca", value_parser = parse_server_name)]
+    engine_server_name: Option<ServerName<'static>>,
     /// File with the API key of the engines (their --api-key), which only probes of doubtful engines use; read at the start
     #[arg(long, value_name = "PATH")]
     engine_key_file: Option<PathBuf>,
@@ -114,6 +122,11 @@ fn parse_objective(text: &str) -> Result<Objective, String> {
         name: name.to_owned(),
         priority: priority.parse().map_err(|_| expected())?,
     })
+}
+
+fn parse_server_name(text: &str) -> Result<ServerName<'static>, String> {
+    ServerName::try_from(text.to_owned())
+        .map_err(|_| "must be a DNS name without a port, such as vllm.models.svc".to_owned())
 }
 
 fn unusable_file(error: &TlsError) -> anyhow::Error {
@@ -157,7 +170,12 @@ impl GatewayArgs {
         let Some(path) = &self.engine_ca else {
             return Ok(ServerTrust::AnyCertificate);
         };
-        read_authorities(&TlsFile::new("--engine-ca", path)).map_err(|error| unusable_file(&error))
+        let file = TlsFile::new("--engine-ca", path);
+        let authorities = read_authorities(&file).map_err(|error| unusable_file(&error))?;
+        Ok(match self.engine_server_name.clone() {
+            Some(name) => ServerTrust::SharedName { authorities, name },
+            None => ServerTrust::Authorities(authorities),
+        })
     }
 
     fn probe_key(&self) -> anyhow::Result<ProbeKey> {
@@ -186,7 +204,8 @@ impl GatewayArgs {
                 trusts_body_priority: self.trust_body_priority,
             },
             always_split: self.always_split,
-            transfer_options: TransferOptions::with_listed(self.transfer_option.clone()),
+            transfer_options: TransferOptions::with_listed(self.transfer_option.clone())
+                .without(self.deny_transfer_option.clone()),
         })
     }
 

@@ -1,8 +1,6 @@
 //! TLS of picker and router: the certificate that they serve, and the authorities for the engines' certificates.
 
-use kvindex_net::{
-    ClientAuth, NetMetrics, PublicTls, ServerTrust, Tasks, TlsError, TlsFile, TlsFiles,
-};
+use kvindex_net::{ClientAuth, NetMetrics, PublicTls, Tasks, TlsError, TlsFile, TlsFiles};
 use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
@@ -71,7 +69,7 @@ fn self_signed() -> anyhow::Result<TlsAcceptor> {
 ///
 /// # Errors
 /// If the file cannot be read, has no certificate, or has an invalid one.
-pub fn read_authorities(file: &TlsFile) -> Result<ServerTrust, TlsError> {
+pub fn read_authorities(file: &TlsFile) -> Result<RootCertStore, TlsError> {
     let unusable = |reason: String| TlsError {
         key: file.key,
         path: file.path.clone(),
@@ -90,5 +88,5 @@ pub fn read_authorities(file: &TlsFile) -> Result<ServerTrust, TlsError> {
     if authorities.is_empty() {
         return Err(unusable("contains no certificate in PEM".to_owned()));
     }
-    Ok(ServerTrust::Authorities(authorities))
+    Ok(authorities)
 }

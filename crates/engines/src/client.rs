@@ -162,8 +162,8 @@ impl EngineClient {
 
     /// Creates a client that accepts the engines in `trust`, and has no limit on connections.
     ///
-    /// With authorities, an engine's certificate must contain the host of its address. Every call then uses TLS, also
-    /// to an address without `https://`, so that a registration cannot switch the verification off.
+    /// With authorities, an engine's certificate must contain the host of its address, or the shared name. Every call
+    /// then uses TLS, also to an address without `https://`, so that a registration cannot switch the verification off.
     #[must_use]
     pub fn with_trust(trust: ServerTrust) -> Self {
         Self::create(ConnectionBudget::default(), trust)
@@ -172,7 +172,9 @@ impl EngineClient {
     fn create(budget: ConnectionBudget, trust: ServerTrust) -> Self {
         let verification = match trust {
             ServerTrust::AnyCertificate => Verification::Off,
-            ServerTrust::Authorities(_) => Verification::Required(Arc::default()),
+            ServerTrust::Authorities(_) | ServerTrust::SharedName { .. } => {
+                Verification::Required(Arc::default())
+            }
         };
         let http = HttpClient::new(HttpClientOptions {
             connect_timeout: Some(CONNECT_TIMEOUT),
@@ -251,7 +253,7 @@ impl EngineClient {
             tracing::warn!(
                 engine = engine.authority,
                 error = cause,
-                "engine not verified; it must serve TLS with a certificate for this host from --engine-ca"
+                "engine not verified; it must serve TLS with a certificate from --engine-ca for this host, or for --engine-server-name if that is set"
             );
         }
         EngineError::Unreachable(

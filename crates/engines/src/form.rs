@@ -39,7 +39,11 @@ impl RequestForm {
     ///
     /// # Errors
     /// If the form is invalid or ambiguous, or sets a reserved key that `options` lacks. The error never repeats the form.
-    pub fn parse(content_type: &str, body: &Bytes, options: &TransferOptions) -> Result<Self, String> {
+    pub fn parse(
+        content_type: &str,
+        body: &Bytes,
+        options: &TransferOptions,
+    ) -> Result<Self, String> {
         let boundary = parameter(content_type, "boundary")
             .filter(|boundary| (1..=MAX_BOUNDARY_BYTES).contains(&boundary.len()))
             .ok_or("content-type: a form needs one boundary")?;
@@ -163,7 +167,8 @@ fn is_true(value: &str) -> bool {
 
 /// Checks the JSON text that vLLM hands to its connectors.
 fn check_extra_args(json: &Bytes, options: &TransferOptions) -> Result<(), String> {
-    let extra_args = RequestBody::parse_with(json, options).map_err(|error| format!("{EXTRA_ARGS}: {error}"))?;
+    let extra_args =
+        RequestBody::parse_with(json, options).map_err(|error| format!("{EXTRA_ARGS}: {error}"))?;
     if extra_args.is_changed() {
         return Err(format!(
             "{EXTRA_ARGS}: remove repeated keys, and those that only the gateway may set, such as most keys of kv_transfer_params"
@@ -218,7 +223,8 @@ mod tests {
         let content_type = r#"Multipart/Form-Data; charset=utf-8; boundary="b""#;
         assert!(RequestForm::is_content_type(content_type));
         let body = part("name=stream", "True") + "--b--";
-        let form = RequestForm::parse(content_type, &body.into(), &TransferOptions::default()).unwrap();
+        let form =
+            RequestForm::parse(content_type, &body.into(), &TransferOptions::default()).unwrap();
         assert!(form.is_streamed);
     }
 
@@ -247,8 +253,14 @@ mod tests {
 
     #[test]
     fn form_has_the_same_transfer_options_as_json() {
-        let options = TransferOptions::with_listed(vec!["ttl".into()]).without(vec!["lmcache.tag.*".into()]);
-        for key in ["ttl", "lmcache.skip_save", "lmcache.tag.user", "remote_host"] {
+        let options =
+            TransferOptions::with_listed(vec!["ttl".into()]).without(vec!["lmcache.tag.*".into()]);
+        for key in [
+            "ttl",
+            "lmcache.skip_save",
+            "lmcache.tag.user",
+            "remote_host",
+        ] {
             let value = format!(r#"{{"kv_transfer_params": {{"{key}": 1}}}}"#);
             let form = parse_with(&[part("name=vllm_xargs", &value)], &options);
             assert_eq!(form.is_ok(), options.allows(key), "{key}");

@@ -32,7 +32,10 @@ impl TransferOptions {
     /// Creates the known options and the `listed` keys. A final `*` stands for any rest of a key.
     #[must_use]
     pub fn with_listed(listed: Vec<String>) -> Self {
-        Self { listed, denied: Vec::new() }
+        Self {
+            listed,
+            denied: Vec::new(),
+        }
     }
 
     /// Returns these options without the `denied` keys, which have the form of the listed ones.

@@ -3,7 +3,7 @@
 use kvindex_demo::engine::EngineOptions;
 use kvindex_demo::testbed::{EngineSpec, Testbed};
 use kvindex_gateway::read_authorities;
-use kvindex_net::{HttpClient, HttpClientOptions, TlsFile, read_body};
+use kvindex_net::{HttpClient, HttpClientOptions, ServerTrust, TlsFile, read_body};
 use std::process::ExitStatus;
 use std::time::Duration;
 
@@ -86,8 +86,9 @@ async fn router_serves_tls_and_reloads_its_certificate() {
     let url = format!("{}/healthz", router.url);
     let wait_for_certificate_of = async |ca: &Authority| {
         files.write("ca.pem", &ca.pem);
+        let authorities = read_authorities(&TlsFile::new("ca", files.path("ca.pem"))).unwrap();
         let client = HttpClient::new(HttpClientOptions {
-            trust: read_authorities(&TlsFile::new("ca", files.path("ca.pem"))).unwrap(),
+            trust: ServerTrust::Authorities(authorities),
             ..HttpClientOptions::default()
         });
         wait::until("the router has the certificate", async || {
@@ -118,6 +119,13 @@ fn unusable_certificate_file_is_named_at_start() {
             }
         }
     }
+}
+
+#[test]
+fn server_name_of_engines_needs_a_ca() {
+    let finished = KVINDEX.run(&["router", "serve", "--engine-server-name", "engine.example"]);
+    assert_eq!(finished.code, 2, "{finished:?}");
+    assert!(finished.err.contains("--engine-ca"), "{finished:?}");
 }
 
 /// Regression test: SIGTERM, which Kubernetes sends to stop a pod, cut every response.

@@ -68,7 +68,7 @@ pub struct GatewayOptions {
     /// A service that renders requests in place of the engines, such as `vllm launch render`.
     pub render_service: Option<EngineAddress>,
     /// The engines that are accepted; by default all. With authorities, every call to an engine, a render service or a
-    /// proxy uses TLS, and the certificate must contain the host that is called.
+    /// proxy uses TLS, and the certificate must contain the host that is called, or the shared name.
     pub engine_trust: ServerTrust,
     /// The API key that probes of the engines have.
     pub probe_key: ProbeKey,

@@ -3,11 +3,12 @@
 use futures_util::future::join_all;
 use kvindex_client::v1;
 use kvindex_engines::{EngineAddress, EngineCall, EngineClient, EngineError};
-use kvindex_net::{ServerTrust, Tasks, TlsFile, TlsFiles};
+use kvindex_net::{ServerName, ServerTrust, Tasks, TlsFile, TlsFiles};
 use kvindex_testkit::certificates::{Authority, Files, Signed};
 use kvindex_testkit::wait;
 use tokio::io::copy_bidirectional;
 use tokio::net::{TcpListener, TcpStream};
+use tokio_rustls::rustls::RootCertStore;
 
 use super::rig::{FRONTS, Front, Rig, gateway_options, prompt};
 use super::worker::Worker;
@@ -65,6 +66,10 @@ impl TlsEngine {
 }
 
 fn trust_in(ca: &Authority) -> ServerTrust {
+    ServerTrust::Authorities(authorities_of(ca))
+}
+
+fn authorities_of(ca: &Authority) -> RootCertStore {
     let files = Files::new();
     files.write("ca.pem", &ca.pem);
     read_authorities(&TlsFile::new("ca", files.path("ca.pem"))).unwrap()
@@ -131,4 +136,32 @@ async fn certificate_is_rejected_only_with_a_ca_and_the_error_names_no_engine() 
         let accepted = by_default.fetch(&impostor.address, call.clone(), 100).await;
         assert_eq!(accepted.unwrap().0, 200);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn shared_name_replaces_the_address_and_still_needs_the_ca_and_tls() {
+    const NAME: &str = "vllm.models.svc";
+    let ca = Authority::new("engines");
+    let client = EngineClient::with_trust(ServerTrust::SharedName {
+        authorities: authorities_of(&ca),
+        name: ServerName::try_from(NAME).unwrap(),
+    });
+    let is_reached = async |address: &EngineAddress| {
+        let call = EngineCall::get("/metrics");
+        client.send(address, call).await.is_ok()
+    };
+    let genuine = TlsEngine::start(&ca.sign(&[NAME])).await;
+    wait::until("the engine with the name is reached", async || {
+        is_reached(&genuine.address).await
+    })
+    .await;
+    for certificate in [
+        ca.sign(&["127.0.0.1", "other.models.svc"]),
+        Authority::new("other").sign(&[NAME]),
+    ] {
+        let impostor = TlsEngine::start(&certificate).await;
+        assert!(!is_reached(&impostor.address).await);
+    }
+    let plain = EngineAddress::parse(&genuine.worker.address).unwrap();
+    assert!(!is_reached(&plain).await);
 }

@@ -30,6 +30,13 @@ const DEFAULT_IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 pub enum ServerTrust {
     /// Servers with a certificate for their name from one of these authorities.
     Authorities(RootCertStore),
+    /// Servers with a certificate for one name, at whichever address they are called.
+    SharedName {
+        /// The authorities that may sign the certificate.
+        authorities: RootCertStore,
+        /// The name that the certificate must contain. The handshake announces it (SNI).
+        name: ServerName<'static>,
+    },
     /// All servers. This protects against eavesdropping, but not against impersonation.
     AnyCertificate,
 }
@@ -112,7 +119,12 @@ impl HttpClient {
         if let Some(bytes) = options.max_buffer_bytes {
             builder.http1_max_buf_size(bytes);
         }
+        let shared_name = match &options.trust {
+            ServerTrust::SharedName { name, .. } => Some(name.clone()),
+            ServerTrust::Authorities(_) | ServerTrust::AnyCertificate => None,
+        };
         Self(builder.build(BudgetedConnector {
+            shared_name,
             tls: Arc::new(tls_config(options.trust)),
             connect_timeout: options.connect_timeout,
             budget: options.budget,
@@ -220,7 +232,9 @@ fn tls_config(trust: ServerTrust) -> ClientConfig {
         .with_safe_default_protocol_versions()
         .expect("ring supports the default versions of TLS");
     let builder = match trust {
-        ServerTrust::Authorities(roots) => builder.with_root_certificates(roots),
+        ServerTrust::Authorities(authorities) | ServerTrust::SharedName { authorities, .. } => {
+            builder.with_root_certificates(authorities)
+        }
         ServerTrust::AnyCertificate => builder
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(AnyCertificate)),
@@ -353,6 +367,7 @@ mod tests {
         });
         let mut connector = BudgetedConnector {
             tls: Arc::new(tls_config(ServerTrust::AnyCertificate)),
+            shared_name: None,
             connect_timeout: None,
             budget: budget.clone(),
         };

@@ -10,7 +10,10 @@ use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use hyper::Uri;
 use hyper::rt::{Read, ReadBufCursor, Write};
-use hyper_rustls::{HttpsConnector, MaybeHttpsStream};
+use hyper_rustls::{
+    DefaultServerNameResolver, FixedServerNameResolver, HttpsConnector, MaybeHttpsStream,
+    ResolveServerName,
+};
 use hyper_util::client::legacy::connect::dns::Name;
 use hyper_util::client::legacy::connect::{Connected, Connection, HttpConnector};
 use hyper_util::rt::TokioIo;
@@ -23,6 +26,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio_rustls::rustls::ClientConfig;
+use tokio_rustls::rustls::pki_types::ServerName;
 use tower::Service;
 
 use super::allowance::{Allowance, CountedSocket};
@@ -90,6 +94,8 @@ enum Reuse {
 #[derive(Debug, Clone)]
 pub(super) struct BudgetedConnector {
     pub(super) tls: Arc<ClientConfig>,
+    /// The name that every certificate must contain; `None` for the called host.
+    pub(super) shared_name: Option<ServerName<'static>>,
     pub(super) connect_timeout: Option<Duration>,
     pub(super) budget: ConnectionBudget,
 }
@@ -107,7 +113,13 @@ impl BudgetedConnector {
         tcp.set_connect_timeout(self.connect_timeout);
         tcp.set_nodelay(true);
         tcp.enforce_http(false);
-        let mut connector = HttpsConnector::from((CountingConnector(tcp), self.tls));
+        let names: Arc<dyn ResolveServerName + Send + Sync> = match self.shared_name {
+            Some(name) => Arc::new(FixedServerNameResolver::new(name)),
+            None => Arc::new(DefaultServerNameResolver::default()),
+        };
+        let force_https = false;
+        let mut connector =
+            HttpsConnector::new(CountingConnector(tcp), self.tls, force_https, names);
         std::future::poll_fn(|cx| connector.poll_ready(cx)).await?;
         Ok(BudgetedStream {
             stream: connector.call(server).await?,

@@ -26,6 +26,7 @@ pub use tls::{
     examine_public_certificate,
 };
 pub use tls::{PublicTls, explain_tls_error};
+pub use tokio_rustls::rustls::pki_types::ServerName;
 
 /// The style sheet that the status pages of node and gateway share.
 pub const PAGE_STYLE: &str = include_str!("page.css");
