@@ -167,6 +167,11 @@ impl Budget {
         self.table.lock().bytes
     }
 
+    /// Returns true if all leases together have more than the budget, because accepted requests have grown.
+    pub(crate) fn is_exceeded(&self) -> bool {
+        self.used_bytes() > self.max_bytes
+    }
+
     /// Returns the bytes of the accepted requests. Idle connections and uploads do not count, because they give way.
     pub(crate) fn accepted_bytes(&self) -> usize {
         self.table.lock().admission.accepted_bytes()
@@ -574,6 +579,11 @@ impl Lease {
             entry.unread -= bytes;
             entry.since = Instant::now();
         });
+    }
+
+    /// Returns true if accepted requests have grown beyond the budget.
+    pub(crate) fn is_budget_exceeded(&self) -> bool {
+        self.budget.is_exceeded()
     }
 
     /// Returns why the lease was ended; `None` while it is valid.

@@ -3,10 +3,12 @@
 //! Several workers may share an address: the pods of a multi-pod engine. One worker may have several: a port for each
 //! data-parallel rank.
 
+use axum::http::HeaderMap;
 use kvindex_client::v1;
 use kvindex_core::EngineKind;
-use kvindex_engines::{EngineAddress, EngineModel, ServedModels};
+use kvindex_engines::{AskedEngine, EngineAddress, EngineModel, ServedModels};
 use kvindex_kubernetes::PoolPod;
+use kvindex_net::NameOwner;
 use kvindex_scheduler::Role;
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -143,6 +145,19 @@ impl Engine {
             header: self.has_ranks().then_some(rank.header),
         });
         whole.into_iter().chain(known)
+    }
+
+    /// Waits until the limit on the engine's answers allows another reading, and returns the engine for it. A reading
+    /// serves all clients, so it has no credential.
+    pub(crate) async fn next_reading(&self) -> AskedEngine {
+        let meter = Arc::clone(&self.state.read_meter);
+        meter.until_allowed().await;
+        AskedEngine {
+            address: self.address.clone(),
+            headers: HeaderMap::new(),
+            owner: NameOwner::Process,
+            meter,
+        }
     }
 
     /// Returns true if the engine must get no new requests, because it is drained or its pod is not ready.

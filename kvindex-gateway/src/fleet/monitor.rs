@@ -1,9 +1,8 @@
 //! Watches the engines. Their metrics, which include the requests of other replicas, come
 //! from a node with the list of workers. This process reads only those for which no node has a recent reading.
 
-use axum::http::HeaderMap;
 use kvindex_client::v1;
-use kvindex_engines::{AskedEngine, EngineError, EngineMetrics, MetricsError, RankLoad};
+use kvindex_engines::{EngineError, EngineMetrics, MetricsError, RankLoad};
 use kvindex_resilience::TICK;
 use kvindex_scheduler::EngineReading;
 use std::collections::HashMap;
@@ -88,14 +87,7 @@ impl Fleet {
         let Ok(_scraping) = engine.state.scraping.try_lock() else {
             return;
         };
-        let meter = Arc::clone(&engine.state.read_meter);
-        meter.until_allowed().await;
-        let asked = AskedEngine {
-            address: engine.address.clone(),
-            headers: HeaderMap::new(),
-            owner: kvindex_net::NameOwner::Process,
-            meter,
-        };
+        let asked = engine.next_reading().await;
         let time_limit = engine.state.health.lock().scrape_timeout(Instant::now());
         let scrape = match self.reader.metrics(asked, time_limit).await {
             Ok((status, mut metrics)) if !status.is_server_error() => {

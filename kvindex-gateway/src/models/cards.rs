@@ -12,6 +12,20 @@ use super::{ModelAnswer, ModelQuery};
 use crate::fleet::Engine;
 use crate::refusal::Refusal;
 
+/// Maximum size of the cards in a merged list: about 8,000 of vLLM's cards. It bounds the memory of each credential's list.
+pub(super) const MAX_MERGED_BYTES: usize = 4 << 20;
+const LIST_START: &[u8] = br#"{"object":"list","data":["#;
+const LIST_END: &[u8] = b"]}";
+
+/// A model's card. It is kept as text, because parsed JSON takes many times the memory.
+#[derive(Debug)]
+pub(super) struct Card {
+    id: String,
+    max_model_len: Option<u64>,
+    is_adapter: bool,
+    json: String,
+}
+
 /// An engine's response to `GET /v1/models`.
 #[derive(Debug, Clone)]
 pub(super) struct EngineReply {
@@ -22,7 +36,7 @@ pub(super) struct EngineReply {
 #[derive(Debug, Clone)]
 pub(super) enum ReplyContent {
     /// The cards as the engine has sent them.
-    Cards(Arc<[Value]>),
+    Cards(Arc<[Card]>),
     /// The engine needs a credential, and has not accepted this one. This is the client's answer.
     Denial(ModelAnswer),
 }
@@ -43,7 +57,10 @@ struct NamesOfModel {
 pub(super) enum CardList {
     Listed {
         body: Bytes,
+        /// Parts of `body`.
         by_id: HashMap<String, Bytes>,
+        /// Number of cards that did not fit [`MAX_MERGED_BYTES`].
+        omitted: usize,
     },
     Denied(ModelAnswer),
     Empty,
@@ -52,8 +69,39 @@ pub(super) enum CardList {
 /// One card for each id, in the order of their arrival.
 #[derive(Default)]
 struct MergedCards<'a> {
-    cards: Vec<&'a Value>,
+    cards: Vec<&'a Card>,
     positions: HashMap<&'a str, usize>,
+}
+
+impl Card {
+    /// Returns `None` if the value has no id.
+    fn of(value: &Value) -> Option<Self> {
+        Some(Self {
+            id: value["id"].as_str()?.to_owned(),
+            max_model_len: value["max_model_len"].as_u64(),
+            is_adapter: value["parent"].is_string(),
+            json: value.to_string(),
+        })
+    }
+
+    /// Returns a card with the fields that OpenAI's schema requires. As in vLLM, `created` is the time of the answer.
+    fn plain(id: &str, parent: Option<&str>) -> Self {
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+        let json = json!({
+            "id": id,
+            "object": "model",
+            "created": now.as_secs(),
+            "owned_by": "kvindex",
+            "parent": parent,
+            "max_model_len": null,
+        });
+        Self {
+            id: id.to_owned(),
+            max_model_len: None,
+            is_adapter: parent.is_some(),
+            json: json.to_string(),
+        }
+    }
 }
 
 impl EngineReply {
@@ -93,11 +141,8 @@ impl ReplyContent {
         if !status.is_success() {
             return None;
         }
-        let mut list = parsed.ok()?;
-        let Value::Array(mut cards) = list.get_mut("data")?.take() else {
-            return None;
-        };
-        cards.retain(|card| card["id"].is_string());
+        let list = parsed.ok()?;
+        let cards = Vec::from_iter(list["data"].as_array()?.iter().filter_map(Card::of));
         (!cards.is_empty()).then(|| Self::Cards(cards.into()))
     }
 }
@@ -119,7 +164,7 @@ impl KnownNames {
     }
 
     /// Returns a card without details for each name, except those of models whose engines have refused the client.
-    fn plain_cards(&self, replies: &[EngineReply]) -> Vec<Value> {
+    fn plain_cards(&self, replies: &[EngineReply]) -> Vec<Card> {
         let mut listed = HashSet::<&String>::new();
         let mut denied = HashSet::<&String>::new();
         for reply in replies {
@@ -136,16 +181,16 @@ impl KnownNames {
                 continue;
             }
             if !is_listed && known.names.is_empty() {
-                cards.push(plain_card(model, None));
+                cards.push(Card::plain(model, None));
             }
-            cards.extend(known.names.iter().map(|name| plain_card(name, None)));
+            cards.extend(known.names.iter().map(|name| Card::plain(name, None)));
             let parent = if known.names.contains(model) {
                 model
             } else {
                 known.names.first().unwrap_or(model)
             };
             for adapter in &known.adapters {
-                cards.push(plain_card(adapter, Some(parent.as_str())));
+                cards.push(Card::plain(adapter, Some(parent.as_str())));
             }
         }
         cards
@@ -178,13 +223,42 @@ impl CardList {
             return Self::Empty;
         }
         // Many clients take the first card, which is a base model in an engine's own list.
-        cards.sort_by_key(|card| card["parent"].is_string());
-        let mut by_id = HashMap::new();
-        for card in &cards {
-            by_id.insert(id_of(card).to_owned(), Bytes::from(card.to_string()));
+        cards.sort_by_key(|card| card.is_adapter);
+        Self::listing(&cards)
+    }
+
+    /// Returns the list of the first cards that fit [`MAX_MERGED_BYTES`].
+    fn listing(cards: &[&Card]) -> Self {
+        let mut text = LIST_START.to_vec();
+        let mut ranges = Vec::new();
+        for card in cards {
+            if text.len() + card.json.len() > MAX_MERGED_BYTES {
+                continue;
+            }
+            if !ranges.is_empty() {
+                text.push(b',');
+            }
+            let start = text.len();
+            text.extend_from_slice(card.json.as_bytes());
+            ranges.push((card.id.clone(), start..text.len()));
         }
-        let body = json!({"object": "list", "data": cards}).to_string().into();
-        Self::Listed { body, by_id }
+        text.extend_from_slice(LIST_END);
+        let body = Bytes::from(text.into_boxed_slice());
+        let omitted = cards.len() - ranges.len();
+        let by_id = ranges.into_iter().map(|(id, range)| (id, body.slice(range))).collect();
+        Self::Listed { body, by_id, omitted }
+    }
+
+    /// Returns about the memory of the list.
+    pub(super) fn memory_bytes(&self) -> usize {
+        match self {
+            Self::Listed { body, by_id, .. } => {
+                let table_bytes = by_id.capacity() * size_of::<(String, Bytes)>();
+                body.len() + table_bytes + by_id.keys().map(String::len).sum::<usize>()
+            }
+            Self::Denied(denial) => denial.body.len(),
+            Self::Empty => 0,
+        }
     }
 
     pub(super) fn answer(&self, query: &ModelQuery) -> Result<ModelAnswer, Refusal> {
@@ -205,38 +279,17 @@ impl CardList {
 
 impl<'a> MergedCards<'a> {
     /// Adds a card. Of two with one id, keeps the one with the longer context: a prompt goes to an engine that it fits.
-    fn add(&mut self, card: &'a Value) {
+    fn add(&mut self, card: &'a Card) {
         let position = *self
             .positions
-            .entry(id_of(card))
+            .entry(card.id.as_str())
             .or_insert(self.cards.len());
         match self.cards.get_mut(position) {
             None => self.cards.push(card),
-            Some(kept) if context_of(card) > context_of(kept) => *kept = card,
+            Some(kept) if card.max_model_len > kept.max_model_len => *kept = card,
             Some(_) => {}
         }
     }
-}
-
-fn id_of(card: &Value) -> &str {
-    card["id"].as_str().unwrap_or_default()
-}
-
-fn context_of(card: &Value) -> Option<u64> {
-    card["max_model_len"].as_u64()
-}
-
-/// Returns a card with the fields that OpenAI's schema requires. As in vLLM, `created` is the time of the answer.
-fn plain_card(id: &str, parent: Option<&str>) -> Value {
-    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    json!({
-        "id": id,
-        "object": "model",
-        "created": now.as_secs(),
-        "owned_by": "kvindex",
-        "parent": parent,
-        "max_model_len": null,
-    })
 }
 
 /// Returns the error for an engine whose own is no JSON.

@@ -16,6 +16,7 @@ use kvindex_engines::EngineCall;
 use kvindex_net::LogThrottle;
 use parking_lot::Mutex;
 use percent_encoding::percent_decode_str;
+use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use std::collections::HashSet;
 use std::convert::Infallible;
@@ -28,7 +29,7 @@ use crate::access_log::{RequestEnd, RequestRecord};
 use crate::fleet::{Engine, Fleet};
 use crate::pipeline::CREDENTIAL_HEADERS;
 use crate::refusal::Refusal;
-use cards::{CardList, EngineReply, KnownNames, ReplyContent};
+use cards::{CardList, EngineReply, KnownNames, MAX_MERGED_BYTES, ReplyContent};
 
 /// The path of the list. A model's card is below it.
 pub(crate) const MODELS_PATH: &str = "/v1/models";
@@ -42,6 +43,8 @@ const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(250);
 const MAX_LIST_BYTES: usize = 1 << 20;
 /// Number of credentials whose lists are kept. A list that is forgotten is read again.
 const MAX_CREDENTIALS: usize = 64;
+/// Memory of those lists together: enough for several of the maximum size.
+const MAX_PRIVATE_BYTES: usize = 8 * MAX_MERGED_BYTES;
 /// Calls that an [`Allowance`] grants in each second. Together they cost the engines about a fifth of one core.
 const CALLS_PER_SECOND: usize = 200;
 
@@ -66,7 +69,7 @@ pub(crate) struct ModelCatalog {
     fleet: Arc<Fleet>,
     public: Arc<ReadingSlot<PublicReading>>,
     /// By the hash of a credential.
-    private: Cache<u64, Arc<ReadingSlot<CardList>>>,
+    private: Cache<u64, PrivateList, ByListBytes>,
     hasher: RandomState,
     /// For credentials that the first engine accepts, and for the others. So invented keys cannot use up the calls of
     /// real ones.
@@ -75,6 +78,25 @@ pub(crate) struct ModelCatalog {
     failed_calls: LogThrottle,
     skipped_calls: LogThrottle,
     large_answers: LogThrottle,
+    cut_lists: LogThrottle,
+}
+
+/// The list of one credential.
+#[derive(Debug, Clone, Default)]
+struct PrivateList {
+    slot: Arc<ReadingSlot<CardList>>,
+    /// Memory of the slot's list.
+    bytes: usize,
+}
+
+/// Counts a small list as its share of the memory, so that at most [`MAX_CREDENTIALS`] are kept.
+#[derive(Debug, Clone, Copy)]
+struct ByListBytes;
+
+impl Weighter<u64, PrivateList> for ByListBytes {
+    fn weight(&self, _: &u64, list: &PrivateList) -> u64 {
+        list.bytes.max(MAX_PRIVATE_BYTES / MAX_CREDENTIALS) as u64
+    }
 }
 
 /// Locked during a reading, so that simultaneous requests share one.
@@ -145,13 +167,14 @@ impl ModelCatalog {
         Arc::new(Self {
             fleet,
             public: Arc::default(),
-            private: Cache::new(MAX_CREDENTIALS),
+            private: Cache::with_weighter(MAX_CREDENTIALS, MAX_PRIVATE_BYTES as u64, ByListBytes),
             hasher: RandomState::new(),
             accepted_calls: Allowance::default(),
             unproven_calls: Allowance::default(),
             failed_calls: LogThrottle::default(),
             skipped_calls: LogThrottle::default(),
             large_answers: LogThrottle::default(),
+            cut_lists: LogThrottle::default(),
         })
     }
 
@@ -170,6 +193,12 @@ impl ModelCatalog {
             return public.list.answer(query);
         }
         self.private_list(&public, &credential).await.answer(query)
+    }
+
+    /// Returns the memory of the lists that are kept for credentials, as the cache has weighed them.
+    #[cfg(test)]
+    pub(crate) fn private_bytes(&self) -> u64 {
+        self.private.weight()
     }
 
     /// Logs that the picker cannot send an answer of this size.
@@ -194,7 +223,7 @@ impl ModelCatalog {
             let known = KnownNames::of(&engines);
             let sample = sample::of(engines);
             let replies = catalog.ask(&sample, &HeaderMap::new()).await;
-            let list = Arc::new(CardList::merge(&known, &replies));
+            let list = catalog.merge(&known, &replies);
             let reading = Arc::new(PublicReading {
                 known,
                 replies,
@@ -211,9 +240,9 @@ impl ModelCatalog {
 
     async fn private_list(&self, public: &PublicReading, credential: &HeaderMap) -> Arc<CardList> {
         let key = self.hasher.hash_one(Vec::from_iter(credential));
-        let new_slot = || Ok::<_, Infallible>(Arc::default());
-        let Ok(slot) = self.private.get_or_insert_with(&key, new_slot);
-        let mut slot = slot.lock().await;
+        let new_slot = || Ok::<_, Infallible>(PrivateList::default());
+        let Ok(private) = self.private.get_or_insert_with(&key, new_slot);
+        let mut slot = private.slot.lock().await;
         if let Some(list) = slot.as_ref().and_then(Dated::if_fresh) {
             return list;
         }
@@ -227,9 +256,30 @@ impl ModelCatalog {
             }
         }
         replies.extend(self.ask_guarded(&guarded, credential).await);
-        let list = Arc::new(CardList::merge(&public.known, &replies));
+        let list = self.merge(&public.known, &replies);
         *slot = Some(Dated::now(&list));
+        // The cache weighs an entry only when it is inserted.
+        let weighed = PrivateList {
+            slot: Arc::clone(&private.slot),
+            bytes: list.memory_bytes(),
+        };
+        self.private.insert(key, weighed);
         list
+    }
+
+    fn merge(&self, known: &KnownNames, replies: &[EngineReply]) -> Arc<CardList> {
+        let list = CardList::merge(known, replies);
+        if let CardList::Listed { omitted, .. } = list
+            && omitted > 0
+            && self.cut_lists.is_due()
+        {
+            tracing::warn!(
+                omitted,
+                max_bytes = MAX_MERGED_BYTES,
+                "the list of models is too large, so it lacks some cards; their models are still served"
+            );
+        }
+        Arc::new(list)
     }
 
     /// Asks engines that need a credential: the first one always, and the others if an allowance covers them.

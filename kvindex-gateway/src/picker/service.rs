@@ -23,7 +23,7 @@ use super::pick::{OpenPick, flow_of, headers_to_read};
 use super::wire::ProcessingRequest;
 use super::wire::processing_request::Request as GatewayMessage;
 use crate::access_log::{REQUEST_ID, RequestEnd, RequestRecord};
-use crate::budget::{Lease, Wait};
+use crate::budget::Lease;
 use crate::fleet::AwaitedParty;
 use crate::models::ModelQuery;
 use crate::refusal::Refusal;
@@ -124,7 +124,7 @@ impl GatewayStream {
     fn check_arriving_message(&self) -> Result<(), Refusal> {
         let budget = &self.picker.pipeline.budget;
         let is_large = self.input.memory_bytes() > MAX_STRUCTURE_BYTES;
-        if is_large && !self.exchange.may_close && budget.used_bytes() > budget.max_bytes() {
+        if is_large && !self.exchange.may_close && budget.is_exceeded() {
             return Err(Overloaded.into());
         }
         Ok(())
@@ -140,10 +140,13 @@ impl GatewayStream {
         match event {
             None => {}
             Some(ExchangeEvent::Invalid(refusal)) => return Err(refusal),
-            Some(ExchangeEvent::Request) => match self.exchange.request.model_query() {
-                Some(query) => Box::pin(self.list_models(&query)).await?,
-                None => self.pick = Some(Box::pin(self.pick_endpoint()).await?),
-            },
+            Some(ExchangeEvent::Request) => {
+                self.accept()?;
+                match self.exchange.request.model_query() {
+                    Some(query) => Box::pin(self.list_models(&query)).await?,
+                    None => Box::pin(self.pick_engine()).await?,
+                }
+            }
             Some(ExchangeEvent::Response { status, served }) => {
                 self.record.set_status(status);
                 let headers = self
@@ -173,19 +176,24 @@ impl GatewayStream {
         Ok(())
     }
 
-    async fn pick_endpoint(&mut self) -> Result<OpenPick, Refusal> {
+    /// Accepts the complete request, or refuses it before any work is spent on it.
+    fn accept(&self) -> Result<(), Refusal> {
         let flow = flow_of(&self.exchange.request);
         let bytes = self.exchange.memory_bytes() + self.input.memory_bytes();
         if self.lease.accept(flow, bytes).is_err() {
             return Err(self.lease.refusal(flow, self.exchange.request.body_bytes()));
         }
-        self.picker.pick(&mut self.exchange, &self.record).await
+        Ok(())
+    }
+
+    async fn pick_engine(&mut self) -> Result<(), Refusal> {
+        self.pick = Some(self.picker.pick(&mut self.exchange, &self.record).await?);
+        Ok(())
     }
 
     /// Sends the merged cards to the client, or passes the request on to one engine if they do not fit one message.
     /// It also passes on a request that the engines have refused, because the gateway may add their key later.
     async fn list_models(&mut self, query: &ModelQuery) -> Result<(), Refusal> {
-        self.lease.wait_for(Wait::Engine);
         let sent = headers_to_read(&self.exchange.request);
         let answer = self.picker.models.answer(query, &sent).await?;
         let is_too_large = answer.body.len() > MAX_PIECE;
@@ -193,8 +201,7 @@ impl GatewayStream {
             self.picker.models.warn_of_large_answer(answer.body.len());
         }
         if is_too_large || !answer.status.is_success() {
-            self.pick = Some(self.pick_endpoint().await?);
-            return Ok(());
+            return self.pick_engine().await;
         }
         answer.add_to(&self.record);
         self.exchange

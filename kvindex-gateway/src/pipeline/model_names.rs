@@ -13,10 +13,10 @@
 //! on demand             → C answers a request with 404          → only the engines that list it
 //! ```
 
-use axum::http::{HeaderMap, StatusCode};
+use axum::http::StatusCode;
 use futures_util::{StreamExt, stream};
 use kvindex_core::EngineKind;
-use kvindex_engines::{AskedEngine, EngineCall, NameListing, ServedModels};
+use kvindex_engines::{EngineCall, NameListing, ServedModels};
 use quick_cache::sync::Cache;
 use serde_json::json;
 use std::collections::{HashMap, HashSet};
@@ -204,14 +204,7 @@ impl ModelNames {
 
     /// Returns an engine's `host:port` and its list. A node reports why an engine lists nothing.
     async fn read_list(&self, engine: Arc<Engine>) -> Option<(String, ServedModels)> {
-        let meter = Arc::clone(&engine.state.read_meter);
-        meter.until_allowed().await;
-        let asked = AskedEngine {
-            address: engine.address.clone(),
-            headers: HeaderMap::new(),
-            owner: kvindex_net::NameOwner::Process,
-            meter,
-        };
+        let asked = engine.next_reading().await;
         let list = self.fleet.reader.list_models(asked).await.ok()?;
         let known = engine.model.served.as_ref();
         let base_names = known.map_or(&[][..], |served| served.names.as_slice());

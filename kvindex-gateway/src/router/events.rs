@@ -140,6 +140,11 @@ impl EventBuffer {
         earlier.into()
     }
 
+    /// Lets the current event pass with the next piece, even if it is incomplete then.
+    pub(super) fn stop_keeping_event(&mut self) {
+        self.is_overlong = true;
+    }
+
     fn advance(&mut self, byte: u8) {
         use StreamPosition::{AfterLine, BetweenEvents, InComment, InLine};
         let previous_byte = std::mem::replace(&mut self.previous_byte, byte);

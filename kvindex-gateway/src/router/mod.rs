@@ -12,6 +12,7 @@ mod upload;
 
 use axum::extract::{Request, State};
 use axum::http::header;
+use axum::http::request::Parts;
 use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -29,7 +30,7 @@ use crate::access_log::{REQUEST_ID, RequestRecord};
 use crate::budget::{Lease, Wait};
 use crate::fleet::{AddressForm, EnginesFile, Fleet};
 use crate::headers::{DECODE, HeaderList, PREFILL};
-use crate::models::{MODELS_PATH, ModelCatalog, ModelQuery};
+use crate::models::{MODELS_PATH, ModelAnswer, ModelCatalog, ModelQuery};
 use crate::pipeline::{
     ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, Pipeline, PreparedPrompt,
     RequestHead, Route, TransferOwner, flow_of_request,
@@ -208,11 +209,7 @@ impl Router {
         {
             return Err(paths::key_not_accepted());
         }
-        let author = if self.options.trusts_gateway_headers {
-            HeaderAuthor::Gateway
-        } else {
-            HeaderAuthor::EndUser
-        };
+        let author = self.header_author();
         let flow = flow_of_request(&headers, author);
         let body = accept_body(body, flow, downstream.lease).await?;
         paths::settle_content_type(parts.uri.path(), &mut headers);
@@ -255,6 +252,24 @@ impl Router {
             downstream,
         )
         .await
+    }
+
+    fn header_author(&self) -> HeaderAuthor {
+        if self.options.trusts_gateway_headers {
+            HeaderAuthor::Gateway
+        } else {
+            HeaderAuthor::EndUser
+        }
+    }
+
+    /// Answers a request for the models, which counts as accepted while the engines are asked.
+    async fn list_models(&self, head: &Parts, lease: &Lease) -> Result<ModelAnswer, Refusal> {
+        lease.accept(flow_of_request(&head.headers, self.header_author()), 0)?;
+        let query = ModelQuery::of_path(head.uri.path()).unwrap_or(ModelQuery::List);
+        let answer = self.models.answer(&query, &head.headers).await;
+        // A list can be large, and has cost no computation. If it stays unread, it must give way to other requests.
+        lease.finish_request();
+        answer
     }
 
     /// Returns the headers that explain the choice, if the options allow them.
@@ -344,9 +359,7 @@ async fn models(
 ) -> Response {
     let record = begin_record(&router, &lease, &request);
     let (head, _) = request.into_parts();
-    let query = ModelQuery::of_path(head.uri.path()).unwrap_or(ModelQuery::List);
-    lease.wait_for(Wait::Engine);
-    let answer = router.models.answer(&query, &head.headers).await;
+    let answer = router.list_models(&head, &lease).await;
     match &answer {
         Ok(answer) => answer.add_to(&record),
         Err(refusal) => record.refuse(refusal),

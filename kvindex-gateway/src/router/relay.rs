@@ -140,6 +140,10 @@ impl Relay {
             return piece;
         };
         let bytes_before = events.memory_bytes();
+        // Otherwise each accepted stream could grow by an event of the maximum size.
+        if bytes_before > 0 && self.lease.is_budget_exceeded() {
+            events.stop_keeping_event();
+        }
         let passing = events.push(&piece);
         if events.memory_bytes() != bytes_before {
             self.lease.set_request_bytes(events.memory_bytes());

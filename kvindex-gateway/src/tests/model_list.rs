@@ -1,7 +1,9 @@
 //! `/v1/models`: whole cards, credentials, engines that fail, floods and large fleets.
 
 use futures_util::future::join_all;
+use axum::http::HeaderMap;
 use kvindex_client::v1;
+use kvindex_scheduler::FlowId;
 use kvindex_testkit::engine::{IntoResponse, Json, ScriptedEngine, StatusCode};
 use kvindex_testkit::http::Request;
 use kvindex_testkit::wait;
@@ -165,7 +167,8 @@ async fn engine_that_hangs_or_sends_no_list_costs_only_its_own_details() {
         wait::until("the other engine's card is listed", async || {
             let catalog = ModelCatalog::new(Arc::clone(&rig.fleet));
             let answer = catalog.answer(&ModelQuery::List, &Default::default()).await;
-            wait::equal(answer.unwrap().body, whole.to_string())
+            let listed: Value = serde_json::from_slice(&answer.unwrap().body).unwrap();
+            wait::equal(listed, whole.clone())
         })
         .await;
     }
@@ -239,4 +242,57 @@ async fn picker_passes_on_a_request_whose_answer_exceeds_one_message() {
     }
     expect(&rig, MODELS_PATH, "Bearer a", PASSED_ON, &Value::Null).await;
     expect(&rig, "/v1/models/m", "Bearer a", 200, &cards[0]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn full_front_refuses_a_request_for_the_list() {
+    for front in FRONTS {
+        let rig = Rig::start(front, gateway_options()).await;
+        let half = rig.budget.max_bytes() / 2;
+        let others = [1, 2].map(|flow| rig.budget.accepted_lease(FlowId(flow), half));
+        assert_eq!(get(&rig, MODELS_PATH, "Bearer a").await.0, 429, "{front:?}");
+        drop(others);
+        assert_eq!(get(&rig, MODELS_PATH, "Bearer a").await.0, 200, "{front:?}");
+        wait::until("no request is left", async || {
+            wait::equal(rig.budget.accepted_bytes(), 0)
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn memory_of_lists_grows_neither_with_the_cards_nor_with_the_credentials() {
+    const MIB: usize = 1 << 20;
+    let rig = Rig::start(Front::Router, gateway_options()).await;
+    guard(&rig.engines[0].engine, "Bearer m", &[card("m", 4096)]);
+    let engines = [(); 5].map(|()| ScriptedEngine::without_routes());
+    for (number, engine) in engines.iter().enumerate() {
+        let model = format!("model-{number}");
+        let mut large = adapter(&format!("adapter-{number}"));
+        large["root"] = json!("x".repeat(MIB / 10 * 9));
+        engine.answer(MODELS_PATH, list(&[large, card(&model, 4096)]).to_string());
+        register(&rig, &model, engine.address().to_string()).await;
+    }
+    let catalog = ModelCatalog::new(Arc::clone(&rig.fleet));
+    let list_for = async |key: &str| {
+        let mut headers = HeaderMap::new();
+        headers.insert("authorization", key.parse().unwrap());
+        catalog.answer(&ModelQuery::List, &headers).await.unwrap().body
+    };
+    wait::until("the list has all models, and the adapters that fit", async || {
+        let listed: Value = serde_json::from_slice(&list_for("Bearer m").await).unwrap();
+        let cards = listed["data"].as_array().cloned().unwrap_or_default();
+        let models = cards.iter().filter(|card| card["max_model_len"] == 4096).count();
+        wait::equal((models, cards.len() - models), (6, 4))
+    })
+    .await;
+    wait::until("a credential's list counts with its size", async || {
+        list_for("Bearer m").await;
+        catalog.private_bytes() > 3 * MIB as u64
+    })
+    .await;
+    for number in 0..16 {
+        assert!(list_for(&format!("Bearer {number}")).await.len() <= 4 * MIB);
+        assert!(catalog.private_bytes() <= 32 * MIB as u64);
+    }
 }

@@ -1,9 +1,15 @@
 //! A full gateway refuses newcomers, and ends no request that an engine has, even if its client does not read.
 
 use futures_util::StreamExt;
-use futures_util::stream::FuturesUnordered;
+use futures_util::stream::{self, FuturesUnordered};
+use kvindex_scheduler::FlowId;
+use kvindex_testkit::engine::{Body, IntoResponse};
+use kvindex_testkit::http::{Lines, Request};
 use kvindex_testkit::wait;
+use serde_json::json;
+use std::convert::Infallible;
 use std::time::Duration;
+use tokio::sync::watch;
 
 use super::ext_proc::{
     GatewayConnection, Stream, request_headers, request_piece, response_headers, response_piece,
@@ -116,4 +122,40 @@ async fn unread_responses_at_the_picker_are_slowed_down_beside_others_on_their_c
         }
         assert_eq!(passed_bytes, RESPONSE_BYTES);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn router_keeps_no_incomplete_event_beyond_its_budget() {
+    const EVENT_BYTES: usize = 200_000;
+    let rig = rig_without_queue(Front::Router).await;
+    let (is_exceeded, receiver) = watch::channel(false);
+    for worker in &rig.engines {
+        let receiver = receiver.clone();
+        worker.engine.answer_with(PATH, move |_| {
+            let mut receiver = receiver.clone();
+            let token = json!({"choices": [{"text": "a"}]});
+            let start = format!("data: {token}\n\ndata: {}", "x".repeat(EVENT_BYTES));
+            let end_of_line = async move {
+                drop(receiver.wait_for(|is_exceeded| *is_exceeded).await);
+                "\n".to_owned()
+            };
+            let pieces = stream::iter([start]).chain(stream::once(end_of_line));
+            let body = Body::from_stream(pieces.chain(stream::pending()).map(Ok::<_, Infallible>));
+            std::future::ready(([("content-type", "text/event-stream")], body).into_response())
+        });
+    }
+    let mut body = prompt("a");
+    body["stream"] = json!(true);
+    let request = Request::post(format!("http://{}{PATH}", rig.address));
+    let mut lines = Lines::of(request.json(&body).open().await.unwrap());
+    wait::until("the router keeps the event back", async || {
+        rig.budget.used_bytes() > EVENT_BYTES
+    })
+    .await;
+    let _grown = rig.budget.accepted_lease(FlowId(1), BUDGET);
+    is_exceeded.send_replace(true);
+    wait::within_timeout("the incomplete event passes", async {
+        while lines.read().await.len() < EVENT_BYTES {}
+    })
+    .await;
 }
