@@ -209,6 +209,42 @@ def peers_by_port(rules):
     }
 
 
+def secret_of(pod, path):
+    """Returns the name and the key of the Secret that a pod's container has at `path`."""
+    folder, name = path.rsplit("/", 1)
+    mounts = pod["containers"][0]["volumeMounts"]
+    [mount] = [mount for mount in mounts if mount["mountPath"] == folder]
+    [volume] = [volume for volume in pod["volumes"] if volume["name"] == mount["name"]]
+    if "secret" in volume:
+        return volume["secret"]["secretName"], name
+    [found] = [
+        (source["secret"]["name"], item["key"])
+        for source in volume["projected"]["sources"]
+        for item in source["secret"]["items"]
+        if item["path"] == name
+    ]
+    return found
+
+
+def test_nodes_and_pickers_get_the_secrets_for_engines():
+    key = 'engines.keySecretName="api-key"'
+    found = with_picker(
+        key,
+        'picker.engineCASecretName="engines-ca"',
+        'picker.engineServerName="vllm.models.svc"',
+    )
+    picker = found["Deployment", "kvindex-picker"]["template"]["spec"]
+    flags = dict(flag.split("=", 1) for flag in picker["containers"][0]["args"][2:])
+    assert secret_of(picker, flags["--engine-key-file"]) == ("api-key", "key")
+    assert secret_of(picker, flags["--engine-ca"]) == ("engines-ca", "ca.crt")
+    assert flags["--engine-server-name"] == "vllm.models.svc"
+
+    text = chart.template(f"--set-json={key}").stdout
+    [path] = re.findall(r'engine_key_file = "(.*)"', text)
+    node = found["StatefulSet", "kvindex"]["template"]["spec"]
+    assert secret_of(node, path) == ("api-key", "key")
+
+
 def test_pickers_are_evicted_one_at_a_time():
     budget = with_picker()["PodDisruptionBudget", "kvindex-picker"]
     assert (budget["selector"], budget["maxUnavailable"]) == (picker_selector(), 1)

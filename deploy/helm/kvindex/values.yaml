@@ -35,6 +35,10 @@ config:
 # Static workers, written as [[workers]]: engines outside the cluster, or all engines if config.discovery.source is "off".
 staticWorkers: []
 
+engines:
+  # For engines with --api-key: a Secret whose key `key` has it. Nodes reload it; pickers read it at their start.
+  keySecretName: ""
+
 # Mooncake stores that engines share, written as [[pools]]: see docs/pools.md and values-infernex.yaml.
 pools: []
 
@@ -50,6 +54,9 @@ picker:
   gateways: []              # parentRefs; if set, the chart creates an HTTPRoute to the pool
   drainSeconds: 600         # maximum time for open responses when a picker stops
   tlsSecretName: ""         # tls.crt and tls.key for gateways; default: self-signed
+  # For the picker's own calls to engines, which then all use TLS: see docs/picker.md, "TLS".
+  engineCASecretName: ""    # ca.crt; default: any certificate is accepted
+  engineServerName: ""      # name in all engines' certificates; default: each pod's IP address
   # For calls to the index. If it uses TLS, its secret must also contain ca.crt.
   tokenSecretName: ""       # key: token, with the rights read and schedule
   clientCertSecretName: ""  # tls.crt and tls.key

@@ -36,6 +36,9 @@ the cluster when it stops, instead of taking its vote with it. */}}
   {{- /* Peers are contacted by address, and every peer's certificate contains this name. */ -}}
   {{- $_ := set $keys "tls.peer_name" (include "kvindex.peersHost" .) -}}
 {{- end -}}
+{{- if .Values.engines.keySecretName -}}
+  {{- $_ := set $keys "server.engine_key_file" "/etc/kvindex/engine-key/key" -}}
+{{- end -}}
 {{- if .Values.access.secretName -}}
   {{- $_ := set $keys "access.file" (printf "/etc/kvindex/access/%s" .Values.access.key) -}}
 {{- end -}}
@@ -153,6 +156,12 @@ the cluster when it stops, instead of taking its vote with it. */}}
 {{- end -}}
 {{- if and (not (include "kvindex.discovers" .)) (or $alias.labelSelector $alias.refreshInterval) -}}
   {{- fail "app.serviceDiscovery needs config.discovery.source = kubernetes: set it, or leave app.serviceDiscovery out" -}}
+{{- end -}}
+{{- if and $v.engines.keySecretName (hasKey $config "server.engine_key_file") -}}
+  {{- fail "engines.keySecretName and config.server.engine_key_file are both set: keep one of them" -}}
+{{- end -}}
+{{- if and $v.picker.engineServerName (not $v.picker.engineCASecretName) -}}
+  {{- fail "picker.engineServerName needs picker.engineCASecretName: without a CA, no certificate is verified" -}}
 {{- end -}}
 {{- if and $v.tls.certManager.enabled (or $v.tls.public.secretName $v.tls.peer.secretName) -}}
   {{- fail "tls.certManager makes the secrets: leave tls.public.secretName and tls.peer.secretName empty, or set tls.certManager.enabled to false" -}}

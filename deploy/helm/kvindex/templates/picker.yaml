@@ -100,6 +100,15 @@ spec:
             - --tls-cert=/etc/kvindex/tls.crt
             - --tls-key=/etc/kvindex/tls.key
             {{- end }}
+            {{- if .Values.engines.keySecretName }}
+            - --engine-key-file=/etc/kvindex/engine.key
+            {{- end }}
+            {{- if $picker.engineCASecretName }}
+            - --engine-ca=/etc/kvindex/engine-ca.crt
+            {{- end }}
+            {{- with $picker.engineServerName }}
+            - {{ printf "--engine-server-name=%s" . | quote }}
+            {{- end }}
             {{- range $picker.extraArgs }}
             - {{ quote . }}
             {{- end }}
@@ -114,7 +123,7 @@ spec:
           readinessProbe: {grpc: {port: 9003, service: readiness}, periodSeconds: 2}
           resources: {{ toJson $picker.resources }}
           securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
-      {{- if or $tls $picker.tokenSecretName $picker.clientCertSecretName $picker.tlsSecretName }}
+      {{- if or $tls $picker.tokenSecretName $picker.clientCertSecretName $picker.tlsSecretName .Values.engines.keySecretName $picker.engineCASecretName }}
           volumeMounts:
             - {name: secrets, mountPath: /etc/kvindex, readOnly: true}
       volumes:
@@ -132,6 +141,12 @@ spec:
               {{- end }}
               {{- with $picker.tlsSecretName }}
               - secret: {name: {{ . }}, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
+              {{- end }}
+              {{- with .Values.engines.keySecretName }}
+              - secret: {name: {{ . }}, items: [{key: key, path: engine.key}]}
+              {{- end }}
+              {{- with $picker.engineCASecretName }}
+              - secret: {name: {{ . }}, items: [{key: ca.crt, path: engine-ca.crt}]}
               {{- end }}
       {{- end }}
 {{- with $pool.selector }}

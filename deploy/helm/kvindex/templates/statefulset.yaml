@@ -155,6 +155,11 @@ spec:
               mountPath: /etc/kvindex/access
               readOnly: true
             {{- end }}
+            {{- if .Values.engines.keySecretName }}
+            - name: engine-key
+              mountPath: /etc/kvindex/engine-key
+              readOnly: true
+            {{- end }}
             {{- with .Values.extraVolumeMounts }}
             {{- toYaml . | nindent 12 }}
             {{- end }}
@@ -182,6 +187,12 @@ spec:
         {{- end }}
         {{- with .Values.access.secretName }}
         - name: access
+          secret:
+            secretName: {{ . }}
+            defaultMode: 0440
+        {{- end }}
+        {{- with .Values.engines.keySecretName }}
+        - name: engine-key
           secret:
             secretName: {{ . }}
             defaultMode: 0440

@@ -1,0 +1,2 @@
+# refused with: picker.engineServerName needs picker.engineCASecretName
+picker: {engineServerName: vllm.models.svc}
