@@ -1,7 +1,7 @@
 //! Bounds the memory and the time that requests take.
 //!
-//! Each connection and request has a [`Lease`] on its bytes. A complete request is *accepted* if [`Admission`] has room
-//! for it, and is refused otherwise. An accepted request is never ended to make room.
+//! Each connection and request has a [`Lease`] on its bytes. A complete request is *accepted* if it passes
+//! [`Admission`], and is refused otherwise. An accepted request is never ended to free memory.
 //!
 //! Unused connections and uploads share what the accepted requests leave. If that is full, the unused ones are ended,
 //! and then the lease with the largest product of bytes and waiting time. An upload that passes quickly has a small
@@ -192,14 +192,14 @@ impl Budget {
         lease
     }
 
-    /// Creates the lease of a new connection, and ends older connections and uploads to make room for it.
+    /// Creates the lease of a new connection, and ends older connections and uploads until it fits.
     ///
     /// Returns `None` if one would have to end that is new itself. That passes within [`START_TIME`].
     pub(crate) fn try_lease(self: &Arc<Self>, base: usize) -> Option<Lease> {
         let needed_bytes = base + self.max_bytes / HEADROOMS_PER_BUDGET;
         let mut table = self.table.lock();
-        let has_room = table.make_room(needed_bytes, self.max_bytes);
-        has_room.then(|| self.insert(&mut table, base, None))
+        let fits = table.evict_for(needed_bytes, self.max_bytes);
+        fits.then(|| self.insert(&mut table, base, None))
     }
 
     fn insert_and_evict(self: &Arc<Self>, base: usize, connection: Option<u64>) -> Lease {
@@ -374,14 +374,14 @@ impl LeaseTable {
     }
 
     /// Returns true if the leases without an accepted request could grow by `bytes`.
-    fn has_room(&self, bytes: usize) -> bool {
+    fn can_grow(&self, bytes: usize) -> bool {
         let arriving_bytes = self.bytes - self.admission.accepted_bytes();
         arriving_bytes + bytes <= self.admission.bytes_for_arrivals()
     }
 
     /// Ends leases without an accepted request until the others of them fit.
     fn evict(&mut self, max_bytes: usize) {
-        while !self.has_room(0)
+        while !self.can_grow(0)
             && let Some(id) = self.next_victim(max_bytes, Instant::now())
         {
             self.end(id, LeaseEnd::Evicted);
@@ -389,9 +389,9 @@ impl LeaseTable {
     }
 
     /// Ends leases until `bytes` more fit, or none is left to end. Returns false if the next victim is new.
-    fn make_room(&mut self, bytes: usize, max_bytes: usize) -> bool {
+    fn evict_for(&mut self, bytes: usize, max_bytes: usize) -> bool {
         let now = Instant::now();
-        while !self.has_room(bytes)
+        while !self.can_grow(bytes)
             && let Some(id) = self.next_victim(max_bytes, now)
         {
             if self.entries.get(&id).is_some_and(|entry| entry.is_new(now)) {

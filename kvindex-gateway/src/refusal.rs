@@ -143,7 +143,7 @@ impl From<LeaseEnd> for Refusal {
 
 impl From<Overloaded> for Refusal {
     fn from(_: Overloaded) -> Self {
-        let message = "the gateway's memory for requests (--memory-budget) has no room for this request; retry later";
+        let message = "the gateway's memory for requests (--memory-budget) is too full for this request; retry later";
         Self::new(RefusalReason::MemoryFull, message)
     }
 }

@@ -49,7 +49,7 @@ pub(crate) struct PickRecord {
     /// Without the time in the queue.
     pub(crate) took: Duration,
     pub(crate) waited: Duration,
-    endpoint: String,
+    engine: String,
     worker: String,
     decode: Option<String>,
     pub(crate) reason: &'static str,
@@ -66,7 +66,7 @@ impl PickRecord {
             at: Instant::now(),
             took: request.arrived.elapsed().saturating_sub(route.waited),
             waited: route.waited,
-            endpoint: route.prefill.engine.address.authority.clone(),
+            engine: route.prefill.engine.address.authority.clone(),
             worker: route.prefill.engine.worker.clone(),
             decode: route
                 .decode
@@ -84,7 +84,7 @@ impl PickRecord {
     /// Returns the response headers that explain the pick.
     pub(crate) fn headers(&self) -> HeaderList {
         let mut headers = vec![
-            ("x-kvindex-endpoint", self.endpoint.clone()),
+            ("x-kvindex-endpoint", self.engine.clone()),
             ("x-kvindex-worker", self.worker.clone()),
             ("x-kvindex-reason", self.reason.into()),
             ("x-kvindex-outcome", self.outcome.name().into()),
@@ -107,7 +107,7 @@ impl PickRecord {
 
     /// Returns the address of the engine that computes the prompt, if another one decodes.
     pub(crate) fn prefill_of_pair(&self) -> Option<&str> {
-        self.decode.is_some().then_some(self.endpoint.as_str())
+        self.decode.is_some().then_some(self.engine.as_str())
     }
 
     fn row(&self) -> [String; 10] {
@@ -118,7 +118,7 @@ impl PickRecord {
             .map_or(outcome.into(), |reason| format!("{outcome} ({reason})"));
         [
             format!("{} s ago", self.at.elapsed().as_secs()),
-            self.endpoint.clone(),
+            self.engine.clone(),
             self.reason.replace('_', " "),
             outcome.replace('_', " "),
             self.tokens.to_string(),
@@ -239,7 +239,7 @@ impl GatewayStatus {
             ),
             (
                 "served",
-                "Responses by the endpoint that sent them",
+                "Responses by the engine that sent them",
                 &self.served,
             ),
         ] {
@@ -248,7 +248,7 @@ impl GatewayStatus {
         for (name, help, count) in [
             (
                 "matched_tokens",
-                "Prompt tokens that matched at the picked endpoint",
+                "Prompt tokens that matched at the picked engine",
                 &self.matched_tokens,
             ),
             (
@@ -302,7 +302,7 @@ async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
     let engines = pipeline.fleet.all();
     registry.register(
         "ejections",
-        "Times that an endpoint began to fail",
+        "Times that an engine began to fail",
         pipeline.fleet.supervisor.ejections.clone(),
     );
     let sum = |of: fn(&Engine) -> u64| engines.iter().map(|engine| of(engine)).sum::<u64>();
@@ -317,31 +317,31 @@ async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
             .into()
     };
     for (name, help, value) in [
-        ("endpoints", "Ready endpoints", sum(|_| 1)),
+        ("endpoints", "Ready engines", sum(|_| 1)),
         (
             "available_endpoints",
-            "Ready endpoints that are not ejected, asleep or drained",
+            "Ready engines that are not ejected, asleep or drained",
             sum(is_available),
         ),
         (
             "failing_endpoints",
-            "Ready endpoints that fail or are unreachable",
+            "Ready engines that fail or are unreachable",
             sum(is_failing),
         ),
         (
             "indexed_endpoints",
-            "Ready endpoints that are workers of the index",
-            sum(|it| (!it.worker.is_empty()).into()),
+            "Ready engines that are workers of the index",
+            sum(|engine| (!engine.worker.is_empty()).into()),
         ),
         (
             "running_requests",
-            "Requests of this replica at ready endpoints",
-            sum(|it| it.state.own_requests()),
+            "Requests of this replica at ready engines",
+            sum(|engine| engine.state.own_requests()),
         ),
         (
             "waiting_requests",
-            "Waiting requests that the endpoints report",
-            sum(|it| it.state.waiting_requests()),
+            "Waiting requests that the engines report",
+            sum(|engine| engine.state.waiting_requests()),
         ),
         (
             "budget_used_bytes",
@@ -367,7 +367,7 @@ async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
 async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {
     let mut engines = pipeline.fleet.all();
     engines.sort_by(|one, other| one.address.authority.cmp(&other.address.authority));
-    let endpoint = |engine: &Arc<Engine>| {
+    let engine_row = |engine: &Arc<Engine>| {
         [
             engine.address.authority.clone(),
             if engine.worker.is_empty() {
@@ -382,23 +382,23 @@ async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {
             engine.state.waiting_requests().to_string(),
         ]
     };
-    let endpoints = panel(
-        "Endpoints",
+    let engine_panel = panel(
+        "Engines",
         [
-            "endpoint",
+            "engine",
             "worker",
             "role",
             "condition",
             "requests of this replica",
             "waiting at the engine",
         ],
-        engines.iter().map(endpoint),
+        engines.iter().map(engine_row),
     );
     let picks = panel(
         "Last picks",
         [
             "when",
-            "endpoint",
+            "engine",
             "why",
             "outcome",
             "prompt tokens",
@@ -420,7 +420,7 @@ async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {
     Html(format!(
         "<!doctype html><html lang=en data-theme=auto><meta charset=utf-8><meta http-equiv=refresh content=3>\
          <title>kvindex {front}</title><style>{style}</style><header class=top><h1>kvindex {front}</h1></header>\
-         <main>{picks}{endpoints}</main>"
+         <main>{picks}{engine_panel}</main>"
     ))
 }
 

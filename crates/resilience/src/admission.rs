@@ -1,4 +1,4 @@
-//! Accepts a request while the memory of the accepted ones leaves room for it.
+//! Accepts a request while the accepted ones leave enough memory for it.
 //!
 //! | part of the budget | who may use it | by default |
 //! |---|---|---|
@@ -12,7 +12,7 @@
 use kvindex_scheduler::FlowId;
 use std::collections::BTreeMap;
 
-/// The reserve and the room for arrivals are each one such part of the budget. Together they cost 6 % of the capacity.
+/// The reserve and the memory for arrivals are each one such part of the budget. Together they cost 6 % of the capacity.
 const PARTS: usize = 32;
 /// The number of light flows that fill the reserve, if each takes all that it may.
 const LIGHT_FLOWS_PER_RESERVE: usize = 2;
@@ -36,7 +36,7 @@ pub struct Charge {
     bytes: usize,
 }
 
-/// There is no room for a request until others end.
+/// There is no memory for a request until others end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Overloaded;
 
@@ -72,13 +72,13 @@ impl Admission {
     pub fn check(&self, flow: FlowId, bytes: usize) -> Result<(), Overloaded> {
         let flow_bytes = self.bytes_by_flow.get(&flow).copied().unwrap_or(0);
         let is_light = flow_bytes < self.part_bytes() / LIGHT_FLOWS_PER_RESERVE;
-        let room = if is_light {
+        let free_bytes = if is_light {
             let limit = self.common_limit() + self.part_bytes();
             limit.saturating_sub(self.accepted_bytes - self.excess_bytes)
         } else {
             self.common_limit().saturating_sub(self.accepted_bytes)
         };
-        if bytes > room {
+        if bytes > free_bytes {
             return Err(Overloaded);
         }
         Ok(())
@@ -91,7 +91,7 @@ impl Admission {
         charge
     }
 
-    /// Changes the bytes of a charge. This cannot fail, because an accepted request is never ended to make room.
+    /// Changes the bytes of a charge. This cannot fail, because an accepted request is never ended to free memory.
     pub fn resize(&mut self, charge: &mut Charge, bytes: usize) {
         if bytes == charge.bytes {
             return;
@@ -140,7 +140,7 @@ mod tests {
     }
 
     #[test]
-    fn heavy_flow_leaves_the_reserve_and_light_flows_leave_room_for_arrivals() {
+    fn heavy_flow_leaves_the_reserve_and_light_flows_leave_memory_for_arrivals() {
         let mut admission = Admission::new(BUDGET);
         let counts = [0, 1, 2, 3].map(|flow| fill(&mut admission, flow).len());
         assert_eq!(counts, [600, 10, 10, 0]);

@@ -61,7 +61,7 @@ pub struct Fleet {
     pub(crate) reader: EngineReader,
     form: AddressForm,
     state: RwLock<FleetState>,
-    /// Held during a refresh, so that older addresses cannot replace newer ones.
+    /// Locked during a refresh, so that older addresses cannot replace newer ones.
     refreshing: tokio::sync::Mutex<()>,
     pub(crate) scheduler: Arc<LocalScheduler>,
     pub(crate) supervisor: Arc<Supervisor>,

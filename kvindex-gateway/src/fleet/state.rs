@@ -25,7 +25,7 @@ pub(crate) struct LiveState {
     pub(super) node_failed: Notify,
     /// Spaces the scrapes of an engine whose page is costly.
     pub(crate) read_meter: Arc<ReadMeter>,
-    /// Held during a scrape.
+    /// Locked during a scrape.
     pub(super) scraping: tokio::sync::Mutex<()>,
     /// The calls to the engine's tokenizer.
     pub(crate) renders: Mutex<RenderLoad>,

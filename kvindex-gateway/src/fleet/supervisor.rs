@@ -170,27 +170,35 @@ impl Supervisor {
         if engine.state.replace_condition(condition).name() == name {
             return;
         }
-        let endpoint = &engine.address.authority;
+        let address = &engine.address.authority;
         let worker = &engine.worker;
         match condition {
             Condition::Out { .. } | Condition::Unreachable => {
-                tracing::warn!(endpoint, worker, reason = name, "engine ejected");
+                tracing::warn!(engine = address, worker, reason = name, "engine ejected");
                 self.ejections.get_or_create(&[("reason", name)]).inc();
             }
             Condition::Avoided => {
                 tracing::info!(
-                    endpoint,
+                    engine = address,
                     worker,
                     "engine is silent and serves no probe; avoiding it"
                 );
             }
             Condition::Asleep => {
-                tracing::info!(endpoint, worker, "engine sleeps; it gets no requests");
+                tracing::info!(
+                    engine = address,
+                    worker,
+                    "engine sleeps; it gets no requests"
+                );
             }
             Condition::OnTrial => {
-                tracing::info!(endpoint, worker, "engine answered a probe; it is on trial");
+                tracing::info!(
+                    engine = address,
+                    worker,
+                    "engine answered a probe; it is on trial"
+                );
             }
-            Condition::Ready => tracing::info!(endpoint, worker, "engine is back"),
+            Condition::Ready => tracing::info!(engine = address, worker, "engine is back"),
         }
     }
 }

@@ -245,8 +245,15 @@ impl CardList {
         text.extend_from_slice(LIST_END);
         let body = Bytes::from(text.into_boxed_slice());
         let omitted = cards.len() - ranges.len();
-        let by_id = ranges.into_iter().map(|(id, range)| (id, body.slice(range))).collect();
-        Self::Listed { body, by_id, omitted }
+        let by_id = ranges
+            .into_iter()
+            .map(|(id, range)| (id, body.slice(range)))
+            .collect();
+        Self::Listed {
+            body,
+            by_id,
+            omitted,
+        }
     }
 
     /// Returns about the memory of the list.

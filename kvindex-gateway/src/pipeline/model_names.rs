@@ -57,7 +57,7 @@ const CONTROL_NAME: &str = "kvindex-no-such-adapter";
 pub(super) struct ModelNames {
     fleet: Arc<Fleet>,
     reading_time: Duration,
-    /// Held during a reading, so that concurrent requests share it.
+    /// Locked during a reading, so that concurrent requests share it.
     readings: Mutex<ReadingLog>,
     findings: Cache<String, Finding>,
     checks: Arc<Semaphore>,

@@ -240,8 +240,8 @@ fn record_failure(flight: &mut InFlight, end: &AttemptEnd, kept: Option<&KeptReq
     };
     let is_body_kept = kept.is_some();
     if let Some(engine) = flight.first_engine() {
-        let endpoint = &engine.address.authority;
-        tracing::warn!(endpoint, worker = engine.worker, is_body_kept, error = %cause, "forwarding failed");
+        let address = &engine.address.authority;
+        tracing::warn!(engine = address, worker = engine.worker, is_body_kept, error = %cause, "forwarding failed");
     }
     if let AttemptEnd::Failed(AttemptError::Fault(_, response)) = end {
         flight.record_name_status(response.status());

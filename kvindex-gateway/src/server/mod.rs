@@ -54,8 +54,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(30);
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Pause after a failed accept. The usual cause, a lack of file descriptors, does not pass at once.
 const ACCEPT_PAUSE: Duration = Duration::from_secs(1);
-/// Interval at which a new connection looks for room in a full budget. A refusal frees room in about this time.
-const ROOM_INTERVAL: Duration = Duration::from_millis(1);
+/// Interval at which a new connection checks a full budget again. A refusal frees its memory in about this time.
+const FULL_BUDGET_INTERVAL: Duration = Duration::from_millis(1);
 
 tokio::task_local! {
     /// The lease of the connection or stream that this task serves.
@@ -113,13 +113,13 @@ impl Server {
         }
     }
 
-    /// Waits for room for a new connection. Further ones wait in the listener's backlog, so a burst gets 429 and no resets.
+    /// Waits until a new connection fits. Further ones wait in the listener's backlog, so a burst gets 429 and no resets.
     async fn lease_connection(&self) -> Lease {
         loop {
             if let Some(lease) = self.budget.try_lease(CONNECTION_BYTES) {
                 return lease;
             }
-            sleep(ROOM_INTERVAL).await;
+            sleep(FULL_BUDGET_INTERVAL).await;
         }
     }
 

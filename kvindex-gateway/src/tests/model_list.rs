@@ -1,7 +1,7 @@
 //! `/v1/models`: whole cards, credentials, engines that fail, floods and large fleets.
 
-use futures_util::future::join_all;
 use axum::http::HeaderMap;
+use futures_util::future::join_all;
 use kvindex_client::v1;
 use kvindex_scheduler::FlowId;
 use kvindex_testkit::engine::{IntoResponse, Json, ScriptedEngine, StatusCode};
@@ -277,14 +277,24 @@ async fn memory_of_lists_grows_neither_with_the_cards_nor_with_the_credentials()
     let list_for = async |key: &str| {
         let mut headers = HeaderMap::new();
         headers.insert("authorization", key.parse().unwrap());
-        catalog.answer(&ModelQuery::List, &headers).await.unwrap().body
+        catalog
+            .answer(&ModelQuery::List, &headers)
+            .await
+            .unwrap()
+            .body
     };
-    wait::until("the list has all models, and the adapters that fit", async || {
-        let listed: Value = serde_json::from_slice(&list_for("Bearer m").await).unwrap();
-        let cards = listed["data"].as_array().cloned().unwrap_or_default();
-        let models = cards.iter().filter(|card| card["max_model_len"] == 4096).count();
-        wait::equal((models, cards.len() - models), (6, 4))
-    })
+    wait::until(
+        "the list has all models, and the adapters that fit",
+        async || {
+            let listed: Value = serde_json::from_slice(&list_for("Bearer m").await).unwrap();
+            let cards = listed["data"].as_array().cloned().unwrap_or_default();
+            let models = cards
+                .iter()
+                .filter(|card| card["max_model_len"] == 4096)
+                .count();
+            wait::equal((models, cards.len() - models), (6, 4))
+        },
+    )
     .await;
     wait::until("a credential's list counts with its size", async || {
         list_for("Bearer m").await;
