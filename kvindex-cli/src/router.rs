@@ -63,9 +63,13 @@ pub(crate) struct GatewayArgs {
     /// final * stands for any rest of a key
     #[arg(long, value_name = "KEY")]
     deny_transfer_option: Vec<String>,
-    /// Time for which a short prompt waits for its token IDs; 10 ms more for each 1,000 tokens
+    /// Time for which a prompt waits for its token IDs; 10 ms more for each 1,000 tokens
     #[arg(long, value_name = "DURATION", default_value = "150ms", value_parser = units::duration::<1, 60_000>)]
     tokenize_timeout: Duration,
+    /// A prompt with less text is routed without token IDs, and so without a match. Lower it for slow engines, such as
+    /// those on CPUs; 0B matches every prompt
+    #[arg(long, value_name = "SIZE", default_value = "2KiB", value_parser = units::text_size)]
+    short_prompt: usize,
     /// Time for which a request waits for the index; a long prompt waits a quarter of its prefill time, up to 500ms
     #[arg(long, value_name = "DURATION", default_value = "20ms", value_parser = units::duration::<1, 60_000>)]
     match_timeout: Duration,
@@ -194,6 +198,7 @@ impl GatewayArgs {
             probe_key: self.probe_key()?,
             engine_trust: self.engine_trust()?,
             tokenize_timeout: self.tokenize_timeout,
+            short_prompt_bytes: self.short_prompt,
             render_service: self.render_service.clone(),
             explain_headers: self.explain_headers,
             memory_budget_bytes: self.memory_budget,

@@ -15,6 +15,11 @@ pub(crate) fn wait(text: &str) -> Result<Duration, String> {
     duration::<0, 86_400_000>(text)
 }
 
+/// Parses a size of up to 1 MiB, or 0.
+pub(crate) fn text_size(text: &str) -> Result<usize, String> {
+    parse_size(text, 0..=1 << 20)
+}
+
 /// Parses a size of at least 1 MiB.
 pub(crate) fn memory(text: &str) -> Result<usize, String> {
     parse_size(text, 1 << 20..=1 << 44)

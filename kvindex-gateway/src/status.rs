@@ -191,9 +191,14 @@ impl GatewayStatus {
             .inc_by(pick.tokens);
         self.picks.get_or_create(&[("reason", pick.reason)]).inc();
         match pick.outcome {
-            Outcome::Blind(reason) => self.blind.get_or_create(&[("reason", reason.into())]).inc(),
-            _ => self.matched_tokens.inc_by(pick.matched),
-        };
+            Outcome::Blind(reason) => {
+                self.blind.get_or_create(&[("reason", reason.into())]).inc();
+            }
+            Outcome::Matched | Outcome::Partial(_) => {
+                self.matched_tokens.inc_by(pick.matched);
+            }
+            Outcome::TooShort | Outcome::NotUnderstood(_) => {}
+        }
         self.duration.observe(pick.took.as_secs_f64());
         let mut last_picks = self.last_picks.lock();
         last_picks.push_front(pick);

@@ -17,7 +17,7 @@ from rig.gateway import PATIENT, Fronts
 from rig.kubefake import Kubefake
 from rig.node import Node
 from rig.processes import until
-from rig.requests import chat, completion, image, message, text
+from rig.requests import MATCHED_WORDS, chat, completion, image, message, text
 from rig.truth import (
     LossyRelay,
     Observer,
@@ -400,8 +400,11 @@ def test_a_restarted_engine_has_a_new_generation_without_old_blocks(
 @NEEDS["vllm"]
 @pytest.mark.needs(tools.ENVOY)
 def test_a_node_that_starts_after_the_replay_buffer_has_overflowed_learns_from_the_picker(
-    node, prompt
+    node,
 ):
+    def prompt():
+        return completion(text("overflowed", MATCHED_WORDS))
+
     engine = Vllm(events={"buffer_steps": 5}).wait_until_ready()
     observer = Observer(engine, node)
     tokens = engine.token_ids(*prompt())
@@ -490,7 +493,7 @@ def deployment(engine, deployments):
 def new_request(request):
     """Returns a function that makes a request of some kind, with a prompt that no other test sends."""
     return lambda kind, name="": requests.all_kinds(
-        text((request.node.name, name), 200), "Why?"
+        text((request.node.name, name), MATCHED_WORDS), "Why?"
     )[kind]
 
 
@@ -533,6 +536,14 @@ def test_a_front_finds_no_match_under_another_salt(deployment, new_request, fron
         front, path, body | {"cache_salt": text(front, 8)}
     )
     assert (outcome, matched, cached_tokens(answer)) == ("matched", 0, 0)
+
+
+@needs_envoy
+@both_engines
+@both_fronts
+def test_a_short_prompt_is_served_without_a_match(deployment, front):
+    request = chat(message("user", text(front, 100)))
+    assert deployment.ask(front, *request)[0] == "estimated: too_short"
 
 
 @needs_envoy
@@ -582,9 +593,8 @@ def test_a_batch_is_estimated_by_its_first_prompt(deployment, new_request, kind,
 @pytest.mark.parametrize("front", ["picker", "router", "command"])
 def test_the_text_before_an_image_matches(deployment, front):
     def question(shade):
-        return chat(
-            message("user", [{"type": "text", "text": text(front, 200)}, image(shade)])
-        )
+        before = {"type": "text", "text": text(front, MATCHED_WORDS)}
+        return chat(message("user", [before, image(shade)]))
 
     deployment.cache(*question(0))
     path, body = question(255)

@@ -16,7 +16,7 @@ import pytest
 from rig import ROOT, processes, release, tools, web
 from rig.background import repeating
 from rig.chart import CHART, HELM
-from rig.gateway import PATIENT
+from rig.gateway import BYTE_TOKENS, PATIENT
 from rig.kubernetes import PATIENCE, Kubernetes, has_condition
 from rig.kubernetes_gateway import ServiceEnvoy
 from rig.processes import until
@@ -55,7 +55,9 @@ def kubernetes(release_files):
 
     values = {
         "image": {"repository": "kvindex"},
-        "picker": {"extraArgs": ["--explain-headers", *map(str, PATIENT)]},
+        "picker": {
+            "extraArgs": ["--explain-headers", *BYTE_TOKENS, *map(str, PATIENT)]
+        },
     }
     install = [
         HELM,

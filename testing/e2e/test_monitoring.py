@@ -207,7 +207,7 @@ def send_requests(nodes, envoy):
     chat = {
         "model": "simulated",
         "max_tokens": 1,
-        "messages": [{"role": "user", "content": "a long story " * 50}],
+        "messages": [{"role": "user", "content": "a long story " * 200}],
     }
     for body, status in (chat, 200), (chat | {"stream": True}, 200), (b"[]", 400):
         with envoy.send(body) as response:

@@ -12,7 +12,15 @@ import pytest
 
 from rig import KVINDEX, processes, tools, web
 from rig.endpoints import EchoEngine, Endpoint, SimulatedEngine
-from rig.gateway import DESTINATION, ENVOY, PATIENT, Envoy, InferencePool, Picker
+from rig.gateway import (
+    BYTE_TOKENS,
+    DESTINATION,
+    ENVOY,
+    PATIENT,
+    Envoy,
+    InferencePool,
+    Picker,
+)
 from rig.node import Node
 from rig.processes import until
 
@@ -56,7 +64,8 @@ class Gateway:
             )
         self.pool = InferencePool(self.engines)
         self.pickers = [
-            Picker(self.node, *flags, pool=self.pool) for _ in range(replicas)
+            Picker(self.node, *BYTE_TOKENS, *flags, pool=self.pool)
+            for _ in range(replicas)
         ]
         self.picker = self.pickers[0]
         for picker in self.pickers:
@@ -250,6 +259,15 @@ def test_bodies_that_cannot_be_matched_have_a_reason():
     image = {"type": "image_url", "image_url": {"url": "http://a"}}
     assert gateway.explain(chat([image])) == ("least_loaded", "multimodal")
     assert gateway.explain(chat("x" * (9 << 20))) == ("least_loaded", "too_large")
+
+
+def test_a_short_prompt_needs_no_tokenizer_and_is_not_blind():
+    gateway = Gateway()
+    for engine in gateway.engines:
+        engine.tokenizer_hangs = True
+    assert gateway.explain(chat("Hello")) == ("least_loaded", None)
+    gateway.picker.wait('requests_total{outcome="estimated",reason="too_short"}', 1)
+    assert gateway.picker.metric("blind_total") == 0
 
 
 def test_sheddable_requests_get_429_while_all_engines_are_busy():

@@ -21,7 +21,15 @@ from rig.engines import BLOCK_SIZE, CHAT, COMPLETIONS, MESSAGES, MODEL, RESPONSE
 from rig.gateway import FORWARD_TIME, PATIENT, Envoy, Fronts, Picker, Router
 from rig.node import Node
 from rig.processes import until
-from rig.requests import MESSAGES_TOOLS, STREAMED, TOOLS, chat, message, text
+from rig.requests import (
+    MATCHED_WORDS,
+    MESSAGES_TOOLS,
+    STREAMED,
+    TOOLS,
+    chat,
+    message,
+    text,
+)
 from rig.truth import Observer, cached_tokens, hits_compared, prompt_tokens
 
 pytestmark = pytest.mark.needs(tools.VLLM, tools.MODEL_FILES, tools.ENVOY)
@@ -49,8 +57,8 @@ class Fleet:
         for engine in self.engines:
             Observer(engine, self.node).catch_up()
 
-    def cache_prefix(self, engine, words=200):
-        """Returns a new message that only this engine has cached. By default it has about 250 tokens."""
+    def cache_prefix(self, engine, words=MATCHED_WORDS):
+        """Returns a new message that only this engine has cached. By default it has about 450 tokens."""
         prefix = message("system", text(next(seeds), words))
         observer = Observer(engine, self.node)
         observer.send(*question(prefix))

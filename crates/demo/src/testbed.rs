@@ -143,11 +143,13 @@ pub fn registration(id: &str, options: &EngineOptions, engine: &Engine) -> v1::R
     }
 }
 
-/// Returns options with which a busy machine does not change the routing, and responses explain it.
+/// Returns options with which a busy machine does not change the routing, even tiny prompts are matched, and responses
+/// explain the choice.
 #[must_use]
 pub fn gateway_options() -> GatewayOptions {
     GatewayOptions {
         tokenize_timeout: STEP_TIMEOUT,
+        short_prompt_bytes: 0,
         explain_headers: true,
         ..GatewayOptions::default()
     }

@@ -58,7 +58,9 @@ pub use models::{
     EngineModel, ModelSelection, NameListing, ServedModels, UnknownModel, select_model,
 };
 pub use outline::{Outline, PrefixKey};
-pub use prompt::{HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest};
+pub use prompt::{
+    HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest, TOO_SHORT,
+};
 pub use reader::{AskedEngine, EngineReader};
 pub use render::Renderer;
 pub use response::{EngineFault, PromptUsage, ResponsePiece, ResponseReader};

@@ -101,7 +101,7 @@ pub struct Outline {
     /// Whether the request has an answer of the model: it is a later turn.
     pub has_history: bool,
     /// The key before the first answer of the model.
-    pub(crate) first_turn: PrefixKey,
+    pub first_turn: PrefixKey,
     pub(crate) media: Option<MediaPosition>,
 }
 
@@ -131,7 +131,8 @@ impl Outline {
     }
 
     /// Returns the key at the end of the part that engines render: all before the first media.
-    pub(crate) fn rendered_end(&self) -> PrefixKey {
+    #[must_use]
+    pub fn rendered_end(&self) -> PrefixKey {
         self.media.map_or(self.end, |media| media.text_end)
     }
 }

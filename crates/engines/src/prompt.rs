@@ -15,6 +15,8 @@ use crate::render::unless_truncated;
 pub const MAX_RENDERED_BYTES: usize = 8 << 20;
 /// SGLang's fields that separate an engine's cache, besides `model` and `cache_salt`. A query cannot name them.
 pub const HIDDEN_FIELDS: [&str; 2] = ["extra_key", "lora_path"];
+/// The reason in a router's report about a prompt that it has not matched, because a match would save too little.
+pub const TOO_SHORT: &str = "too_short";
 /// The media of SGLang's native call. Its text has placeholders for them, at which a match ends.
 const MEDIA_FIELDS: [&str; 3] = ["image_data", "audio_data", "video_data"];
 

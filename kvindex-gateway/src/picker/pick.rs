@@ -13,8 +13,8 @@ use crate::fleet::Engine;
 use crate::headers::{DECODE, HeaderList, LLMD_PREFILL, PREFILL, RANK};
 use crate::pipeline::{
     CREDENTIAL_HEADERS, ClientRequest, EligibleEngines, FAIRNESS_HEADERS, HeaderAuthor, InFlight,
-    OBJECTIVE_HEADERS, RankHeader, RequestHead, Route, RouteOptions, TransferOwner,
-    flow_of_request,
+    OBJECTIVE_HEADERS, RankHeader, RequestHead, Route, RouteOptions, SESSION_HEADERS,
+    TransferOwner, flow_of_request,
 };
 use crate::refusal::Refusal;
 use crate::status::{PickRecord, ServedBy};
@@ -256,6 +256,7 @@ pub(super) fn headers_to_read(request: &GatewayRequest) -> HeaderMap {
     let for_queue = OBJECTIVE_HEADERS.into_iter().chain(FAIRNESS_HEADERS);
     for name in for_queue
         .chain(CREDENTIAL_HEADERS)
+        .chain(SESSION_HEADERS)
         .chain(RequestHead::HEADERS)
     {
         for value in request

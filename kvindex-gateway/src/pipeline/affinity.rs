@@ -2,6 +2,9 @@
 //!
 //! A conversation probably is where this replica has sent it last. Otherwise a node knows its last turn. Without a node,
 //! a hash of its beginning selects an engine (rendezvous hashing), on which all replicas agree.
+//!
+//! A session id tells conversations apart that begin alike. It is only a part of their key, because unrelated prompts
+//! may share an id: an agent's helpers have its session, and an application may have one `prompt_cache_key`.
 
 use kvindex_engines::{PrefixKey, PromptRequest};
 use kvindex_scheduler::Hint;
@@ -10,9 +13,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::caller::Caller;
 use super::candidates::EligibleEngines;
+use super::session::SessionId;
 use crate::fleet::Rank;
 
-/// Number of remembered keys. A conversation has about three at a time.
+/// Number of remembered keys. A conversation has about three at a time, or five with a session id.
 const REMEMBERED: usize = 1 << 18;
 /// Number of a request's keys that are looked up, from its end.
 const MAX_LOOKUPS: usize = 4096;
@@ -47,6 +51,7 @@ impl LastRoutes {
     pub(super) fn affinity(
         &self,
         caller: Caller,
+        session: Option<SessionId>,
         request: &PromptRequest,
         tokens: u64,
     ) -> Affinity {
@@ -62,13 +67,24 @@ impl LastRoutes {
         let last_keys = |count| own_keys().take(count).chain([&outline.conversation]);
         let tokens_before =
             |key: &PrefixKey| tokens * key.bytes as u64 / outline.end.bytes.max(1) as u64;
-        let find = |key: &PrefixKey| Some((self.0.get(&(caller, key.hash))?, tokens_before(key)));
+        let in_session = |key: &PrefixKey| PrefixKey {
+            hash: session.map_or(key.hash, |session| session.key(caller, key.hash)),
+            bytes: key.bytes,
+        };
+        // A key after an answer also counts outside its session, because a client may change the id.
+        let is_shared =
+            |key: &&PrefixKey| session.is_some() && key.bytes > outline.first_turn.bytes;
+        let route_keys = |count| {
+            let shared = last_keys(count).filter(is_shared).copied();
+            last_keys(count).map(in_session).chain(shared)
+        };
+        let find = |key: PrefixKey| Some((self.0.get(&(caller, key.hash))?, tokens_before(&key)));
         Affinity {
             caller,
             // The next turn has the last key. Another question about the same document has the one before.
-            keys: last_keys(2).map(|key| key.hash).collect(),
-            last: last_keys(MAX_LOOKUPS).find_map(find),
-            conversation: outline.conversation.hash,
+            keys: route_keys(2).map(|key| key.hash).collect(),
+            last: route_keys(MAX_LOOKUPS).find_map(find),
+            conversation: in_session(&outline.conversation).hash,
             has_history: outline.has_history,
         }
     }

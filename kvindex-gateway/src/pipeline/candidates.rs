@@ -227,6 +227,12 @@ impl EligibleEngines {
         renderers
     }
 
+    /// Returns true if the engines' limits differ, and the smallest may refuse a prompt of this length with its answer.
+    pub(super) fn depend_on_length(&self, request: &ClientRequest, length: PromptLength) -> bool {
+        let tokens = length.at_engines(request, self).most + answer_tokens(request);
+        self.selection.smallest_limit != self.selection.largest_limit && !self.all_accept(tokens)
+    }
+
     fn all_accept(&self, tokens: u64) -> bool {
         let smallest = self.selection.smallest_limit;
         smallest.is_none_or(|limit| tokens <= u64::from(limit))

@@ -20,6 +20,8 @@ mod queueing;
 mod rendering;
 mod request;
 mod route;
+mod session;
+mod short_prompts;
 mod stored_responses;
 mod unknown_prefixes;
 
@@ -52,10 +54,12 @@ pub(crate) use queueing::{
 use rendering::Rendering;
 pub(crate) use request::{ClientRequest, RequestHead, TransferOwner};
 pub(crate) use route::{Reservations, Route, RouteOptions, RouteTarget};
+pub(crate) use session::SESSION_HEADERS;
+use short_prompts::SHORT_PROMPT_BYTES;
 use stored_responses::StoredResponses;
 use unknown_prefixes::UnknownPrefixes;
 
-/// Default time for which a short prompt waits for its token ids.
+/// Default time for which a prompt waits for its token ids.
 pub const TOKENIZE_TIMEOUT: Duration = Duration::from_millis(150);
 /// Number of remembered workers that report their cache hits.
 const MAX_REPORTING_WORKERS: usize = 65_536;
@@ -63,8 +67,10 @@ const MAX_REPORTING_WORKERS: usize = 65_536;
 /// Options that picker and router share.
 #[derive(Debug, Clone)]
 pub struct GatewayOptions {
-    /// Time for which a short prompt waits for its token ids. A long one waits 10 ms more for each 1,000 tokens.
+    /// Time for which a prompt waits for its token ids, plus 10 ms for each 1,000 tokens.
     pub tokenize_timeout: Duration,
+    /// A prompt with fewer bytes of text is not rendered, and so not matched. With 0, every prompt is.
+    pub short_prompt_bytes: usize,
     /// A service that renders requests in place of the engines, such as `vllm launch render`.
     pub render_service: Option<EngineAddress>,
     /// The engines that are accepted; by default all. With authorities, every call to an engine, a render service or a
@@ -90,6 +96,7 @@ impl Default for GatewayOptions {
     fn default() -> Self {
         Self {
             tokenize_timeout: TOKENIZE_TIMEOUT,
+            short_prompt_bytes: SHORT_PROMPT_BYTES,
             render_service: None,
             engine_trust: ServerTrust::AnyCertificate,
             probe_key: ProbeKey::default(),

@@ -1,6 +1,6 @@
 //! How well the gateway knows where a request's prompt is cached, and why. docs/routing.md explains each reason.
 
-use kvindex_engines::{PartialPrompt, PromptError};
+use kvindex_engines::{PartialPrompt, PromptError, TOO_SHORT};
 
 /// How well the gateway knows where a request's prompt is cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -9,6 +9,8 @@ pub(crate) enum Outcome {
     Matched,
     /// The index has answered for a part of the prompt.
     Partial(MatchedPart),
+    /// The index was not asked, because a match would save less time than the token ids take.
+    TooShort,
     /// The index has no reliable answer.
     Blind(BlindReason),
     /// The request has no prompt that the gateway can find.
@@ -61,7 +63,7 @@ impl Outcome {
     pub(crate) fn name(self) -> &'static str {
         match self {
             Self::Matched => "matched",
-            Self::Partial(_) | Self::Blind(_) => "estimated",
+            Self::Partial(_) | Self::TooShort | Self::Blind(_) => "estimated",
             Self::NotUnderstood(_) => "not_understood",
         }
     }
@@ -71,15 +73,16 @@ impl Outcome {
         match self {
             Self::Matched => None,
             Self::Partial(part) => Some(part.into()),
+            Self::TooShort => Some(TOO_SHORT),
             Self::Blind(reason) => Some(reason.into()),
             Self::NotUnderstood(request) => Some(request.into()),
         }
     }
 
-    /// Returns the name of the reason if the choice has no support from the index.
+    /// Returns the name of the reason if the choice lacks an answer of the index that could have improved it.
     pub(crate) fn unknown(self) -> Option<&'static str> {
         match self {
-            Self::Matched | Self::Partial(_) => None,
+            Self::Matched | Self::Partial(_) | Self::TooShort => None,
             Self::Blind(_) | Self::NotUnderstood(_) => self.reason(),
         }
     }

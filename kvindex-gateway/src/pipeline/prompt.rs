@@ -14,6 +14,7 @@ use super::length::{PromptLength, most_computed_tokens};
 use super::outcome::{BlindReason, MatchedPart, OtherRequest, Outcome};
 use super::rendering::{RenderJob, Rendered};
 use super::request::ClientRequest;
+use super::short_prompts::outcome_without_rendering;
 use crate::fleet::Engine;
 
 /// A query has at most this many tokens of a prompt. Sending and hashing millions would delay the queries of others.
@@ -56,6 +57,12 @@ impl PreparedPrompt {
         if self.outcome.unknown().is_none() {
             self.outcome = Outcome::Blind(reason);
         }
+    }
+
+    /// Returns true if a short prompt fills no block, so that no engine caches any of it.
+    fn is_below_one_block(&self) -> bool {
+        let block_size = self.hashing.map_or(0, |hashing| hashing.block_size);
+        self.outcome == Outcome::TooShort && self.tokens < u64::from(block_size)
     }
 
     /// Leaves out the tokens that an engine would cut off or refuse, and so never compute.
@@ -155,6 +162,10 @@ impl Pipeline {
             Outcome::Blind(BlindReason::StoredPrompt)
         } else if prepared.query.is_none() {
             Outcome::Blind(BlindReason::NotIndexed)
+        } else if let Some(outcome) =
+            outcome_without_rendering(request, &prompt, engines, self.options.short_prompt_bytes)
+        {
+            outcome
         } else {
             let credentials = request.credentials.clone();
             let job = RenderJob {
@@ -168,9 +179,10 @@ impl Pipeline {
         };
         let mut prepared = prepared.limited(request, engines);
         // The other prompts of a batch do not continue the first one.
-        if prompt.partial != Some(PartialPrompt::FirstOfBatch) {
+        if prompt.partial != Some(PartialPrompt::FirstOfBatch) && !prepared.is_below_one_block() {
             let affinity = prepared.affinity.insert(self.last_routes.affinity(
                 caller,
+                request.session,
                 &prompt,
                 prepared.tokens,
             ));

@@ -15,6 +15,7 @@ use super::caller::CREDENTIAL_HEADERS;
 use super::model_names::RequestedName;
 use super::outcome::OtherRequest;
 use super::queueing::{HeaderAuthor, TrafficClass};
+use super::session::SessionId;
 use super::stored_responses::named_response;
 use crate::access_log::RequestRecord;
 use crate::fleet::ResponseForm;
@@ -37,7 +38,7 @@ pub(crate) enum TransferOwner {
 pub(crate) struct RequestHead<'a> {
     pub(crate) method: Option<&'a str>,
     pub(crate) path: Option<&'a str>,
-    /// Only [`RequestHead::HEADERS`], the credentials, the objective and the fairness id are read.
+    /// Only [`RequestHead::HEADERS`], the credentials, the session id, the objective and the fairness id are read.
     pub(crate) headers: &'a HeaderMap,
     pub(crate) author: HeaderAuthor,
     pub(crate) body_bytes: usize,
@@ -65,6 +66,7 @@ pub(crate) struct ClientRequest {
     /// Set if `model` is an adapter, or no engine lists it.
     pub(super) requested_name: Option<RequestedName>,
     pub(super) credentials: HeaderMap,
+    pub(super) session: Option<SessionId>,
     /// Where the stored response is that the request names.
     pub(super) owner: Option<Destination>,
     pub(crate) record: RequestRecord,
@@ -256,6 +258,7 @@ impl Pipeline {
             credentials: credentials
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect(),
+            session: SessionId::read(head.headers, body.as_ref()),
             requested_name: None,
             owner: None,
             record: head.record.clone(),

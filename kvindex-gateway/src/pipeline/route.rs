@@ -341,6 +341,8 @@ impl Routing<'_> {
             Err(ScheduleError::Call(error)) => return Err(NoRoute::Blind(self.explain(&error))),
         };
         match response.blind() {
+            // The state of the index does not matter for a prompt that it was not asked about.
+            _ if self.prompt.outcome == Outcome::TooShort => {}
             v1::BlindReason::Unspecified => {}
             v1::BlindReason::NotIndexed => self.prompt.set_blind(BlindReason::NotIndexed),
             v1::BlindReason::Suspect => self.prompt.set_blind(BlindReason::Suspect),

@@ -9,16 +9,20 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use super::rig::{ENGINE, FRONTS, Front, PATH, Rig, WRONG_KEY, gateway_options, prompt, with};
+use super::rig::{
+    ENGINE, FRONTS, Front, PATH, Rig, WRONG_KEY, gateway_options, options_with_short_prompts,
+    prompt, with,
+};
 use super::worker::Worker;
 use crate::GatewayOptions;
 
 const KEY: &str = "Bearer key";
 const MODELS: &str = "/v1/models";
 
-/// Starts a front whose first engine accepts 1,000 tokens, and whose second 10,000. A token is a byte.
+/// Starts a front whose first engine accepts 1,000 tokens, and whose second 10,000. A token is a byte, so even
+/// short prompts must be counted.
 async fn rig_with_limits(front: Front) -> Rig {
-    let rig = Rig::start(front, gateway_options()).await;
+    let rig = Rig::start(front, options_with_short_prompts()).await;
     for (worker, limit) in rig.engines.iter().zip([1_000, 10_000]) {
         let cards = json!({"data": [{"id": "m", "max_model_len": limit}]});
         worker.engine.answer(MODELS, Json(cards));

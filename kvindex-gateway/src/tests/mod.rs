@@ -18,5 +18,7 @@ mod queueing;
 mod retries;
 mod rig;
 mod router_lifetime;
+mod sessions;
+mod short_prompts;
 mod transfer_options;
 mod worker;

@@ -242,12 +242,22 @@ async fn start_front(front: Front, client: &Client, gateway: GatewayOptions) -> 
     }
 }
 
-/// Returns options with which a busy machine does not change the routing, and responses explain it.
+/// Returns options with which a busy machine does not change the routing, even tiny prompts are matched, and responses
+/// explain the choice.
 pub(super) fn gateway_options() -> GatewayOptions {
     GatewayOptions {
         tokenize_timeout: wait::TIMEOUT,
+        short_prompt_bytes: 0,
         explain_headers: true,
         ..GatewayOptions::default()
+    }
+}
+
+/// Like [`gateway_options`], with the default size below which a prompt is short.
+pub(super) fn options_with_short_prompts() -> GatewayOptions {
+    GatewayOptions {
+        short_prompt_bytes: GatewayOptions::default().short_prompt_bytes,
+        ..gateway_options()
     }
 }
 

@@ -1,5 +1,7 @@
 //! Puts a model's counts into words: a summary, and the causes of lost hits with their remedies.
 
+use kvindex_engines::TOO_SHORT;
+
 use super::counts::{Bin, FailedChecks, HitCounts, ratio};
 
 /// Number of samples below which shares mean little.
@@ -261,15 +263,16 @@ fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
     })
 }
 
-/// Names the requests that were routed without a match, if they have many tokens.
+/// Names the requests that were routed without a match, if they have many tokens. Short prompts need no match.
 fn unmatched_requests(counts: &HitCounts) -> Option<HitFinding> {
-    let tokens = counts.requests.unmatched().map(|(_, sum)| sum.tokens).sum();
+    let blind = || {
+        let unmatched = counts.requests.unmatched();
+        unmatched.filter(|(reason, _)| *reason != TOO_SHORT)
+    };
+    let tokens = blind().map(|(_, sum)| sum.tokens).sum();
     let share =
         ratio(tokens, counts.prompt_tokens() as f64).filter(|share| *share >= MIN_TOKEN_SHARE)?;
-    let (reason, _) = counts
-        .requests
-        .unmatched()
-        .max_by(|a, b| a.1.tokens.total_cmp(&b.1.tokens))?;
+    let (reason, _) = blind().max_by(|a, b| a.1.tokens.total_cmp(&b.1.tokens))?;
     Some(HitFinding {
         cause: "unmatched",
         is_alarm: false,

@@ -450,6 +450,23 @@ fn sampled_and_unmatched_requests_add_up_to_the_true_hit_rate() {
 }
 
 #[test]
+fn prompts_too_short_for_a_match_count_in_the_hit_rate_and_are_no_cause() {
+    let hits = ModelHits::new("t", "m", 0);
+    for _ in 0..100 {
+        unmatched(&hits, kvindex_engines::TOO_SHORT, 400, Some(100));
+    }
+    let counts = all_counts(&hits);
+    assert_eq!(counts.hit_rate(), Some(0.25));
+    assert_eq!(findings(&counts), []);
+
+    unmatched(&hits, "tokenizer_late", 10_000, Some(0));
+    assert_eq!(
+        findings(&all_counts(&hits))[0].message,
+        "20 % of the prompt tokens were routed without a match, mostly because of tokenizer_late."
+    );
+}
+
+#[test]
 fn reasons_are_bounded_and_no_request_is_lost() {
     let hits = ModelHits::new("t", "m", 0);
     unmatched(&hits, "tokenizer_failed", 9000, None);

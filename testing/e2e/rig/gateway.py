@@ -15,6 +15,8 @@ FORWARD_TIME = "x-forward-microseconds"
 EXPLAIN = {"x-kvindex-explain": "1"}
 # Flags of a picker or router whose picks do not depend on how busy the machine is.
 PATIENT = ("--tokenize-timeout", "30s", "--match-timeout", "30s")
+# Flags for engines with a token for each byte, whose prompts have many tokens in little text.
+BYTE_TOKENS = ("--short-prompt", "128B")
 
 
 class InferencePool(Kubefake):

@@ -1,0 +1,36 @@
+//! Decides which prompts are routed without token ids, because a match could save less time than the ids take.
+
+use kvindex_engines::{PartialPrompt, PromptRequest};
+
+use super::candidates::EligibleEngines;
+use super::length::PromptLength;
+use super::outcome::{BlindReason, Outcome};
+use super::request::ClientRequest;
+
+/// A text below this size is short by default. It has about 500 tokens, which a GPU computes in one step. Decision 0064
+/// has the numbers.
+pub(super) const SHORT_PROMPT_BYTES: usize = 2 << 10;
+/// A chat template adds at most this many tokens to a short text. Some add a whole system prompt.
+const MAX_TEMPLATE_TOKENS: u64 = 1024;
+
+/// Returns the outcome of a prompt that no engine should render, because it has less than `short_bytes` to match.
+pub(super) fn outcome_without_rendering(
+    request: &ClientRequest,
+    prompt: &PromptRequest,
+    engines: &EligibleEngines,
+    short_bytes: usize,
+) -> Option<Outcome> {
+    let needs_engine = prompt.bytes_to_render().is_some();
+    if !needs_engine || prompt.outline.rendered_end().bytes >= short_bytes {
+        return None;
+    }
+    let length = PromptLength::at_most(prompt.most_tokens(None) + MAX_TEMPLATE_TOKENS);
+    if engines.depend_on_length(request, length) {
+        return None;
+    }
+    // An engine may have cached the media and what follows, so this prompt is not short.
+    if prompt.partial == Some(PartialPrompt::BeforeMedia) {
+        return Some(Outcome::Blind(BlindReason::Multimodal));
+    }
+    Some(Outcome::TooShort)
+}
