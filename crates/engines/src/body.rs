@@ -246,13 +246,19 @@ impl RequestBody {
 
     /// Returns the JSON text, with the fields sorted by name. Their values are not changed.
     pub fn to_bytes(&self) -> Bytes {
-        let mut text = vec![b'{'];
-        for (i, (name, value)) in self.fields.iter().enumerate() {
-            text.extend(format!("{}{}:", if i == 0 { "" } else { "," }, json!(name)).as_bytes());
-            text.extend_from_slice(value);
+        let names = Vec::from_iter(self.fields.keys().map(|name| json!(name).to_string()));
+        let mut pieces: Vec<&[u8]> = vec![b"{"];
+        for (i, (name, value)) in names.iter().zip(self.fields.values()).enumerate() {
+            if i > 0 {
+                pieces.push(b",");
+            }
+            pieces.push(name.as_bytes());
+            pieces.push(b":");
+            pieces.push(value);
         }
-        text.push(b'}');
-        text.into()
+        pieces.push(b"}");
+        // One allocation of the exact size. A growing one would copy a long prompt twice, and double its memory.
+        pieces.concat().into()
     }
 }
 
@@ -372,6 +378,14 @@ mod tests {
             let body = RequestBody::parse(&text.into()).unwrap();
             assert_eq!(body.changed_text().unwrap(), "{}", "{text}");
         }
+    }
+
+    #[test]
+    fn a_new_text_takes_no_more_memory_than_its_length() {
+        let request = json!({"messages": "a".repeat(10_000), "model": "m"}).to_string();
+        let text = RequestBody::parse(&request.into()).unwrap().to_bytes();
+        let text = Vec::from(text);
+        assert_eq!(text.capacity(), text.len());
     }
 
     #[test]

@@ -1,73 +1,168 @@
 //! Visits the parts of a JSON text without building a tree. A tree would take many times the memory of a huge request,
 //! and would lose the order of keys, which chat templates print.
+//!
+//! The texts come from a [`RequestBody`](crate::RequestBody), which has validated them. So these functions only search
+//! for the end of each part. A parser would check every character of a prompt again at each level of nesting.
 
-use serde::de::{Deserializer, MapAccess, SeqAccess, Visitor};
-use serde_json::value::RawValue;
-use std::fmt;
+use std::borrow::Cow;
+
+/// The characters between two parts of an array or an object.
+const SEPARATORS: [char; 6] = [',', ':', ' ', '\t', '\n', '\r'];
 
 /// Calls `visit` with the text of each item of a valid array. Does nothing for other values.
-pub(crate) fn for_each_item<'a>(json: &'a str, mut visit: impl FnMut(&'a str)) {
-    if json.starts_with('[') {
-        let _ = serde_json::Deserializer::from_str(json)
-            .deserialize_seq(Parts(|_: &str, item| visit(item)));
-    }
+pub(crate) fn for_each_item<'a>(json: &'a str, visit: impl FnMut(&'a str)) {
+    items(json).for_each(visit);
 }
 
 /// Calls `visit` with the name and the text of each field of a valid object. Returns false for other values, and if a
 /// name is no valid Unicode.
-pub(crate) fn for_each_field<'a>(json: &'a str, visit: impl FnMut(&str, &'a str)) -> bool {
-    json.starts_with('{')
-        && serde_json::Deserializer::from_str(json)
-            .deserialize_map(Parts(visit))
-            .is_ok()
+pub(crate) fn for_each_field<'a>(json: &'a str, mut visit: impl FnMut(&str, &'a str)) -> bool {
+    let Some(fields) = json.strip_prefix('{') else {
+        return false;
+    };
+    let mut parts = parts(fields);
+    while let (Some(name), Some(value)) = (parts.next(), parts.next()) {
+        let Some(name) = unquote(name) else {
+            return false;
+        };
+        visit(&name, value);
+    }
+    true
 }
 
 /// Returns the text of an array's item.
 pub(crate) fn item_at(array: &str, position: usize) -> Option<&str> {
-    let mut found = None;
-    let mut next = 0;
-    for_each_item(array, |item| {
-        found = found.or((next == position).then_some(item));
-        next += 1;
-    });
-    found
+    items(array).nth(position)
 }
 
 /// Returns an array with the first `count` items of `array`, followed by `last`.
 pub(crate) fn first_items(array: &str, count: usize, last: Option<&str>) -> String {
-    let mut items = String::new();
-    let mut left = count;
-    let mut push = |item: &str| items.extend([if items.is_empty() { "" } else { "," }, item]);
-    for_each_item(array, |item| {
-        if left > 0 {
-            left -= 1;
-            push(item);
+    let mut text = String::new();
+    for item in items(array).take(count).chain(last) {
+        if !text.is_empty() {
+            text.push(',');
         }
-    });
-    last.into_iter().for_each(push);
-    format!("[{items}]")
+        text.push_str(item);
+    }
+    format!("[{text}]")
 }
 
-struct Parts<F>(F);
+fn items(json: &str) -> impl Iterator<Item = &str> {
+    parts(json.strip_prefix('[').unwrap_or_default())
+}
 
-impl<'a, F: FnMut(&str, &'a str)> Visitor<'a> for Parts<F> {
-    type Value = ();
+/// Returns the items of an array, or the names and values of an object. `rest` begins after the opening bracket.
+fn parts(mut rest: &str) -> impl Iterator<Item = &str> {
+    std::iter::from_fn(move || {
+        let start = rest.trim_start_matches(SEPARATORS);
+        let (part, after) = start.split_at(value_length(start.as_bytes()));
+        rest = after;
+        (!part.is_empty()).then_some(part)
+    })
+}
 
-    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("an array or an object")
+/// Returns the length of the value at the start of `json`; 0 at a closing bracket.
+fn value_length(json: &[u8]) -> usize {
+    let mut depth = 0_usize;
+    let mut length = 0;
+    while let Some(&byte) = json.get(length) {
+        match byte {
+            b'"' => length += string_length(&json[length + 1..]),
+            b'[' | b'{' => depth += 1,
+            b']' | b'}' if depth == 0 => break,
+            b']' | b'}' => depth -= 1,
+            _ if depth == 0 && SEPARATORS.contains(&char::from(byte)) => break,
+            _ => {}
+        }
+        length += 1;
+    }
+    length
+}
+
+/// Returns the length of a string with its closing quote. `text` begins after the opening quote.
+fn string_length(text: &[u8]) -> usize {
+    let is_closing = |quote: &usize| {
+        let before = text[..*quote].iter().rev();
+        let backslashes = before.take_while(|byte| **byte == b'\\').count();
+        backslashes.is_multiple_of(2)
+    };
+    let closing = memchr::memchr_iter(b'"', text).find(is_closing);
+    closing.map_or(text.len(), |quote| quote + 1)
+}
+
+/// Returns the value of a JSON string; `None` if it is no valid Unicode.
+fn unquote(json: &str) -> Option<Cow<'_, str>> {
+    if json.contains('\\') {
+        return serde_json::from_str::<String>(json).ok().map(Cow::Owned);
+    }
+    let text = json.strip_prefix('"')?.strip_suffix('"')?;
+    Some(Cow::Borrowed(text))
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::value::RawValue;
+    use std::collections::BTreeMap;
+
+    use super::*;
+
+    /// Returns all strings of three pieces that could mislead a search for quotes and brackets.
+    fn strings() -> Vec<String> {
+        let pieces = ["", r"\\", r#"\""#, r"\u0022", "]", "{", ", :", "é"];
+        let mut strings = Vec::new();
+        for first in pieces {
+            for second in pieces {
+                strings.extend(pieces.map(|third| format!("\"{first}{second}{third}\"")));
+            }
+        }
+        strings
     }
 
-    fn visit_seq<A: SeqAccess<'a>>(mut self, mut items: A) -> Result<(), A::Error> {
-        while let Some(item) = items.next_element::<&RawValue>()? {
-            self.0("", item.get());
-        }
-        Ok(())
+    /// Returns arrays and objects with `string` in each position.
+    fn containers(string: &str, space: &str) -> [String; 4] {
+        [
+            "[_]",
+            "[_$_,_-1.5e3_,_[_$_,_[]_]_,_{_$_:_$_}_,_null_]",
+            "{_}",
+            r#"{_$_:_$_,_"a"_:_{_$_:_[_$_]_}_,_"b"_:_true_}"#,
+        ]
+        .map(|form| form.replace('_', space).replace('$', string))
     }
 
-    fn visit_map<A: MapAccess<'a>>(mut self, mut fields: A) -> Result<(), A::Error> {
-        while let Some((name, value)) = fields.next_entry::<String, &RawValue>()? {
-            self.0(&name, value.get());
+    #[test]
+    fn parts_are_those_that_a_parser_finds() {
+        for string in strings() {
+            for json in ["", " \t\r\n"].map(|space| containers(&string, space)).concat() {
+                let array = serde_json::from_str::<Vec<&RawValue>>(&json).unwrap_or_default();
+                let expected = Vec::from_iter(array.iter().map(|item| item.get()));
+                assert_eq!(Vec::from_iter(items(&json)), expected, "{json}");
+
+                let object = serde_json::from_str::<BTreeMap<String, &RawValue>>(&json).ok();
+                let mut fields = BTreeMap::new();
+                let is_object = for_each_field(&json, |name, value| {
+                    fields.insert(name.to_owned(), value);
+                });
+                assert_eq!(is_object, object.is_some(), "{json}");
+                let parsed = object.into_iter().flatten();
+                let expected = BTreeMap::from_iter(parsed.map(|(name, value)| (name, value.get())));
+                assert_eq!(fields, expected, "{json}");
+            }
         }
-        Ok(())
+    }
+
+    #[test]
+    fn a_name_that_is_no_unicode_makes_no_object() {
+        assert!(!for_each_field(r#"{"\ud800": 1}"#, |_, _| {}));
+    }
+
+    #[test]
+    fn a_text_that_is_cut_off_causes_no_panic() {
+        for json in containers(r#""é\\\"""#, " ") {
+            for (end, _) in json.char_indices() {
+                assert!(items(&json[..end]).count() <= 5);
+                for_each_field(&json[..end], |_, _| {});
+            }
+        }
     }
 }

@@ -3,6 +3,7 @@
 //! Generated text can contain neither a JSON key nor a line of the stream, because its quotes and line ends are escaped.
 
 use http::StatusCode;
+use memchr::memmem;
 
 /// Number of bytes kept from the start of a response, and from its end. Engines put the id and the usage there.
 const HEAD_BYTES: usize = 1024;
@@ -76,7 +77,7 @@ impl EngineFault {
     }
 
     fn of_event(event: &str) -> Option<Self> {
-        let code = number_after(event, r#""code":"#)
+        let code = number_after(event.as_bytes(), r#""code":"#)
             .and_then(|code| StatusCode::from_u16(code.try_into().ok()?).ok());
         match code {
             Some(status) => Self::of_status(status),
@@ -90,14 +91,16 @@ impl EngineFault {
 }
 
 /// Returns the number after the last occurrence of a key.
-fn number_after(text: &str, key: &str) -> Option<u64> {
-    text.rsplit_once(key)?
-        .1
-        .trim_start()
-        .split(|c: char| !c.is_ascii_digit())
-        .next()?
-        .parse()
-        .ok()
+fn number_after(text: &[u8], key: &str) -> Option<u64> {
+    // Most keys are missing, and only a forward search uses vector instructions.
+    let key_start = memmem::find_iter(text, key).last()?;
+    let value = text[key_start + key.len()..].trim_ascii_start();
+    let digits = value.split(|byte| !byte.is_ascii_digit()).next()?;
+    std::str::from_utf8(digits).ok()?.parse().ok()
+}
+
+fn contains(text: &[u8], part: &str) -> bool {
+    memmem::find(text, part.as_bytes()).is_some()
 }
 
 impl ResponseReader {
@@ -123,8 +126,7 @@ impl ResponseReader {
             let has_opening = OPENING_EVENTS
                 .iter()
                 .any(|event| self.head.starts_with(event.as_bytes()));
-            let text = String::from_utf8_lossy(&self.tail);
-            self.has_output = !has_opening || LATER_EVENTS.iter().any(|event| text.contains(event));
+            self.has_output = !has_opening || LATER_EVENTS.iter().any(|event| contains(&self.tail, event));
         }
         if self.has_output {
             ResponsePiece::Output
@@ -162,18 +164,16 @@ impl ResponseReader {
         if !self.usage()?.is_final {
             return None;
         }
-        let tail = String::from_utf8_lossy(&self.tail);
-        number_after(&tail, r#""completion_tokens":"#)
-            .or_else(|| number_after(&tail, r#""output_tokens":"#))
+        number_after(&self.tail, r#""completion_tokens":"#)
+            .or_else(|| number_after(&self.tail, r#""output_tokens":"#))
     }
 
     /// Returns `None` if the engine has not served a prompt: a stream may have only an error, and a client may leave
     /// before the first token.
     #[must_use]
     pub fn usage(&self) -> Option<PromptUsage> {
-        let head = String::from_utf8_lossy(&self.head);
-        let tail = String::from_utf8_lossy(&self.tail);
-        let number = |key| number_after(&tail, key).or_else(|| number_after(&head, key));
+        let Self { head, tail, .. } = self;
+        let number = |key| number_after(tail, key).or_else(|| number_after(head, key));
         // Messages does not count these in `input_tokens`.
         let read = number(r#""cache_read_input_tokens":"#);
         let created = number(r#""cache_creation_input_tokens":"#);
@@ -185,12 +185,12 @@ impl ResponseReader {
         let usage = PromptUsage {
             tokens: number(r#""prompt_tokens":"#).or(number(r#""input_tokens":"#).map(with_cache)),
             cached: number(r#""cached_tokens":"#).or(read),
-            is_final: !tail.contains("\n\n")
-                || LAST_EVENTS.iter().any(|event| tail.contains(event)),
+            is_final: !contains(tail, "\n\n")
+                || LAST_EVENTS.iter().any(|event| contains(tail, event)),
         };
         let has_text = [r#""choices""#, r#""delta""#]
             .iter()
-            .any(|key| tail.contains(key));
+            .any(|key| contains(tail, key));
         (self.has_output && (has_text || usage.tokens.is_some())).then_some(usage)
     }
 }
