@@ -1,5 +1,8 @@
-//! Reports the state of scheduled requests: each change at once, and all open requests every second. The repetition
+//! Reports the state of scheduled requests: their changes in batches, and all open requests every second. The repetition
 //! renews their leases, and tells a node that has just taken over a model.
+//!
+//! A call costs the client and the node much more than a report in it. So a busy client sends a batch only every
+//! [`BUSY_PAUSE`], unless the changes are *pressing*: they are likely to alter the scheduler's next decision.
 
 use kvindex_proto::v1;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
@@ -19,6 +22,12 @@ pub(crate) const LEASE_MS: u32 = 3000;
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
 /// Time between two batches, in which further changes are collected.
 const PAUSE: Duration = Duration::from_millis(5);
+/// The same for a busy client: about as long as one step of an engine.
+const BUSY_PAUSE: Duration = Duration::from_millis(25);
+/// A client is busy when it is this far ahead of one batch for each [`BUSY_PAUSE`], so a short burst is not delayed.
+const FREE_BURST: Duration = Duration::from_secs(1);
+/// Changes are pressing if their prompts have this many tokens together: about one step of an engine.
+const PRESSING_TOKENS: u64 = 2048;
 const BATCH: usize = 512;
 /// Number of nodes that a batch is offered to. If none takes it, the next renewal or the lease's end does its work.
 const ATTEMPTS: usize = 2;
@@ -28,6 +37,7 @@ const MAX_UNANSWERED_CANCELLATIONS: usize = BATCH;
 /// When the state of an open request is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Urgency {
+    /// With the next batch.
     Now,
     /// The node that has chosen the engine knows the state. If it only stood in for the scheduling node, the renewal
     /// tells that one.
@@ -40,6 +50,43 @@ pub(crate) struct Reports {
     deliveries: Deliveries,
     table: Mutex<ReportTable>,
     has_changes: Notify,
+    has_pressing_changes: Notify,
+}
+
+/// Makes all changes pressing while a request waits in a node's queue, because each may give it an engine.
+pub(crate) struct QueuedGuard<'a>(&'a Reports);
+
+impl Drop for QueuedGuard<'_> {
+    fn drop(&mut self) {
+        self.0.table().queued_requests -= 1;
+    }
+}
+
+/// Spaces the batches of a client.
+struct Pace {
+    /// When the batches so far would have been sent, with [`BUSY_PAUSE`] after each.
+    caught_up_at: Instant,
+}
+
+impl Pace {
+    fn new() -> Self {
+        Self {
+            caught_up_at: Instant::now(),
+        }
+    }
+
+    /// Waits after a batch until the next one may be sent.
+    async fn pause(&mut self, reports: &Reports) {
+        let now = Instant::now();
+        let lead = self.caught_up_at.saturating_duration_since(now);
+        let lead = lead.min(FREE_BURST) + BUSY_PAUSE;
+        self.caught_up_at = now + lead;
+        sleep(PAUSE).await;
+        let due = now + lead.saturating_sub(FREE_BURST);
+        if due > Instant::now() {
+            let _ = timeout_at(due, reports.has_pressing_changes.notified()).await;
+        }
+    }
 }
 
 #[derive(Debug, Default)]
@@ -51,6 +98,10 @@ struct ReportTable {
     unanswered_cancellations: Vec<v1::Progress>,
     /// Stands for `changed` and `ended`; `None` while both are empty.
     delivery: Option<Delivery>,
+    /// Sum of the prompt tokens of the changes since the last round.
+    changed_tokens: u64,
+    /// Number of this client's requests that wait in a node's queue.
+    queued_requests: usize,
 }
 
 /// The state of an open request.
@@ -83,27 +134,45 @@ impl Reports {
             deliveries,
             table: Mutex::default(),
             has_changes: Notify::new(),
+            has_pressing_changes: Notify::new(),
         }
     }
 
     /// Sets the state of an open request.
     pub(crate) fn set(&self, id: u64, report: OpenReport, urgency: Urgency) {
         let mut table = self.table();
-        table.open.insert(id, report);
         if urgency == Urgency::Now {
             table.changed.insert(id);
-            self.request_round(&mut table);
+            self.request_round(&mut table, &report.progress);
         }
+        table.open.insert(id, report);
     }
 
     pub(crate) fn end(&self, id: u64, progress: v1::Progress) {
         let mut table = self.table();
         table.open.remove(&id);
+        self.request_round(&mut table, &progress);
         table.ended.push(progress);
-        self.request_round(&mut table);
     }
 
-    fn request_round(&self, table: &mut ReportTable) {
+    /// Records that a request waits in a node's queue, until the result is dropped.
+    pub(crate) fn mark_queued(&self) -> QueuedGuard<'_> {
+        self.table().queued_requests += 1;
+        self.has_pressing_changes.notify_one();
+        QueuedGuard(self)
+    }
+
+    fn request_round(&self, table: &mut ReportTable, change: &v1::Progress) {
+        let record = change.reservation.as_ref();
+        let tokens = record.map_or(0, |record| record.prompt_tokens);
+        table.changed_tokens = table.changed_tokens.saturating_add(tokens);
+        let is_routine = matches!(
+            change.state(),
+            v1::ProgressState::Prefilled | v1::ProgressState::Ended
+        );
+        if !is_routine || table.changed_tokens >= PRESSING_TOKENS || table.queued_requests > 0 {
+            self.has_pressing_changes.notify_one();
+        }
         table
             .delivery
             .get_or_insert_with(|| self.deliveries.begin());
@@ -119,6 +188,7 @@ impl Reports {
         let mut table = self.table();
         let mut messages = std::mem::take(&mut table.ended);
         let changed = std::mem::take(&mut table.changed);
+        table.changed_tokens = 0;
         let reports = changed.iter().filter_map(|id| table.open.get(id));
         messages.extend(reports.map(OpenReport::message));
         Round {
@@ -132,6 +202,7 @@ impl Reports {
         let mut table = self.table();
         let mut messages = std::mem::take(&mut table.ended);
         table.changed.clear();
+        table.changed_tokens = 0;
         messages.extend(table.open.values().map(OpenReport::message));
         messages.append(&mut table.unanswered_cancellations);
         Round {
@@ -160,6 +231,7 @@ impl Reports {
 /// Never returns.
 pub(crate) async fn run(balancer: Arc<Balancer>, timeout: Duration) {
     let mut renew_at = Instant::now() + RENEW_INTERVAL;
+    let mut pace = Pace::new();
     loop {
         let _ = timeout_at(renew_at, balancer.reports.has_changes.notified()).await;
         let round = if Instant::now() >= renew_at {
@@ -172,7 +244,7 @@ pub(crate) async fn run(balancer: Arc<Balancer>, timeout: Duration) {
         if let Some(delivery) = round.delivery {
             delivery.finish(outcome);
         }
-        sleep(PAUSE).await;
+        pace.pause(&balancer.reports).await;
     }
 }
 
@@ -243,6 +315,57 @@ mod tests {
             state: state.into(),
             ..Default::default()
         }
+    }
+
+    fn ended(prompt_tokens: u64) -> v1::Progress {
+        v1::Progress {
+            reservation: Some(v1::Reservation {
+                prompt_tokens,
+                ..Default::default()
+            }),
+            ..progress(v1::ProgressState::Ended)
+        }
+    }
+
+    /// Returns the pauses between batches without end, if these requests end during each pause.
+    async fn pauses(reports: &Reports, changes: &[v1::Progress]) -> Vec<Duration> {
+        let mut pace = Pace::new();
+        let mut pauses = Vec::new();
+        for _ in 0..100 {
+            let began = Instant::now();
+            for change in changes {
+                reports.end(1, change.clone());
+            }
+            pace.pause(reports).await;
+            pauses.push(began.elapsed());
+            assert_eq!(reports.take_changes().messages.len(), changes.len());
+        }
+        pauses
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_busy_client_collects_small_changes_for_longer() {
+        let reports = Reports::new(Deliveries::default());
+        drop(reports.mark_queued());
+        let pauses = pauses(&reports, &[ended(100)]).await;
+        assert_eq!(pauses[..40], [PAUSE; 40]);
+        assert_eq!(pauses[60..], [BUSY_PAUSE; 40]);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_busy_client_does_not_delay_pressing_changes() {
+        for changes in [
+            vec![ended(PRESSING_TOKENS)],
+            vec![ended(PRESSING_TOKENS / 4); 4],
+            vec![progress(v1::ProgressState::Failed)],
+            vec![progress(v1::ProgressState::Cancelled)],
+        ] {
+            let reports = Reports::new(Deliveries::default());
+            assert_eq!(pauses(&reports, &changes).await, [PAUSE; 100]);
+        }
+        let reports = Reports::new(Deliveries::default());
+        let _queued = reports.mark_queued();
+        assert_eq!(pauses(&reports, &[ended(100)]).await, [PAUSE; 100]);
     }
 
     #[test]

@@ -187,6 +187,7 @@ impl Client {
             return Ok(response);
         }
 
+        let _queued = balancer.reports.mark_queued();
         let time_limit = queue_timeout + arrived.elapsed() + poll_timeout(routing_timeout);
         let wait = async move {
             let mut losses = 0;

@@ -69,7 +69,10 @@ mod tests {
             for piece in text.chunks(piece_bytes) {
                 buffer.push(piece);
                 let unused_bytes = buffer.memory_bytes() - buffer.len();
-                assert!(unused_bytes < buffer.len().min(BLOCK_BYTES), "{piece_bytes}");
+                assert!(
+                    unused_bytes < buffer.len().min(BLOCK_BYTES),
+                    "{piece_bytes}"
+                );
             }
             let all = buffer.take_after(b"a");
             assert!(all.strip_prefix(b"a") == Some(&text[..]), "{piece_bytes}");

@@ -133,7 +133,10 @@ mod tests {
     #[test]
     fn parts_are_those_that_a_parser_finds() {
         for string in strings() {
-            for json in ["", " \t\r\n"].map(|space| containers(&string, space)).concat() {
+            for json in ["", " \t\r\n"]
+                .map(|space| containers(&string, space))
+                .concat()
+            {
                 let array = serde_json::from_str::<Vec<&RawValue>>(&json).unwrap_or_default();
                 let expected = Vec::from_iter(array.iter().map(|item| item.get()));
                 assert_eq!(Vec::from_iter(items(&json)), expected, "{json}");

@@ -126,7 +126,8 @@ impl ResponseReader {
             let has_opening = OPENING_EVENTS
                 .iter()
                 .any(|event| self.head.starts_with(event.as_bytes()));
-            self.has_output = !has_opening || LATER_EVENTS.iter().any(|event| contains(&self.tail, event));
+            self.has_output =
+                !has_opening || LATER_EVENTS.iter().any(|event| contains(&self.tail, event));
         }
         if self.has_output {
             ResponsePiece::Output
