@@ -54,7 +54,7 @@ bench-routing +traces:
     just _routing routing-variations "{{ traces }}" variations --seeds 1000-1017
     just _routing routing-saturation "{{ traces }}" saturation
     just _routing routing-joining "{{ traces }}" joining --seeds report
-    just _routing routing-faults "{{ traces }}" faults --seeds 1000-1499 --worst 5
+    just _routing routing-faults "{{ traces }}" faults --seeds 2000-2499 --worst 5
     just _routing routing-no-node "{{ traces }}" no-node --seeds report --cells
     just _routing routing "{{ traces }}" cells --all --earlier bench/results/routing-earlier.tsv
     python3 bench/report.py

@@ -10,7 +10,7 @@ static_resources:
               typed_config:
                 "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
                 stat_prefix: gateway
-                stream_idle_timeout: 3600s   # a response that is not streamed can take longer than the default 5 minutes
+                stream_idle_timeout: 0s   # a response that is not streamed can take hours; the picker has the deadlines
                 route_config:
                   virtual_hosts:
                     - name: all

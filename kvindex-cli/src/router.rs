@@ -7,8 +7,8 @@ use kvindex_demo::engine::{Engine, EngineOptions, EventEndpoints};
 use kvindex_demo::testbed;
 use kvindex_engines::{EngineAddress, TransferOptions};
 use kvindex_gateway::{
-    AllowedOrigins, GatewayOptions, IDLE_TIMEOUT, Policy, ProbeKey, QueueOptions, Router,
-    RouterOptions, ServingTls, read_authorities,
+    AllowedOrigins, GatewayOptions, Policy, ProbeKey, QueueOptions, Router, RouterOptions, Rules,
+    ServingTls, read_authorities,
 };
 use kvindex_net::{
     ClientAuth, HostPort, ServerName, ServerTrust, TlsError, TlsFile, TlsFiles,
@@ -31,7 +31,6 @@ use crate::{connect, failure, units};
 /// Maximum lag of an index node. The gateway uses a node with more lag only if no other node is current. Readiness does
 /// not show the lag: a node stays ready while it is cut off from its cluster.
 const MAX_ANSWER_AGE: Duration = Duration::from_secs(2);
-const MAX_ANSWER_MS: u64 = IDLE_TIMEOUT.as_millis() as u64;
 
 /// Flags that picker and router share.
 #[derive(Debug, Args)]
@@ -196,6 +195,7 @@ impl GatewayArgs {
     pub(crate) fn options(&self) -> anyhow::Result<GatewayOptions> {
         Ok(GatewayOptions {
             probe_key: self.probe_key()?,
+            rules: Rules::default(),
             engine_trust: self.engine_trust()?,
             tokenize_timeout: self.tokenize_timeout,
             short_prompt_bytes: self.short_prompt,
@@ -273,9 +273,10 @@ struct RouterServeArgs {
     /// both engines itself
     #[arg(long, value_name = "HOST:PORT", value_parser = HostPort::parse)]
     proxy: Option<HostPort>,
-    /// Maximum time until the first byte of an engine's answer; after it, the request fails without a retry
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = units::duration::<1000, MAX_ANSWER_MS>)]
-    answer_timeout: Duration,
+    /// Maximum time until the first byte of an engine's answer; after it, the request fails without a retry [default: no
+    /// limit while the engine works]
+    #[arg(long, value_name = "DURATION", value_parser = units::time_limit)]
+    answer_timeout: Option<Duration>,
     /// Believe the headers x-gateway-inference-objective and x-gateway-inference-fairness-id; only behind a gateway that
     /// sets them. Without it, a client can only lower its priority, and its flow is its credential
     #[arg(long)]

@@ -20,6 +20,12 @@ pub(crate) fn text_size(text: &str) -> Result<usize, String> {
     parse_size(text, 0..=1 << 20)
 }
 
+/// Parses a duration of at least a second.
+pub(crate) fn time_limit(text: &str) -> Result<Duration, String> {
+    duration::<1000, { u64::MAX }>(text)
+        .map_err(|_| "must be at least 1s, written with a unit as in 10s, 5m or 3h".to_owned())
+}
+
 /// Parses a size of at least 1 MiB.
 pub(crate) fn memory(text: &str) -> Result<usize, String> {
     parse_size(text, 1 << 20..=1 << 44)

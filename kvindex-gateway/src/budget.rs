@@ -15,6 +15,7 @@ use std::cmp::Reverse;
 use std::collections::{HashMap, VecDeque};
 use std::future::poll_fn;
 use std::pin::pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::task::Poll;
 use std::time::Duration;
@@ -28,8 +29,8 @@ pub const DEFAULT_MEMORY_BUDGET_BYTES: usize = 256 << 20;
 const BODY_COPIES: usize = 2;
 /// Time for a client to send a whole request, or to read the next piece of a response.
 pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for which a response may be silent. Longer than any response that is not streamed.
-pub const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+/// Time for which a request waits at an engine that shows no work at all. Longer than a pause for new weights.
+pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Time for which a connection may wait for its next request. A load balancer must close first, or it may send a
 /// request just as the connection closes. Envoy's default of one hour is the longest of the common ones.
 const NEXT_REQUEST_TIMEOUT: Duration = Duration::from_secs(3900);
@@ -40,6 +41,8 @@ const SCANS_PER_BUDGET: usize = 64;
 const SCAN_LIFETIME: Duration = Duration::from_millis(100);
 /// New connections leave this fraction of the budget free, so that the requests on the open ones can arrive.
 const HEADROOMS_PER_BUDGET: usize = 64;
+/// Requests that only a retry would need may use this fraction of the budget. The rest is for new requests.
+const KEPT_SHARES_PER_BUDGET: usize = 4;
 
 /// What the holder of a lease waits for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,7 +83,7 @@ impl LeaseEnd {
                 "the gateway's memory for requests is full (--memory-budget), and this upload was not complete; retry later".into()
             }
             Self::SlowClient => format!("the request did not arrive within {CLIENT_TIMEOUT:?}"),
-            Self::Idle => format!("the engine sent nothing for {IDLE_TIMEOUT:?}"),
+            Self::Idle => format!("the engine showed no work for {IDLE_TIMEOUT:?}"),
         }
     }
 }
@@ -90,6 +93,38 @@ impl LeaseEnd {
 pub(crate) struct Budget {
     max_bytes: usize,
     table: Mutex<LeaseTable>,
+    /// The sum of all [`KeptBytes`]. Their leases count them too.
+    kept_bytes: AtomicUsize,
+}
+
+/// The permission to keep a request that its engine has, for a retry. Returned when dropped.
+#[derive(Debug)]
+pub(crate) struct KeptBytes<'a> {
+    budget: &'a Budget,
+    bytes: usize,
+}
+
+/// The last time at which an engine has worked. The [`IDLE_TIMEOUT`] of its requests counts from then.
+#[derive(Debug, Default)]
+pub(crate) struct LastProgress(Mutex<Option<Instant>>);
+
+impl Drop for KeptBytes<'_> {
+    fn drop(&mut self) {
+        self.budget
+            .kept_bytes
+            .fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}
+
+impl LastProgress {
+    pub(crate) fn record(&self, time: Instant) {
+        let mut last = self.0.lock();
+        *last = Some(time).max(*last);
+    }
+
+    pub(crate) fn time(&self) -> Option<Instant> {
+        *self.0.lock()
+    }
 }
 
 #[derive(Debug)]
@@ -117,6 +152,8 @@ struct LeaseEntry {
     unread: usize,
     wait: Wait,
     since: Instant,
+    /// The engine that has its request.
+    engine: Option<Arc<LastProgress>>,
     /// The connection of an HTTP/2 stream.
     connection: Option<u64>,
     /// Number of open streams. A connection with streams is never ended, because it may carry many clients.
@@ -155,6 +192,7 @@ impl Budget {
         Arc::new(Self {
             max_bytes,
             table: Mutex::new(table),
+            kept_bytes: AtomicUsize::new(0),
         })
     }
 
@@ -223,6 +261,7 @@ impl Budget {
             unread: 0,
             wait: Wait::Client,
             since: Instant::now(),
+            engine: None,
             connection,
             streams: 0,
             accepted_streams: 0,
@@ -486,12 +525,21 @@ impl LeaseEntry {
     }
 
     fn expiry(&self, now: Instant) -> Option<LeaseEnd> {
-        let (timeout, end) = match self.waits_for() {
+        let wait = self.waits_for();
+        let (timeout, end) = match wait {
             Wait::Client => (CLIENT_TIMEOUT, LeaseEnd::SlowClient),
             Wait::Engine => (IDLE_TIMEOUT, LeaseEnd::Idle),
             Wait::NextRequest => (NEXT_REQUEST_TIMEOUT, LeaseEnd::Idle),
         };
-        (now - self.since > timeout).then_some(end)
+        let is_old = |time: Instant| now - time > timeout;
+        if !is_old(self.since) {
+            return None;
+        }
+        let worked_at = match &self.engine {
+            Some(engine) if wait == Wait::Engine => engine.time(),
+            _ => None,
+        };
+        worked_at.is_none_or(is_old).then_some(end)
     }
 }
 
@@ -539,6 +587,7 @@ impl Lease {
         table.release(self.id);
         table.update(self.id, |entry| {
             entry.overhead = 0;
+            entry.engine = None;
             entry.wait = Wait::NextRequest;
             entry.since = Instant::now();
         });
@@ -561,6 +610,28 @@ impl Lease {
             entry.wait = wait;
             entry.since = Instant::now();
         });
+    }
+
+    /// Starts to wait for an engine. The lease has no deadline while that engine works.
+    pub(crate) fn wait_for_engine(&self, engine: &Arc<LastProgress>) {
+        self.update(|entry| {
+            entry.wait = Wait::Engine;
+            entry.since = Instant::now();
+            entry.engine = Some(Arc::clone(engine));
+        });
+    }
+
+    /// Returns the permission to keep the request for a retry, or `None` if too much is kept already.
+    pub(crate) fn keep_request(&self) -> Option<KeptBytes<'_>> {
+        let budget = &*self.budget;
+        let bytes = budget.table.lock().entries.get(&self.id)?.request;
+        let max_bytes = budget.max_bytes / KEPT_SHARES_PER_BUDGET;
+        let add = |kept: usize| Some(kept + bytes).filter(|sum| *sum <= max_bytes);
+        let added = budget
+            .kept_bytes
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+        added.ok()?;
+        Some(KeptBytes { budget, bytes })
     }
 
     /// Adds a piece of the response. The lease waits for the client until [`Lease::remove_unread`], then for the engine.
@@ -737,6 +808,37 @@ mod tests {
         assert_eq!(ends(), [slow, slow, idle, None]);
         budget.expire(Instant::now() + NEXT_REQUEST_TIMEOUT + SECOND);
         assert_eq!((ends(), budget.used_bytes()), ([slow, slow, idle, idle], 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn deadline_at_an_engine_counts_from_its_last_work() {
+        let budget = Budget::new(1000);
+        let engine = Arc::<LastProgress>::default();
+        let [running, unread] = [1; 2].map(|bytes| budget.lease(bytes));
+        running.wait_for_engine(&engine);
+        unread.wait_for_engine(&engine);
+        unread.add_unread(1);
+        advance(10 * IDLE_TIMEOUT).await;
+        engine.record(Instant::now());
+        budget.expire(Instant::now() + SECOND);
+        assert_eq!(unread.end(), Some(LeaseEnd::SlowClient));
+        budget.expire(Instant::now() + IDLE_TIMEOUT);
+        assert_eq!(running.end(), None);
+        budget.expire(Instant::now() + IDLE_TIMEOUT + SECOND);
+        assert_eq!(running.end(), Some(LeaseEnd::Idle));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn kept_requests_have_a_quarter_however_full_the_rest_is() {
+        let budget = Budget::new(1000);
+        let leases = [200; 3].map(|bytes| budget.lease(bytes));
+        for lease in &leases {
+            assert_eq!(lease.accept(FLOW, 50), Ok(()));
+        }
+        let kept = leases.each_ref().map(Lease::keep_request);
+        assert_eq!(kept.each_ref().map(Option::is_some), [true, true, false]);
+        drop(kept);
+        assert!(leases[2].keep_request().is_some());
     }
 
     #[tokio::test(start_paused = true)]

@@ -30,8 +30,9 @@ mod status;
 mod tests;
 mod tls;
 
-pub use budget::{DEFAULT_MEMORY_BUDGET_BYTES, IDLE_TIMEOUT};
+pub use budget::DEFAULT_MEMORY_BUDGET_BYTES;
 pub use fleet::{Engine, Fleet, ProbeKey};
+pub use kvindex_resilience::Rules;
 pub use kvindex_scheduler::Policy;
 pub use pipeline::{GatewayOptions, QueueOptions, TOKENIZE_TIMEOUT};
 pub use router::{AllowedOrigins, Router, RouterOptions};

@@ -9,8 +9,9 @@ from concurrent.futures import ThreadPoolExecutor
 from itertools import count
 
 import pytest
+import yaml
 
-from rig import KVINDEX, processes, tools, web
+from rig import KVINDEX, ROOT, processes, tools, web
 from rig.endpoints import EchoEngine, Endpoint, SimulatedEngine
 from rig.gateway import (
     BYTE_TOKENS,
@@ -315,8 +316,11 @@ def test_the_second_address_serves_if_the_first_is_dead():
     assert gateway.picker.metric('served_total{by="fallback"}') == 1
 
 
-@pytest.mark.parametrize("fault", ["500", "reset"])
-@pytest.mark.parametrize("padding", [0, 12 << 20], ids=["small", "12_MiB"])
+@pytest.mark.parametrize(
+    ("fault", "padding"),
+    [(fault, 0) for fault in ["404", "429", "500", "503", "reset"]]
+    + [("500", 12 << 20), ("reset", 12 << 20)],
+)
 def test_envoy_sends_a_failed_request_to_the_fallback(fault, padding):
     gateway = Gateway(
         [EchoEngine() for _ in range(2)], flags=[*PATIENT, "--fallbacks", 2]
@@ -330,6 +334,53 @@ def test_envoy_sends_a_failed_request_to_the_fallback(fault, padding):
         hashlib.sha1(body).hexdigest(),
     )
     assert gateway.picker.metric('served_total{by="fallback"}') == 1
+
+
+def failing_gateway(fault):
+    """Four engines that fail every request. The picker lists all that its budget allows."""
+    gateway = Gateway(
+        [EchoEngine() for _ in range(4)], flags=[*PATIENT, "--fallbacks", 3]
+    )
+    for engine in gateway.engines:
+        engine.fault = fault
+    return gateway
+
+
+def failed_chats(gateway):
+    """Returns the number of calls without the probes, which are no chats."""
+    return sum(
+        engine.failed_paths.count("/v1/chat/completions") for engine in gateway.engines
+    )
+
+
+@pytest.mark.parametrize(("fault", "status"), [("500", 500), ("reset", 503)])
+def test_envoy_sends_a_harmful_request_to_one_more_engine(fault, status):
+    gateway = failing_gateway(fault)
+    assert gateway.send(headers={"x-envoy-max-retries": 9}).status == status
+    assert failed_chats(gateway) == 2
+
+
+@pytest.mark.parametrize("status", [404, 429, 503])
+def test_envoys_retries_have_a_budget_and_refusals_eject_nothing(status):
+    gateway = failing_gateway(str(status))
+    requests = 50
+    for _ in range(requests):
+        response = gateway.send()
+        assert (response.status, response.read()) == (status, b"the engine has failed")
+    # One free retry at each further engine, the reserve, and a fifth of the requests.
+    assert requests < failed_chats(gateway) <= requests + 3 + 10 + requests / 5
+    assert gateway.picker.metric("ejections_total") == 0
+
+
+def test_envoy_has_no_time_limit_that_would_end_or_repeat_a_slow_answer():
+    config = yaml.safe_load((ROOT / "deploy/envoy/envoy.yaml").read_text())
+    (listener,) = config["static_resources"]["listeners"]
+    manager = listener["filter_chains"][0]["filters"][0]["typed_config"]
+    # Envoy's defaults are 5 minutes and 15 s.
+    assert manager["stream_idle_timeout"] == "0s"
+    for route in manager["route_config"]["virtual_hosts"][0]["routes"]:
+        assert route["route"]["timeout"] == "0s"
+        assert not any("timeout" in key for key in route["route"]["retry_policy"])
 
 
 def test_envoy_retries_only_at_the_engines_of_the_pick():

@@ -1,6 +1,6 @@
 //! One request at one engine.
 
-use crate::EngineKey;
+use crate::{EngineKey, MetricsView};
 use std::time::Duration;
 
 /// Why an attempt has failed.
@@ -33,7 +33,8 @@ pub enum Blame {
     /// The gateway calls the engine itself.
     #[default]
     Own,
-    /// A sidecar or proxy calls a pair of engines, so either may be the cause. Only a probe is evidence then.
+    /// Something else may be the cause, such as the other engine of a pair behind a sidecar or proxy. Only a probe is
+    /// evidence then.
     Shared,
 }
 
@@ -74,9 +75,19 @@ pub struct OpenAttempt {
 }
 
 impl OpenAttempt {
-    /// Returns true if a working engine would show that it works on this attempt.
-    pub(crate) fn expects_work(&self, shows_silence: bool) -> bool {
-        !self.waits_for_client && (shows_silence || self.work.form == ResponseForm::Streamed)
+    /// Returns what it proves that the engine shows no work on this attempt, or `None` if a working engine would show
+    /// none either.
+    pub(crate) fn blame_for_silence(&self, metrics: MetricsView) -> Option<Blame> {
+        if self.waits_for_client {
+            return None;
+        }
+        match (self.work.form, metrics) {
+            (ResponseForm::Streamed, _) | (ResponseForm::Whole, MetricsView::ShowsWork) => {
+                Some(self.work.blame)
+            }
+            (ResponseForm::Whole, MetricsView::HidesWork) => None,
+            (ResponseForm::Whole, MetricsView::Missing) => Some(Blame::Shared),
+        }
     }
 }
 

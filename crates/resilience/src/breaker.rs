@@ -209,9 +209,11 @@ impl Breaker {
             return;
         };
         // Requests that wait at a silent engine test it already, and a trial would restart their deadline.
+        let is_before_deadline =
+            self.silence.alone <= rules.abandon_after + TICK || self.silence.may_be_prefill(rules);
         let is_being_tested = self.silence.is_silent(rules)
             && self.silence.waiting == Some(Blame::Own)
-            && self.silence.alone <= rules.abandon_after + TICK;
+            && is_before_deadline;
         if now >= trial_at && !is_being_tested {
             self.standing = Standing::OnTrial { reason };
             self.silence = Silence::default();

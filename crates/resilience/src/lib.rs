@@ -24,4 +24,4 @@ pub use breakers::{Action, Breakers, EngineKey, GroupId, RetryTargets};
 pub use condition::{Condition, Presence, Probe, Reason};
 pub use history::History;
 pub use rules::{PROBE_TIMEOUT, Rules, TICK};
-pub use silence::{Hang, Observation, Verdict};
+pub use silence::{Hang, MetricsView, Observation, Verdict};

@@ -2,6 +2,9 @@
 //!
 //! An engine has *worked* if it has sent output or served a probe, or if its step counters have changed. It is *silent*
 //! once requests have waited there for [`Rules::stall`] and their prefill without any work.
+//!
+//! The time of a prefill is an estimate. It is enough to keep new requests away, which can be undone. Requests leave only
+//! after [`PREFILL_MARGIN`] times as long.
 
 use crate::{Blame, EngineKey, OpenAttempt, Probe, ResponseForm, Rules};
 use std::time::Duration;
@@ -14,6 +17,20 @@ const DOUBLING_POSITION: f64 = 32_768.0;
 const STEP_TOKENS: u32 = 16_384;
 /// The time that a cached token adds to the steps of a slow engine.
 const TIME_PER_CACHED_TOKEN: Duration = Duration::from_micros(50);
+/// The factor on the prefill time until requests leave. The estimate's error grows with the prompt, so no fixed time
+/// covers it. An engine that is four times slower needs over a quarter of an hour for 150,000 tokens.
+const PREFILL_MARGIN: u32 = 4;
+
+/// Whether an engine's metrics would show work that has no output: a prefill, or an answer that is not streamed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MetricsView {
+    /// They are recent, and have step counters or show no requests.
+    ShowsWork,
+    /// The engine answers for them, but without step counters or with an error.
+    HidesWork,
+    /// The engine does not answer for them. Only a probe tells whether more than its metrics has stopped.
+    Missing,
+}
 
 /// What the caller has seen of an engine, for [`Breakers::tick`](crate::Breakers::tick).
 #[derive(Debug, Clone, Copy)]
@@ -23,9 +40,8 @@ pub struct Observation<'a> {
     /// The time of its last output, or of the last reading with changed step counters, whichever is later. A reading
     /// counts with the time when it was taken. `None`, or a time that was reported before, means no new work.
     pub worked_at: Option<Duration>,
-    /// True if its metrics would show work on an answer that is not streamed: they have step counters, show no
-    /// requests, or are stale.
-    pub shows_silence: bool,
+    /// What its metrics can show.
+    pub metrics: MetricsView,
     /// Its attempts that have not ended.
     pub open: &'a [OpenAttempt],
 }
@@ -34,7 +50,8 @@ pub struct Observation<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Hang {
     worked_at: Option<Duration>,
-    shows_silence: bool,
+    /// True if the evidence also covers answers that are not streamed.
+    covers_whole_answers: bool,
     /// True once begun answers are given up too.
     is_final: bool,
 }
@@ -54,11 +71,11 @@ impl Hang {
     /// Returns what becomes of an attempt. Attempts that lose no generated token leave first.
     #[must_use]
     pub fn verdict(self, attempt: &OpenAttempt) -> Verdict {
-        if !attempt.expects_work(self.shows_silence) {
+        let is_whole = attempt.work.form == ResponseForm::Whole;
+        if attempt.waits_for_client || is_whole && !self.covers_whole_answers {
             return Verdict::Stay;
         }
-        let may_have_tokens =
-            attempt.work.form == ResponseForm::Whole && self.worked_at >= Some(attempt.sent_at);
+        let may_have_tokens = is_whole && self.worked_at >= Some(attempt.sent_at);
         match (attempt.has_output, self.is_final) {
             (true, true) => Verdict::EndWithError,
             (true, false) => Verdict::Stay,
@@ -88,11 +105,13 @@ impl Silence {
     pub(crate) fn pass(&mut self, elapsed: Duration, observation: &Observation<'_>) {
         self.waiting = None;
         for attempt in observation.open {
-            if attempt.expects_work(observation.shows_silence) && self.waiting != Some(Blame::Own) {
-                self.waiting = Some(attempt.work.blame);
+            if let Some(blame) = attempt.blame_for_silence(observation.metrics)
+                && self.waiting != Some(Blame::Own)
+            {
+                self.waiting = Some(blame);
             }
             // A prompt delays the others even if its own answer would not show.
-            let needed = prefill_time(attempt, observation.shows_silence);
+            let needed = prefill_time(attempt, observation.metrics);
             self.prefill_time = self.prefill_time.max(needed);
         }
         if self.waiting.is_some() {
@@ -104,6 +123,11 @@ impl Silence {
         self.waited > rules.stall + self.prefill_time
     }
 
+    /// Returns true if an engine that is much slower than expected could still be computing a prompt.
+    pub(crate) fn may_be_prefill(&self, rules: &Rules) -> bool {
+        self.waited <= rules.stall + self.prefill_time * PREFILL_MARGIN
+    }
+
     /// Returns true if the engine answers probes without generating, so that only real requests can test it.
     pub(crate) fn probes_prove_nothing(&self) -> bool {
         matches!(self.probe, Some(Probe::Rejected | Probe::Refused))
@@ -111,48 +135,60 @@ impl Silence {
 
     /// Returns true if a request or a probe shows that this very engine is still silent.
     pub(crate) fn is_attributable(&self) -> bool {
-        self.waiting == Some(Blame::Own)
-            || matches!(self.probe, Some(Probe::TimedOut | Probe::Failed))
+        self.waiting == Some(Blame::Own) || self.has_failed_probe()
     }
 
-    /// Returns the hang, if the engine has been silent alone for long enough, and has not served a probe.
+    fn has_failed_probe(&self) -> bool {
+        matches!(self.probe, Some(Probe::TimedOut | Probe::Failed))
+    }
+
+    /// Returns true if the engine has been silent alone for long enough to be ejected, and has not served a probe.
+    pub(crate) fn is_stall(&self, rules: &Rules) -> bool {
+        self.alone >= rules.eject_after && self.probe.is_some()
+    }
+
+    /// Returns the hang, if the engine has stalled and no prefill explains that.
     pub(crate) fn hang(
         &self,
         worked_at: Option<Duration>,
-        shows_silence: bool,
+        metrics: MetricsView,
         rules: &Rules,
     ) -> Option<Hang> {
-        if self.alone < rules.eject_after || self.probe.is_none() {
+        if !self.is_stall(rules) || self.may_be_prefill(rules) {
             return None;
         }
+        let covers_whole_answers = match metrics {
+            MetricsView::ShowsWork => true,
+            MetricsView::HidesWork => false,
+            MetricsView::Missing => self.has_failed_probe(),
+        };
         Some(Hang {
             worked_at,
-            shows_silence,
+            covers_whole_answers,
             is_final: self.alone >= rules.abandon_after,
         })
     }
 }
 
-fn prefill_time(attempt: &OpenAttempt, shows_silence: bool) -> Duration {
+fn prefill_time(attempt: &OpenAttempt, metrics: MetricsView) -> Duration {
     if attempt.has_output {
         return Duration::ZERO;
     }
-    // A match may be wrong. Only the metrics would then show that the engine computes those tokens too.
-    let per_cached_token = if shows_silence {
-        TIME_PER_CACHED_TOKEN
-    } else {
-        TIME_PER_TOKEN
-    };
     let count = |tokens: u64| u32::try_from(tokens).unwrap_or(u32::MAX);
     let uncached = count(attempt.work.uncached_tokens);
     let cached = count(attempt.work.cached_tokens);
-    // Attention makes late tokens slower. If the metrics show each step, only the slowest step has to be covered.
-    let unseen = if shows_silence {
-        uncached.min(STEP_TOKENS)
-    } else {
-        uncached
-    };
-    let mean_position = f64::from(cached) + f64::from(uncached) - f64::from(unseen) / 2.0;
-    let attention = (TIME_PER_TOKEN * unseen).mul_f64(mean_position / DOUBLING_POSITION);
-    TIME_PER_TOKEN * uncached + attention + per_cached_token * cached
+    let total = cached.saturating_add(uncached);
+    if metrics == MetricsView::HidesWork {
+        // A match may be wrong, and nothing would show that the engine computes those tokens too.
+        return TIME_PER_TOKEN * total + attention_time(total, total);
+    }
+    // The metrics show each step, so attention has to be covered only in the slowest one.
+    let last_step = attention_time(uncached.min(STEP_TOKENS), total);
+    TIME_PER_TOKEN * uncached + last_step + TIME_PER_CACHED_TOKEN * cached
+}
+
+/// Returns the time that attention adds to the last tokens of a prompt.
+fn attention_time(last_tokens: u32, prompt_tokens: u32) -> Duration {
+    let mean_position = f64::from(prompt_tokens) - f64::from(last_tokens) / 2.0;
+    (TIME_PER_TOKEN * last_tokens).mul_f64(mean_position / DOUBLING_POSITION)
 }

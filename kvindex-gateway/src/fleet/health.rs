@@ -4,7 +4,7 @@
 //! them itself, which is a *scrape*. Only a scrape makes an engine unreachable or its metrics stale.
 
 use kvindex_engines::EngineMetrics;
-use kvindex_resilience::Presence;
+use kvindex_resilience::{MetricsView, Presence};
 use std::time::{Duration, Instant};
 
 /// Age at which metrics are stale.
@@ -54,6 +54,8 @@ pub(super) struct Health {
     node_reading: Option<NodeReading>,
     /// The time of the last reading whose step counters had changed.
     stepped_at: Option<Instant>,
+    /// Whether the last scrape has ended with an error of an engine that is reachable.
+    has_failed_scrape: bool,
     is_stale: bool,
     is_unreachable: bool,
 }
@@ -123,6 +125,7 @@ impl Health {
 
     pub(super) fn record_scrape(&mut self, scrape: Scrape, now: Instant) {
         self.is_unreachable = matches!(scrape, Scrape::Unreachable);
+        self.has_failed_scrape = matches!(scrape, Scrape::Failed);
         // An engine that has never answered may speak another protocol.
         let is_old = self.has_metrics_older_than(STALE_TIME, now);
         match scrape {
@@ -158,11 +161,22 @@ impl Health {
             .is_some_and(|(_, at)| now >= *at + age)
     }
 
-    /// Returns true if the metrics would show work on an answer that is not streamed.
-    pub(super) fn shows_silence(&self) -> bool {
+    /// Returns whether the metrics would show work that has no output. Old ones show nothing.
+    pub(super) fn metrics_view(&self, now: Instant) -> MetricsView {
+        let is_old = self.has_metrics_older_than(MAX_READING_AGE, now);
         let has_no_requests =
             |metrics: &EngineMetrics| metrics.running == Some(0) && metrics.waiting < Some(1);
-        self.stepped_at.is_some() || self.is_stale || self.metrics().is_some_and(has_no_requests)
+        match self.metrics() {
+            Some(metrics) if !is_old => {
+                if self.stepped_at.is_some() || has_no_requests(metrics) {
+                    MetricsView::ShowsWork
+                } else {
+                    MetricsView::HidesWork
+                }
+            }
+            _ if self.has_failed_scrape => MetricsView::HidesWork,
+            _ => MetricsView::Missing,
+        }
     }
 }
 
@@ -181,19 +195,27 @@ mod tests {
     }
 
     #[test]
-    fn metrics_show_silence_unless_a_long_answer_explains_it() {
+    fn only_recent_metrics_with_steps_or_without_requests_would_show_work() {
+        use MetricsView::{HidesWork, Missing, ShowsWork};
+        let steps = || vec![page(1, Some(7)), page(1, Some(8))];
+        let after_steps = |last| [steps(), vec![last]].concat();
         for (pages, expected) in [
-            ([page(1, None), page(1, None)], false),
-            ([page(1, Some(7)), page(1, Some(7))], false),
-            ([page(1, Some(7)), page(1, Some(8))], true),
-            ([page(1, None), page(0, None)], true),
-            ([page(1, None), Scrape::TimedOut], true),
+            (vec![page(1, None), page(1, None)], HidesWork),
+            (vec![page(1, Some(7)), page(1, Some(7))], HidesWork),
+            (steps(), ShowsWork),
+            (vec![page(1, None), page(0, None)], ShowsWork),
+            (vec![page(0, None), Scrape::TimedOut], Missing),
+            (after_steps(Scrape::TimedOut), Missing),
+            (after_steps(Scrape::Unreachable), Missing),
+            (after_steps(Scrape::Failed), HidesWork),
         ] {
             let mut health = Health::default();
+            let mut now = Instant::now();
             for scrape in pages.clone() {
-                health.record_scrape(scrape, Instant::now());
+                now += MAX_READING_AGE;
+                health.record_scrape(scrape, now);
             }
-            assert_eq!(health.shows_silence(), expected, "{pages:?}");
+            assert_eq!(health.metrics_view(now), expected, "{pages:?}");
         }
     }
 

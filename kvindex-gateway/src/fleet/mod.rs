@@ -31,7 +31,7 @@ pub(crate) use address::AddressForm;
 use address::AddressTable;
 pub(crate) use attempts::{Attempts, AwaitedParty};
 pub use engine::Engine;
-pub(crate) use kvindex_resilience::{Condition, ResponseForm};
+pub(crate) use kvindex_resilience::{Condition, ResponseForm, Rules};
 pub(crate) use local::{LocalReservation, LocalScheduler};
 use own_lists::OwnLists;
 pub use probe::ProbeKey;
@@ -79,7 +79,12 @@ struct FleetState {
 }
 
 impl Fleet {
-    pub(crate) fn new(client: Client, form: AddressForm, trust: &ServerTrust) -> Arc<Self> {
+    pub(crate) fn new(
+        client: Client,
+        form: AddressForm,
+        trust: &ServerTrust,
+        rules: Rules,
+    ) -> Arc<Self> {
         Arc::new(Self {
             client,
             http: EngineClient::with_trust(trust.clone()),
@@ -88,7 +93,7 @@ impl Fleet {
             state: RwLock::default(),
             refreshing: tokio::sync::Mutex::default(),
             scheduler: LocalScheduler::new(),
-            supervisor: Supervisor::new(),
+            supervisor: Supervisor::new(rules),
         })
     }
 

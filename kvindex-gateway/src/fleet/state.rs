@@ -1,7 +1,7 @@
 //! What this process knows about the engine at one address: its load and its health.
 
 use kvindex_engines::ReadMeter;
-use kvindex_resilience::{Condition, EngineKey, GroupId, Hang, OpenAttempt};
+use kvindex_resilience::{Condition, EngineKey, GroupId, Hang, MetricsView, OpenAttempt};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -11,6 +11,7 @@ use tokio::sync::Notify;
 
 use super::attempts::RequestSignals;
 use super::health::Health;
+use crate::budget::LastProgress;
 
 /// The state of an engine. It outlives changes of the engine's worker.
 #[derive(Debug, Default)]
@@ -21,6 +22,8 @@ pub(crate) struct LiveState {
     breaker: Mutex<Option<KnownBreaker>>,
     /// Whether the engine has sent output since the last tick.
     has_new_output: AtomicBool,
+    /// When the engine has last worked, or may have worked without showing it.
+    pub(crate) progress: Arc<LastProgress>,
     /// Notified when the node can no longer read the metrics.
     pub(super) node_failed: Notify,
     /// Spaces the scrapes of an engine whose page is costly.
@@ -74,7 +77,7 @@ struct OwnRequest {
 #[derive(Debug)]
 pub(super) struct Activity {
     pub(super) worked_at: Option<Instant>,
-    pub(super) shows_silence: bool,
+    pub(super) metrics: MetricsView,
     pub(super) open: Vec<OpenAttempt>,
 }
 
@@ -185,9 +188,17 @@ impl LiveState {
         let requests = load.requests.values();
         let computing = requests.filter(|request| request.effort == Effort::Computation);
         let health = self.health.lock();
+        let now = Instant::now();
+        let worked_at = has_output.then_some(now).or(health.stepped_at());
+        let metrics = health.metrics_view(now);
+        if metrics == MetricsView::HidesWork {
+            self.progress.record(now.into());
+        } else if let Some(worked_at) = worked_at {
+            self.progress.record(worked_at.into());
+        }
         Activity {
-            worked_at: has_output.then(Instant::now).or(health.stepped_at()),
-            shows_silence: health.shows_silence(),
+            worked_at,
+            metrics,
             open: computing.filter_map(OwnRequest::attempt).collect(),
         }
     }

@@ -36,7 +36,7 @@ struct SupervisorState {
 }
 
 impl Supervisor {
-    pub(super) fn new() -> Arc<Self> {
+    pub(super) fn new(rules: Rules) -> Arc<Self> {
         let ejections = CountsByLabel::default();
         // Alerts on an increase need these series from the start.
         for reason in Condition::FAILURES {
@@ -45,7 +45,7 @@ impl Supervisor {
         Arc::new(Self {
             started: Instant::now(),
             state: Mutex::new(SupervisorState {
-                breakers: Breakers::new(Rules::default()),
+                breakers: Breakers::new(rules),
                 members: HashMap::new(),
                 groups: HashMap::new(),
                 next_group: 0,
@@ -131,7 +131,7 @@ impl Supervisor {
             Observation {
                 engine: *key,
                 worked_at: activity.worked_at.map(since_start),
-                shows_silence: activity.shows_silence,
+                metrics: activity.metrics,
                 open: &activity.open,
             }
         }));

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use super::Picker;
 use super::exchange::{Exchange, GatewayRequest};
 use crate::access_log::{REQUEST_ID, RequestRecord};
+use crate::budget::Lease;
 use crate::fleet::Engine;
 use crate::headers::{DECODE, HeaderList, LLMD_PREFILL, PREFILL, RANK};
 use crate::pipeline::{
@@ -34,6 +35,15 @@ pub(super) struct OpenPick {
     retry_targets: Option<RetryTargets>,
     pub(super) flight: InFlight,
     explanation: HeaderList,
+}
+
+impl OpenPick {
+    /// Makes the lease last for as long as the engine with the request works.
+    pub(super) fn extend_deadline(&self, lease: &Lease) {
+        if let Some(engine) = self.flight.responder() {
+            lease.wait_for_engine(&engine.state.progress);
+        }
+    }
 }
 
 impl Picker {
@@ -201,10 +211,11 @@ impl Picker {
             }
             Some(position) => {
                 status.count_served(ServedBy::Fallback);
-                // The gateway tries the engines in order, and does not tell their status. One with a queue may be full.
+                // The gateway tries the engines in order, and does not tell their status. One with a queue may be full,
+                // and any may lack a rare route.
                 for step in pick.destinations[..=position].windows(2) {
                     let has_queue = step[0].state.waiting_requests() > 0;
-                    let failure = if has_queue {
+                    let failure = if has_queue || pick.flight.may_lack_route() {
                         Failure::Refused
                     } else {
                         Failure::Error

@@ -153,6 +153,9 @@ impl GatewayStream {
                     .pick
                     .as_mut()
                     .map(|pick| self.picker.on_response(pick, status, served));
+                if let Some(pick) = &self.pick {
+                    pick.extend_deadline(&self.lease);
+                }
                 let mut headers = headers.unwrap_or_default();
                 headers.push((REQUEST_ID, self.record.id()));
                 self.exchange.respond(headers);
@@ -187,7 +190,9 @@ impl GatewayStream {
     }
 
     async fn pick_engine(&mut self) -> Result<(), Refusal> {
-        self.pick = Some(self.picker.pick(&mut self.exchange, &self.record).await?);
+        let pick = self.picker.pick(&mut self.exchange, &self.record).await?;
+        pick.extend_deadline(&self.lease);
+        self.pick = Some(pick);
         Ok(())
     }
 

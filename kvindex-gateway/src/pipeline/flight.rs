@@ -274,8 +274,13 @@ impl InFlight {
     }
 
     /// Returns true if the status may only mean that the engine lacks the request's route, which is no fault.
-    pub(crate) fn is_missing_route(&self, status: StatusCode) -> bool {
-        self.api.is_none() && status == StatusCode::NOT_FOUND
+    fn is_missing_route(&self, status: StatusCode) -> bool {
+        self.may_lack_route() && status == StatusCode::NOT_FOUND
+    }
+
+    /// Returns true if a healthy engine may lack the request's route.
+    pub(crate) fn may_lack_route(&self) -> bool {
+        self.api.is_none()
     }
 
     /// Records that the client gets an engine's error, as a status or as an event.
@@ -288,7 +293,7 @@ impl InFlight {
     }
 
     /// Learns from a status whether the engine that has sent it serves the request's name.
-    pub(crate) fn record_name_status(&mut self, status: StatusCode) {
+    fn record_name_status(&mut self, status: StatusCode) {
         if let (Some(name), Some(stage)) = (self.requested_name.take(), self.stages.first()) {
             name.record_status(&stage.engine, status);
         }
@@ -418,6 +423,11 @@ impl InFlight {
         self.stages.first().map(|stage| &stage.engine)
     }
 
+    /// Returns the engine that sends the response.
+    pub(crate) fn responder(&self) -> Option<&Arc<Engine>> {
+        self.stages.last().map(|stage| &stage.engine)
+    }
+
     /// Moves the request to the engine that a gateway has used in place of the last one, which ends with `outcome`.
     pub(crate) fn move_to(&mut self, engine: &Arc<Engine>, outcome: Outcome) {
         let rank = self.stages.first().and_then(|stage| stage.rank);
@@ -461,6 +471,16 @@ impl InFlight {
         let ending = self.end_stages(outcome);
         self.release(ending);
         self.unconfirmed = None;
+    }
+
+    /// Like [`fail`](Self::fail), after an engine has answered with `status`. A missing route counts for the limits on
+    /// retries, but does not make the schedulers avoid the engine.
+    pub(crate) fn fail_with_status(&mut self, outcome: Outcome, status: StatusCode) {
+        self.record_name_status(status);
+        if self.is_missing_route(status) {
+            self.release(Ending::Cancelled);
+        }
+        self.fail(outcome);
     }
 
     fn release(&mut self, ending: Ending) {

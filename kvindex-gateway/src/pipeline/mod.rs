@@ -34,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::budget::{Budget, DEFAULT_MEMORY_BUDGET_BYTES};
-use crate::fleet::{AddressForm, Fleet, ProbeKey, probe_loop};
+use crate::fleet::{AddressForm, Fleet, ProbeKey, Rules, probe_loop};
 use crate::status::GatewayStatus;
 use affinity::LastRoutes;
 pub(crate) use caller::CREDENTIAL_HEADERS;
@@ -78,6 +78,8 @@ pub struct GatewayOptions {
     pub engine_trust: ServerTrust,
     /// The API key that probes of the engines have.
     pub probe_key: ProbeKey,
+    /// The limits for retries and ejections. No flag changes them; tests shorten their times.
+    pub rules: Rules,
     /// Whether accepted requests may get headers that explain the choice. They show engines and cached prefixes.
     pub explain_headers: bool,
     /// Memory for connections, requests and unread responses.
@@ -100,6 +102,7 @@ impl Default for GatewayOptions {
             render_service: None,
             engine_trust: ServerTrust::AnyCertificate,
             probe_key: ProbeKey::default(),
+            rules: Rules::default(),
             explain_headers: false,
             memory_budget_bytes: DEFAULT_MEMORY_BUDGET_BYTES,
             policy: Policy::Cost,
@@ -140,7 +143,7 @@ impl Pipeline {
         options: &GatewayOptions,
         form: AddressForm,
     ) -> Arc<Self> {
-        let fleet = Fleet::new(client.clone(), form, &options.engine_trust);
+        let fleet = Fleet::new(client.clone(), form, &options.engine_trust, options.rules);
         Arc::new(Self {
             client,
             budget: Budget::new(options.memory_budget_bytes),

@@ -14,6 +14,7 @@ use kvindex_engines::{
 use kvindex_resilience::Failure;
 use serde_json::{Map, Value};
 use std::fmt;
+use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
@@ -242,7 +243,7 @@ impl Attempt<'_> {
         form: ResponseForm,
     ) -> Result<Response, AttemptError> {
         let http = &self.router.pipeline.fleet.http;
-        let limit = self.router.options.answer_timeout;
+        let limit = self.router.options.answer_timeout.unwrap_or(Duration::MAX);
         let first_output = async {
             let (mut head, body) = http.send(address, call).await?.into_parts();
             head.headers = without_hop_by_hop(&head.headers);

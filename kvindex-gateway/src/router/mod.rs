@@ -58,8 +58,8 @@ pub struct RouterOptions {
     /// router calls both engines.
     pub proxy: Option<HostPort>,
     /// Maximum time until a response's first token; without streaming that is the whole response. After it,
-    /// the request fails without a retry. At most [`IDLE_TIMEOUT`](crate::IDLE_TIMEOUT).
-    pub answer_timeout: Duration,
+    /// the request fails without a retry. `None`: no limit while the engine works.
+    pub answer_timeout: Option<Duration>,
     /// Whether a gateway in front sets the headers with a request's objective and fairness id. If not, they come from
     /// end users, and can only lower a priority.
     pub trusts_gateway_headers: bool,
@@ -77,7 +77,7 @@ impl Default for RouterOptions {
             gateway: GatewayOptions::default(),
             tls: ServingTls::Plaintext,
             proxy: None,
-            answer_timeout: Duration::from_secs(600),
+            answer_timeout: None,
             trusts_gateway_headers: false,
             allowed_origins: AllowedOrigins::default(),
             engines_file: None,

@@ -12,7 +12,7 @@ use super::forward::{Attempt, AttemptError, insert};
 use super::relay::relay;
 use super::{Downstream, KeptRequest, Router};
 use crate::access_log::RequestEnd;
-use crate::budget::{Lease, Wait};
+use crate::budget::Lease;
 use crate::fleet::Attempts;
 use crate::pipeline::{
     EligibleEngines, InFlight, MAX_SILENCE, RankHeader, Reservations, Retry, Route, RouteOptions,
@@ -153,7 +153,7 @@ impl Router {
         let copies = 1 + usize::from(changed.is_some()) + usize::from(route.decode.is_some());
         let overhead = 2 * body.as_ref().map_or(0, RequestBody::overhead_bytes);
         lease.set_request_bytes(copies * call.body.len() + overhead + matched.memory_bytes());
-        lease.wait_for(Wait::Engine);
+        lease.wait_for_engine(&route.responder().engine.state.progress);
         let call = EngineCall {
             body: changed.unwrap_or_else(|| call.body.clone()),
             ..call.clone()
@@ -203,12 +203,13 @@ impl Router {
         let running = pin!(attempt.run(writing));
         let leaving = async {
             let mut written = pin!(written.fuse());
+            let mut kept_bytes = None;
             loop {
                 tokio::select! {
                     _ = &mut written => {
                         // Only a retry needs the request now. That must not cost other requests their memory.
-                        let budget = &self.pipeline.budget;
-                        if budget.accepted_bytes() > budget.max_bytes() / 4 {
+                        kept_bytes = lease.keep_request();
+                        if kept_bytes.is_none() {
                             *kept = None;
                             lease.set_request_bytes(0);
                         }
@@ -216,6 +217,7 @@ impl Router {
                     () = attempts.signals.should_leave(), if may_leave => {
                         let retry = self.route_retry(kept, attempts, Some(Failure::Left));
                         if let Some(reserved) = retry.await {
+                            drop(kept_bytes);
                             return Box::new(reserved);
                         }
                     }
@@ -243,13 +245,13 @@ fn record_failure(flight: &mut InFlight, end: &AttemptEnd, kept: Option<&KeptReq
         let address = &engine.address.authority;
         tracing::warn!(engine = address, worker = engine.worker, is_body_kept, error = %cause, "forwarding failed");
     }
+    let outcome = failure.map_or(Outcome::Cancelled, |failure| Outcome::Failed {
+        failure,
+        may_retry: is_body_kept,
+    });
     if let AttemptEnd::Failed(AttemptError::Fault(_, response)) = end {
-        flight.record_name_status(response.status());
+        flight.fail_with_status(outcome, response.status());
+    } else {
+        flight.fail(outcome);
     }
-    flight.fail(
-        failure.map_or(Outcome::Cancelled, |failure| Outcome::Failed {
-            failure,
-            may_retry: is_body_kept,
-        }),
-    );
 }

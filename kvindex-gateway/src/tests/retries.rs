@@ -2,15 +2,19 @@
 
 use futures_util::future::join_all;
 use futures_util::{StreamExt, stream};
-use kvindex_testkit::engine::{Body, Request};
+use kvindex_testkit::engine::{Body, Request, StatusCode};
 use kvindex_testkit::wait;
 use std::convert::Infallible;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
-use super::rig::{FRONTS, Front, PATH, Rig, gateway_options, prompt};
+use super::rig::{FRONTS, Front, PATH, Rig, gateway_options, prompt, with};
 use super::worker::Worker;
-use crate::{GatewayOptions, ProbeKey};
+use crate::budget::IDLE_TIMEOUT;
+use crate::{GatewayOptions, ProbeKey, Rules};
 
 const KEY: &str = "Bearer key";
 
@@ -115,10 +119,19 @@ async fn probe_has_the_key_of_the_operator_and_never_that_of_a_client() {
     join_all(cases.map(run)).await;
 }
 
-/// It takes about 35 s, which is the time that a begun answer is kept.
 #[tokio::test(flavor = "multi_thread")]
 async fn stream_of_an_engine_that_hangs_ends_with_an_error_event() {
-    let rig = Rig::start(Front::Router, gateway_options()).await;
+    let rules = Rules {
+        stall: Duration::ZERO,
+        eject_after: Duration::from_secs(1),
+        abandon_after: Duration::from_secs(5),
+        ..Rules::default()
+    };
+    let options = GatewayOptions {
+        rules,
+        ..gateway_options()
+    };
+    let rig = Rig::start(Front::Router, options).await;
     let text = "c".repeat(4800);
     let hanging = &rig.engines[0];
     rig.announce(hanging, 1, &text).await;
@@ -145,4 +158,104 @@ async fn stream_of_an_engine_that_hangs_ends_with_an_error_event() {
         .await
         .unwrap();
     assert!(response.contains("stopped generating"), "{response}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn health_route_decides_if_a_probe_needs_a_key() {
+    let run = async |(front, (health, expected)): (Front, (StatusCode, &str))| {
+        let rig = Rig::start(front, gateway_options()).await;
+        let text = "c".repeat(4800);
+        let failing = &rig.engines[0];
+        rig.announce(failing, 1, &text).await;
+        failing.engine.answer("/health", health);
+        failing.engine.answer_with(PATH, |request| async move {
+            if is_probe(&request) {
+                StatusCode::UNAUTHORIZED
+            } else {
+                StatusCode::INTERNAL_SERVER_ERROR
+            }
+        });
+        assert_eq!(rig.post(KEY, &prompt(&text)).await.status, 200);
+        // The error causes one probe, and its confirmation another.
+        wait::until("the first probe has been judged", async || {
+            failing.prompts().into_iter().filter(is_probe).count() >= 2
+        })
+        .await;
+        assert_eq!(rig.condition(failing), expected, "{front:?}, {health}");
+    };
+    let answers = [
+        (StatusCode::SERVICE_UNAVAILABLE, "errors"),
+        (StatusCode::OK, "ready"),
+        (StatusCode::NOT_FOUND, "ready"),
+    ];
+    let cases = FRONTS
+        .into_iter()
+        .flat_map(|front| answers.map(|answer| (front, answer)));
+    join_all(cases.map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engine_that_lacks_a_route_is_not_avoided_for_it() {
+    const ROUTE: &str = "/v1/rerank";
+    const REQUESTS: usize = 10;
+    let rig = Rig::start(Front::Router, gateway_options()).await;
+    let lacking = &rig.engines[0];
+    let busy = &rig.engines[1];
+    lacking.engine.answer(ROUTE, StatusCode::NOT_FOUND);
+    busy.engine.answer(ROUTE, "{}");
+    let text = "c".repeat(4800);
+    rig.announce(busy, 1, &text).await;
+    let never = with(prompt(&text), "answer", "never");
+    let rerank = async {
+        for _ in 0..REQUESTS {
+            wait::until("only the long request is open", async || {
+                busy.prompts().len() == 1 && rig.client.stats().open_reservations == 1
+            })
+            .await;
+            rig.client.flush().await.unwrap();
+            let reply = rig.post_beside_others(ROUTE, &[], &prompt("a")).await;
+            assert_eq!(reply.status, 200);
+        }
+    };
+    tokio::select! {
+        reply = rig.post_beside_others(PATH, &[], &never) => panic!("{reply:?}"),
+        () = rerank => {}
+    }
+    assert_eq!(lacking.engine.requests_to(ROUTE).len(), REQUESTS);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn answer_that_is_not_streamed_has_no_deadline_while_its_engine_makes_steps() {
+    let run = async |front| {
+        let rig = Rig::start(front, gateway_options()).await;
+        for worker in &rig.engines {
+            let steps = AtomicU64::new(0);
+            worker.engine.answer_with("/metrics", move |_| {
+                let steps = steps.fetch_add(1, Ordering::Relaxed);
+                std::future::ready(format!(
+                    "vllm:num_requests_running 0\nvllm:generation_tokens_total {steps}\n"
+                ))
+            });
+        }
+        let never = with(prompt("a"), "answer", "never");
+        let outlast = async {
+            wait::until("an engine has the request", async || calls(&rig) == 1).await;
+            let sent_by = Some(Instant::now());
+            wait::until("the engines have worked since", async || {
+                let engines = rig.fleet.all();
+                engines
+                    .iter()
+                    .all(|engine| engine.state.progress.time() > sent_by)
+            })
+            .await;
+            rig.budget.age(10 * IDLE_TIMEOUT);
+            rig.budget.expire(Instant::now());
+            assert!(rig.budget.accepted_bytes() > 0, "{front:?}");
+        };
+        tokio::select! {
+            reply = rig.post_beside_others(PATH, &[], &never) => panic!("{reply:?}"),
+            () = outlast => {}
+        }
+    };
+    join_all(FRONTS.map(run)).await;
 }

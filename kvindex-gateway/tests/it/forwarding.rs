@@ -177,7 +177,7 @@ async fn proxy_receives_requests_with_several_sequences() {
 async fn request_is_not_retried_after_a_timeout() {
     const TIMEOUT: Duration = Duration::from_secs(1);
     let how = RouterOptions {
-        answer_timeout: TIMEOUT,
+        answer_timeout: Some(TIMEOUT),
         ..RouterOptions::default()
     };
     let stage = Testbed::with_router(&[], EngineOptions::default(), how)

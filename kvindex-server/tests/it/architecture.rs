@@ -102,8 +102,7 @@ fn no_crate_has_two_types_with_one_name() {
                 .join("src"),
             &mut types,
         );
-        let too_few = if folder == "crates/resilience" { 2 } else { 10 };
-        assert!(types.len() > too_few, "{folder}: {types:?}");
+        assert!(types.len() > 10, "{folder}: {types:?}");
         types.retain(|_, files| files.len() > 1);
         assert!(types.is_empty(), "{types:#?}");
     }

@@ -43,7 +43,7 @@ class EchoEngine(Endpoint):
     """Answers at once with a description of the request. Its tokenizer returns the bytes of the prompt.
 
     With the header `x-hold`, it waits for the event `release`, `before` or `during` its response. While `fault` is
-    `500` or `reset`, it fails each request after reading it.
+    a status or `reset`, it fails each request after reading it, and adds its path to `failed_paths`.
     """
 
     def __init__(self, *arguments, **options):
@@ -54,6 +54,7 @@ class EchoEngine(Endpoint):
         self.other_metrics = ""
         self.tokenizer_hangs = False
         self.fault = None
+        self.failed_paths = []
         self.release = threading.Event()
         self.server = EchoServer((self.host, self.port), EchoHandler)
         self.server.engine = self
@@ -99,10 +100,12 @@ class EchoHandler(http.server.BaseHTTPRequestHandler):
             if engine.tokenizer_hangs:
                 engine.release.wait()
             self.reply(engine.tokenize(json.loads(body)))
-        elif engine.fault == "500":
-            self.reply("the engine has failed", status=500)
-        elif engine.fault == "reset":
-            self.close_connection = True
+        elif engine.fault:
+            engine.failed_paths.append(self.path)
+            if engine.fault == "reset":
+                self.close_connection = True
+            else:
+                self.reply("the engine has failed", status=engine.fault)
         else:
             self.echo(engine, body)
 

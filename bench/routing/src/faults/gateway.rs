@@ -10,8 +10,8 @@ use std::time::Duration;
 use kvindex_demo::model::Stages;
 use kvindex_resilience::{
     Action, Admission, Attempt, Blame, Breakers, Charge, Condition, EngineKey, Failure, GroupId,
-    Hang, History, Observation, OpenAttempt, Outcome, PROBE_TIMEOUT, Presence, Probe, ResponseForm,
-    RetryTargets, Rules, Verdict, Work,
+    Hang, History, MetricsView, Observation, OpenAttempt, Outcome, PROBE_TIMEOUT, Presence, Probe,
+    ResponseForm, RetryTargets, Rules, Verdict, Work,
 };
 use kvindex_scheduler::{
     self as scheduler, Cached, Candidate, Candidates, DEFAULT_QUEUE_TIMEOUT, Decision, Ending,
@@ -468,7 +468,11 @@ impl Balancer for Gateway {
         let observe = |engine: usize| Observation {
             engine: self.keys[engine],
             worked_at: self.watches[engine].worked_at,
-            shows_silence: network.case.counts_steps || network.servers[engine].requests() == 0,
+            metrics: if network.case.counts_steps || network.servers[engine].requests() == 0 {
+                MetricsView::ShowsWork
+            } else {
+                MetricsView::HidesWork
+            },
             open: &open[engine],
         };
         let observations = Vec::from_iter((0..self.keys.len()).map(observe));

@@ -168,8 +168,8 @@ impl Breakers {
             breaker.silence.alone += elapsed;
             hang = breaker
                 .silence
-                .hang(breaker.worked_at, observation.shows_silence, &rules);
-            if hang.is_some() {
+                .hang(breaker.worked_at, observation.metrics, &rules);
+            if breaker.silence.is_stall(&rules) {
                 breaker.eject(now, Reason::Stalled);
             }
         });

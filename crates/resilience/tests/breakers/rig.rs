@@ -1,8 +1,9 @@
 //! A gateway with scripted engines.
 
 use kvindex_resilience::{
-    Action, Attempt, Blame, Breakers, Condition, EngineKey, Failure, GroupId, History, Observation,
-    OpenAttempt, Outcome, PROBE_TIMEOUT, Probe, ResponseForm, Rules, TICK, Verdict, Work,
+    Action, Attempt, Blame, Breakers, Condition, EngineKey, Failure, GroupId, History, MetricsView,
+    Observation, OpenAttempt, Outcome, PROBE_TIMEOUT, Probe, ResponseForm, Rules, TICK, Verdict,
+    Work,
 };
 use kvindex_scheduler::{FlowId, Role};
 use std::time::Duration;
@@ -26,7 +27,7 @@ pub(crate) struct Engine {
     probe_ends_at: Option<Duration>,
     /// Whether it works in each tick.
     pub(crate) works: bool,
-    pub(crate) shows_silence: bool,
+    pub(crate) metrics: MetricsView,
     pub(crate) open: Vec<OpenAttempt>,
     /// The verdict for each open attempt in the last tick. Empty if the engine did not hang.
     pub(crate) verdicts: Vec<Verdict>,
@@ -59,7 +60,7 @@ impl Rig {
             probes: 0,
             probe_ends_at: None,
             works: false,
-            shows_silence: true,
+            metrics: MetricsView::ShowsWork,
             open: Vec::new(),
             verdicts: Vec::new(),
             ejections: 0,
@@ -183,7 +184,7 @@ impl Rig {
         let observations = self.engines.iter().map(|engine| Observation {
             engine: engine.key,
             worked_at: engine.works.then_some(now),
-            shows_silence: engine.shows_silence,
+            metrics: engine.metrics,
             open: &engine.open,
         });
         self.breakers.tick(now, &observations.collect::<Vec<_>>());

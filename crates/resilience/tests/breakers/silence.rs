@@ -1,6 +1,7 @@
 //! When silence ejects an engine, and which requests leave it.
 
 use crate::rig::{GROUP, Rig, USER};
+use kvindex_resilience::MetricsView::{HidesWork, Missing, ShowsWork};
 use kvindex_resilience::ResponseForm::{Streamed, Whole};
 use kvindex_resilience::Verdict::{EndWithError, Leave, Stay};
 use kvindex_resilience::{Blame, GroupId, OpenAttempt, Presence, Probe};
@@ -103,49 +104,50 @@ fn search_for_a_witness_passes_over_idle_engines_that_hang_and_sends_one_probe_a
 
 #[test]
 fn engine_is_probed_only_if_nothing_explains_its_silence() {
-    let seconds_until_probe = |shows_silence, change: fn(&mut OpenAttempt)| {
+    let seconds_until_probe = |metrics, change: fn(&mut OpenAttempt)| {
         let mut rig = rig_with_paused_stream(1);
-        rig.engines[0].shows_silence = shows_silence;
+        rig.engines[0].metrics = metrics;
         change(&mut rig.engines[0].open[0]);
         rig.seconds_until(|rig| rig.engines[0].probes > 0)
     };
-    assert_eq!(seconds_until_probe(false, |_| {}), Some(3));
+    assert_eq!(seconds_until_probe(HidesWork, |_| {}), Some(3));
     assert_eq!(
-        seconds_until_probe(true, |open| open.work.form = Whole),
+        seconds_until_probe(ShowsWork, |open| open.work.form = Whole),
         Some(3)
     );
     assert_eq!(
-        seconds_until_probe(false, |open| open.work.form = Whole),
+        seconds_until_probe(HidesWork, |open| open.work.form = Whole),
         None
     );
     assert_eq!(
-        seconds_until_probe(true, |open| open.waits_for_client = true),
+        seconds_until_probe(ShowsWork, |open| open.waits_for_client = true),
         None
     );
     assert_eq!(
-        seconds_until_probe(true, |open| open.work.uncached_tokens = 150_000),
+        seconds_until_probe(ShowsWork, |open| open.work.uncached_tokens = 150_000),
         Some(113),
         "75 s for the tokens, and 35 s for attention in the last step"
     );
     assert_eq!(
-        seconds_until_probe(false, |open| open.work.uncached_tokens = 150_000),
+        seconds_until_probe(HidesWork, |open| open.work.uncached_tokens = 150_000),
         Some(249),
         "attention in all steps"
     );
     assert_eq!(
-        seconds_until_probe(true, |open| open.work.cached_tokens = 150_000),
+        seconds_until_probe(ShowsWork, |open| open.work.cached_tokens = 150_000),
         Some(10)
     );
     assert_eq!(
-        seconds_until_probe(false, |open| open.work.cached_tokens = 150_000),
-        Some(78)
+        seconds_until_probe(HidesWork, |open| open.work.cached_tokens = 150_000),
+        Some(249),
+        "the match may be wrong"
     );
 }
 
 #[test]
 fn long_prompt_that_is_not_streamed_explains_the_silence_of_a_stream() {
     let mut rig = rig_with_paused_stream(2);
-    rig.engines[0].shows_silence = false;
+    rig.engines[0].metrics = HidesWork;
     rig.open(0, Whole).work.uncached_tokens = 20_000;
     assert_eq!(rig.seconds_until(|rig| rig.engines[0].probes > 0), Some(16));
 }
@@ -221,5 +223,48 @@ fn silence_of_a_pair_counts_only_against_the_engine_whose_probe_times_out() {
         rig.resume(1);
         rig.pass(60);
         assert_eq!(rig.condition(0), expected, "{probe:?}");
+    }
+}
+
+/// Regression test: a prefill that took a little longer than estimated was aborted.
+#[test]
+fn slow_prefill_keeps_new_requests_away_long_before_any_request_leaves() {
+    for metrics in [ShowsWork, HidesWork] {
+        for probe in [Probe::TimedOut, Probe::Rejected] {
+            let case = format!("{metrics:?}, {probe:?}");
+            let mut rig = rig_with_paused_stream(2);
+            rig.resume(1);
+            rig.engines[0].metrics = metrics;
+            rig.engines[0].probe = probe;
+            // The estimate is about 40 s.
+            rig.open(0, Streamed).work.uncached_tokens = 50_000;
+            let ejected = rig.seconds_until(|rig| rig.condition(0) == "stalled");
+            let ejected = ejected.expect(&case);
+            assert!(!first_engine_hangs(&rig), "{case}");
+            let later = rig.seconds_until(first_engine_hangs).expect(&case);
+            assert!(later > 2 * ejected, "{case}: {ejected} s and {later} s");
+            assert_eq!(rig.engines[0].verdicts, [Leave, Leave], "{case}");
+        }
+    }
+}
+
+#[test]
+fn without_metrics_only_a_failed_probe_ends_an_answer_that_is_not_streamed() {
+    for (probe, leaves) in [
+        (Probe::Served, false),
+        (Probe::Rejected, false),
+        (Probe::Refused, false),
+        (Probe::TimedOut, true),
+    ] {
+        for other_form in [Whole, Streamed] {
+            let mut rig = Rig::new(2);
+            rig.resume(1);
+            rig.engines[0].metrics = Missing;
+            rig.engines[0].probe = probe;
+            rig.open(0, Whole);
+            rig.open(0, other_form);
+            let seconds = rig.seconds_until(|rig| rig.engines[0].verdicts.first() == Some(&Leave));
+            assert_eq!(seconds.is_some(), leaves, "{probe:?}, {other_form:?}");
+        }
     }
 }
