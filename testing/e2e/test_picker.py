@@ -600,8 +600,25 @@ def test_the_decode_pod_is_the_destination_and_headers_name_the_pair(pods):
     assert PAIR_HEADERS[0] not in gateway.json(None, path="/version")["headers"]
 
 
-def test_without_response_bodies_the_pickers_stream_ends_before_the_response():
-    gateway = Gateway(response_body=False)
+def test_without_response_bodies_a_request_counts_until_its_response_is_over():
+    gateway = Gateway([EchoEngine()], response_body=False)
+    read, abandoned = (gateway.send(chat(stream=True), headers=HOLD) for _ in range(2))
+    assert read.readline() and abandoned.readline()
+    assert gateway.picker.metric("running_requests") == 2
+    gateway.wait_at_node("requests", 2)
+    abandoned.close()
+    gateway.wait_at_node("requests", 1)
+    gateway.engines[0].release.set()
+    assert read.read() == b"done"
+    gateway.wait_at_node("requests", 0)
+    gateway.picker.wait("running_requests", 0)
+    gateway.picker.wait("open_streams", 0)
+    gateway.picker.wait("responses_total", 2)
+    assert gateway.picker.process.log.read_text().count("unreported") == 2
+
+
+def test_without_bodies_and_trailers_the_pickers_stream_ends_before_the_response():
+    gateway = Gateway(response_body=False, response_trailers=False)
     response = gateway.send(headers=HOLD)
     gateway.picker.wait("open_streams", 0)
     gateway.engines[1].release.set()

@@ -1,7 +1,7 @@
 //! What this process knows about the engine at one address: its load and its health.
 
 use kvindex_engines::ReadMeter;
-use kvindex_resilience::{Condition, EngineKey, GroupId, Hang, MetricsView, OpenAttempt};
+use kvindex_resilience::{Blame, Condition, EngineKey, GroupId, Hang, MetricsView, OpenAttempt};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -134,6 +134,14 @@ impl LiveState {
         self.load.lock().requests.len() as u64
     }
 
+    /// Returns the requests as the breakers see them.
+    #[cfg(test)]
+    pub(crate) fn open_attempts(&self) -> Vec<OpenAttempt> {
+        let load = self.load.lock();
+        let requests = load.requests.values();
+        requests.filter_map(OwnRequest::attempt).collect()
+    }
+
     /// Returns the number of waiting requests in the engine's metrics.
     pub(crate) fn waiting_requests(&self) -> u64 {
         let health = self.health.lock();
@@ -221,6 +229,16 @@ impl LoadGuard {
     pub(super) fn record_sent(&self, attempt: OpenAttempt) {
         if let Some(request) = self.state.load.lock().requests.get_mut(&self.id) {
             request.sent = Some(attempt);
+        }
+    }
+
+    /// Records that the response passes unseen. The engine may have sent all of it to a client that reads slowly, so
+    /// its silence counts only if a probe confirms it.
+    pub(crate) fn record_hidden_response(&self) {
+        let mut load = self.state.load.lock();
+        let request = load.requests.get_mut(&self.id);
+        if let Some(attempt) = request.and_then(|request| request.sent.as_mut()) {
+            attempt.work.blame = Blame::Shared;
         }
     }
 

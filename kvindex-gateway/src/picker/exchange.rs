@@ -17,8 +17,8 @@ use crate::models::{ModelAnswer, ModelQuery};
 use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
 
 /// Values of Envoy's `BodySendMode`.
-const NONE: i32 = 0;
-const FULL_DUPLEX_STREAMED: i32 = 4;
+pub(crate) const NONE: i32 = 0;
+pub(crate) const FULL_DUPLEX_STREAMED: i32 = 4;
 /// Value of Envoy's `HeaderAppendAction`.
 const OVERWRITE_IF_EXISTS_OR_ADD: i32 = 2;
 /// Some gateways reject messages above 64 KiB.
@@ -110,7 +110,8 @@ pub(super) struct Exchange {
     /// Memory of all output since [`Exchange::release_output`]. Pieces of one body are freed together.
     output_bytes: usize,
     request_has_ended: bool,
-    /// Whether the picker will hear nothing more of the response.
+    response_has_begun: bool,
+    /// Whether the gateway has shown the end of the response.
     pub(super) response_has_ended: bool,
     /// Whether the stream may end once `output` is sent. Otherwise only the gateway ends it: pieces of the response that
     /// are on their way would be lost.
@@ -128,6 +129,12 @@ impl Exchange {
             + self.request.header_bytes
             + self.request.subset_bytes
             + self.output_bytes
+    }
+
+    /// Returns true while a response passes the picker by. The gateway closes the stream when that response is over, if
+    /// it is set to send trailers. Otherwise it closes the stream after the headers.
+    pub(super) fn has_hidden_response(&self) -> bool {
+        self.skips_response_body && self.response_has_begun && !self.response_has_ended
     }
 
     /// Returns true from new output until [`Exchange::release_output`].
@@ -225,7 +232,8 @@ impl Exchange {
                 true
             }
             Incoming::ResponseHeaders(headers) => {
-                self.response_has_ended = headers.end_of_stream || self.skips_response_body;
+                self.response_has_begun = true;
+                self.response_has_ended = headers.end_of_stream;
                 let status = header(&headers, ":status")
                     .and_then(|status| status.parse().ok())
                     .unwrap_or(0);
@@ -351,7 +359,6 @@ impl Exchange {
             headers,
             Vec::new(),
         )));
-        self.may_close = self.skips_response_body && !self.is_tunnel;
     }
 
     fn send_piece(&mut self, kind: fn(wire::PartResponse) -> Outgoing, mut piece: wire::HttpBody) {
@@ -540,7 +547,7 @@ mod tests {
     }
 
     #[test]
-    fn stream_ends_early_only_if_the_response_body_does_not_pass() {
+    fn stream_outlasts_the_headers_of_a_response_in_both_modes() {
         for mode in [NONE, FULL_DUPLEX_STREAMED] {
             let (mut exchange, _) = begin(FULL_DUPLEX_STREAMED, mode);
             exchange.receive(last_piece(&Bytes::new()));
@@ -550,7 +557,8 @@ mod tests {
                 wire::HttpHeaders::default(),
             )));
             exchange.respond(Vec::new());
-            assert_eq!(exchange.may_close, mode == NONE);
+            assert!(!exchange.may_close);
+            assert_eq!(exchange.has_hidden_response(), mode == NONE);
         }
     }
 

@@ -4,7 +4,7 @@
 //! This file starts and stops the picker.
 
 mod body_start;
-mod exchange;
+pub(crate) mod exchange;
 mod messages;
 mod pick;
 mod service;

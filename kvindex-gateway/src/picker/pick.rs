@@ -65,7 +65,10 @@ impl Picker {
             is_upgrade: sent.is_upgrade(),
             record,
         };
-        let request = pipeline.read(head, || sent.body()).await?;
+        let mut request = pipeline.read(head, || sent.body()).await?;
+        if exchange.skips_response_body {
+            request.hide_response_body();
+        }
         let eligible = || self.eligible_engines(sent, &request);
         let mut matched = pipeline.prepare_prompt(&request, &eligible()?).await;
         let options = RouteOptions {

@@ -59,6 +59,11 @@ pub(super) async fn process(
             () = sender.closed() => {}
             () = stream.run(&sender) => {}
         }
+        if stream.exchange.has_hidden_response()
+            && let Some(pick) = &mut stream.pick
+        {
+            pick.flight.end_hidden_response();
+        }
         stream.picker.pipeline.status.open_streams.dec();
         drop((stream, open));
     });
@@ -159,6 +164,11 @@ impl GatewayStream {
                 let mut headers = headers.unwrap_or_default();
                 headers.push((REQUEST_ID, self.record.id()));
                 self.exchange.respond(headers);
+                if self.exchange.has_hidden_response()
+                    && let Some(pick) = &mut self.pick
+                {
+                    pick.flight.begin_hidden_response();
+                }
             }
             Some(ExchangeEvent::ResponsePiece(piece)) => {
                 self.pick
@@ -167,14 +177,10 @@ impl GatewayStream {
             }
         }
         if let Some(mut pick) = self.pick.take_if(|_| self.exchange.response_has_ended) {
-            // A gateway may not send the body. The end of the response then stands for its output.
+            // If no piece has shown output, the end of the response stands for it.
             pick.flight.on_output();
             pick.flight.complete();
-            self.record.end(if self.exchange.skips_response_body {
-                RequestEnd::Unreported
-            } else {
-                RequestEnd::Served
-            });
+            self.record.end(RequestEnd::Served);
         }
         Ok(())
     }

@@ -20,7 +20,7 @@ use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
 use super::route::{Reservations, Route, RouteTarget};
 use crate::access_log::{RequestEnd, RequestRecord, TokenUsage};
-use crate::fleet::{Attempts, AwaitedParty, Effort, Engine, LoadGuard, ResponseForm, Supervisor};
+use crate::fleet::{Attempts, AwaitedParty, Condition, Effort, Engine, LoadGuard, ResponseForm, Supervisor};
 use crate::status::PickRecord;
 
 /// Time between two reports of a stream's tokens to the local scheduler, whose lock all requests share.
@@ -119,7 +119,7 @@ impl Pipeline {
         };
         let is_evidence = request.computes && rank_header == RankHeader::Sent;
         let prompt = Work {
-            form: request.response_form(),
+            form: request.observed_form,
             uncached_tokens,
             cached_tokens,
             blame: if is_evidence {
@@ -380,6 +380,30 @@ impl InFlight {
         }
         if let Some(stage) = self.stages.last() {
             stage.engine.state.record_output();
+        }
+    }
+
+    /// Records that a response has begun of which this process will see only that it ends.
+    pub(crate) fn begin_hidden_response(&mut self) {
+        self.record.expect_no_response();
+        // The headers come from the decode engine, which is called after the prefill.
+        if self.stages.len() > 1 {
+            self.end_prefill();
+        }
+        for stage in &self.stages {
+            stage.load.record_hidden_response();
+        }
+    }
+
+    /// Records that such a response is over. It may be complete, or its client may have left.
+    ///
+    /// It counts as served, because an engine on trial could not return otherwise. An ejected or avoided engine gets no
+    /// such credit: the clients of an engine that hangs leave too.
+    pub(crate) fn end_hidden_response(&mut self) {
+        let condition = self.stages.last().map(|last| last.engine.state.condition());
+        if matches!(condition, Some(Condition::Ready | Condition::OnTrial)) {
+            self.on_output();
+            self.complete();
         }
     }
 

@@ -58,6 +58,8 @@ pub(crate) struct ClientRequest {
     pub(crate) api: Result<Api, OtherRequest>,
     pub(super) demand: Demand,
     response_form: ResponseForm,
+    /// The form in which the response shows itself to this process. See [`ClientRequest::hide_response_body`].
+    pub(super) observed_form: ResponseForm,
     pub(super) class: TrafficClass,
     pub(super) body_bytes: usize,
     /// Whether the request makes an engine compute. Only such a request tells whether the engine works.
@@ -184,8 +186,15 @@ impl ClientRequest {
         body.is_some_and(|body| body.raw("previous_response_id").is_some())
     }
 
-    pub(crate) fn is_streamed(&self) -> bool {
-        self.response_form == ResponseForm::Streamed
+    /// Records that the response's body will not pass through this process. For schedulers and breakers, a stream is
+    /// then an answer that comes all at once: they must not wait for its tokens.
+    pub(crate) fn hide_response_body(&mut self) {
+        self.observed_form = ResponseForm::Whole;
+    }
+
+    /// Returns true if this process will see the response's tokens one by one.
+    pub(super) fn shows_tokens(&self) -> bool {
+        self.observed_form == ResponseForm::Streamed
     }
 
     pub(crate) fn response_form(&self) -> ResponseForm {
@@ -238,6 +247,11 @@ impl Pipeline {
             .headers
             .iter()
             .filter(|(name, _)| CREDENTIAL_HEADERS.contains(&name.as_str()));
+        let response_form = if is_streamed {
+            ResponseForm::Streamed
+        } else {
+            ResponseForm::Whole
+        };
         let mut request = ClientRequest {
             api: api.ok_or(if head.is_upgrade {
                 OtherRequest::Upgrade
@@ -245,11 +259,8 @@ impl Pipeline {
                 OtherRequest::OtherRoute
             }),
             demand: demand.with_priority_header(head.header(VLLM_PRIORITY_HEADER)),
-            response_form: if is_streamed {
-                ResponseForm::Streamed
-            } else {
-                ResponseForm::Whole
-            },
+            response_form,
+            observed_form: response_form,
             class: self.objectives.classify(head.headers, head.author),
             body_bytes: head.body_bytes,
             transfer_owner: head.transfer_owner,

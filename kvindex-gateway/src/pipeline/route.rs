@@ -234,7 +234,7 @@ impl Routing<'_> {
             sequences: self.request.demand.sequences,
             max_output_tokens: self.request.demand.max_output_tokens,
             precedence: self.precedence(),
-            is_streamed: self.request.is_streamed(),
+            is_streamed: self.request.shows_tokens(),
             always_split: self.pipeline.options.always_split || has_sglang,
             fallbacks: if self.options.has_fallbacks {
                 MAX_FALLBACKS

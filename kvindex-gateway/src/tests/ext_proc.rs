@@ -14,6 +14,7 @@ use tokio::task::JoinHandle;
 use super::rig::{Front, PATH, Rig, gateway_options, prompt, with};
 use crate::headers::DESTINATION;
 use crate::picker::PROCESS_PATH;
+use crate::picker::exchange::{FULL_DUPLEX_STREAMED, NONE};
 use crate::picker::wire::processing_request::Request as ToPicker;
 use crate::picker::wire::processing_response::Response as FromPicker;
 use crate::picker::wire::{self, ProcessingRequest, ProcessingResponse};
@@ -258,6 +259,18 @@ pub(super) fn request_headers(headers: &[(&str, &str)]) -> Bytes {
     encode(ToPicker::RequestHeaders(http_headers(
         &[&[(":method", "POST"), (":path", PATH)], headers].concat(),
     )))
+}
+
+/// Returns a message with which a gateway says that it sends no bodies of responses.
+pub(super) fn mode_without_response_bodies() -> Bytes {
+    let message = ProcessingRequest {
+        protocol_config: Some(wire::ProtocolConfiguration {
+            request_body_mode: FULL_DUPLEX_STREAMED,
+            response_body_mode: NONE,
+        }),
+        ..Default::default()
+    };
+    framed(&message.encode_to_vec())
 }
 
 pub(super) fn request_piece(body: impl Into<Bytes>, stream: Stream) -> Bytes {

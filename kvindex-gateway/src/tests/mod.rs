@@ -9,6 +9,7 @@ mod engine_states;
 mod ext_proc;
 mod fitting_engines;
 mod floods;
+mod hidden_responses;
 mod index_loss;
 mod long_prompts;
 mod model_list;

@@ -110,7 +110,7 @@ class Router(Front):
 
     kind = "router"
 
-    def __init__(self, node, *flags):
+    def __init__(self, node, *flags, explains=True):
         port = next(ports)
         self.address = f"127.0.0.1:{port}"
         self.admin = f"127.0.0.1:{next(ports)}"
@@ -123,8 +123,10 @@ class Router(Front):
             "--admin-listen",
             self.admin,
         ]
+        if explains:
+            flags.append("--explain-headers")
         self.process = processes.start(
-            f"router-{port}", KVINDEX, "router", "serve", "--explain-headers", *flags
+            f"router-{port}", KVINDEX, "router", "serve", *flags
         )
 
 
@@ -248,6 +250,7 @@ def http_filters(
     has_pickers,
     fail_open=False,
     response_body=True,
+    response_trailers=True,
     subsets=False,
 ):
     """Adapts the shipped filters."""
@@ -263,10 +266,9 @@ def http_filters(
         filters += [ext_proc, limit_retries]
     ext_proc["typed_config"]["failure_mode_allow"] = fail_open
     if not response_body:
-        ext_proc["typed_config"]["processing_mode"] |= {
-            "response_body_mode": "NONE",
-            "response_trailer_mode": "SKIP",
-        }
+        ext_proc["typed_config"]["processing_mode"]["response_body_mode"] = "NONE"
+    if not response_trailers:
+        ext_proc["typed_config"]["processing_mode"]["response_trailer_mode"] = "SKIP"
     return [*filters, router]
 
 
