@@ -20,7 +20,9 @@ use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
 use super::route::{Reservations, Route, RouteTarget};
 use crate::access_log::{RequestEnd, RequestRecord, TokenUsage};
-use crate::fleet::{Attempts, AwaitedParty, Condition, Effort, Engine, LoadGuard, ResponseForm, Supervisor};
+use crate::fleet::{
+    Attempts, AwaitedParty, Condition, Effort, Engine, LoadGuard, ResponseForm, Supervisor,
+};
 use crate::status::PickRecord;
 
 /// Time between two reports of a stream's tokens to the local scheduler, whose lock all requests share.

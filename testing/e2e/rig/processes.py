@@ -1,6 +1,7 @@
 """Processes that end with their test, in a network namespace where all ports are free and no other machine connects."""
 
 import contextlib
+import ctypes
 import fcntl
 import os
 import shutil
@@ -148,6 +149,8 @@ def until(what, condition, seconds=60, process=None):
 
 
 def cpu_seconds(process):
-    """Returns the CPU time of the threads of a running process. The benchmarks use it."""
-    files = Path(f"/proc/{process.pid}/task").glob("*/schedstat")
-    return sum(int(file.read_text().split()[0]) for file in files) / 1e9
+    """Returns the CPU time of a running process, with that of its ended threads. The benchmarks use it."""
+    clock = ctypes.c_int()
+    if error := ctypes.CDLL(None).clock_getcpuclockid(process.pid, ctypes.byref(clock)):
+        raise OSError(error, os.strerror(error))
+    return time.clock_gettime(clock.value)

@@ -21,6 +21,7 @@ class Publisher:
     """The event and replay sockets of some engines. Use it from one thread at a time."""
 
     def __init__(self, engines):
+        self.engines = engines
         self._context = zmq.Context()
         self._context.set(zmq.MAX_SOCKETS, 2 * engines + 8)
         self._events = [self._bind(zmq.PUB) for _ in range(engines)]
@@ -37,25 +38,23 @@ class Publisher:
         socket.bind(f"tcp://127.0.0.1:{next(ports)}")
         return socket
 
-    def register(self, node, model):
+    def register(self, node, model, addresses=None):
         """Registers the engines as `engine-0`, `engine-1` and so on, and returns these ids."""
-        ids = [f"engine-{number}" for number in range(len(self._events))]
-        for worker_id, events, replay in zip(
-            ids, self._events, self._replays, strict=True
-        ):
+        ids = [f"engine-{number}" for number in range(self.engines)]
+        for engine, worker_id in enumerate(ids):
             stream = {
-                "endpoint": events.last_endpoint.decode(),
-                "replay_endpoint": replay.last_endpoint.decode(),
+                "endpoint": self._events[engine].last_endpoint.decode(),
+                "replay_endpoint": self._replays[engine].last_endpoint.decode(),
             }
-            node.change(
-                "/v1/workers",
-                {"worker_id": worker_id, "model": model, "streams": [stream]},
-            )
+            worker = {"worker_id": worker_id, "model": model, "streams": [stream]}
+            if addresses:
+                worker["address"] = addresses[engine]
+            node.change("/v1/workers", worker)
         return ids
 
     def publish(self):
         """Sends one batch. The engines take turns."""
-        seq, engine = divmod(self.batches, len(self._events))
+        seq, engine = divmod(self.batches, self.engines)
         hashes = [
             1 + self.batches * BLOCKS_PER_BATCH + block
             for block in range(BLOCKS_PER_BATCH)
@@ -69,8 +68,14 @@ class Publisher:
             None,
             "GPU",
         ]
+        self.send(engine, event)
+
+    def send(self, engine, event):
+        """Sends an engine's next batch, with this event."""
         payload = msgpack.packb([time.time(), [event]])
-        self._payloads[self._replays[engine]].append(payload)
+        payloads = self._payloads[self._replays[engine]]
+        seq = len(payloads)
+        payloads.append(payload)
         self._events[engine].send_multipart([b"", seq.to_bytes(8), payload])
         self.batches += 1
 

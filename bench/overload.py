@@ -1,0 +1,151 @@
+"""Measures how many requests the router completes when three times its capacity arrives.
+
+cargo build --release -p kvindex-cli
+KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/overload.py
+
+The router's memory budget limits its open requests, and the engines have no limit. Each round first measures the
+capacity, with as many clients as fit. The exit status is 1 if the router misses the target, or ends a begun request.
+"""
+
+import asyncio
+import random
+import sys
+import time
+from statistics import median
+
+from gateway_engines import InstantFleet
+from gateway_http import start_event_loop
+from gateway_loads import Client, Conversation, Window, from_all_clients, sleep_until
+from report import print_results
+
+from rig import processes
+from rig.gateway import PATIENT, Router
+from rig.node import Node
+from rig.publisher import Publisher
+
+ENGINES = 4
+ROUNDS = 3
+# About 110 open requests, so that the clients need only a small part of a core.
+MEMORY_BUDGET = "8MiB"
+PROMPT_BYTES = 500
+# An answer takes 2 s.
+TOKENS = 8
+TOKEN_MS = 250
+ANSWER_SECONDS = TOKENS * TOKEN_MS / 1000
+# The router fills up during the first answers, so those do not count.
+LEAD_SECONDS = 1.5 * ANSWER_SECONDS
+MEASURED_SECONDS = 4 * ANSWER_SECONDS
+OVERLOAD = 3
+TARGET = 0.9
+
+
+async def chat(client, tokens=TOKENS):
+    return await client.chat(Conversation(PROMPT_BYTES), tokens, TOKEN_MS)
+
+
+async def chat_once(address, tokens=TOKENS):
+    client = Client(address)
+    try:
+        return await chat(client, tokens)
+    finally:
+        client.close()
+
+
+async def count_places(address, fleet):
+    """Returns how many requests the router accepts at once. It adds endless ones until one is refused."""
+    requests = []
+    while not any(request.done() for request in requests):
+        begun = fleet.calls("/v1/chat/completions")
+        requests.append(asyncio.create_task(chat_once(address, tokens=10_000)))
+        while fleet.calls("/v1/chat/completions") == begun and not requests[-1].done():
+            await asyncio.sleep(0.001)
+    *accepted, refused = requests
+    assert refused.done() and refused.result().status == 429, "a request has failed"
+    for request in accepted:
+        request.cancel()
+    return len(accepted)
+
+
+def next_window():
+    start = time.monotonic() + LEAD_SECONDS
+    return Window(start, start + MEASURED_SECONDS)
+
+
+def completed_per_second(answers, window):
+    completed = sum(
+        answer.is_complete and answer.ended_at in window for answer in answers
+    )
+    return completed / MEASURED_SECONDS
+
+
+async def measure_capacity(address, places):
+    """Returns the requests per second of clients that keep all places in use."""
+    window = next_window()
+
+    async def send(number, client):
+        await asyncio.sleep(ANSWER_SECONDS * number / places)
+        while time.monotonic() < window.end:
+            yield await chat(client)
+
+    answers = await from_all_clients(places, address, send)
+    assert all(answer.is_complete for answer in answers), "a request has failed"
+    return completed_per_second(answers, window)
+
+
+async def flood(address, per_second, window):
+    """Returns the answers of requests that arrive at random times, each on a new connection."""
+    arrivals = random.Random(1)
+    requests = []
+    due = time.monotonic()
+    while due < window.end:
+        await sleep_until(due)
+        requests.append(asyncio.create_task(chat_once(address)))
+        due += arrivals.expovariate(per_second)
+    return await asyncio.gather(*requests)
+
+
+def measure_round(router, fleet, places):
+    router.wait("running_requests", 0)
+    capacity = run(measure_capacity(router.address, places))
+    window = next_window()
+    calls = fleet.calls("/v1/chat/completions")
+    answers = run(flood(router.address, OVERLOAD * capacity, window))
+    begun = fleet.calls("/v1/chat/completions") - calls
+    completed = sum(answer.is_complete for answer in answers)
+    refused = sum(answer.status == 429 for answer in answers)
+    sent = sum(answer.sent_at in window for answer in answers)
+    rate = completed_per_second(answers, window)
+    return {
+        "capacity, requests/s": capacity,
+        "sent, requests/s": sent / MEASURED_SECONDS,
+        "completed, requests/s": rate,
+        "completed ÷ capacity": rate / capacity,
+        "refused with 429": refused,
+        "other failures": len(answers) - completed - refused,
+        "begun and not completed": begun - completed,
+    }
+
+
+processes.isolate_network()
+run = start_event_loop()
+with processes.scope("bench-overload"), Publisher(ENGINES) as publisher:
+    fleet = InstantFleet(publisher, run)
+    node = Node()
+    fleet.register(node)
+    router = Router(node, *PATIENT, "--memory-budget", MEMORY_BUDGET, explains=False)
+    router.wait("indexed_endpoints", ENGINES)
+    places = run(count_places(router.address, fleet))
+    rounds = [measure_round(router, fleet, places) for _ in range(ROUNDS)]
+    fleet.stop()
+
+ratio = median(row["completed ÷ capacity"] for row in rounds)
+is_reached = ratio >= TARGET
+result = {"completed ÷ capacity": ratio, "target": TARGET, "reached": is_reached}
+conditions = {
+    "memory budget": MEMORY_BUDGET,
+    "open requests that fit": places,
+    "seconds of an answer": ANSWER_SECONDS,
+}
+print_results(conditions, {"rounds": rounds, "result": [result]})
+if not is_reached or any(row["begun and not completed"] for row in rounds):
+    sys.exit("the router has missed the target, or has ended a begun request")
