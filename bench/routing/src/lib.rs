@@ -7,6 +7,7 @@ pub mod figures;
 pub mod generator;
 mod index;
 mod peers;
+mod prompt_memory;
 pub mod replay;
 mod router;
 mod scenario;

@@ -11,10 +11,11 @@ use kvindex_demo::model::{EngineModel, Metrics, Stages};
 use kvindex_scheduler::{
     self as scheduler, Cached, Candidate, Candidates, DEFAULT_QUEUE_TIMEOUT, Decision, Ending,
     EngineId, EngineReading, FlowId, Hint, Matches, Offer, Precedence, Prefix, Reason, RequestId,
-    Scheduler,
+    Scheduler, least_match_of_beginning,
 };
 
 use crate::client::{Delivery, Lookup, Path};
+use crate::prompt_memory::PromptMemory;
 use crate::router::{Progress, Response, Router, Timer, World};
 use crate::scenario::{Scenario, Telemetry};
 use crate::setup::Routing;
@@ -38,6 +39,8 @@ pub(crate) struct ScheduledRouter<'a> {
     replicas: Vec<Replica>,
     /// The requests whose progress is followed in the index, with their engines.
     prefills: Vec<(usize, usize)>,
+    /// By request: the number of its blocks that the index is asked about.
+    known_blocks: Vec<usize>,
     ticks: Timer,
     reading_timer: Timer,
     output_timer: Timer,
@@ -60,14 +63,16 @@ struct Replica {
     reports_at: f64,
     /// Without a node: where each conversation was sent last.
     last_routes: HashMap<u64, Hint>,
+    /// With a node: what it has rendered, and where it has sent it.
+    memory: PromptMemory,
 }
 
 fn id_of(request: &Request) -> RequestId {
     RequestId(request.number as u64)
 }
 
-fn indexed_tokens(scenario: &Scenario<'_>, world: &World, engine: usize, request: &Request) -> u32 {
-    world.index.prefix(engine, &request.blocks) as u32 * scenario.block_tokens() as u32
+fn indexed_tokens(scenario: &Scenario<'_>, world: &World, engine: usize, blocks: &[u64]) -> u32 {
+    world.index.prefix(engine, blocks) as u32 * scenario.block_tokens() as u32
 }
 
 impl<'a> ScheduledRouter<'a> {
@@ -85,6 +90,7 @@ impl<'a> ScheduledRouter<'a> {
             joined: 0,
             replicas: (0..scenario.replicas).map(|_| Replica::default()).collect(),
             prefills: Vec::new(),
+            known_blocks: vec![0; scenario.requests.len()],
             ticks: Timer::new(TICK_S),
             reading_timer: Timer::new(READING_S),
             output_timer: Timer::new(OUTPUT_S),
@@ -121,8 +127,9 @@ impl<'a> ScheduledRouter<'a> {
     }
 
     fn offer(&self, world: &World, request: &Request) -> Offer {
+        let known = &request.blocks[..self.known_blocks[request.number]];
         let match_at = |engine| {
-            let tokens = indexed_tokens(self.scenario, world, engine, request);
+            let tokens = indexed_tokens(self.scenario, world, engine, known);
             (EngineId(engine as u32), Cached::on_device(tokens))
         };
         let matches = if self.is_matched(request) {
@@ -159,8 +166,15 @@ impl<'a> ScheduledRouter<'a> {
             ..scheduler::Request::default()
         };
         if self.is_matched(request) {
+            let known = &request.blocks[..self.known_blocks[request.number]];
+            let block_tokens = self.scenario.block_tokens() as u32;
+            described.prefix = Prefix::new(known, block_tokens, 0);
             described.known_tokens = described.tokens;
-            described.prefix = Prefix::new(&request.blocks, self.scenario.block_tokens() as u32, 0);
+            if known.len() < request.blocks.len() {
+                described.known_tokens = known.len() as u32 * block_tokens;
+                let memory = &self.replicas[replica].memory;
+                described.hint = memory.previous_turn(request, described.known_tokens);
+            }
         }
         match self.routing {
             Routing::Scheduler => described.queue_timeout = DEFAULT_QUEUE_TIMEOUT,
@@ -201,6 +215,14 @@ impl<'a> ScheduledRouter<'a> {
         self.routed.push((request.number, engine.index()));
         if self.is_matched(request) {
             self.prefills.push((request.number, engine.index()));
+            let memory = &mut self.replicas[self.scenario.replica_of(request)].memory;
+            memory.record_route(request, engine);
+            let known = &request.blocks[..self.known_blocks[request.number]];
+            let block_tokens = self.scenario.block_tokens() as u32;
+            let least = least_match_of_beginning(known.len() as u32 * block_tokens, block_tokens);
+            if known.len() < request.blocks.len() && assignment.prefill.cached.all < least {
+                memory.record_missed(known);
+            }
         }
         // A gateway forgets a detour, so that the next turn returns to where the other replicas expect it.
         let is_detour = matches!(
@@ -297,7 +319,8 @@ impl<'a> ScheduledRouter<'a> {
         let now = world.time();
         self.prefills.retain(|&(number, engine)| {
             let request = &self.scenario.requests[number];
-            let tokens = indexed_tokens(self.scenario, world, engine, request);
+            let known = &request.blocks[..self.known_blocks[number]];
+            let tokens = indexed_tokens(self.scenario, world, engine, known);
             self.schedulers[0].record_cached(now, id_of(request), EngineId(engine as u32), tokens)
         });
         for scheduler in &mut self.schedulers {
@@ -309,6 +332,10 @@ impl<'a> ScheduledRouter<'a> {
 impl Router for ScheduledRouter<'_> {
     fn arrive(&mut self, world: &World, replica: usize, number: usize) {
         let request = &self.scenario.requests[number];
+        if self.is_matched(request) {
+            let memory = &mut self.replicas[replica].memory;
+            self.known_blocks[number] = memory.prepare(request, self.scenario.block_tokens());
+        }
         let described = self.describe(replica, request);
         let offer = self.offer(world, request);
         self.open += 1;

@@ -99,7 +99,7 @@ impl Observer for HitObserver {
             let matches = FleetMatches::find(&feed.index, &query).expect("the query is valid");
             let context = QueryContext {
                 will_report: true,
-                total_tokens: 0,
+                ..QueryContext::default()
             };
             for (node, sample) in &mut samples {
                 let hits = &feed.nodes[*node].hits;

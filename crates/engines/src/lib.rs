@@ -51,7 +51,7 @@ pub use describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList
 pub use event_sources::{EventSocket, EventSource};
 pub use form::RequestForm;
 pub use load::{PageLoad, RankLoad, ScheduledRank};
-pub use memory::{BlockHashing, KnownBeginning, PromptMemory};
+pub use memory::{BeginningSource, BlockHashing, KnownBeginning, PromptMemory, Renewal};
 pub use meter::ReadMeter;
 pub use metrics::{EngineMetrics, MetricsError, PromptCounters};
 pub use models::{

@@ -6,9 +6,11 @@
 use kvindex_core::hash::HashScheme;
 use kvindex_core::query::Tokens;
 use kvindex_core::{Prompt, Query};
+use kvindex_scheduler::{PartRelation, RenderTime, RenderedPart};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use crate::outline::Outline;
 use crate::prompt::PromptRequest;
@@ -34,7 +36,7 @@ pub struct BlockHashing {
 
 /// The beginning of a request, as it was rendered for an earlier one. It is an estimate: a template may render an
 /// earlier turn differently once another one follows.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct KnownBeginning {
     /// Sequence hashes of its blocks.
     pub hashes: Vec<u64>,
@@ -44,12 +46,19 @@ pub struct KnownBeginning {
     pub total_tokens: u64,
     /// A number of tokens that the whole prompt hardly exceeds: each byte after the beginning counts as one.
     pub most_tokens: u64,
-    /// Whether the beginning tells where the prompt is cached: it is an earlier turn, or half of the prompt. A system
-    /// prompt alone does not, if a conversation follows it.
-    pub is_conclusive: bool,
-    /// Whether rendering the request would add nothing.
-    pub is_complete: bool,
+    /// When the request should be rendered, if it is long.
+    pub render_time: RenderTime,
+    /// The prompt that has it.
+    pub source: BeginningSource,
 }
+
+/// The remembered prompt from which a [`KnownBeginning`] was taken.
+#[derive(Debug, Clone)]
+pub struct BeginningSource(Arc<RenderedPrompt>);
+
+/// Exists while a request is being rendered to replace a [`BeginningSource`], so that concurrent requests are not.
+#[derive(Debug)]
+pub struct Renewal(Arc<RenderedPrompt>);
 
 /// The key of a prompt or a beginning in the caches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -71,6 +80,10 @@ struct RenderedPrompt {
     hashes: Box<[u64]>,
     tokens: usize,
     text_bytes: usize,
+    /// Whether an engine that has served a request with its beginning has lacked that.
+    was_missed: AtomicBool,
+    /// Whether a [`Renewal`] exists.
+    is_being_renewed: AtomicBool,
 }
 
 /// A leading part of rendered requests.
@@ -106,6 +119,28 @@ impl Default for PromptMemory {
             prompts: Cache::with_weighter(16_384, MAX_HASH_BYTES, ByBytes),
             beginnings: Cache::new(MAX_BEGINNINGS),
         }
+    }
+}
+
+impl BeginningSource {
+    /// Records that the engine of a request has lacked the beginning. The next request that has it is then rendered.
+    pub fn record_missed(&self) {
+        self.0.was_missed.store(true, Relaxed);
+    }
+
+    /// Returns the right to render a request with the beginning; `None` while another request has it.
+    #[must_use]
+    pub fn renew(&self) -> Option<Renewal> {
+        if self.0.is_being_renewed.swap(true, Relaxed) {
+            return None;
+        }
+        Some(Renewal(Arc::clone(&self.0)))
+    }
+}
+
+impl Drop for Renewal {
+    fn drop(&mut self) {
+        self.0.is_being_renewed.store(false, Relaxed);
     }
 }
 
@@ -149,6 +184,8 @@ impl PromptMemory {
             hashes,
             tokens: token_ids.len() / 4,
             text_bytes: end.bytes.max(1),
+            was_missed: AtomicBool::new(false),
+            is_being_renewed: AtomicBool::new(false),
         };
         self.prompts
             .insert(ScopedKey::new(scope, end.hash), Arc::new(prompt));
@@ -207,7 +244,25 @@ impl PromptMemory {
         };
         let is_own =
             !outline.has_history || known_bytes >= outline.first_turn.bytes.min(rendered_bytes);
-        let is_earlier_turn = outline.has_history && beginning.was_request;
+        let relation = if !is_own {
+            PartRelation::Opening
+        } else if outline.has_history && beginning.was_request {
+            PartRelation::EarlierTurn
+        } else {
+            PartRelation::Other
+        };
+        let part = RenderedPart {
+            length: known_bytes as u64,
+            whole_length: rendered_bytes as u64,
+            relation,
+            was_missed: prompt.was_missed.load(Relaxed),
+        };
+        let is_complete = known_bytes >= rendered_bytes && known_bytes == prompt.text_bytes;
+        let render_time = if is_complete {
+            RenderTime::Never
+        } else {
+            part.render_time()
+        };
         // The tokens of the remembered prompt may all lie in the part that this one shares.
         let most_known = (prompt.tokens.min(known_bytes) as u64).max(known_tokens);
         let unknown_bytes = outline.end.bytes.saturating_sub(known_bytes) as u64;
@@ -216,8 +271,8 @@ impl PromptMemory {
             hashes: prompt.hashes[..blocks].to_vec(),
             block_size: hashing.block_size,
             total_tokens: known_tokens + rest,
-            is_conclusive: is_own && (is_earlier_turn || known_bytes >= rendered_bytes / 2),
-            is_complete: known_bytes >= rendered_bytes && known_bytes == prompt.text_bytes,
+            render_time,
+            source: BeginningSource(Arc::clone(&prompt)),
         })
     }
 }
@@ -261,8 +316,8 @@ mod tests {
         memory.remember(1, &request, &ids, hashing());
     }
 
-    /// Returns the known tokens and whether they are conclusive, after a comparison with the true prompt.
-    fn recall(memory: &PromptMemory, texts: &[&str]) -> Option<(usize, bool)> {
+    /// Returns the known tokens and when the request is rendered, after a comparison with the true prompt.
+    fn recall(memory: &PromptMemory, texts: &[&str]) -> Option<(usize, RenderTime)> {
         let (request, ids) = chat(texts);
         let known = memory.recall(1, &request.outline, hashing())?;
         assert!(
@@ -271,7 +326,7 @@ mod tests {
                 .starts_with(&known.hashes[..known.hashes.len() - 1])
         );
         assert!(known.total_tokens.abs_diff(ids.len() as u64 / 4) < ids.len() as u64 / 400 + 16);
-        Some((16 * known.hashes.len(), known.is_conclusive))
+        Some((16 * known.hashes.len(), known.render_time))
     }
 
     #[test]
@@ -281,29 +336,19 @@ mod tests {
         let texts = Vec::from_iter(texts.iter().map(String::as_str));
         for count in (2..40).step_by(2) {
             remember(&memory, &texts[..count]);
-            assert_eq!(
-                recall(&memory, &texts[..count + 2]),
-                Some((1600 * count, true))
-            );
+            let (tokens, render_time) = recall(&memory, &texts[..count + 2]).unwrap();
+            assert_eq!(tokens, 1600 * count);
+            assert_ne!(render_time, RenderTime::Now);
             assert_eq!(memory.prompts.len(), 1);
         }
         let (request, _) = chat(&texts);
-        assert_eq!(
-            memory.recall(2, &request.outline, hashing()),
-            None,
-            "another scope"
-        );
-        assert_eq!(
-            memory.recall(
-                1,
-                &request.outline,
-                BlockHashing {
-                    block_size: 32,
-                    ..hashing()
-                }
-            ),
-            None
-        );
+        let other_scope = memory.recall(2, &request.outline, hashing());
+        assert!(other_scope.is_none());
+        let other_hashing = BlockHashing {
+            block_size: 32,
+            ..hashing()
+        };
+        assert!(memory.recall(1, &request.outline, other_hashing).is_none());
     }
 
     #[test]
@@ -315,7 +360,7 @@ mod tests {
             &memory,
             &[&opening, "Example?", "Example.", &"1".repeat(2000)],
         );
-        for (own, expected) in [("1", true), ("2", false)] {
+        for (own, expected) in [("1", RenderTime::Later), ("2", RenderTime::Now)] {
             let turn = [
                 &opening,
                 "Example?",
@@ -325,7 +370,7 @@ mod tests {
                 &long,
             ];
             assert_eq!(
-                recall(&memory, &turn).map(|(_, is_conclusive)| is_conclusive),
+                recall(&memory, &turn).map(|(_, render_time)| render_time),
                 Some(expected)
             );
         }
@@ -337,15 +382,68 @@ mod tests {
         let system = "s".repeat(8000);
         let document = "d".repeat(400_000);
         remember(&memory, &[&system, &format!("{document} Why?")]);
-        let (tokens, is_conclusive) =
+        let (tokens, render_time) =
             recall(&memory, &[&system, &format!("{document} Who?")]).unwrap();
-        assert!(tokens > 395_000 && is_conclusive, "{tokens}");
+        assert!(tokens > 395_000, "{tokens}");
+        assert_eq!(render_time, RenderTime::Never);
         let other = "o".repeat(20_000);
-        for texts in [&[&*system, &other][..], &[&system, "Hi.", "Hello.", "Why?"]] {
+        for (texts, expected) in [
+            (&[&*system, &other][..], RenderTime::Now),
+            (&[&*system, "Hi.", "Hello.", "Why?"][..], RenderTime::Later),
+        ] {
             assert_eq!(
-                recall(&memory, texts).map(|(_, is_conclusive)| is_conclusive),
-                Some(false)
+                recall(&memory, texts).map(|(_, render_time)| render_time),
+                Some(expected)
             );
         }
+    }
+
+    #[test]
+    fn conversation_never_waits_and_is_rendered_when_it_has_doubled() {
+        // A short question ends close to the key before it.
+        for question in ["Go on.".to_owned(), "q".repeat(500)] {
+            let memory = PromptMemory::default();
+            let answer = "a".repeat(4000);
+            let mut texts = vec![&*answer, &question];
+            remember(&memory, &texts);
+            let mut rendered = Vec::new();
+            for turn in 2..=40 {
+                texts.extend([&*answer, &question]);
+                let (request, _) = chat(&texts);
+                let known = memory.recall(1, &request.outline, hashing()).unwrap();
+                assert_ne!(known.render_time, RenderTime::Now, "turn {turn}");
+                if known.render_time == RenderTime::Later {
+                    remember(&memory, &texts);
+                    rendered.push(turn);
+                }
+            }
+            assert_eq!(rendered, [2, 4, 8, 16, 32]);
+        }
+    }
+
+    #[test]
+    fn branch_is_matched_by_its_trunk_until_an_engine_lacks_that() {
+        let memory = PromptMemory::default();
+        let texts = Vec::from_iter((0..20).map(|n| format!("{n:8}").repeat(500)));
+        let mut texts = Vec::from_iter(texts.iter().map(String::as_str));
+        remember(&memory, &texts);
+        texts.truncate(14);
+        texts.extend(["Another answer.", "Why?"]);
+        let (tokens, render_time) = recall(&memory, &texts).unwrap();
+        assert!(tokens > 55_000, "{tokens}");
+        assert_eq!(render_time, RenderTime::Never);
+
+        let (request, _) = chat(&texts);
+        let known = memory.recall(1, &request.outline, hashing()).unwrap();
+        known.source.record_missed();
+        assert_eq!(recall(&memory, &texts).unwrap().1, RenderTime::Later);
+        let renewal = known.source.renew();
+        assert!(renewal.is_some() && known.source.renew().is_none());
+        drop(renewal);
+        assert!(known.source.renew().is_some(), "the rendering has failed");
+
+        remember(&memory, &texts);
+        texts.extend(["So.", "And?"]);
+        assert_eq!(recall(&memory, &texts).unwrap().1, RenderTime::Never);
     }
 }

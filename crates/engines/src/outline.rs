@@ -42,7 +42,8 @@ const BILLING_PART: &str = "\"x-anthropic-billing-header";
 
 /// Long texts are hashed in pieces of this size.
 const PIECE_BYTES: usize = 4096;
-/// Least distance between two keys: in bytes, and as a fraction of their position. So no request has 60,000 keys.
+/// Least distance between two keys: in bytes, and as a fraction of their position. So no request has 60,000 keys,
+/// and as many again for short messages.
 const MIN_KEY_DISTANCE: usize = 64;
 const MAX_KEY_DENSITY: usize = 4096;
 /// An image counts as this much text: about 500 tokens.
@@ -149,6 +150,8 @@ struct OutlineBuilder {
     user_start: Option<usize>,
     /// The end of the first user message.
     user_end: Option<PrefixKey>,
+    /// Whether the last key is closer to the one before than the least distance.
+    has_close_key: bool,
 }
 
 impl OutlineBuilder {
@@ -173,6 +176,16 @@ impl OutlineBuilder {
             end.bytes >= last.bytes + MIN_KEY_DISTANCE.max(last.bytes / MAX_KEY_DENSITY)
         }) {
             keys.push(*end);
+            self.has_close_key = false;
+        }
+    }
+
+    /// Adds a key where a request may have ended, also after a short message. Later turns find that request by it.
+    fn push_request_key(&mut self) {
+        let Outline { keys, end, .. } = &mut self.outline;
+        if !self.has_close_key && keys.last() != Some(&*end) {
+            keys.push(*end);
+            self.has_close_key = true;
         }
     }
 
@@ -180,7 +193,8 @@ impl OutlineBuilder {
         let start = self.outline.end;
         self.parts = 0;
         self.text_end = start;
-        match self.add_part(message, 0) {
+        let role = self.add_part(message, 0);
+        match role {
             Some(r#""user""#) if self.user_start.is_none() => {
                 self.user_start = Some(start.bytes);
                 self.user_end = Some(self.outline.end);
@@ -194,6 +208,9 @@ impl OutlineBuilder {
         }
         self.messages += 1;
         self.push_key();
+        if matches!(role, Some(r#""user""# | r#""tool""#)) {
+            self.push_request_key();
+        }
     }
 
     /// Adds a message or a part of one, and returns the JSON text of its role.

@@ -21,6 +21,7 @@
 #![forbid(unsafe_code)]
 
 mod assignment;
+mod beginning;
 mod candidates;
 mod choice;
 mod engine_set;
@@ -37,6 +38,9 @@ mod scheduler;
 mod work;
 
 pub use assignment::{Assignment, Decision, Placement, Reason, Target};
+pub use beginning::{
+    LONG_PROMPT_TOKENS, PartRelation, RenderTime, RenderedPart, least_match_of_beginning,
+};
 pub use candidates::{Candidate, Candidates, Offer};
 pub use engine_set::{EngineId, EngineSet};
 pub use matches::{Cached, Matches};

@@ -6,6 +6,8 @@ use std::sync::Arc;
 const SAMPLES_PER_DOUBLING: usize = 64;
 /// Number of anchors each time that the length doubles.
 const ANCHORS_PER_DOUBLING: usize = 4;
+/// The end of a prompt may have this many blocks of the template that the next turn lacks.
+pub(crate) const TEMPLATE_BLOCKS: u32 = 2;
 
 /// The beginning of a prompt. Common lengths are exact up to 128 blocks, and at most 1.6 % too short beyond. 100,000
 /// tokens take 4 KiB.

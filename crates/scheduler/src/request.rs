@@ -37,7 +37,8 @@ pub struct Request {
     pub conversation: Option<u64>,
     /// A hash of the LoRA adapter's name.
     pub adapter: Option<u64>,
-    /// Where the caller expects the rest of the prompt. The scheduler's own memory of the conversation outranks it.
+    /// Where the caller expects the rest of the prompt. Without `known_tokens`, the scheduler's own memory of the
+    /// conversation outranks it.
     pub hint: Option<Hint>,
     /// Its place in the queue.
     pub precedence: Precedence,
@@ -130,6 +131,8 @@ impl Precedence {
 pub enum Hint {
     /// The engine got this many leading tokens of the prompt before.
     Sent(EngineId, u32),
+    /// The same, and no engine got the rest, as with a new question about a document.
+    SentOnly(EngineId, u32),
     /// The engine has nothing yet, but other schedulers will send the next turn there.
     Agreed(EngineId),
 }

@@ -38,7 +38,7 @@ pub(super) struct Affinity {
     last: Option<(Destination, u64)>,
     /// Equal for all turns.
     pub(super) conversation: u64,
-    has_history: bool,
+    pub(super) has_history: bool,
 }
 
 impl Default for LastRoutes {

@@ -233,6 +233,24 @@ impl EligibleEngines {
         self.selection.smallest_limit != self.selection.largest_limit && !self.all_accept(tokens)
     }
 
+    /// Returns the numbers of tokens above which a prompt is too long for some engines, while others are larger. Leaves out
+    /// those that a prompt of `length` cannot exceed.
+    pub(super) fn length_limits(&self, request: &ClientRequest, length: PromptLength) -> Vec<u64> {
+        let answer = answer_tokens(request);
+        let most = length.at_engines(request, self).most + answer;
+        let largest = self.selection.largest_limit;
+        if self.selection.smallest_limit == largest || self.all_accept(most) {
+            return Vec::new();
+        }
+        let limits = self
+            .engines()
+            .filter_map(|engine| engine.model.longest_sequence());
+        limits
+            .filter(|limit| Some(*limit) != largest && u64::from(*limit) < most)
+            .map(|limit| u64::from(limit).saturating_sub(answer))
+            .collect()
+    }
+
     fn all_accept(&self, tokens: u64) -> bool {
         let smallest = self.selection.smallest_limit;
         smallest.is_none_or(|limit| tokens <= u64::from(limit))

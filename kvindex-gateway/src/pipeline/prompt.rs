@@ -2,7 +2,8 @@
 
 use bytes::Bytes;
 use kvindex_client::v1;
-use kvindex_engines::{BlockHashing, PartialPrompt, PromptRequest, large_work};
+use kvindex_engines::{BeginningSource, BlockHashing, PartialPrompt, PromptRequest, large_work};
+use kvindex_scheduler::least_match_of_beginning;
 use prost::Message;
 use std::sync::Arc;
 
@@ -38,6 +39,8 @@ pub(crate) struct PreparedPrompt {
     pub(super) query: Option<v1::Prompt>,
     pub(super) hashing: Option<BlockHashing>,
     pub(super) affinity: Option<Affinity>,
+    /// Where the query's hashes come from, if it has a known beginning.
+    source: Option<BeginningSource>,
 }
 
 impl PreparedPrompt {
@@ -65,6 +68,19 @@ impl PreparedPrompt {
         self.outcome == Outcome::TooShort && self.tokens < u64::from(block_size)
     }
 
+    /// Records the tokens that a node expects at the chosen engine. A known beginning that this engine lacks may be out of
+    /// date, and rendering it costs much less than the prefill that follows.
+    pub(super) fn record_match(&self, cached_tokens: u64) {
+        let (Some(source), Some(query)) = (&self.source, &self.query) else {
+            return;
+        };
+        let tokens = query.sequence_hashes.len() as u32 * query.block_size;
+        let least = least_match_of_beginning(tokens, query.block_size);
+        if self.outcome.unknown().is_none() && cached_tokens < u64::from(least) {
+            source.record_missed();
+        }
+    }
+
     /// Leaves out the tokens that an engine would cut off or refuse, and so never compute.
     fn limited(mut self, request: &ClientRequest, engines: &EligibleEngines) -> Self {
         self.tokens = self.tokens.min(most_computed_tokens(request, engines));
@@ -88,6 +104,7 @@ impl PreparedPrompt {
                 self.length = PromptLength::at_most(known.most_tokens);
                 query.sequence_hashes = known.hashes;
                 query.block_size = known.block_size;
+                self.source = Some(known.source);
                 Outcome::Partial(MatchedPart::KnownBeginning)
             }
             Rendered::Ids(ids) if ids.is_empty() => Outcome::Blind(BlindReason::TokenizerRejected),
@@ -142,6 +159,7 @@ impl Pipeline {
                     .hashing(model, engines.engines().find(is_of_model).or(first)?)
             }),
             affinity: None,
+            source: None,
         };
         let (prompt, caller) = match self.read_prompt(request, engines).await {
             Ok(found) => found,
@@ -173,6 +191,7 @@ impl Pipeline {
                 credentials,
                 scope: caller.scope,
                 hashing: prepared.hashing,
+                length_limits: engines.length_limits(request, prepared.length),
             };
             let renderers = engines.for_rendering(request, prepared.length);
             prepared.add_rendered(self.rendering.render(job, &renderers).await, &prompt)

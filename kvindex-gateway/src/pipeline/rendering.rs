@@ -1,14 +1,16 @@
 //! Decides whether a request waits for its token ids, and which engine renders it.
 //!
-//! A long prompt with a known beginning does not wait: it is rendered later, for the next turn. Other prompts wait up to
-//! a deadline that grows with their length. A call goes on after its deadline, so that its result is remembered.
+//! A long prompt with a known beginning does not wait: it is rendered later, and only if the next turns need that
+//! ([`RenderTime`]). Other prompts wait up to a deadline that grows with their length. A call goes on after its deadline,
+//! so that its result is remembered.
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use kvindex_engines::{
     BlockHashing, EngineAddress, EngineClient, KnownBeginning, MAX_RENDERED_BYTES, PromptError,
-    PromptMemory, PromptRequest, Renderer, large_work,
+    PromptMemory, PromptRequest, Renderer, Renewal, large_work,
 };
+use kvindex_scheduler::{LONG_PROMPT_TOKENS, RenderTime};
 use std::cmp::Reverse;
 use std::pin::pin;
 use std::sync::Arc;
@@ -21,8 +23,6 @@ use super::outcome::BlindReason;
 use crate::budget::Budget;
 use crate::fleet::{Engine, LiveState};
 
-/// A prompt of this size is long: an engine needs 6 ms or more to render it.
-const LONG_BYTES: usize = 8 << 10;
 /// A healthy engine renders this much within the deadline. Only such a call shows that its tokenizer is slow.
 const SHORT_BYTES: usize = 32 << 10;
 /// Time that a request waits for each token. An engine needs about 3 µs.
@@ -51,6 +51,25 @@ pub(super) struct RenderJob {
     /// The caller's scope, and the index's hashing. Without a hashing, nothing is remembered.
     pub(super) scope: u64,
     pub(super) hashing: Option<BlockHashing>,
+    /// The numbers of tokens above which the prompt is too long for some engines, but not for all.
+    pub(super) length_limits: Vec<u64>,
+}
+
+impl RenderJob {
+    /// Returns true if the engines can be chosen by a beginning. Only token ids can show that a prompt near an engine's
+    /// limit still fits there.
+    fn is_served_by(&self, known: &KnownBeginning) -> bool {
+        let known_tokens = known.hashes.len() as u64 * u64::from(known.block_size);
+        let possible = known_tokens..known.most_tokens;
+        let may_exceed = |limit: &u64| possible.contains(limit);
+        self.is_long()
+            && known.render_time != RenderTime::Now
+            && !self.length_limits.iter().any(may_exceed)
+    }
+
+    fn is_long(&self) -> bool {
+        self.request.outline.end.estimated_tokens() >= u64::from(LONG_PROMPT_TOKENS)
+    }
 }
 
 #[derive(Debug)]
@@ -104,21 +123,20 @@ impl Rendering {
             return ids.map_or_else(|error| Rendered::Missing(error.into()), Rendered::Ids);
         }
         let bytes = job.request.bytes_to_render().unwrap_or(0);
-        let is_long = job.request.outline.end.bytes >= LONG_BYTES;
         let mut known = job
             .hashing
             .and_then(|hashing| self.memory.recall(job.scope, &job.request.outline, hashing));
-        let tokenizers = self.tokenizers(engines);
-        if let Some(known) = known.take_if(|known| is_long && known.is_conclusive) {
-            if !known.is_complete {
-                // Later, so that it does not delay the engine that tokenizes the request itself.
-                let delay = wait_for_length(&job.request) / 2;
-                self.spawn(job, tokenizers, bytes, Some(delay));
+        if let Some(known) = known.take_if(|known| job.is_served_by(known)) {
+            if known.render_time == RenderTime::Later
+                && let Some(renewal) = known.source.renew()
+            {
+                self.spawn(job, self.tokenizers(engines), bytes, Some(renewal));
             }
             return Rendered::Beginning(known);
         }
+        let tokenizers = self.tokenizers(engines);
         let reason = if tokenizers.iter().all(Tokenizer::is_slow) {
-            if is_long {
+            if job.is_long() {
                 self.spawn(job, tokenizers, bytes, None);
             }
             BlindReason::TokenizerSkipped
@@ -133,7 +151,7 @@ impl Rendering {
         };
         // Affinity keeps a conversation together better than a beginning that all conversations share.
         known
-            .filter(|known| known.is_conclusive)
+            .filter(|known| known.render_time != RenderTime::Now)
             .map_or(Rendered::Missing(reason), Rendered::Beginning)
     }
 
@@ -160,13 +178,13 @@ impl Rendering {
             .collect()
     }
 
-    /// Renders in a task of its own, which outlives the request.
+    /// Renders in a task of its own, which outlives the request. No request waits for a `renewal`.
     fn spawn(
         self: &Arc<Self>,
         job: RenderJob,
         tokenizers: Vec<Tokenizer>,
         bytes: usize,
-        delay: Option<Duration>,
+        renewal: Option<Renewal>,
     ) -> tokio::task::JoinHandle<Result<Bytes, BlindReason>> {
         let rendering = Arc::clone(self);
         let lease = self.budget.lease(2 * bytes + CALL_OVERHEAD);
@@ -174,19 +192,19 @@ impl Rendering {
         let first = OpenCall::new(tokenizers[0].clone(), bytes);
         tokio::spawn(async move {
             let work = async {
-                if let Some(delay) = delay {
-                    sleep(delay).await;
+                if renewal.is_some() {
+                    // Later, so that it does not delay the engine that tokenizes the request itself.
+                    sleep(wait_for_length(&job.request) / 2).await;
                 }
                 rendering
                     .render_and_remember(&job, first, tokenizers.get(1))
                     .await
             };
-            lease
-                .run(work)
-                .await
-                .map_or(Err(BlindReason::Displaced), |ids| {
-                    ids.map_err(BlindReason::from)
-                })
+            let ids = lease.run(work).await;
+            drop(renewal);
+            ids.map_or(Err(BlindReason::Displaced), |ids| {
+                ids.map_err(BlindReason::from)
+            })
         })
     }
 

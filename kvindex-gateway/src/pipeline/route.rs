@@ -172,6 +172,8 @@ impl Routing<'_> {
         if let Some(message) = self.message() {
             match self.choose_at_node(message).await {
                 Ok((route, shared)) => {
+                    self.prompt
+                        .record_match(route.prefill.scheduled.cached_tokens);
                     local.place(self.local_request(), route.placement());
                     let reservations = Reservations {
                         local,
@@ -307,6 +309,7 @@ impl Routing<'_> {
                 worker_id: rank.name.clone(),
                 dp_rank: rank.dp_rank,
                 tokens,
+                rest_is_new: affinity.is_some_and(|affinity| !affinity.has_history),
             }),
             unmatched: unmatched.unwrap_or_default().into(),
             priority: local.precedence.priority,

@@ -72,6 +72,26 @@ async fn request_leaves_its_cache_only_for_an_engine_that_fits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn prompt_with_a_known_beginning_stays_at_a_small_engine_while_it_fits() {
+    let rig = Rig::start(Front::Router, gateway_options()).await;
+    for (worker, limit) in rig.engines.iter().zip([10_000, 100_000]) {
+        let cards = json!({"data": [{"id": "m", "max_model_len": limit}]});
+        worker.engine.answer(MODELS, Json(cards));
+        // A token has four bytes, so the bytes of an unknown end would not fit.
+        worker.engine.answer_with("/tokenize", |request| {
+            let bytes = request.json()["prompt"].as_str().unwrap_or_default().len();
+            std::future::ready(Json(json!({"tokens": vec![b'c'; bytes / 4]})))
+        });
+    }
+    wait_for_lists(&rig).await;
+    rig.announce(&rig.engines[0], 1, &"c".repeat(9_600)).await;
+    for (tokens, engine) in [(6_000, 0), (8_000, 0), (9_500, 0), (10_500, 1)] {
+        let served = served_by(&rig, &prompt(&"c".repeat(4 * tokens))).await;
+        assert_eq!(served, rig.engines[engine].address, "{tokens}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn only_a_counted_prompt_is_refused_while_the_large_engines_are_away() {
     let run = async |front| {
         let rig = rig_with_limits(front).await;

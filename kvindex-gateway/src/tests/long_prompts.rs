@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::rig::{ENGINE, FRONTS, Rig, gateway_options, prompt, wait_until_idle};
+use super::rig::{ENGINE, FRONTS, Front, Rig, gateway_options, prompt, wait_until_idle};
 use crate::GatewayOptions;
 use kvindex_demo::testbed::Reply;
 
@@ -16,6 +16,21 @@ fn outcome(reply: &Reply) -> (&str, &str) {
         reply.header("x-kvindex-outcome"),
         reply.header("x-kvindex-outcome-reason"),
     )
+}
+
+/// Returns the size of the prompts that are being rendered, or are about to be.
+fn open_render_bytes(rig: &Rig) -> usize {
+    let engines = rig.fleet.all();
+    let sizes = engines
+        .iter()
+        .map(|engine| engine.state.renders.lock().bytes);
+    sizes.sum()
+}
+
+async fn wait_for_renders(rig: &Rig) {
+    wait::until("the calls end", async || open_render_bytes(rig) == 0).await;
+    // A call's task still has to remember the result.
+    wait_until_idle();
 }
 
 fn document() -> String {
@@ -62,10 +77,64 @@ async fn known_beginning_is_matched_while_all_tokenizers_hang() {
             let matched: usize = reply.header("x-kvindex-matched-tokens").parse().unwrap();
             assert!((60_000..=64_000).contains(&matched), "{front:?}: {matched}");
         }
-        wait::until("each request is rendered once", async || {
-            rig.tokenize_calls() == 4
-        })
-        .await;
+        assert_eq!((open_render_bytes(&rig), rig.tokenize_calls()), (0, 1));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn growing_prompt_is_rendered_when_it_has_doubled() {
+    for front in FRONTS {
+        let rig = Rig::start(front, gateway_options()).await;
+        let text = document();
+        rig.announce(&rig.engines[1], 1, &text).await;
+        rig.post(KEY, &prompt(&text[..9000])).await;
+        for previous in (9000..61_000).step_by(2500) {
+            let reply = rig.post(KEY, &prompt(&text[..previous + 2500])).await;
+            assert_eq!(outcome(&reply), ("estimated", "known_beginning"));
+            assert_eq!(reply.header(ENGINE), rig.engines[1].address);
+            let matched: usize = reply.header("x-kvindex-matched-tokens").parse().unwrap();
+            // A plain text is compared in pieces of 4,096 bytes.
+            let pieces = previous / 4096 * 4096;
+            assert!(matched.abs_diff(pieces) < 100, "{matched} of {previous}");
+            wait_for_renders(&rig).await;
+        }
+        assert_eq!(rig.tokenize_calls(), 3, "at 9,000, 16,500 and 34,000");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn turns_that_arrive_while_one_is_rendered_are_not() {
+    let rig = Rig::start(Front::Router, gateway_options()).await;
+    let text = document();
+    rig.announce(&rig.engines[1], 1, &text).await;
+    rig.post(KEY, &prompt(&text[..9000])).await;
+    let held = (
+        rig.engines[0].tokenizer.lock().await,
+        rig.engines[1].tokenizer.lock().await,
+    );
+    for length in [17_000, 18_000, 19_000] {
+        rig.post(KEY, &prompt(&text[..length])).await;
+    }
+    drop(held);
+    wait_for_renders(&rig).await;
+    assert_eq!(rig.tokenize_calls(), 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn beginning_that_the_chosen_engine_lacks_is_rendered_again() {
+    let rig = Rig::start(Front::Router, gateway_options()).await;
+    let holder = &rig.engines[1];
+    rig.announce(holder, 1, &document()).await;
+    rig.post(KEY, &prompt(&(document() + "Why?"))).await;
+    rig.client.drain(holder.address.clone()).await.unwrap();
+    wait::until("the engine is drained", async || {
+        rig.condition(holder) == "drained"
+    })
+    .await;
+    for (question, calls) in [("Who?", 1), ("When?", 2)] {
+        rig.post(KEY, &prompt(&(document() + question))).await;
+        wait_for_renders(&rig).await;
+        assert_eq!(rig.tokenize_calls(), calls, "{question}");
     }
 }
 
@@ -90,15 +159,7 @@ async fn late_result_serves_the_next_request() {
             ("estimated", "tokenizer_late")
         );
         drop(held);
-        let is_rendered = async || {
-            rig.fleet
-                .all()
-                .iter()
-                .all(|engine| engine.state.renders.lock().bytes == 0)
-        };
-        wait::until("the call ends", is_rendered).await;
-        // The call's task still has to remember the result.
-        wait_until_idle();
+        wait_for_renders(&rig).await;
         let reply = rig.post(KEY, &prompt(&document())).await;
         assert_eq!(
             (outcome(&reply), rig.tokenize_calls()),

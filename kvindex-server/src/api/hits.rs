@@ -27,6 +27,7 @@ pub(super) fn query_context(request: &v1::MatchRequest) -> Option<QueryContext> 
     let context = QueryContext {
         will_report: request.will_report,
         total_tokens: capped(request.total_tokens),
+        repeated_tokens: 0,
     };
     (!request.skip_hits).then_some(context)
 }

@@ -320,9 +320,11 @@ impl ScheduleCall<'_> {
             return Ok(self.validated.submission(key, caller.claimant(), None, 0));
         };
 
+        let previous = self.message.previous.as_ref();
         let counted = (!self.message.skip_hits).then_some(QueryContext {
             will_report: true,
             total_tokens: capped(self.message.total_tokens),
+            repeated_tokens: previous.map_or(0, |previous| previous.tokens),
         });
         let hash = || {
             api.node

@@ -2,7 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use kvindex_core::hash::HashScheme;
-use kvindex_core::ids::Group;
+use kvindex_core::ids::{Group, StreamRef};
 use kvindex_core::state::ChangeEvent;
 use kvindex_core::worker::Namespace;
 use kvindex_core::{
@@ -94,6 +94,7 @@ fn miss_of_beginning(hits: &ModelHits, blocks: Range<u64>, total_tokens: u64, no
     let context = QueryContext {
         will_report: true,
         total_tokens,
+        repeated_tokens: 0,
     };
     let query = Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(1));
     hits.record(
@@ -404,6 +405,47 @@ fn a_query_of_a_beginning_counts_the_whole_request_and_is_not_checked() {
 }
 
 #[test]
+fn a_match_of_a_beginning_stands_for_the_previous_turn_unless_the_engine_tells_its_hit() {
+    // The matches of the chosen worker and another, and the cached tokens; then the tokens in `bins`.
+    for (lengths, cached_tokens, expected) in [
+        ([1000, 0], None, [0, 0, 1800, 0]),
+        ([500, 0], None, [0, 0, 500, 0]),
+        ([1000, 1000], Some(1200), [1200, 0, 0, 0]),
+        ([0, 1000], Some(0), [0, 0, 0, 1800]),
+    ] {
+        let hits = ModelHits::new("t", "m", 0);
+        let match_at = |(name, tokens): (&str, usize)| matches::FleetMatch {
+            key: history::stream_key(StreamRef {
+                worker: &worker(name).id,
+                dp_rank: DpRank(0),
+            }),
+            tokens,
+            is_decoder: false,
+        };
+        let found = FleetMatches {
+            streams: ["a", "b"].into_iter().zip(lengths).map(match_at).collect(),
+            block_size: 1,
+        };
+        let hashes = hashes(0..1000);
+        let query = Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(1));
+        let context = QueryContext {
+            will_report: true,
+            total_tokens: 2000,
+            repeated_tokens: 1800,
+        };
+        let sample = hits.record(2000, &query, &found, context, 1).unwrap();
+        let report = RouteReport {
+            cached_tokens,
+            ..served(sample)
+        };
+        hits.report(report, &worker("a"), 1);
+        let counts = all_counts(&hits);
+        let bins = [Bin::Reused, Bin::Unused, Bin::AtChosen, Bin::Elsewhere];
+        assert_eq!(bins.map(|bin| counts.tokens(bin)), expected, "{lengths:?}");
+    }
+}
+
+#[test]
 fn sampled_and_unmatched_requests_add_up_to_the_true_hit_rate() {
     fastrand::seed(kvindex_testkit::seed());
     let hits = ModelHits::new("t", "m", 0);
@@ -420,6 +462,7 @@ fn sampled_and_unmatched_requests_add_up_to_the_true_hit_rate() {
         let context = QueryContext {
             will_report: true,
             total_tokens,
+            repeated_tokens: 0,
         };
         let sample = hits.sample(&query, context).and_then(|weight| {
             hits.record(weight, &query, &FleetMatches::default(), context, now_ms)

@@ -7,7 +7,7 @@ use kvindex_core::ids::StreamRef;
 use kvindex_core::query::HeldPrefix;
 use kvindex_core::{DpRank, Filter, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
 use kvindex_engines::PromptCounters;
-use kvindex_scheduler::Role;
+use kvindex_scheduler::{Role, least_match_of_beginning};
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -47,6 +47,8 @@ pub struct QueryContext {
     pub will_report: bool,
     /// Estimated tokens of the whole request, if the query has only its beginning; otherwise 0.
     pub total_tokens: u64,
+    /// Estimated tokens that the request shares with its previous turn; 0 if unknown.
+    pub repeated_tokens: u64,
 }
 
 impl QueryContext {
@@ -160,6 +162,7 @@ struct QuerySample {
     queried: f64,
     /// Length of the queried blocks that an engine can reuse.
     reusable: f64,
+    repeated: RepeatedPart,
     /// Longest and mean match.
     best: f64,
     mean: f64,
@@ -173,6 +176,26 @@ struct QuerySample {
     /// Hashes of the reusable blocks; empty if memory is short.
     hashes: Vec<SequenceHash>,
     route: Option<ChosenStream>,
+}
+
+/// What a match of a known beginning says about the rest of the previous turn, which was last used together with it.
+#[derive(Debug, Clone, Copy, Default)]
+struct RepeatedPart {
+    /// The least match that has the beginning.
+    least_match: f64,
+    /// The length that such a match stands for; 0 if the query has no known beginning.
+    tokens: f64,
+}
+
+impl RepeatedPart {
+    /// Returns the length that a match stands for.
+    fn extend(self, matched: f64) -> f64 {
+        if matched > 0.0 && matched >= self.least_match {
+            matched.max(self.tokens)
+        } else {
+            matched
+        }
+    }
 }
 
 /// The hashes of a prompt's blocks, with the block size and scheme that the history uses.
@@ -607,6 +630,15 @@ impl ModelState {
             .iter()
             .filter(|found| found.tokens > 0)
             .map(matched_blocks);
+        let repeated = if scope == QueryScope::KnownBeginning {
+            RepeatedPart {
+                least_match: least_match_of_beginning((blocks * size) as u32, block_size).into(),
+                tokens: in_tokens(context.repeated_tokens.min(tokens) as usize / size),
+            }
+        } else {
+            RepeatedPart::default()
+        };
+        let extended_match = |blocks: &usize| repeated.extend(in_tokens(*blocks));
         let sample = QuerySample {
             at_ms: now_ms,
             queries,
@@ -618,8 +650,9 @@ impl ModelState {
                 in_tokens(blocks)
             },
             reusable: in_tokens(blocks),
+            repeated,
             best: in_tokens(best),
-            mean: in_tokens(candidates.values().sum()) / streams,
+            mean: candidates.values().map(extended_match).sum::<f64>() / streams,
             evicted: evicted / queries,
             cleared: cleared / queries,
             is_in_curve: full_caches as f64 >= streams / 2.0
@@ -718,7 +751,9 @@ impl QuerySample {
         streams: f64,
     ) {
         curve.asked += self.queries * self.tokens;
-        curve.best.today += self.queries * self.best;
+        // The blocks that were not queried are taken to be as old as the others.
+        let block_size = block_size * (self.repeated.tokens / self.reusable.max(1.0)).max(1.0);
+        curve.best.today += self.queries * self.repeated.extend(self.best);
         curve
             .best
             .by_age
@@ -750,12 +785,18 @@ impl QuerySample {
             counts.bins[bin as usize] += weight * (end - start);
             start = end;
         };
-        if let Some(route) = &self.route {
-            let chosen = self
-                .matches
-                .iter()
-                .find(|(key, _)| *key == route.key)
-                .map_or(0.0, |(_, tokens)| *tokens);
+        let chosen = self.route.as_ref().map(|route| {
+            let found = self.matches.iter().find(|(key, _)| *key == route.key);
+            found.map_or(0.0, |(_, tokens)| *tokens)
+        });
+        // If the engine had the beginning and has told its hit, nothing shows why it lacked a part of the rest.
+        let has_beginning = chosen.is_some_and(|chosen| chosen >= self.repeated.least_match);
+        let repeated = if has_beginning && reused.is_some() {
+            RepeatedPart::default()
+        } else {
+            self.repeated
+        };
+        if let Some(chosen) = chosen {
             counts.routed_tokens += weight * tokens;
             extend_to(Bin::Reused, reused.unwrap_or(0.0));
             extend_to(
@@ -764,19 +805,22 @@ impl QuerySample {
                 } else {
                     Bin::AtChosen
                 },
-                chosen,
+                repeated.extend(chosen),
             );
-            extend_to(Bin::Elsewhere, self.best);
+            extend_to(Bin::Elsewhere, repeated.extend(self.best));
             if self.is_in_curve {
+                let chosen = self.repeated.extend(chosen);
+                let best = self.repeated.extend(self.best);
                 counts.curve.reported += weight * tokens;
                 counts.curve.hits += weight * reused.unwrap_or(chosen);
                 counts.curve.chosen_gain += weight * (chosen - self.mean);
-                counts.curve.best_gain += weight * (self.best - self.mean);
+                counts.curve.best_gain += weight * (best - self.mean);
             }
         }
-        extend_to(Bin::Unreported, self.best);
-        extend_to(Bin::Evicted, self.best + self.evicted);
-        extend_to(Bin::Cleared, self.best + self.evicted + self.cleared);
+        let evicted_end = self.best + self.evicted;
+        extend_to(Bin::Unreported, repeated.extend(self.best));
+        extend_to(Bin::Evicted, repeated.extend(evicted_end));
+        extend_to(Bin::Cleared, repeated.extend(evicted_end + self.cleared));
         extend_to(Bin::NeverSeen, self.reusable);
         extend_to(Bin::PartialBlock, self.queried);
         extend_to(

@@ -167,7 +167,11 @@ fn request(
     let prefix = Prefix::new(&blocks.hashes, blocks.block_size, adapter.unwrap_or(0));
     let hint = terms.previous.as_ref().and_then(|previous| {
         let engine = engines.engine_named(&previous.engine)?;
-        Some(Hint::Sent(engine, previous.tokens))
+        Some(if previous.rest_is_new {
+            Hint::SentOnly(engine, previous.tokens)
+        } else {
+            Hint::Sent(engine, previous.tokens)
+        })
     });
     let claimed_tokens = fleet.length_limit.bound(terms.tokens, terms.sequences);
     Request {

@@ -1,5 +1,6 @@
 //! Chooses the cheapest way to serve one request: one engine, or a prefill engine and a decode engine of one group.
 
+mod hints;
 mod other_policies;
 mod shortlist;
 mod usable;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use crate::assignment::{Assignment, Reason, Target};
 use crate::engine_set::{EngineId, EngineSet};
 use crate::estimate::{
-    AnswerJob, Batch, Cost, CostModel, Estimator, FleetMeans, PromptJob, TEMPLATE_BLOCKS, duration,
+    AnswerJob, Batch, Cost, CostModel, Estimator, FleetMeans, PromptJob, duration,
 };
 use crate::ledger::{Ledger, Turn};
 use crate::matches::Cached;
@@ -29,10 +30,6 @@ use usable::Usable;
 const SPLIT_TOKENS: u32 = 256;
 /// Number of decode engines on a shortlist: of the whole fleet, and of each group with a prefill engine on it.
 const LISTED_DECODERS: usize = 4;
-/// The share of an earlier turn that counts as cached without a match. The rest allows for eviction and a changed end.
-const SENT_SHARE: f64 = 0.875;
-/// The share of a prompt that counts as cached at the engine on which schedulers without a node agree.
-const AGREED_SHARE: f64 = 0.5;
 
 /// The state in which a request is priced.
 #[derive(Clone, Copy)]
@@ -73,7 +70,7 @@ struct PricedEngine {
     in_flight: InFlight,
     /// Its match, with prompts in flight and the previous turn.
     cached: Cached,
-    /// The match that the cost assumes. It is longer at an agreed engine.
+    /// The match that the cost assumes. It is longer at an engine that a hint only prefers.
     assumed: Cached,
     /// Set if a hint has made `assumed` longer.
     hinted: Option<Reason>,
@@ -159,7 +156,7 @@ impl Choice {
         if may_copy {
             chooser.find_popular_prefix(&computing);
         }
-        chooser.apply_hint();
+        chooser.apply_hints();
         let routes = chooser.best_routes(pending.request.fallbacks.saturating_add(1));
         let (best, others) = routes.split_first().ok_or(NoEngine)?;
         Ok(chooser.describe(*best, others))
@@ -168,20 +165,6 @@ impl Choice {
 
 /// The engines and their matches.
 impl Chooser<'_> {
-    /// The scheduler's own memory wins, because it has seen the turns of all replicas.
-    fn hint(&self) -> Option<Hint> {
-        let request = &self.pending.request;
-        let Some(turn) = self.last_turn else {
-            return request.hint;
-        };
-        // Unrelated prompts may share a key, and would pile up at one engine. One that comes before the last is answered
-        // is no next turn. It is a variant of that prompt only if it is about as long.
-        let shorter = f64::from(turn.tokens.min(request.tokens));
-        let is_as_long = shorter >= SENT_SHARE * f64::from(turn.tokens.max(request.tokens));
-        let is_related = is_as_long || !self.situation.ledger.is_unanswered(turn);
-        is_related.then_some(Hint::Sent(turn.engine, turn.tokens))
-    }
-
     fn shortlist(&self, usable: &Usable, computing: &EngineSet) -> EngineSet {
         let Pending { request, offer, .. } = self.pending;
         let shortlister = self.situation.shortlister;
@@ -200,10 +183,11 @@ impl Chooser<'_> {
             listed.extend(engines.intersection(computing).first());
         }
         listed.extend(shortlister.last_engines_of(request));
-        if let Some(Hint::Sent(engine, _) | Hint::Agreed(engine)) = self.hint()
-            && self.situation.ledger.exists(engine)
-        {
-            listed.insert(engine);
+        for hint in self.hints().into_iter().flatten() {
+            let (Hint::Sent(engine, _) | Hint::SentOnly(engine, _) | Hint::Agreed(engine)) = hint;
+            if self.situation.ledger.exists(engine) {
+                listed.insert(engine);
+            }
         }
         if usable.decode.is_empty() {
             return listed.intersection(computing);
@@ -276,53 +260,6 @@ impl Chooser<'_> {
         };
         let popularity = &self.situation.estimator.popularity;
         self.popular_tokens = popularity.tokens_to_copy(&request.prefix, computing.len(), holders);
-    }
-
-    /// Estimates the part of the prompt that the index has not answered for. The engine must have the part before it.
-    fn apply_hint(&mut self) {
-        let Some(hint) = self.hint() else {
-            return;
-        };
-        let request = &self.pending.request;
-        let longest = self.longest_match();
-        let unknown_of = |tokens: u32| {
-            f64::from(
-                tokens
-                    .min(request.tokens)
-                    .saturating_sub(request.known_tokens.max(longest)),
-            )
-        };
-        let (engine, extra, reason) = match hint {
-            Hint::Sent(engine, sent) => (
-                engine,
-                SENT_SHARE * unknown_of(sent),
-                Reason::SameConversation,
-            ),
-            Hint::Agreed(engine) => (
-                engine,
-                AGREED_SHARE * unknown_of(request.tokens),
-                Reason::ConversationHash,
-            ),
-        };
-        let least =
-            longest.saturating_sub(TEMPLATE_BLOCKS.saturating_mul(request.prefix.block_size));
-        let Some(priced) = self
-            .engines
-            .iter_mut()
-            .find(|priced| priced.engine == engine)
-        else {
-            return;
-        };
-        if extra < 1.0 || priced.cached.all < least {
-            return;
-        }
-        priced.assumed = priced
-            .cached
-            .map(|tokens| request.tokens.min(tokens.saturating_add(extra as u32)));
-        priced.hinted = Some(reason);
-        if reason == Reason::SameConversation {
-            priced.cached = priced.assumed;
-        }
     }
 
     fn longest_match(&self) -> u32 {

@@ -16,7 +16,6 @@ use crate::request::Request;
 use crate::work::Work;
 pub(crate) use cost::{AnswerJob, Cost, CostModel, FleetMeans, PromptJob};
 use popularity::Popularity;
-pub(crate) use popularity::TEMPLATE_BLOCKS;
 pub(crate) use speeds::{Batch, Speeds, duration};
 use traffic::Traffic;
 

@@ -10,15 +10,13 @@ use foldhash::HashMap;
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 
-use crate::prefix::Prefix;
+use crate::prefix::{Prefix, TEMPLATE_BLOCKS};
 
 /// A prefix deserves this many times its share of the engines, so that each of its requests has a choice.
 const COPIES: f64 = 3.0;
 /// Number of remembered first turns for each engine, and in all. They take up to 5 KiB each.
 const TURNS_PER_ENGINE: usize = 32;
 const MAX_TURNS: usize = 1024;
-/// The end of a prompt may have this many blocks of the template that the next turn lacks.
-pub(crate) const TEMPLATE_BLOCKS: u32 = 2;
 
 #[derive(Debug, Default)]
 pub(crate) struct Popularity {

@@ -1,0 +1,146 @@
+//! The rules for a prompt of which only the beginning has block hashes: when an engine renders it again, and whether a
+//! match shows that an engine has it. Gateways, the hit statistics and the routing benchmark share them.
+//!
+//! For example, a conversation grows by 5,000 tokens in each of 20 turns. Turns 1, 2, 4, 8 and 16 are rendered: 155,000
+//! of the 1,050,000 tokens that are sent. Turn 15 is matched by the 40,000 tokens of turn 8.
+//! See `docs/decisions/0063-render-when-doubled.md`.
+
+use crate::prefix::TEMPLATE_BLOCKS;
+
+/// A prompt of this many tokens is long: an engine needs 6 ms or more to render it. A shorter one waits for its token ids
+/// even if its beginning is known.
+pub const LONG_PROMPT_TOKENS: u32 = 2048;
+/// A prompt is rendered again when it is this many times as long as its known beginning. All renderings of a
+/// conversation then have at most twice the tokens of its last turn.
+const GROWTH: u64 = 2;
+/// A [`PartRelation::Other`] beginning is too short for a choice below this share, in percent. It is less than
+/// half, so that a prompt that grows without turns is rendered again before it would have to wait.
+const LEAST_PERCENT: u64 = 40;
+/// With small blocks, the template's end of a prompt may still have this many tokens.
+const TEMPLATE_TOKENS: u32 = 64;
+/// The end of a beginning is estimated from bytes of text, so it may be wrong by one in this many tokens.
+const POSITION_ERROR: u32 = 16;
+
+/// The leading part of a request that was rendered for an earlier one. Both lengths have one unit, such as bytes of text.
+#[derive(Debug, Clone, Copy)]
+pub struct RenderedPart {
+    /// Its length.
+    pub length: u64,
+    /// The length of all that an engine would render.
+    pub whole_length: u64,
+    /// What it is to the request.
+    pub relation: PartRelation,
+    /// Whether an engine that has served a request with it has lacked it.
+    pub was_missed: bool,
+}
+
+/// What a [`RenderedPart`] is to its request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum PartRelation {
+    /// An earlier request of its conversation.
+    EarlierTurn,
+    /// It ends before the conversation's first turn does, as a system prompt. Its match tells nothing about that turn.
+    Opening,
+    /// Anything else, such as a document before a new question, or the trunk of a branch.
+    Other,
+}
+
+/// When a long request with a known beginning is rendered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RenderTime {
+    /// Before the choice, because the beginning does not tell where the prompt is cached.
+    Now,
+    /// After the choice, for the next turns.
+    Later,
+    /// Not at all.
+    Never,
+}
+
+impl RenderedPart {
+    /// Returns when the request is rendered.
+    #[must_use]
+    pub fn render_time(self) -> RenderTime {
+        let is_outgrown = GROWTH * self.length <= self.whole_length;
+        let is_too_short = match self.relation {
+            PartRelation::EarlierTurn => false,
+            PartRelation::Opening => is_outgrown,
+            PartRelation::Other => 100 * self.length < LEAST_PERCENT * self.whole_length,
+        };
+        if is_too_short {
+            return RenderTime::Now;
+        }
+        // The engine may have lacked it because a template now renders the earlier turns differently.
+        if is_outgrown || self.was_missed || self.relation == PartRelation::Opening {
+            RenderTime::Later
+        } else {
+            RenderTime::Never
+        }
+    }
+}
+
+/// Returns the least match that shows that an engine has a beginning of `tokens`. All arguments are in tokens.
+#[must_use]
+pub fn least_match_of_beginning(tokens: u32, block_size: u32) -> u32 {
+    let template = TEMPLATE_TOKENS.max(block_size.saturating_mul(TEMPLATE_BLOCKS));
+    tokens.saturating_sub(template.max(tokens / POSITION_ERROR))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the rendered tokens of a conversation whose turns have these lengths.
+    fn rendered_tokens(lengths: &[u64]) -> u64 {
+        let mut known = 0;
+        let mut rendered = 0;
+        for &whole_length in lengths {
+            let part = RenderedPart {
+                length: known,
+                whole_length,
+                relation: PartRelation::EarlierTurn,
+                was_missed: false,
+            };
+            if part.render_time() != RenderTime::Never {
+                known = whole_length;
+                rendered += whole_length;
+            }
+            assert!(2 * known > whole_length, "half of each turn gets known");
+        }
+        rendered
+    }
+
+    #[test]
+    fn twenty_turns_or_more_render_less_than_a_fifth_of_their_tokens() {
+        for turns in 20..=200 {
+            for first in (0..=100_000).step_by(500) {
+                let lengths = Vec::from_iter((1..=turns).map(|turn| first + 5000 * turn));
+                let sent: u64 = lengths.iter().sum();
+                assert!(5 * rendered_tokens(&lengths) < sent, "{turns}, {first}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_beginning_that_tells_too_little_is_rendered_again() {
+        use PartRelation::{EarlierTurn, Opening, Other};
+        use RenderTime::{Later, Never, Now};
+        for (length, relation, was_missed, expected) in [
+            (51, EarlierTurn, false, Never),
+            (51, Other, false, Never),
+            (51, Opening, false, Later),
+            (99, EarlierTurn, true, Later),
+            (10, EarlierTurn, false, Later),
+            (50, Other, false, Later),
+            (39, Other, false, Now),
+            (50, Opening, true, Now),
+        ] {
+            let part = RenderedPart {
+                length,
+                whole_length: 100,
+                relation,
+                was_missed,
+            };
+            assert_eq!(part.render_time(), expected, "{part:?}");
+        }
+    }
+}

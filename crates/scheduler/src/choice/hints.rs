@@ -1,0 +1,96 @@
+//! Estimates where the part of a prompt is cached that the index has not answered for.
+//!
+//! For example, the index has answered for the first 40,000 of 75,000 tokens, and the previous turn had 70,000. If the
+//! engine of that turn has the 40,000, it counts as having 70,000. If it lacks them, the whole prompt counts as its work.
+
+use super::Chooser;
+use crate::assignment::Reason;
+use crate::beginning::least_match_of_beginning;
+use crate::request::Hint;
+
+/// The share of an earlier turn that counts as cached without a match. The rest allows for eviction and a changed end.
+const SENT_SHARE: f64 = 0.875;
+/// The share of a prompt that the cost assumes at an engine that is only preferred. It does not count as cached.
+const PREFERRED_SHARE: f64 = 0.5;
+
+impl Chooser<'_> {
+    /// Returns the reasons to prefer an engine: the caller's, this scheduler's own, or both.
+    pub(super) fn hints(&self) -> [Option<Hint>; 2] {
+        let request = &self.pending.request;
+        let Some(turn) = self.last_turn else {
+            return [request.hint, None];
+        };
+        // Unrelated prompts may share a key, and would pile up at one engine. One that comes before the last is answered
+        // is no next turn. It is a variant of that prompt only if it is about as long.
+        let shorter = f64::from(turn.tokens.min(request.tokens));
+        let is_as_long = shorter >= SENT_SHARE * f64::from(turn.tokens.max(request.tokens));
+        let is_related = is_as_long || !self.situation.ledger.is_unanswered(turn);
+        let own = is_related.then_some(Hint::Sent(turn.engine, turn.tokens));
+        match request.hint {
+            // Branches share a key and a beginning, and only the caller can tell them apart. The last turn may be another
+            // branch's, unless its length fits a turn that the caller has not seen.
+            Some(Hint::Sent(_, sent)) if request.known_tokens > 0 => {
+                let is_between = sent < turn.tokens && turn.tokens <= request.tokens;
+                [request.hint, if is_between { own } else { None }]
+            }
+            Some(Hint::SentOnly(..)) if request.known_tokens > 0 => [request.hint, None],
+            // The scheduler's own memory wins, because it has seen the turns of all replicas.
+            _ => [own, None],
+        }
+    }
+
+    pub(super) fn apply_hints(&mut self) {
+        let longest = self.longest_match();
+        for hint in self.hints().into_iter().flatten() {
+            self.apply_hint(hint, longest);
+        }
+    }
+
+    /// Adds the part of the prompt that the index has not answered for to an engine's match. `longest` is the longest
+    /// match without hints.
+    fn apply_hint(&mut self, hint: Hint, longest: u32) {
+        let request = &self.pending.request;
+        let (engine, end, reason) = match hint {
+            Hint::Sent(engine, sent) | Hint::SentOnly(engine, sent) => {
+                (engine, sent, Reason::SameConversation)
+            }
+            Hint::Agreed(engine) => (engine, request.tokens, Reason::ConversationHash),
+        };
+        let end = end.min(request.tokens);
+        let answered = request.known_tokens.max(longest);
+        let unknown = end.saturating_sub(answered);
+        let least_match = |tokens| least_match_of_beginning(tokens, request.prefix.block_size);
+        let mut engines = self.engines.iter_mut();
+        let Some(priced) = engines.find(|priced| priced.engine == engine) else {
+            return;
+        };
+        if unknown == 0 || priced.cached.all < least_match(longest) {
+            return;
+        }
+        priced.hinted = Some(reason);
+        let share_of_unknown = |share: f64| (share * f64::from(unknown)) as u32;
+        let least = least_match(answered);
+        if reason == Reason::ConversationHash || priced.cached.all < least {
+            // A beginning that no engine has may not be evicted. A template may render it differently now, and a hybrid
+            // model keeps its state only for the latest turns.
+            let extra = share_of_unknown(PREFERRED_SHARE);
+            priced.assumed = priced.cached.map(|tokens| tokens.saturating_add(extra));
+            return;
+        }
+        // Both parts were last used together, so a beginning that is the larger one vouches for the other.
+        let expected = if answered >= unknown {
+            request.prefix.whole_blocks(end)
+        } else {
+            answered + share_of_unknown(SENT_SHARE)
+        };
+        let extended = |tokens: u32| {
+            if tokens >= least {
+                tokens.max(expected)
+            } else {
+                tokens
+            }
+        };
+        priced.cached = priced.cached.map(extended);
+        priced.assumed = priced.cached;
+    }
+}

@@ -1,0 +1,94 @@
+//! Turns of which the index knows only the beginning.
+
+use kvindex_scheduler::{Cached, EngineId, Hint, Offer, Prefix, Reason, Request};
+
+use crate::rig::{BLOCK_TOKENS, Prompt, Rig, SECOND, cached, only};
+
+/// The tokens that the index has answered for.
+const KNOWN: u32 = 40_000;
+
+/// Returns a turn of the conversation 1. The caller has sent `sent` of its tokens to the engine 0.
+fn turn(tokens: u32, sent: u32) -> Request {
+    Request {
+        known_tokens: KNOWN,
+        prefix: Prefix::new(&Prompt::new(1, KNOWN).hashes, BLOCK_TOKENS, 0),
+        hint: Some(Hint::Sent(EngineId(0), sent)),
+        ..Prompt::new(1, tokens).request()
+    }
+}
+
+/// Returns a scheduler whose last turn of the conversation had `tokens` and went to `engine`.
+fn after_turn(tokens: u32, engine: u32) -> Rig {
+    let mut rig = Rig::new(2);
+    rig.serve(turn(tokens, 0), &only(engine));
+    // The prompt no longer counts as in flight.
+    rig.pass(5 * SECOND);
+    rig
+}
+
+#[test]
+fn only_the_new_part_is_work_at_an_engine_that_has_the_beginning() {
+    // The last blocks of a beginning may be the template's.
+    for matched in [KNOWN, KNOWN - 48] {
+        let mut rig = after_turn(70_001, 0);
+        let assignment = rig.assign(turn(71_000, 70_001), &cached(&[matched, KNOWN]));
+        assert_eq!(assignment.prefill.engine, EngineId(0));
+        assert_eq!(assignment.reason, Reason::SameConversation);
+        assert_eq!(rig.load(0).backlog_tokens, 1000);
+    }
+}
+
+#[test]
+fn rest_is_not_cached_at_an_engine_that_lacks_the_beginning() {
+    for (matches, engine, cached_tokens) in [
+        ([0, 0], 0, 0),
+        ([20_000, 0], 0, 20_000),
+        ([20_000, KNOWN], 1, KNOWN),
+    ] {
+        let mut rig = after_turn(70_001, 0);
+        let chosen = rig.assign(turn(71_000, 70_001), &cached(&matches)).prefill;
+        assert_eq!(chosen.engine, EngineId(engine), "{matches:?}");
+        assert_eq!(chosen.cached.all, cached_tokens, "{matches:?}");
+    }
+}
+
+#[test]
+fn rest_is_in_no_faster_tier_than_the_beginning() {
+    let on_host = |tokens| Cached {
+        device: 1600,
+        host: tokens,
+        all: tokens,
+    };
+    let offer = Offer {
+        matches: [(EngineId(0), on_host(KNOWN))].into_iter().collect(),
+        ..only(0)
+    };
+    let assignment = after_turn(70_001, 0).assign(turn(71_000, 70_001), &offer);
+    assert_eq!(assignment.prefill.cached, on_host(70_000));
+}
+
+#[test]
+fn last_turn_at_another_engine_counts_only_if_the_caller_can_have_missed_it() {
+    // Another replica has sent the first. The others belong to a branch with the same key and beginning.
+    for (last_tokens, engine, cached_tokens) in [
+        (70_001, 1, 70_000),
+        (50_000, 0, 60_000),
+        (75_000, 0, 60_000),
+    ] {
+        let mut rig = after_turn(last_tokens, 1);
+        let offer = cached(&[KNOWN, KNOWN]);
+        let chosen = rig.assign(turn(71_000, 60_001), &offer).prefill;
+        assert_eq!(chosen.engine, EngineId(engine), "{last_tokens}");
+        assert_eq!(chosen.cached.all, cached_tokens, "{last_tokens}");
+    }
+}
+
+#[test]
+fn new_question_about_a_document_is_work_at_the_engine_of_the_last_one() {
+    let question = Request {
+        hint: Some(Hint::SentOnly(EngineId(0), KNOWN)),
+        ..turn(43_000, 0)
+    };
+    let assignment = after_turn(42_000, 0).assign(question, &cached(&[KNOWN, 0]));
+    assert_eq!(assignment.prefill.cached.all, KNOWN);
+}
