@@ -65,7 +65,7 @@ impl Picker {
             is_upgrade: sent.is_upgrade(),
             record,
         };
-        let mut request = pipeline.read(head, || sent.body()).await?;
+        let mut request = ClientRequest::read(pipeline, head, || sent.body()).await?;
         if exchange.skips_response_body {
             request.hide_response_body();
         }
@@ -85,7 +85,8 @@ impl Picker {
             RankHeader::Omitted
         };
         let attempts = request.open_attempts(&pipeline.fleet.supervisor, &route);
-        let mut flight = pipeline.dispatch(
+        let mut flight = InFlight::begin(
+            pipeline,
             &request,
             &matched,
             &route,
@@ -111,7 +112,7 @@ impl Picker {
         let explains = self.options.gateway.explain_headers && sent.header(EXPLAIN).is_some();
         let explanation = if explains { pick.headers() } else { Vec::new() };
         pipeline.status.record_pick(pick);
-        let body = pipeline.body_for(&request, &matched, &route);
+        let body = flight.body_for(&request, &matched, &route);
         let addresses = Vec::from_iter(
             destinations
                 .iter()

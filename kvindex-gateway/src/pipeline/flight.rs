@@ -99,17 +99,52 @@ impl ClientRequest {
     }
 }
 
-impl Pipeline {
+impl Stage {
+    fn new(
+        engine: &Arc<Engine>,
+        rank: Option<u32>,
+        work: Work,
+        effort: Effort,
+        attempts: &Attempts,
+    ) -> Self {
+        Self {
+            engine: Arc::clone(engine),
+            rank,
+            load: engine.state.add_request(effort, &attempts.signals),
+            work,
+            attempt: None,
+        }
+    }
+
+    /// Records that the engine is called, unless that is known already.
+    fn begin(&mut self, attempts: &Attempts) {
+        if self.attempt.is_none() {
+            self.attempt = attempts.begin(&self.load, self.work);
+        }
+    }
+
+    /// Returns what the schedulers are to be told.
+    fn end(self, attempts: &Attempts, outcome: Outcome) -> Ending {
+        self.attempt
+            .map_or(Ending::Cancelled, |attempt| attempts.end(attempt, outcome))
+    }
+
+    fn destination(&self) -> Destination {
+        (self.engine.address.authority.clone(), self.rank)
+    }
+}
+
+impl InFlight {
     /// Records that a request is sent along `route`.
-    pub(crate) fn dispatch(
-        self: &Arc<Self>,
+    pub(crate) fn begin(
+        pipeline: &Arc<Pipeline>,
         request: &ClientRequest,
         matched: &PreparedPrompt,
         route: &Route,
         mut reservations: Reservations,
         rank_header: RankHeader,
         attempts: Arc<Attempts>,
-    ) -> InFlight {
+    ) -> Self {
         let prefill = &route.prefill;
         let is_pair = route.decode.is_some();
         let cached_tokens = prefill.scheduled.cached_tokens.min(matched.tokens);
@@ -158,8 +193,8 @@ impl Pipeline {
         record.set_pick(PickRecord::new(request, matched, route));
         record.set_model(prefill.engine.model.indexed.clone());
         record.add_attempt(&route.responder().engine.address.authority);
-        InFlight {
-            pipeline: Arc::clone(self),
+        Self {
+            pipeline: Arc::clone(pipeline),
             record,
             attempts,
             stages,
@@ -196,8 +231,9 @@ impl Pipeline {
         route: &Route,
     ) -> Option<RequestBody> {
         let mut body = request.body.clone()?;
-        if self.needs_report(matched, route) {
+        if self.pipeline.unknown_prefixes.needs_report(matched, route) {
             body.request_report();
+            self.pipeline.status.count_report();
         }
         if let (Ok(Api::SglangGenerate), Some(rank), None) =
             (request.api, route.prefill.rank, &route.decode)
@@ -206,44 +242,7 @@ impl Pipeline {
         }
         Some(body)
     }
-}
 
-impl Stage {
-    fn new(
-        engine: &Arc<Engine>,
-        rank: Option<u32>,
-        work: Work,
-        effort: Effort,
-        attempts: &Attempts,
-    ) -> Self {
-        Self {
-            engine: Arc::clone(engine),
-            rank,
-            load: engine.state.add_request(effort, &attempts.signals),
-            work,
-            attempt: None,
-        }
-    }
-
-    /// Records that the engine is called, unless that is known already.
-    fn begin(&mut self, attempts: &Attempts) {
-        if self.attempt.is_none() {
-            self.attempt = attempts.begin(&self.load, self.work);
-        }
-    }
-
-    /// Returns what the schedulers are to be told.
-    fn end(self, attempts: &Attempts, outcome: Outcome) -> Ending {
-        self.attempt
-            .map_or(Ending::Cancelled, |attempt| attempts.end(attempt, outcome))
-    }
-
-    fn destination(&self) -> Destination {
-        (self.engine.address.authority.clone(), self.rank)
-    }
-}
-
-impl InFlight {
     /// Returns the request's record for the access log.
     pub(crate) fn record(&self) -> &RequestRecord {
         &self.record

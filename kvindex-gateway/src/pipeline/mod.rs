@@ -2,11 +2,11 @@
 //!
 //! | step | function | file |
 //! | --- | --- | --- |
-//! | find the API, the model and the stored response that the request names | [`Pipeline::read`] | `request.rs` |
+//! | find the API, the model and the stored response that the request names | [`ClientRequest::read`] | `request.rs` |
 //! | find the engines that can serve it | [`EligibleEngines::find`] | `candidates.rs` |
 //! | get its token ids or its known beginning | [`Pipeline::prepare_prompt`] | `prompt.rs` |
 //! | have a node, or else this replica, choose the engines | [`Pipeline::route`] | `route.rs` |
-//! | follow the request until its response has ended | [`Pipeline::dispatch`] | `flight.rs` |
+//! | follow the request until its response has ended | [`InFlight::begin`] | `flight.rs` |
 
 mod affinity;
 mod caller;

@@ -174,6 +174,82 @@ impl RequestHead<'_> {
 }
 
 impl ClientRequest {
+    /// Reads a request. `text` returns its body, and is called only for JSON and forms.
+    pub(crate) async fn read(
+        pipeline: &Pipeline,
+        head: RequestHead<'_>,
+        text: impl Fn() -> Bytes,
+    ) -> Result<Self, Refusal> {
+        let arrived = Instant::now();
+        let span = trace::span_of("route", Transport::Http, head.headers);
+        let parse = || head.parse(&text, &pipeline.options.transfer_options);
+        let ParsedBody {
+            body,
+            api,
+            model,
+            demand,
+            is_streamed,
+        } = large_work::run(head.body_bytes, parse).await?;
+        if let Some(key) = body.as_ref().and_then(RequestBody::removed_transfer_key)
+            && pipeline.removed_transfer_keys.is_due()
+        {
+            tracing::warn!(
+                ?key,
+                "removed a key from a client's kv_transfer_params; if clients may set it, add --transfer-option, and check --deny-transfer-option"
+            );
+        }
+        head.record.set_request(api.map(Api::name), model.clone());
+        if let Ok(selection) = pipeline.fleet.snapshot().select(model.as_deref()) {
+            head.record.set_model(selection.model.clone());
+        }
+        let credentials = head
+            .headers
+            .iter()
+            .filter(|(name, _)| CREDENTIAL_HEADERS.contains(&name.as_str()));
+        let response_form = if is_streamed {
+            ResponseForm::Streamed
+        } else {
+            ResponseForm::Whole
+        };
+        let mut request = Self {
+            api: api.ok_or(if head.is_upgrade {
+                OtherRequest::Upgrade
+            } else {
+                OtherRequest::OtherRoute
+            }),
+            demand: demand.with_priority_header(head.header(VLLM_PRIORITY_HEADER)),
+            response_form,
+            observed_form: response_form,
+            class: pipeline.objectives.classify(head.headers, head.author),
+            body_bytes: head.body_bytes,
+            transfer_owner: head.transfer_owner,
+            computes: head.is_post() && head.body_bytes > 0 && !head.is_for_tokenizer(),
+            model,
+            credentials: credentials
+                .map(|(name, value)| (name.clone(), value.clone()))
+                .collect(),
+            session: SessionId::read(head.headers, body.as_ref()),
+            requested_name: None,
+            owner: None,
+            record: head.record.clone(),
+            arrived,
+            span,
+            body,
+        };
+        // `/v1/responses/render` names no stored response.
+        let path = head.path.filter(|_| !head.is_for_tokenizer());
+        if let Some(name) = &request.model {
+            request.requested_name = pipeline.model_names.look_up(name).await;
+        }
+        if let Some(id) = named_response(path, request.body.as_ref()) {
+            request.owner = pipeline
+                .stored_responses
+                .find(&id, &request, &pipeline.fleet)
+                .await;
+        }
+        Ok(request)
+    }
+
     /// Returns true if the request names an adapter that engines load when they are asked for it.
     pub(super) fn has_adapter_on_demand(&self) -> bool {
         let name = self.requested_name.as_ref();
@@ -211,80 +287,5 @@ impl ClientRequest {
         };
         let is_left_to_proxy = self.transfer_owner == TransferOwner::Proxy;
         self.api.is_ok() && (is_left_to_proxy || has_transfer_for_each_sequence)
-    }
-}
-
-impl Pipeline {
-    /// Reads a request. `text` returns its body, and is called only for JSON and forms.
-    pub(crate) async fn read(
-        &self,
-        head: RequestHead<'_>,
-        text: impl Fn() -> Bytes,
-    ) -> Result<ClientRequest, Refusal> {
-        let arrived = Instant::now();
-        let span = trace::span_of("route", Transport::Http, head.headers);
-        let parse = || head.parse(&text, &self.options.transfer_options);
-        let ParsedBody {
-            body,
-            api,
-            model,
-            demand,
-            is_streamed,
-        } = large_work::run(head.body_bytes, parse).await?;
-        if let Some(key) = body.as_ref().and_then(RequestBody::removed_transfer_key)
-            && self.removed_transfer_keys.is_due()
-        {
-            tracing::warn!(
-                ?key,
-                "removed a key from a client's kv_transfer_params; if clients may set it, add --transfer-option, and check --deny-transfer-option"
-            );
-        }
-        head.record.set_request(api.map(Api::name), model.clone());
-        if let Ok(selection) = self.fleet.snapshot().select(model.as_deref()) {
-            head.record.set_model(selection.model.clone());
-        }
-        let credentials = head
-            .headers
-            .iter()
-            .filter(|(name, _)| CREDENTIAL_HEADERS.contains(&name.as_str()));
-        let response_form = if is_streamed {
-            ResponseForm::Streamed
-        } else {
-            ResponseForm::Whole
-        };
-        let mut request = ClientRequest {
-            api: api.ok_or(if head.is_upgrade {
-                OtherRequest::Upgrade
-            } else {
-                OtherRequest::OtherRoute
-            }),
-            demand: demand.with_priority_header(head.header(VLLM_PRIORITY_HEADER)),
-            response_form,
-            observed_form: response_form,
-            class: self.objectives.classify(head.headers, head.author),
-            body_bytes: head.body_bytes,
-            transfer_owner: head.transfer_owner,
-            computes: head.is_post() && head.body_bytes > 0 && !head.is_for_tokenizer(),
-            model,
-            credentials: credentials
-                .map(|(name, value)| (name.clone(), value.clone()))
-                .collect(),
-            session: SessionId::read(head.headers, body.as_ref()),
-            requested_name: None,
-            owner: None,
-            record: head.record.clone(),
-            arrived,
-            span,
-            body,
-        };
-        // `/v1/responses/render` names no stored response.
-        let path = head.path.filter(|_| !head.is_for_tokenizer());
-        if let Some(name) = &request.model {
-            request.requested_name = self.model_names.look_up(name).await;
-        }
-        if let Some(id) = named_response(path, request.body.as_ref()) {
-            request.owner = self.stored_responses.find(&id, &request, &self.fleet).await;
-        }
-        Ok(request)
     }
 }

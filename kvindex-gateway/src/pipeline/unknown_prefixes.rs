@@ -9,7 +9,6 @@ use std::hash::{Hash, Hasher};
 use std::time::{Duration, Instant};
 use xxhash_rust::xxh3::Xxh3;
 
-use super::Pipeline;
 use super::caller::Caller;
 use super::prompt::PreparedPrompt;
 use super::route::{Route, RouteTarget};
@@ -29,7 +28,7 @@ impl Default for UnknownPrefixes {
     }
 }
 
-impl Pipeline {
+impl UnknownPrefixes {
     /// Returns true if the engine should report this request's cache hit.
     pub(super) fn needs_report(&self, matched: &PreparedPrompt, route: &Route) -> bool {
         // Both engines of a pair get the same request.
@@ -38,13 +37,16 @@ impl Pipeline {
             let is_rebuilding = target.scheduled.state() == TrustState::Rebuilding;
             is_rebuilding && !ranks.is_empty() && ranks.iter().all(|rank| rank.accepts_reports)
         };
-        let Some(caller) = matched.caller.filter(|_| route.targets().all(accepts)) else {
+        if !route.targets().all(accepts) {
+            return false;
+        }
+        let Some(caller) = matched.caller else {
             return false;
         };
         let Some(block) = first_unknown_block(matched, &route.prefill.scheduled) else {
             return false;
         };
-        let prefixes = &self.unknown_prefixes.0;
+        let prefixes = &self.0;
         let key = (caller, block);
         let now = Instant::now();
         let seen = prefixes.get(&key);
@@ -52,9 +54,6 @@ impl Pipeline {
             seen.is_some_and(|reported| reported.is_none_or(|at| now > at + REPORT_INTERVAL));
         if seen.is_none() || is_due {
             prefixes.insert(key, is_due.then_some(now));
-        }
-        if is_due {
-            self.status.count_report();
         }
         is_due
     }

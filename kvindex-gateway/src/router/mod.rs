@@ -228,7 +228,7 @@ impl Router {
             is_upgrade: false,
             record: downstream.record,
         };
-        let request = self.pipeline.read(head, || body.clone()).await?;
+        let request = ClientRequest::read(&self.pipeline, head, || body.clone()).await?;
         let matched = self
             .pipeline
             .prepare_prompt(

@@ -139,7 +139,8 @@ impl Router {
         } else {
             RankHeader::Omitted
         };
-        let mut flight = self.pipeline.dispatch(
+        let mut flight = InFlight::begin(
+            &self.pipeline,
             request,
             matched,
             route,
@@ -148,7 +149,7 @@ impl Router {
             Arc::clone(attempts),
         );
         let explanation = self.explanation(request, matched, route);
-        let body = self.pipeline.body_for(request, matched, route);
+        let body = flight.body_for(request, matched, route);
         let changed = body.as_ref().and_then(RequestBody::changed_text);
         let copies = 1 + usize::from(changed.is_some()) + usize::from(route.decode.is_some());
         let overhead = 2 * body.as_ref().map_or(0, RequestBody::overhead_bytes);
