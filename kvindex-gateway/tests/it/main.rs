@@ -229,13 +229,11 @@ async fn equal_prompts_share_an_engine_before_its_first_event() {
         })
         .await
     };
-    let send_after = async |count: usize| {
-        decisions(count).await;
-        stage.post("/v1/chat/completions", &chat).await
-    };
+    // Both at once, because the node stops counting on a prefill that shows no progress for some seconds.
+    let send = || stage.post("/v1/chat/completions", &chat);
     let mut decisions = tokio::select! {
-        reply = send_after(0) => panic!("{reply:?}"),
-        reply = send_after(1) => panic!("{reply:?}"),
+        reply = send() => panic!("{reply:?}"),
+        reply = send() => panic!("{reply:?}"),
         decisions = decisions(2) => decisions,
     };
     let answer = stage.client.match_tokens(&prompt).await.known().unwrap();
