@@ -22,7 +22,7 @@ from statistics import median
 from arena_routers import PEERS
 from gateway_engines import InstantFleet
 from gateway_http import start_event_loop
-from gateway_loads import LOADS, Window, sleep_until
+from gateway_loads import LOADS, Timing, sleep_until
 from report import print_results
 
 from rig import processes, tools
@@ -31,8 +31,8 @@ from rig.node import Node
 from rig.publisher import Publisher
 
 ENGINES = 4
-# A load runs for this long before it is measured, so that its connections are open.
-LEAD_SECONDS = 0.4
+# Direct calls only give the latency without a gateway, which needs less time.
+DIRECT = Timing(lead_seconds=0.2, seconds=1)
 # Long enough for several of the polls that gateways and nodes make once a second.
 IDLE_SECONDS = 3
 SMG = PEERS["SMG, tuned"]
@@ -115,7 +115,9 @@ GATEWAYS = {
 class Run:
     """One load at one gateway in one round. A unit is a request or a chunk."""
 
-    units: int
+    units_per_second: float
+    # The share of a core that clients and engines have used.
+    rig_share: float
     # For each unit, by role.
     cpu_seconds: dict[str, float]
     median_latency: float
@@ -131,27 +133,31 @@ class Run:
         return sum(self.cpu_seconds.values())
 
 
-async def load_and_time(gateway, load, prepared, seconds):
-    """Returns the answers, the measured window, and the CPU time in it."""
-    start = time.monotonic() + LEAD_SECONDS
-    window = Window(start, start + seconds)
+async def load_and_time(gateway, load, prepared, timing):
+    """Returns the answers, the measured window, and the CPU time in it of the gateway and of this process."""
+    window = timing.next_window()
     answers = asyncio.create_task(load.run(gateway.address, prepared, window))
     await sleep_until(window.start)
     before = gateway.cpu_seconds()
+    own_before = time.process_time()
     await sleep_until(window.end)
     spent = gateway.cpu_seconds_since(before)
-    return await answers, window, spent
+    own_spent = time.process_time() - own_before
+    return await answers, window, spent, own_spent
 
 
-def measure(gateway, load, prepared, seconds):
+def measure(gateway, load, prepared, timing):
     blind = gateway.blind_picks()
     renders = gateway.fleet.calls(RENDER_PATH)
-    answers, window, spent = run(load_and_time(gateway, load, prepared, seconds))
+    answers, window, spent, own_spent = run(
+        load_and_time(gateway, load, prepared, timing)
+    )
     complete = [answer for answer in answers if answer.is_complete]
     latencies = load.latencies(complete, window)
     assert latencies, f"no request has succeeded; see the logs in {processes.folder()}"
     return Run(
-        units=len(latencies),
+        units_per_second=len(latencies) / window.seconds,
+        rig_share=own_spent / window.seconds,
         cpu_seconds={role: total / len(latencies) for role, total in spent.items()},
         median_latency=median(latencies),
         requests=len(answers),
@@ -182,6 +188,7 @@ def profiling(gateway, name, options):
 def measure_rounds(gateways, load_name, options):
     """Returns the runs of each gateway. Each round starts with another gateway."""
     load = LOADS[load_name]
+    timing = Timing(load.timing.lead_seconds, options.seconds or load.timing.seconds)
     names = list(gateways)
     prepared = {name: run(load.prepare(gateways[name].address)) for name in names}
     runs = defaultdict(list)
@@ -190,10 +197,9 @@ def measure_rounds(gateways, load_name, options):
         first = number % len(names)
         for name in names[first:] + names[:first]:
             gateway = gateways[name]
-            # Without processes there is only a latency to measure, which needs less time.
-            seconds = options.seconds if gateway.processes else 1
+            own_timing = timing if gateway.processes else DIRECT
             with profiling(gateway, f"{name}-{load_name}-{number + 1}", options):
-                runs[name].append(measure(gateway, load, prepared[name], seconds))
+                runs[name].append(measure(gateway, load, prepared[name], own_timing))
     return runs
 
 
@@ -225,12 +231,12 @@ def cost_row(name, runs):
     return row | with_range("÷ SMG", ratios) | with_range("added latency, ms", delays)
 
 
-def check_row(load_name, name, runs, gateway, options):
+def check_row(load_name, name, runs, gateway):
     def total(figure):
         return sum(getattr(each, figure) for each in runs)
 
     unit = LOADS[load_name].unit
-    rate = total("units") / (options.rounds * options.seconds)
+    rate = total("units_per_second") / len(runs)
     return {
         "load": load_name,
         "gateway": name,
@@ -240,6 +246,7 @@ def check_row(load_name, name, runs, gateway, options):
         "blind picks": total("blind") if gateway.front else None,
         "cached tokens, %": 100 * total("cached_tokens") / total("prompt_tokens"),
         "renders per request": total("renders") / total("requests"),
+        "clients and engines, % of a core": 100 * total("rig_share") / len(runs),
     }
 
 
@@ -280,7 +287,7 @@ def measure_all(options):
             runs = measure_rounds(gateways, load, options)
             tables[load] = [cost_row(name, runs) for name in options.gateways]
             checks += [
-                check_row(load, name, runs[name], gateways[name], options)
+                check_row(load, name, runs[name], gateways[name])
                 for name in options.gateways
             ]
         return tables | {"idle": list(idle_rows(gateways)), "checks": checks}
@@ -304,7 +311,7 @@ def parse_options():
     )
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument(
-        "--seconds", type=float, default=3, help="the measured time of each run"
+        "--seconds", type=int, help="the measured time of each run; by default 2 or 4"
     )
     parser.add_argument(
         "--perf",
@@ -325,7 +332,6 @@ tables = measure_all(options)
 conditions = {
     "engines": ENGINES,
     "rounds": options.rounds,
-    "seconds of a run": options.seconds,
     "cores": os.cpu_count(),
     "load average at the start": load_average,
 }

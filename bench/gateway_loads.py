@@ -119,11 +119,36 @@ class Client:
 
 
 @dataclass(frozen=True)
+class Timing:
+    """How long a load runs before it is measured, and how long it is measured.
+
+    The lead opens the connections, and lets work that a gateway defers count too. The measured time should be whole
+    seconds, because gateways and nodes poll once a second.
+    """
+
+    lead_seconds: float
+    seconds: float
+
+    def next_window(self):
+        start = time.monotonic() + self.lead_seconds
+        return Window(start, start + self.seconds)
+
+
+BRIEF = Timing(lead_seconds=0.4, seconds=2)
+# After a pause, a node's hit statistics analyse every prompt, until they have adapted to the rate.
+AFTER_ADAPTING = Timing(lead_seconds=3, seconds=4)
+
+
+@dataclass(frozen=True)
 class Window:
-    """The time in which a run is measured. The load starts earlier, so that work which a gateway defers counts too."""
+    """The time in which a run is measured."""
 
     start: float
     end: float
+
+    @property
+    def seconds(self):
+        return self.end - self.start
 
     def __contains__(self, moment):
         return self.start <= moment < self.end
@@ -155,24 +180,18 @@ class Chats:
     prompt_bytes: int
     # What a turn adds to its conversation. With 0, each request begins a new conversation.
     turn_bytes: int = 0
-    clients: int = 8
+    timing: Timing = AFTER_ADAPTING
+    clients = 8
     unit = "request"
 
     async def prepare(self, address):
         """Returns a conversation for each client, which the gateway has seen."""
-
-        async def begin(number):
-            # A gateway may render a conversation again once it has grown by some share. So each has grown by another.
-            growth = self.prompt_bytes * number // (8 * self.clients)
-            conversation = Conversation(self.prompt_bytes - growth)
-            client = Client(address)
+        conversations = [Conversation(self.prompt_bytes) for _ in range(self.clients)]
+        client = Client(address)
+        for conversation in conversations:
             await client.chat(conversation)
-            conversation.grow(growth)
-            await client.chat(conversation)
-            client.close()
-            return conversation
-
-        return [await begin(number) for number in range(self.clients)]
+        client.close()
+        return conversations
 
     async def run(self, address, conversations, window):
         began = time.monotonic()
@@ -203,6 +222,7 @@ class Streams:
 
     clients: int
     token_ms: int
+    timing = BRIEF
     unit = "chunk"
 
     @property
@@ -234,7 +254,7 @@ class Streams:
 
 
 LOADS = {
-    "short-chat": Chats(per_second=200, prompt_bytes=500),
+    "short-chat": Chats(per_second=200, prompt_bytes=500, timing=BRIEF),
     "turn-400kB": Chats(per_second=20, prompt_bytes=400_000, turn_bytes=1000),
     "chunk": Streams(clients=40, token_ms=20),
     # The loads of the picker's targets.

@@ -8,14 +8,15 @@ capacity, with as many clients as fit. The exit status is 1 if the router misses
 """
 
 import asyncio
+import itertools
 import random
 import sys
 import time
-from statistics import median
+from statistics import mean, median
 
 from gateway_engines import InstantFleet
 from gateway_http import start_event_loop
-from gateway_loads import Client, Conversation, Window, from_all_clients, sleep_until
+from gateway_loads import Client, Conversation, Timing, from_all_clients, sleep_until
 from report import print_results
 
 from rig import processes
@@ -28,22 +29,22 @@ ROUNDS = 3
 # About 110 open requests, so that the clients need only a small part of a core.
 MEMORY_BUDGET = "8MiB"
 PROMPT_BYTES = 500
-# An answer takes 2 s.
-TOKENS = 8
+# An answer takes 1 to 3 s. Equal answers would end in waves, and the result would depend on where the window cuts one.
+ANSWER_TOKENS = range(4, 13)
 TOKEN_MS = 250
-ANSWER_SECONDS = TOKENS * TOKEN_MS / 1000
+ANSWER_SECONDS = mean(ANSWER_TOKENS) * TOKEN_MS / 1000
 # The router fills up during the first answers, so those do not count.
-LEAD_SECONDS = 1.5 * ANSWER_SECONDS
-MEASURED_SECONDS = 4 * ANSWER_SECONDS
+TIMING = Timing(lead_seconds=3, seconds=7)
 OVERLOAD = 3
 TARGET = 0.9
+answer_lengths = itertools.cycle(ANSWER_TOKENS)
 
 
-async def chat(client, tokens=TOKENS):
+async def chat(client, tokens):
     return await client.chat(Conversation(PROMPT_BYTES), tokens, TOKEN_MS)
 
 
-async def chat_once(address, tokens=TOKENS):
+async def chat_once(address, tokens):
     client = Client(address)
     try:
         return await chat(client, tokens)
@@ -66,26 +67,21 @@ async def count_places(address, fleet):
     return len(accepted)
 
 
-def next_window():
-    start = time.monotonic() + LEAD_SECONDS
-    return Window(start, start + MEASURED_SECONDS)
-
-
 def completed_per_second(answers, window):
     completed = sum(
         answer.is_complete and answer.ended_at in window for answer in answers
     )
-    return completed / MEASURED_SECONDS
+    return completed / window.seconds
 
 
 async def measure_capacity(address, places):
     """Returns the requests per second of clients that keep all places in use."""
-    window = next_window()
+    window = TIMING.next_window()
 
     async def send(number, client):
         await asyncio.sleep(ANSWER_SECONDS * number / places)
         while time.monotonic() < window.end:
-            yield await chat(client)
+            yield await chat(client, next(answer_lengths))
 
     answers = await from_all_clients(places, address, send)
     assert all(answer.is_complete for answer in answers), "a request has failed"
@@ -99,7 +95,8 @@ async def flood(address, per_second, window):
     due = time.monotonic()
     while due < window.end:
         await sleep_until(due)
-        requests.append(asyncio.create_task(chat_once(address)))
+        request = chat_once(address, next(answer_lengths))
+        requests.append(asyncio.create_task(request))
         due += arrivals.expovariate(per_second)
     return await asyncio.gather(*requests)
 
@@ -107,19 +104,23 @@ async def flood(address, per_second, window):
 def measure_round(router, fleet, places):
     router.wait("running_requests", 0)
     capacity = run(measure_capacity(router.address, places))
-    window = next_window()
+    window = TIMING.next_window()
     calls = fleet.calls("/v1/chat/completions")
     answers = run(flood(router.address, OVERLOAD * capacity, window))
     begun = fleet.calls("/v1/chat/completions") - calls
-    completed = sum(answer.is_complete for answer in answers)
+    durations = [
+        answer.ended_at - answer.sent_at for answer in answers if answer.is_complete
+    ]
+    completed = len(durations)
     refused = sum(answer.status == 429 for answer in answers)
     sent = sum(answer.sent_at in window for answer in answers)
     rate = completed_per_second(answers, window)
     return {
         "capacity, requests/s": capacity,
-        "sent, requests/s": sent / MEASURED_SECONDS,
+        "sent, requests/s": sent / window.seconds,
         "completed, requests/s": rate,
         "completed ÷ capacity": rate / capacity,
+        "mean answer, s": mean(durations),
         "refused with 429": refused,
         "other failures": len(answers) - completed - refused,
         "begun and not completed": begun - completed,
@@ -144,7 +145,7 @@ result = {"completed ÷ capacity": ratio, "target": TARGET, "reached": is_reache
 conditions = {
     "memory budget": MEMORY_BUDGET,
     "open requests that fit": places,
-    "seconds of an answer": ANSWER_SECONDS,
+    "mean answer, s": ANSWER_SECONDS,
 }
 print_results(conditions, {"rounds": rounds, "result": [result]})
 if not is_reached or any(row["begun and not completed"] for row in rounds):
