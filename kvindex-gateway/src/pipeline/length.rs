@@ -5,10 +5,11 @@ use kvindex_engines::Truncation;
 use super::candidates::EligibleEngines;
 use super::request::ClientRequest;
 
-/// Bounds of the tokens of a request's longest prompt, as the engine will run it.
+/// Bounds of the tokens that an engine must accept for a request's longest prompt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct PromptLength {
-    /// The tokens that have been counted; `None` if the length is only estimated, or an engine may cut the prompt to fit.
+    /// The tokens that have been counted, of the prompt or its beginning; `None` if the length is only estimated, or an
+    /// engine may cut the prompt to fit.
     pub(super) counted: Option<u64>,
     /// A number that the prompt hardly exceeds.
     pub(super) most: u64,
@@ -24,14 +25,14 @@ impl PromptLength {
 
     /// Returns a bound by the size of a JSON body: a token has at least one byte. A form has sound or images.
     pub(super) fn of_body(request: &ClientRequest) -> Self {
-        if request.body.is_none() || !request.computes {
+        if request.body.is_none() {
             return Self::default();
         }
         let shorter_prompts = request.demand.shorter_prompts_bytes;
         Self::at_most(request.body_bytes.saturating_sub(shorter_prompts) as u64)
     }
 
-    /// Turns the length of a request's first prompt, as it was sent, into that of its longest one, as it will run.
+    /// Turns the length of a request's first prompt, as it was sent, into what an engine must accept.
     pub(super) fn at_engines(mut self, request: &ClientRequest, engines: &EligibleEngines) -> Self {
         if request.demand.prompts > 1 {
             self.most = self.most.max(Self::of_body(request).most);
@@ -40,9 +41,10 @@ impl PromptLength {
             Truncation::Never => self,
             // Every engine accepts the prompt, but a larger one keeps more of it.
             Truncation::ToFit => Self::at_most(self.most),
+            // An engine that does not accept so many tokens refuses the request, however short its prompt is.
             Truncation::To(kept) => Self {
-                counted: self.counted.map(|tokens| tokens.min(kept.into())),
-                most: self.most.min(kept.into()),
+                counted: request.api.is_ok().then_some(kept.into()),
+                most: kept.into(),
             },
         }
     }

@@ -101,7 +101,10 @@ impl PreparedPrompt {
                 self.tokens = tokens
                     .max(known.total_tokens + request.other_tokens)
                     .min(MAX_PROMPT_TOKENS);
-                self.length = PromptLength::at_most(known.most_tokens);
+                self.length = PromptLength {
+                    counted: Some(tokens),
+                    most: known.most_tokens,
+                };
                 query.sequence_hashes = known.hashes;
                 query.block_size = known.block_size;
                 self.source = Some(known.source);

@@ -62,6 +62,8 @@ async fn request_leaves_its_cache_only_for_an_engine_that_fits() {
             json!({"model": "m", "prompt": [cached, "e".repeat(2_000)]}),
             // Not rendered, so its length is an estimate.
             json!({"model": "m", "prompt": "f".repeat(2_000), "extra_key": "a"}),
+            // vLLM refuses to truncate to more than it accepts.
+            json!({"model": "m", "prompt": cached, "truncate_prompt_tokens": 5_000}),
             // No engine fits, so the largest one answers.
             prompt(&cached.repeat(20)),
         ] {
@@ -112,6 +114,38 @@ async fn only_a_counted_prompt_is_refused_while_the_large_engines_are_away() {
         }
     };
     join_all(FRONTS.map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn known_beginning_keeps_a_prompt_from_engines_that_are_too_small() {
+    let run = async |front| {
+        let rig = rig_with_limits(front).await;
+        let large = &rig.engines[1];
+        let long = prompt(&"c".repeat(9_000));
+        assert_eq!(served_by(&rig, &long).await, large.address);
+        rig.client.drain(large.address.clone()).await.unwrap();
+        wait::until("the large engine is drained", async || {
+            rig.condition(large) == "drained"
+        })
+        .await;
+        let calls = rig.tokenize_calls();
+        assert_eq!(rig.post(KEY, &long).await.status, 503, "{front:?}");
+        assert_eq!(rig.tokenize_calls(), calls, "{front:?}");
+    };
+    join_all(FRONTS.map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn render_route_gets_an_engine_that_fits() {
+    const RENDER: &str = "/v1/completions/render";
+    let rig = rig_with_limits(Front::Router).await;
+    for (worker, status) in rig.engines.iter().zip([StatusCode::BAD_REQUEST, StatusCode::OK]) {
+        worker.engine.answer(RENDER, status);
+    }
+    let long = prompt(&"c".repeat(2_000));
+    for _ in 0..8 {
+        assert_eq!(rig.post_to(RENDER, &[], &long).await.status, 200);
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
