@@ -4,7 +4,7 @@ use axum::http::{HeaderMap, header};
 use bytes::Bytes;
 use kvindex_core::EngineKind;
 use kvindex_engines::{
-    Api, Demand, RequestBody, RequestForm, TransferOptions, VLLM_PRIORITY_HEADER, large_work,
+    Api, Demand, RequestBody, RequestForm, TransferOptions, Truncation, VLLM_PRIORITY_HEADER, large_work,
 };
 use kvindex_net::trace::{self, Transport};
 use std::time::Instant;
@@ -281,7 +281,10 @@ impl ClientRequest {
     pub(super) fn can_be_split(&self, kind: EngineKind) -> bool {
         let has_transfer_for_each_sequence = match kind {
             // It returns the transfer of one sequence, and applies it to all. The blocks of the others stay pinned.
-            EngineKind::Vllm => self.demand.is_one_sequence,
+            // It cuts a prompt to fit its answer, so a prefill engine, which answers one token, computes another prompt.
+            EngineKind::Vllm => {
+                self.demand.is_one_sequence && self.demand.truncation_at(kind) != Truncation::ToFit
+            }
             // It derives a `bootstrap_room` for each sequence.
             EngineKind::Sglang => true,
         };

@@ -307,7 +307,10 @@ fn prefill_request(api: Api, mut request: RequestBody) -> Bytes {
             request.set("max_output_tokens", "1");
             request.set("store", "false");
         }
-        Api::VllmGenerate => request.set_within("sampling_params", "max_tokens", "1".into()),
+        Api::VllmGenerate => {
+            request.set_within("sampling_params", "max_tokens", "1".into());
+            request.set_within("sampling_params", "min_tokens", "0".into());
+        }
         _ => request.set("max_tokens", "1"),
     }
     request.set("stream", "false");

@@ -95,6 +95,8 @@ async fn several_sequences_share_no_transfer() {
         json!({"prompt": [1, 2], "n": 4}),
         json!({"prompt": [1, 2], "best_of": 2}),
         json!({"prompt": [1, 2], "use_beam_search": true}),
+        // The two engines would keep different tokens.
+        json!({"prompt": [1, 2], "truncate_prompt_tokens": -1}),
     ];
     for request in &requests {
         pair.post(request).await;
@@ -104,4 +106,22 @@ async fn several_sequences_share_no_transfer() {
 
     pair.post(&json!({"prompt": [[1, 2]], "n": 1})).await;
     assert_eq!(bodies(&pair.prefill).len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prefill_engine_gets_no_least_length_above_its_one_token() {
+    const GENERATE: &str = "/inference/v1/generate";
+    let pair = Pair::start().await;
+    for engine in [&pair.prefill, &pair.decode] {
+        engine.answer(GENERATE, Json(json!({"choices": [], TRANSFER: {}})));
+    }
+    let sent = json!({"min_tokens": 5, "max_tokens": 9});
+    let request = json!({"token_ids": [1, 2], "sampling_params": sent});
+    let reply = pair.stage.post(GENERATE, &request).await.unwrap();
+    assert_eq!(reply.status, 200, "{}", reply.text());
+    let for_prefill = json!({"min_tokens": 0, "max_tokens": 1});
+    for (engine, expected) in [(&pair.prefill, for_prefill), (&pair.decode, sent)] {
+        let arrived = engine.requests_to(GENERATE)[0].json();
+        assert_eq!(arrived["sampling_params"], expected);
+    }
 }
