@@ -195,6 +195,22 @@ impl ModelCatalog {
         self.private_list(&public, &credential).await.answer(query)
     }
 
+    /// Returns true if engines need a credential for their lists, and the one in `headers` gets a list.
+    pub(crate) async fn accepts_credential(self: &Arc<Self>, headers: &HeaderMap) -> bool {
+        let credential = credential_of(headers);
+        if credential.is_empty() {
+            return false;
+        }
+        let Ok(public) = self.public_reading().await else {
+            return false;
+        };
+        if !public.replies.iter().any(EngineReply::is_denial) {
+            return false;
+        }
+        let list = self.private_list(&public, &credential).await;
+        matches!(*list, CardList::Listed { .. })
+    }
+
     /// Returns the memory of the lists that are kept for credentials, as the cache has weighed them.
     #[cfg(test)]
     pub(crate) fn private_bytes(&self) -> u64 {

@@ -204,14 +204,16 @@ impl Router {
         let (parts, body) = request.into_parts();
         paths::check_plain(parts.uri.path())?;
         let mut headers = headers_for_engine(&parts.headers);
-        if paths::is_unprotected(parts.uri.path())
-            && self.pipeline.callers.lacks_accepted_key(&headers)
-        {
-            return Err(paths::key_not_accepted());
-        }
         let author = self.header_author();
         let flow = flow_of_request(&headers, author);
         let body = accept_body(body, flow, downstream.lease).await?;
+        if paths::is_unprotected(parts.uri.path())
+            && self.pipeline.callers.lacks_accepted_key(&headers)
+            // Boxed, because few requests need it.
+            && !Box::pin(self.models.accepts_credential(&headers)).await
+        {
+            return Err(paths::key_not_accepted());
+        }
         paths::settle_content_type(parts.uri.path(), &mut headers);
         insert(&mut headers, REQUEST_ID, &downstream.record.id());
         let head = RequestHead {

@@ -82,8 +82,8 @@ pub(super) fn is_unprotected(path: &str) -> bool {
 
 /// Returns the answer to a request for an unprotected route whose key no engine has accepted.
 pub(super) fn key_not_accepted() -> Refusal {
-    let message = "this route needs an API key that an engine has accepted through this router; \
-        first send a prompt with the key, for example to /v1/completions";
+    let message = "this route needs an API key that the engines accept; \
+        check the key with GET /v1/models, or send a prompt with it first";
     Refusal::new(RefusalReason::UnverifiedKey, message)
 }
 

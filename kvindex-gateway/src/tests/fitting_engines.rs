@@ -365,3 +365,25 @@ async fn routes_that_engines_leave_unprotected_need_a_key() {
         assert_eq!(reply.status, status);
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn wrong_key_of_one_client_closes_no_route_for_others() {
+    let rig = Rig::start(Front::Router, gateway_options()).await;
+    for worker in &rig.engines {
+        worker.engine.answer_with(MODELS, |request| {
+            let status = if request.header("authorization") == KEY {
+                StatusCode::OK
+            } else {
+                StatusCode::UNAUTHORIZED
+            };
+            std::future::ready((status, Json(json!({"data": [{"id": "m"}]}))).into_response())
+        });
+    }
+    let request = prompt("a");
+    assert_eq!(rig.post(WRONG_KEY, &request).await.status, 401);
+    for (key, status) in [(KEY, 200), (WRONG_KEY, 401)] {
+        let headers = [("authorization", key)];
+        let reply = rig.post_to("/tokenize", &headers, &request).await;
+        assert_eq!(reply.status, status, "{key}");
+    }
+}
