@@ -21,13 +21,16 @@ const SAMPLING_EXTRA_ARGS: &str = "extra_args";
 const ROUTED_RANK: &str = "routed_dp_rank";
 
 /// Fields that clients must not set: they select an engine's peer or rank, or make the index count blocks twice.
-const RESERVED_FIELDS: [&str; 9] = [
+const RESERVED_FIELDS: [&str; 12] = [
     REPORT_MODE,
     "ec_transfer_params",
     "bootstrap_host",
     "bootstrap_port",
     "bootstrap_room",
     "bootstrap_pair_key",
+    "encoder_urls",
+    "encoder_handoff",
+    "http_worker_ipc",
     "data_parallel_rank",
     ROUTED_RANK,
     "disagg_prefill_dp_rank",
@@ -378,6 +381,15 @@ mod tests {
             let body = RequestBody::parse(&text.into()).unwrap();
             assert_eq!(body.changed_text().unwrap(), "{}", "{text}");
         }
+    }
+
+    #[test]
+    fn no_field_of_sglang_names_a_peer() {
+        let request = json!({
+            "bootstrap_host": "a", "encoder_urls": ["a"], "encoder_handoff": {}, "http_worker_ipc": "a",
+        });
+        let body = RequestBody::parse(&request.to_string().into()).unwrap();
+        assert_eq!(body.changed_text().unwrap(), "{}");
     }
 
     #[test]

@@ -4,7 +4,8 @@ use axum::http::{HeaderMap, header};
 use bytes::Bytes;
 use kvindex_core::EngineKind;
 use kvindex_engines::{
-    Api, Demand, RequestBody, RequestForm, TransferOptions, Truncation, VLLM_PRIORITY_HEADER, large_work,
+    Api, Demand, RequestBody, RequestForm, TransferOptions, Truncation, VLLM_PRIORITY_HEADER,
+    large_work,
 };
 use kvindex_net::trace::{self, Transport};
 use std::time::Instant;

@@ -139,7 +139,11 @@ async fn known_beginning_keeps_a_prompt_from_engines_that_are_too_small() {
 async fn render_route_gets_an_engine_that_fits() {
     const RENDER: &str = "/v1/completions/render";
     let rig = rig_with_limits(Front::Router).await;
-    for (worker, status) in rig.engines.iter().zip([StatusCode::BAD_REQUEST, StatusCode::OK]) {
+    for (worker, status) in rig
+        .engines
+        .iter()
+        .zip([StatusCode::BAD_REQUEST, StatusCode::OK])
+    {
         worker.engine.answer(RENDER, status);
     }
     let long = prompt(&"c".repeat(2_000));
