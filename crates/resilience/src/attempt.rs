@@ -75,6 +75,11 @@ pub struct OpenAttempt {
 }
 
 impl OpenAttempt {
+    /// Returns true if an engine whose last work was at `worked_at` may have generated tokens for this attempt.
+    pub(crate) fn may_have_tokens(&self, worked_at: Option<Duration>) -> bool {
+        self.has_output || self.work.form == ResponseForm::Whole && worked_at >= Some(self.sent_at)
+    }
+
     /// Returns what it proves that the engine shows no work on this attempt, or `None` if a working engine would show
     /// none either.
     pub(crate) fn blame_for_silence(&self, metrics: MetricsView) -> Option<Blame> {

@@ -67,6 +67,8 @@ pub(crate) struct Breaker {
     pub(crate) failed_flows: Flows,
     pub(crate) error_at: Option<Duration>,
     pub(crate) worked_at: Option<Duration>,
+    /// When the oldest request was sent whose answer the engine was generating at the last tick.
+    pub(crate) answering_since: Option<Duration>,
     pub(crate) silence: Silence,
 }
 
@@ -87,6 +89,7 @@ impl Breaker {
             failed_flows: Flows::Empty,
             error_at: None,
             worked_at: None,
+            answering_since: None,
             silence: Silence::default(),
         }
     }
@@ -122,7 +125,7 @@ impl Breaker {
     pub(crate) fn takes_requests(&self) -> bool {
         match self.condition {
             Condition::Ready => true,
-            Condition::OnTrial => self.open_trials == 0,
+            Condition::OnTrial => self.open_trials == 0 || self.answering_since.is_some(),
             _ => false,
         }
     }
@@ -181,7 +184,7 @@ impl Breaker {
             self.eject(now, Reason::Errors);
             return;
         }
-        self.run.add(evidence, flow);
+        self.run.add(now, evidence, flow);
         self.probing.is_wanted = true;
     }
 

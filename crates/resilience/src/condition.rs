@@ -47,7 +47,7 @@ pub enum Reason {
 pub enum Condition {
     /// It gets requests.
     Ready,
-    /// It is back from an ejection, and gets one request at a time until one succeeds.
+    /// It is back from an ejection, and gets one request at a time, unless it is generating an answer.
     OnTrial,
     /// It is silent, and probes prove nothing. New requests go to its peers, to show whether those work.
     Avoided,

@@ -61,6 +61,7 @@ pub(crate) struct Run {
     confirmed: u32,
     lone: u32,
     flows: Flows,
+    began_at: Option<Duration>,
 }
 
 impl Run {
@@ -71,7 +72,8 @@ impl Run {
         };
     }
 
-    pub(crate) fn add(&mut self, evidence: Evidence, flow: FlowId) {
+    pub(crate) fn add(&mut self, now: Duration, evidence: Evidence, flow: FlowId) {
+        self.began_at.get_or_insert(now);
         match evidence {
             Evidence::Confirmed => self.confirmed = self.confirmed.saturating_add(1),
             Evidence::Lone => self.lone = self.lone.saturating_add(1),
@@ -85,14 +87,28 @@ impl Run {
 
     /// Returns the kind of errors of which there are enough to show a fault. One flow's errors show none while the
     /// engine serves another flow.
-    pub(crate) fn evidence(&self, now: Duration, successes: &Successes) -> Option<Evidence> {
+    ///
+    /// An answer can take minutes, so one that is still being generated counts too. It outweighs confirmed errors, which
+    /// cost only a retry. If it is older than all errors, it outweighs one flow's lone errors too.
+    pub(crate) fn evidence(
+        &self,
+        now: Duration,
+        successes: &Successes,
+        answering_since: Option<Duration>,
+    ) -> Option<Evidence> {
+        if let Some(since) = answering_since
+            && matches!(self.flows, Flows::One(_))
+            && Some(since) < self.began_at
+        {
+            return None;
+        }
         if let Flows::One(flow) = self.flows
             && let Some(served_at) = successes.last_besides(flow)
             && now < served_at + PROTECTION_TIME
         {
             return None;
         }
-        if self.confirmed >= CONFIRMED_ERRORS {
+        if self.confirmed >= CONFIRMED_ERRORS && answering_since.is_none() {
             return Some(Evidence::Confirmed);
         }
         (self.lone >= LONE_ERRORS).then_some(Evidence::Lone)

@@ -75,11 +75,10 @@ impl Hang {
         if attempt.waits_for_client || is_whole && !self.covers_whole_answers {
             return Verdict::Stay;
         }
-        let may_have_tokens = is_whole && self.worked_at >= Some(attempt.sent_at);
         match (attempt.has_output, self.is_final) {
             (true, true) => Verdict::EndWithError,
             (true, false) => Verdict::Stay,
-            (false, false) if may_have_tokens => Verdict::Stay,
+            (false, false) if attempt.may_have_tokens(self.worked_at) => Verdict::Stay,
             (false, _) => Verdict::Leave,
         }
     }

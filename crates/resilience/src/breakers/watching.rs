@@ -39,6 +39,7 @@ impl Breakers {
         for observation in engines {
             self.update(now, observation.engine, |breaker| {
                 observe(breaker, observation, elapsed);
+                breaker.answering_since = answering_since(now, breaker.worked_at, observation);
             });
         }
         let mut companies = BTreeMap::new();
@@ -106,7 +107,7 @@ impl Breakers {
         };
         let is_recent =
             |time: Option<Duration>| time.is_some_and(|time| now < time + COMPARISON_TIME);
-        match breaker.run.evidence(now, &breaker.successes) {
+        match breaker.run.evidence(now, &breaker.successes, breaker.answering_since) {
             None => false,
             Some(Evidence::Confirmed) => true,
             Some(Evidence::Lone) => {
@@ -189,4 +190,19 @@ fn observe(breaker: &mut Breaker, observation: &Observation<'_>, elapsed: Durati
     } else {
         breaker.silence.pass(elapsed, observation);
     }
+}
+
+/// Returns when the oldest request was sent whose answer the engine is generating.
+fn answering_since(
+    now: Duration,
+    worked_at: Option<Duration>,
+    observation: &Observation<'_>,
+) -> Option<Duration> {
+    if now >= worked_at? + WITNESS_TIME {
+        return None;
+    }
+    let open = observation.open.iter();
+    open.filter(|attempt| !attempt.waits_for_client && attempt.may_have_tokens(worked_at))
+        .map(|attempt| attempt.sent_at)
+        .min()
 }

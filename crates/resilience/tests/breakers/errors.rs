@@ -1,7 +1,7 @@
 //! Which errors eject an engine, and how it returns.
 
 use crate::rig::{GROUP, OTHER_USER, Rig, USER, failed};
-use kvindex_resilience::{Failure, Outcome, Presence, Probe};
+use kvindex_resilience::{Failure, Outcome, Presence, Probe, ResponseForm};
 use kvindex_scheduler::{Ending, FlowId, Role};
 
 const LONE_ERROR: Outcome = Outcome::Failed {
@@ -172,4 +172,56 @@ fn at_most_half_of_the_reachable_engines_are_kept_out_the_oldest_first() {
         rig.pass(1);
     }
     assert_eq!(rig.excluded(), [4, 2, 0, 5]);
+}
+
+#[test]
+fn one_flow_cannot_eject_an_engine_that_generates_a_long_answer() {
+    for form in [ResponseForm::Streamed, ResponseForm::Whole] {
+        for error in [failed(Failure::Error), LONE_ERROR] {
+            let mut rig = Rig::new(2);
+            rig.open(0, form).has_output = form == ResponseForm::Streamed;
+            rig.resume(0);
+            rig.pass(1);
+            let fail = |rig: &mut Rig| {
+                rig.serve(OTHER_USER, 1);
+                rig.send(USER, 0, |engine| [error, Outcome::Served][engine]);
+            };
+            let case = format!("{form:?}, {error:?}");
+            assert_eq!(errors_until_ejection(&mut rig, fail), None, "{case}");
+            rig.engines[0].open.clear();
+            assert!(errors_until_ejection(&mut rig, fail).is_some(), "{case}");
+        }
+    }
+}
+
+#[test]
+fn engine_whose_streams_all_break_is_ejected_although_one_is_always_open() {
+    let mut rig = Rig::new(2);
+    rig.resume(0);
+    let errors = errors_until_ejection(&mut rig, |rig| {
+        rig.serve(USER, 1);
+        rig.send(USER, 0, |_| LONE_ERROR);
+        rig.engines[0].open.clear();
+        rig.open(0, ResponseForm::Streamed).has_output = true;
+    });
+    assert_eq!(errors, Some(10));
+}
+
+#[test]
+fn long_answer_does_not_keep_requests_from_an_engine_on_trial() {
+    for form in [ResponseForm::Streamed, ResponseForm::Whole] {
+        let mut rig = Rig::new(2);
+        errors_until_ejection(&mut rig, |rig| drop(rig.send(USER, 0, first_engine_fails)));
+        rig.pass(5);
+        assert_eq!(rig.condition(0), "on_trial");
+        let mut history = rig.breakers.arrive(GROUP, USER);
+        let _trial = rig.begin(&mut history, 0);
+        rig.open(0, form);
+        rig.pass(1);
+        assert_eq!(rig.excluded(), [0], "{form:?}");
+        rig.engines[0].open[0].has_output = form == ResponseForm::Streamed;
+        rig.resume(0);
+        rig.pass(1);
+        assert!(rig.excluded().is_empty(), "{form:?}");
+    }
 }
