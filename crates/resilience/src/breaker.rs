@@ -213,7 +213,7 @@ impl Breaker {
         };
         // Requests that wait at a silent engine test it already, and a trial would restart their deadline.
         let is_before_deadline =
-            self.silence.alone <= rules.abandon_after + TICK || self.silence.may_be_prefill(rules);
+            self.silence.in_minority <= rules.abandon_after + TICK || self.silence.may_be_prefill(rules);
         let is_being_tested = self.silence.is_silent(rules)
             && self.silence.waiting == Some(Blame::Own)
             && is_before_deadline;

@@ -18,7 +18,8 @@ pub struct Rules {
     /// The time that an engine is silent while a peer works, until it is ejected. 4 s is longer than a peer's last work
     /// counts, so a pause of all engines never reaches it.
     pub eject_after: Duration,
-    /// The same time until begun answers are given up. 30 s lets a fleet load new weights engine by engine.
+    /// The same time until begun answers are given up, if at most half of the engines are silent. 30 s lets a fleet
+    /// load new weights engine by engine.
     pub abandon_after: Duration,
     /// If false, silence counts against an engine even while no peer works.
     pub needs_witness: bool,

@@ -93,6 +93,8 @@ pub(crate) struct Silence {
     prefill_time: Duration,
     /// The time for which the engine has been silent while a peer worked.
     pub(crate) alone: Duration,
+    /// The part of that time since most engines were last silent.
+    pub(crate) in_minority: Duration,
     /// The result of the last probe.
     pub(crate) probe: Option<Probe>,
     /// Whether requests wait now, and whether one of them has [`Blame::Own`].
@@ -164,7 +166,7 @@ impl Silence {
         Some(Hang {
             worked_at,
             covers_whole_answers,
-            is_final: self.alone >= rules.abandon_after,
+            is_final: self.in_minority >= rules.abandon_after,
         })
     }
 }

@@ -217,19 +217,22 @@ impl Breakers {
             .filter_map(|engine| Some((*engine, self.engines.get(engine)?)))
     }
 
-    fn members(&self, peers: Peers) -> impl Iterator<Item = (EngineKey, &Breaker)> {
+    /// Returns the engines that could take the requests of `peers`, including these. A request can do without a prefill
+    /// engine, so any engine of the group can take its place.
+    fn substitutes(&self, peers: Peers) -> impl Iterator<Item = (EngineKey, &Breaker)> {
         let group = self.groups.get(&peers.group);
         let members = group.map_or(&[][..], |group| &group.members);
         self.known(members)
-            .filter(move |(_, breaker)| breaker.peers == peers)
+            .filter(move |(_, breaker)| breaker.peers.responds || !peers.responds)
     }
 
-    /// Returns the other engines that are in service and could take this engine's requests.
+    /// Returns the other engines that are in service and have this engine's group and kind of role.
     fn peers_in_service(&self, engine: EngineKey) -> impl Iterator<Item = &Breaker> {
         let breaker = self.engines.get(&engine);
-        let members = breaker
-            .into_iter()
-            .flat_map(|breaker| self.members(breaker.peers));
+        let members = breaker.into_iter().flat_map(|breaker| {
+            self.substitutes(breaker.peers)
+                .filter(move |(_, peer)| peer.peers == breaker.peers)
+        });
         members
             .filter(move |(member, peer)| *member != engine && peer.is_in_service())
             .map(|(_, peer)| peer)

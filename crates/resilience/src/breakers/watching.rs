@@ -20,10 +20,12 @@ const WITNESS_TIME: Duration = Duration::from_secs(3);
 const COMPARISON_TIME: Duration = Duration::from_secs(10);
 
 /// What the peers of a silent engine show.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Company {
-    /// A peer works.
+    /// A peer works, and at most half of the engines have stopped.
     Witness,
+    /// A peer works, but most engines have stopped. That is more likely a pause than a fault of each.
+    MostlyPaused,
     /// No peer works, and one is silent too.
     Paused,
     Unknown,
@@ -56,10 +58,13 @@ impl Breakers {
                 self.company(now, peers)
             });
             match company {
-                Company::Witness => self.count_alone(now, observation, elapsed),
+                Company::Witness | Company::MostlyPaused => {
+                    self.count_alone(now, observation, company, elapsed);
+                }
                 Company::Paused => {
                     self.update(now, observation.engine, |breaker| {
                         breaker.silence.alone = Duration::ZERO;
+                        breaker.silence.in_minority = Duration::ZERO;
                     });
                 }
                 Company::Unknown => {}
@@ -119,21 +124,29 @@ impl Breakers {
     }
 
     fn company(&self, now: Duration, peers: Peers) -> Company {
-        if !self.rules.needs_witness || self.has_work_within(WITNESS_TIME, now, peers) {
+        if !self.rules.needs_witness {
             return Company::Witness;
         }
-        let stopped = self.members(peers).filter(|(_, breaker)| {
+        let stopped = self.substitutes(peers).filter(|(_, breaker)| {
             breaker.silence.is_silent(&self.rules) || breaker.silence.probe == Some(Probe::TimedOut)
         });
-        if stopped.count() > 1 {
-            Company::Paused
+        let stopped = stopped.count();
+        if !self.has_work_within(WITNESS_TIME, now, peers) {
+            return if stopped > 1 {
+                Company::Paused
+            } else {
+                Company::Unknown
+            };
+        }
+        if 2 * stopped > self.substitutes(peers).count() {
+            Company::MostlyPaused
         } else {
-            Company::Unknown
+            Company::Witness
         }
     }
 
     fn has_work_within(&self, time: Duration, now: Duration, peers: Peers) -> bool {
-        self.members(peers).any(|(_, breaker)| {
+        self.substitutes(peers).any(|(_, breaker)| {
             let has_worked = breaker
                 .worked_at
                 .is_some_and(|worked_at| now < worked_at + time);
@@ -146,7 +159,7 @@ impl Breakers {
         if self.has_work_within(TICK, now, peers) {
             return;
         }
-        let idle = self.members(peers).filter(|(_, breaker)| {
+        let idle = self.substitutes(peers).filter(|(_, breaker)| {
             breaker.is_in_service()
                 && !breaker.silence.is_silent(&self.rules)
                 && breaker.probing.may_begin(now)
@@ -159,7 +172,7 @@ impl Breakers {
         }
     }
 
-    fn count_alone(&mut self, now: Duration, observation: &Observation<'_>, elapsed: Duration) {
+    fn count_alone(&mut self, now: Duration, observation: &Observation<'_>, company: Company, elapsed: Duration) {
         let rules = self.rules;
         let mut hang = None;
         self.update(now, observation.engine, |breaker| {
@@ -167,6 +180,11 @@ impl Breakers {
                 return;
             }
             breaker.silence.alone += elapsed;
+            if company == Company::MostlyPaused {
+                breaker.silence.in_minority = Duration::ZERO;
+            } else {
+                breaker.silence.in_minority += elapsed;
+            }
             hang = breaker
                 .silence
                 .hang(breaker.worked_at, observation.metrics, &rules);

@@ -268,3 +268,36 @@ fn without_metrics_only_a_failed_probe_ends_an_answer_that_is_not_streamed() {
         }
     }
 }
+
+#[test]
+fn pause_of_most_engines_ends_no_begun_answer() {
+    for (engines, paused, expected) in [(4, 3, Stay), (3, 2, Stay), (4, 2, EndWithError)] {
+        let mut rig = Rig::new(engines);
+        for engine in 0..paused {
+            rig.open(engine, Streamed).has_output = true;
+            rig.open(engine, Streamed);
+            rig.pause(engine);
+        }
+        rig.resume(paused);
+        rig.pass(100);
+        // They do not resume at once.
+        rig.resume(1);
+        rig.pass(20);
+        let case = format!("{paused} of {engines}");
+        assert_eq!(rig.engines[0].verdicts, [expected, Leave], "{case}");
+    }
+}
+
+#[test]
+fn decode_engine_is_a_witness_for_the_only_prefill_engine() {
+    for (decode_probe, leaves) in [(Probe::Served, true), (Probe::TimedOut, false)] {
+        let mut rig = Rig::new(0);
+        rig.add(GROUP, Role::Prefill);
+        rig.add(GROUP, Role::Decode);
+        rig.open(0, Streamed);
+        rig.pause(0);
+        rig.engines[1].probe = decode_probe;
+        let seconds = rig.seconds_until(first_engine_hangs);
+        assert_eq!(seconds.is_some(), leaves, "{decode_probe:?}");
+    }
+}
