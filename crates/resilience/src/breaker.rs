@@ -212,8 +212,8 @@ impl Breaker {
             return;
         };
         // Requests that wait at a silent engine test it already, and a trial would restart their deadline.
-        let is_before_deadline =
-            self.silence.in_minority <= rules.abandon_after + TICK || self.silence.may_be_prefill(rules);
+        let is_before_deadline = self.silence.in_minority <= rules.abandon_after + TICK
+            || self.silence.may_be_prefill(rules);
         let is_being_tested = self.silence.is_silent(rules)
             && self.silence.waiting == Some(Blame::Own)
             && is_before_deadline;

@@ -24,6 +24,7 @@ mod session;
 mod short_prompts;
 mod stored_responses;
 mod unknown_prefixes;
+mod waking;
 
 use kvindex_client::Client;
 use kvindex_engines::{EngineAddress, TransferOptions};

@@ -18,6 +18,7 @@ use super::outcome::OtherRequest;
 use super::queueing::{HeaderAuthor, TrafficClass};
 use super::session::SessionId;
 use super::stored_responses::named_response;
+use super::waking::wait_until_awake;
 use crate::access_log::RequestRecord;
 use crate::fleet::ResponseForm;
 use crate::refusal::{Refusal, RefusalReason};
@@ -175,7 +176,8 @@ impl RequestHead<'_> {
 }
 
 impl ClientRequest {
-    /// Reads a request. `text` returns its body, and is called only for JSON and forms.
+    /// Reads a request. `text` returns its body, and is called only for JSON and forms. Waits while all engines of
+    /// its model sleep.
     pub(crate) async fn read(
         pipeline: &Pipeline,
         head: RequestHead<'_>,
@@ -248,6 +250,7 @@ impl ClientRequest {
                 .find(&id, &request, &pipeline.fleet)
                 .await;
         }
+        wait_until_awake(pipeline, &request).await;
         Ok(request)
     }
 

@@ -14,6 +14,7 @@ use super::candidates::EligibleEngines;
 use super::outcome::{BlindReason, Outcome};
 use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
+use super::waking::wait_until_awake;
 use crate::fleet::{Engine, LocalReservation, Rank};
 use crate::refusal::Refusal;
 
@@ -125,6 +126,8 @@ impl Pipeline {
         eligible: impl Fn() -> Result<EligibleEngines, Refusal>,
         options: RouteOptions,
     ) -> Result<(Route, Reservations), Refusal> {
+        // They may have gone to sleep while the prompt was rendered, or during an earlier attempt.
+        wait_until_awake(self, request).await;
         let length = prompt.length;
         let eligible = || eligible()?.for_length(request, length);
         let mut routing = Routing {

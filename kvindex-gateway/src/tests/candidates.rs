@@ -3,6 +3,7 @@
 use futures_util::future::join_all;
 use kvindex_testkit::wait;
 use serde_json::{Value, json};
+use std::time::Duration;
 
 use super::rig::{ENGINE, FRONTS, Front, Rig, gateway_options, prompt, with};
 use super::worker::Worker;
@@ -97,10 +98,31 @@ async fn errors_of_clients_eject_nothing_and_those_of_all_engines_leave_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn request_waits_until_an_engine_wakes() {
+    let run = async |front| {
+        let rig = Rig::start(front, gateway_options()).await;
+        for engine in &rig.engines {
+            engine.set_metrics(r#"vllm:engine_sleep_state{sleep_state="awake"} 0"#);
+            wait::until("the engine sleeps", async || {
+                rig.condition(engine) == "asleep"
+            })
+            .await;
+        }
+        let woken = &rig.engines[1];
+        woken.set_metrics("");
+        assert_eq!(served_by(&rig).await, woken.address, "{front:?}");
+    };
+    join_all(FRONTS.map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn sleeping_and_drained_engines_get_no_requests() {
     let run = async |front| {
-        let rig = rig_with_cached_prompt(front).await;
+        let mut options = gateway_options();
+        options.queue.timeout = Duration::from_millis(200);
+        let rig = Rig::start(front, options).await;
         let holder = &rig.engines[0];
+        rig.announce(holder, 1, &"c".repeat(4800)).await;
         let other = &rig.engines[1];
         holder.set_metrics(r#"vllm:engine_sleep_state{sleep_state="awake"} 0"#);
         wait::until("the engine sleeps", async || {

@@ -112,7 +112,10 @@ impl Breakers {
         };
         let is_recent =
             |time: Option<Duration>| time.is_some_and(|time| now < time + COMPARISON_TIME);
-        match breaker.run.evidence(now, &breaker.successes, breaker.answering_since) {
+        match breaker
+            .run
+            .evidence(now, &breaker.successes, breaker.answering_since)
+        {
             None => false,
             Some(Evidence::Confirmed) => true,
             Some(Evidence::Lone) => {
@@ -172,7 +175,13 @@ impl Breakers {
         }
     }
 
-    fn count_alone(&mut self, now: Duration, observation: &Observation<'_>, company: Company, elapsed: Duration) {
+    fn count_alone(
+        &mut self,
+        now: Duration,
+        observation: &Observation<'_>,
+        company: Company,
+        elapsed: Duration,
+    ) {
         let rules = self.rules;
         let mut hang = None;
         self.update(now, observation.engine, |breaker| {

@@ -1,0 +1,35 @@
+//! Keeps a request back while all its engines sleep.
+//!
+//! A trainer puts its engines to sleep for new weights, and sends requests as soon as it has woken them. Their metrics
+//! show that up to 3 s later. The request does not go to a sleeping engine, because that one may be the last to wake.
+
+use std::time::{Duration, Instant};
+
+use super::Pipeline;
+use super::request::ClientRequest;
+use crate::fleet::{Condition, Fleet};
+
+/// Time between two looks at the engines. It is short against the interval of their metrics.
+const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Waits until an engine of the request's model is awake, at most as long as the request may wait in the queue.
+pub(super) async fn wait_until_awake(pipeline: &Pipeline, request: &ClientRequest) {
+    let queue = &pipeline.options.queue;
+    let deadline = request.arrived + queue.time_left(request.response_form(), Duration::ZERO);
+    while are_all_asleep(&pipeline.fleet, request) && Instant::now() < deadline {
+        tokio::time::sleep(LOOK_INTERVAL).await;
+    }
+}
+
+/// Returns true if engines could respond to the request, but all of them sleep. O(1) if the first one is awake.
+fn are_all_asleep(fleet: &Fleet, request: &ClientRequest) -> bool {
+    let Ok(selection) = fleet.snapshot().select(request.model.as_deref()) else {
+        return false;
+    };
+    let engines = selection.engines.iter().map(|numbered| &numbered.engine);
+    let mut responding = engines
+        .filter(|engine| engine.role.responds() && !engine.is_withdrawn())
+        .peekable();
+    responding.peek().is_some()
+        && responding.all(|engine| engine.state.condition() == Condition::Asleep)
+}
