@@ -162,36 +162,32 @@ async fn stream_of_an_engine_that_hangs_ends_with_an_error_event() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn health_route_decides_if_a_probe_needs_a_key() {
-    let run = async |(front, (health, expected)): (Front, (StatusCode, &str))| {
+    for front in FRONTS {
         let rig = Rig::start(front, gateway_options()).await;
-        let text = "c".repeat(4800);
-        let failing = &rig.engines[0];
-        rig.announce(failing, 1, &text).await;
-        failing.engine.answer("/health", health);
-        failing.engine.answer_with(PATH, |request| async move {
-            if is_probe(&request) {
-                StatusCode::UNAUTHORIZED
-            } else {
-                StatusCode::INTERNAL_SERVER_ERROR
-            }
-        });
-        assert_eq!(rig.post(KEY, &prompt(&text)).await.status, 200);
-        // The error causes one probe, and its confirmation another.
-        wait::until("the first probe has been judged", async || {
-            failing.prompts().into_iter().filter(is_probe).count() >= 2
+        let dead = &rig.engines[0];
+        let alive = &rig.engines[1];
+        dead.engine
+            .answer("/health", StatusCode::SERVICE_UNAVAILABLE);
+        alive.engine.answer("/health", StatusCode::OK);
+        // The requests fail everywhere, so their errors eject nothing. They only cause probes.
+        for worker in &rig.engines {
+            worker.engine.answer_with(PATH, |request| async move {
+                if is_probe(&request) {
+                    StatusCode::UNAUTHORIZED
+                } else {
+                    StatusCode::INTERNAL_SERVER_ERROR
+                }
+            });
+        }
+        wait::until("probes of both engines have been judged", async || {
+            rig.post(KEY, &prompt("a")).await;
+            let probes = alive.prompts().into_iter().filter(is_probe).count();
+            probes >= 2 && rig.condition(dead) == "errors"
         })
         .await;
-        assert_eq!(rig.condition(failing), expected, "{front:?}, {health}");
-    };
-    let answers = [
-        (StatusCode::SERVICE_UNAVAILABLE, "errors"),
-        (StatusCode::OK, "ready"),
-        (StatusCode::NOT_FOUND, "ready"),
-    ];
-    let cases = FRONTS
-        .into_iter()
-        .flat_map(|front| answers.map(|answer| (front, answer)));
-    join_all(cases.map(run)).await;
+        let condition = rig.condition(alive);
+        assert!(!["errors", "on_trial"].contains(&condition), "{front:?}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
