@@ -1,7 +1,8 @@
 //! Remembers the block hashes of rendered prompts, so that a request with a known beginning needs no tokenizer.
 //!
 //! A prompt's hashes are stored once, under the key of its whole request. Keys of its leading parts refer to it. The
-//! engine does not say at which token a part ends, so that position is estimated from the bytes of text.
+//! engine does not say at which token a part ends, so that position is estimated from the bytes of text, unless a rendered
+//! request ended there.
 
 use kvindex_core::hash::HashScheme;
 use kvindex_core::query::Tokens;
@@ -42,6 +43,8 @@ pub struct KnownBeginning {
     pub hashes: Vec<u64>,
     /// Tokens per block.
     pub block_size: u32,
+    /// Bytes of its text.
+    pub text_bytes: usize,
     /// Estimate of the whole prompt's tokens.
     pub total_tokens: u64,
     /// A number of tokens that the whole prompt hardly exceeds: each byte after the beginning counts as one.
@@ -91,8 +94,8 @@ struct RenderedPrompt {
 struct Beginning {
     /// The key of the last prompt that had it.
     prompt: u64,
-    /// Whether a request ended there. Other parts may be an opening that many conversations share.
-    was_request: bool,
+    /// The tokens of a request that ended there. Other parts may be an opening that many conversations share.
+    request_tokens: Option<u32>,
 }
 
 #[derive(Clone)]
@@ -202,12 +205,16 @@ impl PromptMemory {
             }
             if is_spaced || is_earlier_turn || [outline.first_turn, end].contains(key) {
                 let known = self.beginnings.get(&ScopedKey::new(scope, key.hash));
-                let was_request = *key == end || known.is_some_and(|known| known.was_request);
+                let request_tokens = if *key == end {
+                    u32::try_from(token_ids.len() / 4).ok()
+                } else {
+                    known.and_then(|known| known.request_tokens)
+                };
                 self.beginnings.insert(
                     ScopedKey::new(scope, key.hash),
                     Beginning {
                         prompt: end.hash,
-                        was_request,
+                        request_tokens,
                     },
                 );
             }
@@ -233,8 +240,13 @@ impl PromptMemory {
             let prompt = self.prompts.get(&ScopedKey::new(scope, beginning.prompt))?;
             (prompt.hashing == hashing).then_some((key.bytes, beginning, prompt))
         })?;
-        let blocks = prompt.hashes.len() * known_bytes.min(prompt.text_bytes) / prompt.text_bytes;
-        let known_tokens = (prompt.tokens * known_bytes / prompt.text_bytes) as u64;
+        // An estimate may include blocks of another branch, whose engine would then have the best match.
+        let (part_size, whole_size) = match beginning.request_tokens {
+            Some(tokens) => (tokens as usize, prompt.tokens.max(1)),
+            None => (known_bytes, prompt.text_bytes),
+        };
+        let blocks = prompt.hashes.len() * part_size.min(whole_size) / whole_size;
+        let known_tokens = (prompt.tokens * part_size / whole_size) as u64;
         // A short prompt says little about the tokens for a byte: the template's own tokens outweigh its text.
         let rest = if prompt.text_bytes < MIN_DISTANCE {
             outline.end.estimated_tokens()
@@ -246,7 +258,7 @@ impl PromptMemory {
             !outline.has_history || known_bytes >= outline.first_turn.bytes.min(rendered_bytes);
         let relation = if !is_own {
             PartRelation::Opening
-        } else if outline.has_history && beginning.was_request {
+        } else if outline.has_history && beginning.request_tokens.is_some() {
             PartRelation::EarlierTurn
         } else {
             PartRelation::Other
@@ -270,6 +282,7 @@ impl PromptMemory {
             most_tokens: most_known + unknown_bytes,
             hashes: prompt.hashes[..blocks].to_vec(),
             block_size: hashing.block_size,
+            text_bytes: known_bytes,
             total_tokens: known_tokens + rest,
             render_time,
             source: BeginningSource(Arc::clone(&prompt)),
@@ -419,6 +432,19 @@ mod tests {
             }
             assert_eq!(rendered, [2, 4, 8, 16, 32]);
         }
+    }
+
+    #[test]
+    fn rendered_trunk_has_no_block_of_a_branch_with_denser_text() {
+        let memory = PromptMemory::default();
+        let trunk = "t".repeat(16_000);
+        remember(&memory, &["", &trunk]);
+        let (dense, mut ids) = chat(&["", &trunk, "So.", &"1".repeat(16_000)]);
+        ids.resize(2 * ids.len(), 1);
+        memory.remember(1, &dense, &ids, hashing());
+        let (other, _) = chat(&["", &trunk, "Thus.", "Why?"]);
+        let known = memory.recall(1, &other.outline, hashing()).unwrap();
+        assert!((999..=1000).contains(&known.hashes.len()));
     }
 
     #[test]

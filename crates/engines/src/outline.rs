@@ -35,6 +35,9 @@ const SETTINGS: [&str; 18] = [
 const SYSTEM_PROMPTS: [&str; 2] = ["system", "instructions"];
 /// The fields in which a message or a part has its text, or further parts.
 const CONTENT_FIELDS: [&str; 3] = ["content", "output", "text"];
+/// The roles of the messages that the model has not written, as JSON.
+const CLIENT_ROLES: [&str; 4] = [r#""system""#, r#""developer""#, r#""user""#, TOOL_ROLE];
+const TOOL_ROLE: &str = r#""tool""#;
 /// A part is media if its type or the name of a field contains one of these. An engine may download such a part.
 const MEDIA_WORDS: [&str; 6] = ["image", "audio", "video", "file", "document", "embeds"];
 /// Claude Code starts its system prompt with a part that changes in every request. vLLM removes it.
@@ -103,6 +106,8 @@ pub struct Outline {
     pub has_history: bool,
     /// The key before the first answer of the model.
     pub first_turn: PrefixKey,
+    /// The key before the last answer of the model, where the previous request ended. In a first turn, it is `end`.
+    pub previous_turn: PrefixKey,
     pub(crate) media: Option<MediaPosition>,
 }
 
@@ -152,6 +157,8 @@ struct OutlineBuilder {
     user_end: Option<PrefixKey>,
     /// Whether the last key is closer to the one before than the least distance.
     has_close_key: bool,
+    /// Whether the last message is the model's. One answer may have several, such as a thought and two calls.
+    is_in_answer: bool,
 }
 
 impl OutlineBuilder {
@@ -206,9 +213,14 @@ impl OutlineBuilder {
             }
             _ => {}
         }
+        let is_answer = !role.is_some_and(|role| CLIENT_ROLES.contains(&role));
+        if is_answer && !self.is_in_answer {
+            self.outline.previous_turn = start;
+        }
+        self.is_in_answer = is_answer;
         self.messages += 1;
         self.push_key();
-        if matches!(role, Some(r#""user""# | r#""tool""#)) {
+        if matches!(role, Some(r#""user""# | TOOL_ROLE)) {
             self.push_request_key();
         }
     }
@@ -226,7 +238,11 @@ impl OutlineBuilder {
             "type" => is_media |= names_media(value) || value.contains('\\'),
             _ if names_media(name) || name == "source" => is_media = true,
             _ => match CONTENT_FIELDS.iter().position(|field| *field == name) {
-                Some(position) => contents[position] = Some(value),
+                Some(position) => {
+                    // In Responses, a tool's result has no role.
+                    role = role.or((name == "output").then_some(TOOL_ROLE));
+                    contents[position] = Some(value);
+                }
                 None => {
                     role = role.or((name == "role").then_some(value));
                     self.add_text(value.as_bytes());
@@ -275,6 +291,7 @@ impl OutlineBuilder {
         let mut outline = self.outline;
         if !outline.has_history {
             outline.first_turn = outline.end;
+            outline.previous_turn = outline.end;
         }
         let user_end = self.user_end.unwrap_or(outline.first_turn);
         let user_start = self.user_start.unwrap_or(user_end.bytes);
@@ -286,6 +303,7 @@ impl OutlineBuilder {
         outline.keys.extend([
             outline.conversation,
             outline.first_turn,
+            outline.previous_turn,
             outline.rendered_end(),
             outline.end,
         ]);
@@ -338,6 +356,29 @@ mod tests {
         );
         assert_eq!((first.has_history, second.has_history), (false, true));
         assert_ne!(turn("1", &["How?".into()]).conversation, first.conversation);
+    }
+
+    #[test]
+    fn previous_turn_ends_before_the_last_answer() {
+        let user = json!({"role": "user", "content": "Why?"});
+        let answer = json!({"role": "assistant", "content": "So."});
+        let result = json!({"role": "tool", "content": "1"});
+        let call = json!({"type": "function_call", "arguments": "{}"});
+        let output = json!({"type": "function_call_output", "output": "1"});
+        for step in [
+            vec![&answer, &user],
+            vec![&answer, &result, &result],
+            vec![&answer, &call, &call, &output, &output],
+        ] {
+            let mut messages = vec![&user];
+            for _ in 0..3 {
+                let before = outline(&json!({"messages": messages}));
+                messages.extend_from_slice(&step);
+                let after = outline(&json!({"messages": messages}));
+                assert_eq!(after.previous_turn, before.end, "{step:?}");
+                assert!(after.keys.contains(&before.end), "{step:?}");
+            }
+        }
     }
 
     #[test]
