@@ -5,6 +5,9 @@
 //!
 //! A session id tells conversations apart that begin alike. It is only a part of their key, because unrelated prompts
 //! may share an id: an agent's helpers have its session, and an application may have one `prompt_cache_key`.
+//!
+//! Branches share their conversation's key, as do the rollouts of one task. A node cannot tell their turns apart, so its
+//! last turn is not used once this replica has seen a *fork*: two different requests that continue one beginning.
 
 use kvindex_engines::{PrefixKey, PromptRequest};
 use kvindex_scheduler::Hint;
@@ -16,7 +19,7 @@ use super::candidates::EligibleEngines;
 use super::session::SessionId;
 use crate::fleet::Rank;
 
-/// Number of remembered keys. A conversation has about three at a time, or five with a session id.
+/// Number of remembered keys. A conversation has about four at a time, or six with a session id.
 const REMEMBERED: usize = 1 << 18;
 /// Number of a request's keys that are looked up, from its end.
 const MAX_LOOKUPS: usize = 4096;
@@ -26,7 +29,20 @@ pub(super) type Destination = (String, Option<u32>);
 
 /// Where this replica has sent requests, by their caller and the hashes of their leading parts.
 #[derive(Debug)]
-pub(super) struct LastRoutes(Cache<(Caller, u64), Destination>);
+pub(super) struct LastRoutes {
+    destinations: Cache<(Caller, u64), Destination>,
+    /// For a key of `destinations`, the hash of the last request whose longest remembered beginning it was.
+    continuations: Cache<(Caller, u64), u64>,
+    /// The conversations with a fork.
+    branched: Cache<(Caller, u64), ()>,
+}
+
+/// A request, and the remembered beginning that it continues.
+#[derive(Debug, Clone, Copy)]
+struct Continuation {
+    beginning: u64,
+    request: u64,
+}
 
 /// What a request's outline says about its place.
 #[derive(Debug, Clone)]
@@ -38,12 +54,23 @@ pub(super) struct Affinity {
     last: Option<(Destination, u64)>,
     /// Equal for all turns.
     pub(super) conversation: u64,
-    pub(super) has_history: bool,
+    has_history: bool,
+    continuation: Option<Continuation>,
+    /// Whether a node's last turn of the conversation tells nothing more: this replica has sent the previous turn, or
+    /// there is none, or the last one may be another branch's.
+    pub(super) outranks_node: bool,
+    /// The bytes before a fork after which the request has turns that this replica has not sent. Only the index knows
+    /// their engine.
+    pub(super) unseen_branch: Option<usize>,
 }
 
 impl Default for LastRoutes {
     fn default() -> Self {
-        Self(Cache::new(REMEMBERED))
+        Self {
+            destinations: Cache::new(REMEMBERED),
+            continuations: Cache::new(REMEMBERED),
+            branched: Cache::new(REMEMBERED),
+        }
     }
 }
 
@@ -78,21 +105,56 @@ impl LastRoutes {
             let shared = last_keys(count).filter(is_shared).copied();
             last_keys(count).map(in_session).chain(shared)
         };
-        let find = |key: PrefixKey| Some((self.0.get(&(caller, key.hash))?, tokens_before(&key)));
+        let find = |key: PrefixKey| Some((self.destinations.get(&(caller, key.hash))?, key));
+        let last = route_keys(MAX_LOOKUPS).find_map(find);
+        let found = last.as_ref().map(|(_, key)| *key);
+        // A repeated later turn is a retry. A repeated first turn begins another conversation with the same key.
+        let continued = found.filter(|key| key.bytes < outline.end.bytes || !outline.has_history);
+        let continuation = continued.map(|key| Continuation {
+            beginning: key.hash,
+            request: outline.end.hash,
+        });
+        let is_fork = continuation.is_some_and(|continuation| self.is_fork(caller, continuation));
+        let has_unseen_turn =
+            outline.has_history && found.is_none_or(|key| key.bytes < outline.previous_turn.bytes);
+        let conversation = in_session(&outline.conversation).hash;
+        let is_branched = is_fork || self.branched.get(&(caller, conversation)).is_some();
+        let first_turn = in_session(&outline.first_turn);
         Affinity {
             caller,
-            // The next turn has the last key. Another question about the same document has the one before.
-            keys: route_keys(2).map(|key| key.hash).collect(),
-            last: route_keys(MAX_LOOKUPS).find_map(find),
-            conversation: in_session(&outline.conversation).hash,
+            // The next turn has the last key. Another question about the same document has the one before. Rollouts
+            // fork after the first turn.
+            keys: Vec::from_iter(route_keys(2).chain([first_turn]).map(|key| key.hash)),
+            last: last.map(|(destination, key)| (destination, tokens_before(&key))),
+            conversation,
             has_history: outline.has_history,
+            continuation,
+            outranks_node: !has_unseen_turn || is_branched,
+            unseen_branch: found
+                .filter(|_| is_fork && has_unseen_turn)
+                .map(|key| key.bytes),
         }
     }
 
+    fn is_fork(&self, caller: Caller, continuation: Continuation) -> bool {
+        let earlier = self.continuations.get(&(caller, continuation.beginning));
+        earlier.is_some_and(|request| request != continuation.request)
+    }
+
     pub(super) fn record(&self, affinity: &Affinity, destination: &Destination) {
+        let caller = affinity.caller;
         for key in &affinity.keys {
-            self.0.insert((affinity.caller, *key), destination.clone());
+            self.destinations
+                .insert((caller, *key), destination.clone());
         }
+        let Some(continuation) = affinity.continuation else {
+            return;
+        };
+        if self.is_fork(caller, continuation) {
+            self.branched.insert((caller, affinity.conversation), ());
+        }
+        self.continuations
+            .insert((caller, continuation.beginning), continuation.request);
     }
 }
 
@@ -136,4 +198,80 @@ impl Affinity {
 fn score(rank: &Rank, conversation: u64) -> u64 {
     let seed = conversation.wrapping_add(rank.header.unwrap_or(0).into());
     xxh3_64_with_seed(rank.engine.address.authority.as_bytes(), seed)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use axum::http::HeaderMap;
+    use kvindex_core::EngineKind;
+    use kvindex_engines::{Api, RequestBody};
+    use serde_json::json;
+
+    use super::*;
+    use crate::pipeline::caller::Callers;
+
+    struct Replica {
+        routes: LastRoutes,
+        callers: Callers,
+    }
+
+    impl Replica {
+        /// Returns a replica that has sent these turns.
+        fn after(turns: &[&str]) -> Self {
+            let replica = Self {
+                routes: LastRoutes::default(),
+                callers: Callers::new(),
+            };
+            for answers in turns {
+                let affinity = replica.affinity(answers);
+                replica.routes.record(&affinity, &("engine".into(), None));
+            }
+            replica
+        }
+
+        /// Looks up the turn of a task that has one answer for each character of `answers`.
+        fn affinity(&self, answers: &str) -> Affinity {
+            let mut messages = vec![json!({"role": "user", "content": "task ".repeat(4000)})];
+            for answer in answers.chars() {
+                let text = answer.to_string().repeat(500);
+                messages.push(json!({"role": "assistant", "content": text}));
+                messages.push(json!({"role": "user", "content": "Go on."}));
+            }
+            let text = json!({"messages": messages}).to_string();
+            let body = RequestBody::parse(&text.into()).unwrap();
+            let request = PromptRequest::read(Api::Chat, &body, EngineKind::Vllm).unwrap();
+            let caller = self.callers.identify(&HeaderMap::new(), &body);
+            self.routes.affinity(caller, None, &request, 0)
+        }
+    }
+
+    #[test]
+    fn last_turn_of_a_node_counts_only_for_an_unseen_turn_without_a_fork() {
+        for (sent, answers, outranks_node) in [
+            (&["", "a"][..], "aa", true),
+            (&["", "a"][..], "aaa", false),
+            (&["", "a", "a"][..], "aaa", false),
+            (&["", "a", "b"][..], "aaa", true),
+        ] {
+            let affinity = Replica::after(sent).affinity(answers);
+            assert_eq!(affinity.outranks_node, outranks_node, "{sent:?} {answers}");
+            assert_eq!(affinity.unseen_branch, None, "{sent:?} {answers}");
+        }
+    }
+
+    #[test]
+    fn branch_is_unseen_if_only_its_trunk_was_sent() {
+        for (sent, answers, is_unseen) in [
+            (&["", "a"][..], "b", false),
+            (&["", "a"][..], "bb", true),
+            (&["aa", "cc"][..], "bb", true),
+            (&["a", "aa"][..], "abb", true),
+            (&["", "a", "b"][..], "bbb", false),
+        ] {
+            let trunk_bytes = Replica::after(sent).affinity(answers).unseen_branch;
+            assert_eq!(trunk_bytes.is_some(), is_unseen, "{sent:?} {answers}");
+            assert!(trunk_bytes.is_none_or(|bytes| bytes > 20_000));
+        }
+    }
 }

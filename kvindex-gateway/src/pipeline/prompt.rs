@@ -189,12 +189,16 @@ impl Pipeline {
             outcome
         } else {
             let credentials = request.credentials.clone();
+            let affinity =
+                self.last_routes
+                    .affinity(caller, request.session, &prompt, prepared.tokens);
             let job = RenderJob {
                 request: Arc::clone(&prompt),
                 credentials,
                 scope: caller.scope,
                 hashing: prepared.hashing,
                 length_limits: engines.length_limits(request, prepared.length),
+                unseen_branch: affinity.unseen_branch,
             };
             let renderers = engines.for_rendering(request, prepared.length);
             prepared.add_rendered(self.rendering.render(job, &renderers).await, &prompt)

@@ -53,16 +53,20 @@ pub(super) struct RenderJob {
     pub(super) hashing: Option<BlockHashing>,
     /// The numbers of tokens above which the prompt is too long for some engines, but not for all.
     pub(super) length_limits: Vec<u64>,
+    /// The bytes before a branch whose engine this replica does not know.
+    pub(super) unseen_branch: Option<usize>,
 }
 
 impl RenderJob {
     /// Returns true if the engines can be chosen by a beginning. Only token ids can show that a prompt near an engine's
-    /// limit still fits there.
+    /// limit still fits there, and which engine has a branch after its trunk.
     fn is_served_by(&self, known: &KnownBeginning) -> bool {
         let known_tokens = known.hashes.len() as u64 * u64::from(known.block_size);
         let possible = known_tokens..known.most_tokens;
         let may_exceed = |limit: &u64| possible.contains(limit);
+        let is_beyond = |trunk_bytes: usize| known.text_bytes > trunk_bytes;
         self.is_long()
+            && self.unseen_branch.is_none_or(is_beyond)
             && known.render_time != RenderTime::Now
             && !self.length_limits.iter().any(may_exceed)
     }
