@@ -17,7 +17,7 @@ from rig.engines import (
 )
 
 WORDS = "cache block prefix engine router token river stone garden yellow quickly seven naïve 缓存 42".split()
-# A text of so many words has about 2,400 bytes. Picker and router match no prompt below 2 KiB.
+# A text of so many words has about 2,200 bytes. Picker and router match no prompt below 2 KiB.
 MATCHED_WORDS = 340
 # The keys are not sorted, as in most clients' requests.
 PARAMETERS = {
