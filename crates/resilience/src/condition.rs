@@ -11,8 +11,11 @@ pub enum Probe {
     Rejected,
     /// The engine is alive, but full.
     Refused,
-    /// The engine has answered with an error of its own, or the connection was lost.
+    /// The engine has answered with an error of its own, the connection was lost, or its host cannot be reached.
     Failed,
+    /// Its host has refused the connection. That is no evidence against open requests: an engine that shuts down closes
+    /// its port and finishes them, and one that has died has reset their connections.
+    NotListening,
     /// No answer within [`PROBE_TIMEOUT`](crate::PROBE_TIMEOUT).
     TimedOut,
 }

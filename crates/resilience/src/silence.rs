@@ -26,7 +26,7 @@ const PREFILL_MARGIN: u32 = 4;
 pub enum MetricsView {
     /// They are recent, and have step counters or show no requests.
     ShowsWork,
-    /// The engine answers for them, but without step counters or with an error.
+    /// The engine answers for them without step counters or with an error, or its host refuses the connection.
     HidesWork,
     /// The engine does not answer for them. Only a probe tells whether more than its metrics has stopped.
     Missing,

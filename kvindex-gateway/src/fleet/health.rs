@@ -20,6 +20,9 @@ const LATE_SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) enum Scrape {
     /// An engine without metrics answers with an empty page.
     Answered(EngineMetrics),
+    /// The host has refused the connection. The engine may be finishing its requests before it exits.
+    NotListening,
+    /// No connection, for any other reason.
     Unreachable,
     Failed,
     /// No answer within [`Health::scrape_timeout`].
@@ -54,7 +57,7 @@ pub(super) struct Health {
     node_reading: Option<NodeReading>,
     /// The time of the last reading whose step counters had changed.
     stepped_at: Option<Instant>,
-    /// Whether the last scrape has ended with an error of an engine that is reachable.
+    /// Whether the last scrape has ended with an error of an engine whose host answers.
     has_failed_scrape: bool,
     is_stale: bool,
     is_unreachable: bool,
@@ -124,8 +127,8 @@ impl Health {
     }
 
     pub(super) fn record_scrape(&mut self, scrape: Scrape, now: Instant) {
-        self.is_unreachable = matches!(scrape, Scrape::Unreachable);
-        self.has_failed_scrape = matches!(scrape, Scrape::Failed);
+        self.is_unreachable = matches!(scrape, Scrape::NotListening | Scrape::Unreachable);
+        self.has_failed_scrape = matches!(scrape, Scrape::NotListening | Scrape::Failed);
         // An engine that has never answered may speak another protocol.
         let is_old = self.has_metrics_older_than(STALE_TIME, now);
         match scrape {
@@ -133,7 +136,7 @@ impl Health {
             _ if self.is_read_by_node(now) => {}
             Scrape::TimedOut => self.is_stale = true,
             Scrape::Failed if is_old => self.is_stale = true,
-            Scrape::Failed | Scrape::Unreachable => {}
+            Scrape::Failed | Scrape::NotListening | Scrape::Unreachable => {}
         }
     }
 
@@ -208,6 +211,7 @@ mod tests {
             (after_steps(Scrape::TimedOut), Missing),
             (after_steps(Scrape::Unreachable), Missing),
             (after_steps(Scrape::Failed), HidesWork),
+            (after_steps(Scrape::NotListening), HidesWork),
         ] {
             let mut health = Health::default();
             let mut now = Instant::now();
@@ -309,6 +313,7 @@ mod tests {
         for (second, scrape, expected) in [
             (10, Scrape::Failed, Presence::Up),
             (11, Scrape::Unreachable, Presence::Unreachable),
+            (11, Scrape::NotListening, Presence::Unreachable),
             (12, page(0, None), Presence::Up),
             (16, Scrape::Failed, Presence::Up),
             (17, Scrape::Failed, Presence::StaleMetrics),

@@ -3,6 +3,7 @@
 
 mod address;
 mod attempts;
+mod closed_port;
 mod engine;
 mod health;
 mod local;

@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep_until, timeout};
 
+use super::closed_port::is_closed_port;
 use super::health::{NodeReading, ReadingUse, Scrape};
 use super::{Engine, Fleet};
 
@@ -97,6 +98,7 @@ impl Fleet {
                 self.scheduler.record_load(engine, &metrics.load);
                 Scrape::Answered(metrics)
             }
+            Err(MetricsError::Call(error)) if is_closed_port(&error) => Scrape::NotListening,
             Err(MetricsError::Call(EngineError::Unreachable(_))) => Scrape::Unreachable,
             Err(MetricsError::Timeout(_)) => Scrape::TimedOut,
             Ok(_) | Err(_) => Scrape::Failed,

@@ -11,6 +11,7 @@ use serde_json::json;
 use std::sync::Arc;
 use tokio::time::timeout;
 
+use super::closed_port::is_closed_port;
 use super::{Engine, Fleet};
 
 /// Maximum size of the response to a probe.
@@ -65,6 +66,7 @@ async fn ask_for_tokens(fleet: &Fleet, key: &ProbeKey, engine: &Engine) -> Probe
     let answer = fleet.http.fetch(&engine.address, call, MAX_PROBE_BYTES);
     match timeout(PROBE_TIMEOUT, answer).await {
         Ok(Ok((status, body))) => judge(status, &body),
+        Ok(Err(error)) if is_closed_port(&error) => Probe::NotListening,
         Ok(Err(_)) => Probe::Failed,
         Err(_) => Probe::TimedOut,
     }

@@ -404,7 +404,8 @@ impl Balancer for Gateway {
                 Reply::FirstOutput | Reply::Served => Probe::Served,
                 Reply::Unauthorized => Probe::Rejected,
                 Reply::Refused => Probe::Refused,
-                Reply::NotConnected | Reply::Error | Reply::Broken => Probe::Failed,
+                Reply::NotConnected => Probe::NotListening,
+                Reply::Error | Reply::Broken => Probe::Failed,
             };
             return self.end_probe(now, call.engine, result);
         };

@@ -76,7 +76,7 @@ impl Breakers {
     pub fn probed(&mut self, now: Duration, engine: EngineKey, result: Probe) {
         let rules = self.rules;
         let is_at_fault = match result {
-            Probe::Failed => true,
+            Probe::Failed | Probe::NotListening => true,
             Probe::Refused => false,
             Probe::Served | Probe::Rejected | Probe::TimedOut => {
                 self.errors_show_fault(now, engine)
@@ -96,7 +96,7 @@ impl Breakers {
             if result == Probe::Refused {
                 breaker.run.clear();
             }
-            let is_answered = !matches!(result, Probe::Failed | Probe::TimedOut);
+            let is_answered = matches!(result, Probe::Served | Probe::Rejected | Probe::Refused);
             if is_at_fault {
                 breaker.eject(now, Reason::Errors);
             } else if is_answered {

@@ -30,6 +30,7 @@ fn errors_until_ejection(rig: &mut Rig, mut fail: impl FnMut(&mut Rig)) -> Optio
 fn probe_decides_how_many_confirmed_errors_eject() {
     for (probe, expected) in [
         (Probe::Failed, Some(1)),
+        (Probe::NotListening, Some(1)),
         (Probe::Served, Some(3)),
         (Probe::Rejected, Some(3)),
         (Probe::TimedOut, Some(3)),

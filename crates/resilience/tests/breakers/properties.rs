@@ -15,11 +15,12 @@ const FAILURES: [Failure; 6] = [
     Failure::Left,
     Failure::TimedOut,
 ];
-const PROBES: [Probe; 5] = [
+const PROBES: [Probe; 6] = [
     Probe::Served,
     Probe::Rejected,
     Probe::Refused,
     Probe::Failed,
+    Probe::NotListening,
     Probe::TimedOut,
 ];
 const PRESENCES: [Presence; 4] = [

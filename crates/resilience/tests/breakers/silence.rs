@@ -254,6 +254,8 @@ fn without_metrics_only_a_failed_probe_ends_an_answer_that_is_not_streamed() {
         (Probe::Served, false),
         (Probe::Rejected, false),
         (Probe::Refused, false),
+        (Probe::NotListening, false),
+        (Probe::Failed, true),
         (Probe::TimedOut, true),
     ] {
         for other_form in [Whole, Streamed] {
@@ -265,6 +267,24 @@ fn without_metrics_only_a_failed_probe_ends_an_answer_that_is_not_streamed() {
             rig.open(0, other_form);
             let seconds = rig.seconds_until(|rig| rig.engines[0].verdicts.first() == Some(&Leave));
             assert_eq!(seconds.is_some(), leaves, "{probe:?}, {other_form:?}");
+        }
+    }
+}
+
+/// Regression test: an engine that had closed its port to shut down lost the answers that it was finishing.
+#[test]
+fn closed_port_is_no_evidence_against_open_requests_but_a_vanished_host_is() {
+    for (probe, hangs) in [(Probe::NotListening, false), (Probe::Failed, true)] {
+        for (form, blame) in [(Whole, Blame::Own), (Streamed, Blame::Shared)] {
+            let mut rig = Rig::new(2);
+            rig.resume(1);
+            rig.open(0, form).work.blame = blame;
+            rig.engines[0].metrics = Missing;
+            rig.engines[0].probe = probe;
+            rig.breakers
+                .set_presence(rig.now, rig.engines[0].key, Presence::Unreachable);
+            let seconds = rig.seconds_until(first_engine_hangs);
+            assert_eq!(seconds.is_some(), hangs, "{probe:?}, {form:?}");
         }
     }
 }

@@ -1,0 +1,38 @@
+//! Tells an engine that has closed its port from one whose host has vanished.
+
+use kvindex_engines::EngineError;
+use std::io::ErrorKind;
+
+/// Returns true if the engine's host has refused the connection, which shows that the host is alive.
+pub(super) fn is_closed_port(error: &EngineError) -> bool {
+    let EngineError::Unreachable(cause) = error else {
+        return false;
+    };
+    // The error has only the text of the operating system.
+    let refused = ErrorKind::ConnectionRefused.to_string();
+    cause.to_lowercase().contains(&refused)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use kvindex_engines::{EngineAddress, EngineCall, EngineClient};
+    use tokio::net::TcpSocket;
+
+    #[tokio::test]
+    async fn only_a_refused_connection_is_a_closed_port() {
+        let not_listening = TcpSocket::new_v4().unwrap();
+        not_listening.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = not_listening.local_addr().unwrap().to_string();
+        let address = EngineAddress::parse(&address).unwrap();
+        let client = EngineClient::default();
+        let sent = client.send(&address, EngineCall::get("/metrics")).await;
+        let error = sent.map(drop).unwrap_err();
+        assert!(is_closed_port(&error), "{error}");
+
+        for kind in [ErrorKind::TimedOut, ErrorKind::HostUnreachable] {
+            assert!(!is_closed_port(&EngineError::Unreachable(kind.to_string())));
+        }
+    }
+}
