@@ -227,12 +227,6 @@ impl EligibleEngines {
         renderers
     }
 
-    /// Returns true if the engines' limits differ, and the smallest may refuse a prompt of this length with its answer.
-    pub(super) fn depend_on_length(&self, request: &ClientRequest, length: PromptLength) -> bool {
-        let tokens = length.at_engines(request, self).most + answer_tokens(request);
-        self.selection.smallest_limit != self.selection.largest_limit && !self.all_accept(tokens)
-    }
-
     /// Returns the numbers of tokens above which a prompt is too long for some engines, while others are larger. Leaves out
     /// those that a prompt of `length` cannot exceed.
     pub(super) fn length_limits(&self, request: &ClientRequest, length: PromptLength) -> Vec<u64> {

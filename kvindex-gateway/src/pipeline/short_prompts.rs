@@ -25,7 +25,8 @@ pub(super) fn outcome_without_rendering(
         return None;
     }
     let length = PromptLength::at_most(prompt.most_tokens(None) + MAX_TEMPLATE_TOKENS);
-    if engines.depend_on_length(request, length) {
+    // Only token ids can show which engines accept a prompt near a limit.
+    if !engines.length_limits(request, length).is_empty() {
         return None;
     }
     // An engine may have cached the media and what follows, so this prompt is not short.
