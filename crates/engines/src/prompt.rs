@@ -80,12 +80,38 @@ impl PartialPrompt {
 pub(crate) enum IdSource {
     /// The request has them. Packed as little-endian words.
     Given(Bytes),
-    /// An engine renders this body. It shares no memory with the client's request.
-    Render(Bytes),
+    /// An engine renders this body.
+    Render(RenderBody),
     Missing(PromptError),
 }
 
-/// The prompt of a request, before it is rendered.
+/// The body of a call that renders a prompt. Many prompts are never rendered, so its text is built only when needed.
+#[derive(Debug, Clone)]
+pub(crate) enum RenderBody {
+    /// The fields share the memory of the client's request.
+    Shared(RequestBody),
+    Copied(Bytes),
+}
+
+impl RenderBody {
+    /// Returns the JSON text. O(bytes), unless it is copied already.
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        match self {
+            Self::Shared(body) => body.to_bytes(),
+            Self::Copied(text) => text.clone(),
+        }
+    }
+
+    /// Returns the size of the JSON text. That of shared fields leaves out their names.
+    fn size(&self) -> usize {
+        match self {
+            Self::Shared(body) => body.fields().map(|(_, value)| value.len()).sum(),
+            Self::Copied(text) => text.len(),
+        }
+    }
+}
+
+/// The prompt of a request, before it is rendered. It shares the request's memory; see [`Self::detached`].
 #[derive(Debug, Clone)]
 pub struct PromptRequest {
     pub(crate) api: Api,
@@ -181,11 +207,21 @@ impl PromptRequest {
         }
     }
 
-    /// Returns the size of the body that an engine must render; `None` if no engine is called.
+    /// Returns a copy that does not keep the client's request in memory, which may be much larger for its media. O(bytes).
+    #[must_use]
+    pub fn detached(&self) -> Self {
+        let mut copy = self.clone();
+        if let IdSource::Render(body) = &mut copy.source {
+            *body = RenderBody::Copied(body.to_bytes());
+        }
+        copy
+    }
+
+    /// Returns about the size of the body that an engine must render; `None` if no engine is called.
     #[must_use]
     pub fn bytes_to_render(&self) -> Option<usize> {
         if let IdSource::Render(body) = &self.source {
-            Some(body.len())
+            Some(body.size())
         } else {
             None
         }
@@ -255,12 +291,14 @@ fn plain_source(
             .map(|ids: Vec<u32>| IdSource::Given(pack(&ids)))
             .ok_or(PromptError::NoPrompt);
     }
+    let text = body.raw(field).ok_or(PromptError::NoPrompt)?;
+    let prompt = text.slice_ref(prompt.as_bytes());
     let mut body = body.clone();
     // Messages would be rendered in place of the text.
     for unused in [field, "messages"].into_iter().chain(MEDIA_FIELDS) {
         body.remove(unused);
     }
-    body.set("prompt", prompt.to_owned());
+    body.set("prompt", prompt);
     render_source(body, kind)
 }
 
@@ -309,10 +347,11 @@ fn render_source(mut body: RequestBody, kind: EngineKind) -> Result<IdSource, Pr
         // Its chat route ignores this field, and its `/tokenize` does not.
         body.remove("add_generation_prompt");
     }
-    if body.fields().map(|(_, value)| value.len()).sum::<usize>() > MAX_RENDERED_BYTES {
+    let body = RenderBody::Shared(body);
+    if body.size() > MAX_RENDERED_BYTES {
         return Err(PromptError::TooLarge);
     }
-    Ok(IdSource::Render(body.to_bytes()))
+    Ok(IdSource::Render(body))
 }
 
 pub(crate) fn pack(ids: &[u32]) -> Bytes {
@@ -339,7 +378,7 @@ mod tests {
             IdSource::Given(ids) => {
                 format!("{:?}", kvindex_core::query::Tokens::LeBytes(&ids).to_vec())
             }
-            IdSource::Render(body) => String::from_utf8(body.into()).unwrap(),
+            IdSource::Render(body) => String::from_utf8(body.to_bytes().into()).unwrap(),
             IdSource::Missing(error) => return error.name().into(),
         };
         request
@@ -387,6 +426,24 @@ mod tests {
             ),
         ] {
             assert_eq!(read(api, body), expected, "{body}");
+        }
+    }
+
+    #[test]
+    fn prompt_is_copied_only_when_it_is_detached() {
+        for (api, json) in [
+            (Api::Completions, r#"{"prompt":"a"}"#),
+            (Api::Chat, r#"{"messages":[{"content":"a"}]}"#),
+        ] {
+            let text = Bytes::copy_from_slice(json.as_bytes());
+            let body = RequestBody::parse(&text).unwrap();
+            let request = PromptRequest::read(api, &body, EngineKind::Vllm).unwrap();
+            drop(body);
+            assert!(!text.is_unique(), "{json}");
+            let detached = request.detached();
+            drop(request);
+            assert!(text.is_unique(), "{json}");
+            assert_eq!(detached.bytes_to_render(), Some(json.len()));
         }
     }
 

@@ -102,7 +102,7 @@ impl Renderer {
         let body = match &request.source {
             IdSource::Missing(error) => return Err(error.clone()),
             IdSource::Given(ids) => return unless_truncated(ids.clone(), request),
-            IdSource::Render(body) => body,
+            IdSource::Render(body) => body.to_bytes(),
         };
         let call =
             |path: String| EngineCall::post(path, body.clone()).with_headers(headers.clone());

@@ -185,7 +185,7 @@ impl Rendering {
     /// Renders in a task of its own, which outlives the request. No request waits for a `renewal`.
     fn spawn(
         self: &Arc<Self>,
-        job: RenderJob,
+        mut job: RenderJob,
         tokenizers: Vec<Tokenizer>,
         bytes: usize,
         renewal: Option<Renewal>,
@@ -196,6 +196,9 @@ impl Rendering {
         let first = OpenCall::new(tokenizers[0].clone(), bytes);
         tokio::spawn(async move {
             let work = async {
+                // The lease does not cover the client's request, which this task must not keep in memory.
+                let detached = large_work::run(bytes, || job.request.detached()).await;
+                job.request = Arc::new(detached);
                 if renewal.is_some() {
                     // Later, so that it does not delay the engine that tokenizes the request itself.
                     sleep(wait_for_length(&job.request) / 2).await;
