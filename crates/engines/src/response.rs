@@ -3,21 +3,38 @@
 //! Generated text can contain neither a JSON key nor a line of the stream, because its quotes and line ends are escaped.
 
 use http::StatusCode;
-use memchr::memmem;
+use memchr::memmem::Finder;
+use std::sync::OnceLock;
 
 /// Number of bytes kept from the start of a response, and from its end. Engines put the id and the usage there.
 const HEAD_BYTES: usize = 1024;
 const TAIL_BYTES: usize = 4096;
 /// Streams of Messages and Responses begin with events that an engine sends before it has computed anything.
 const OPENING_EVENTS: [&str; 2] = ["event: message_start", "event: response.created"];
-const LATER_EVENTS: [&str; 4] = [
-    "event: content_block",
-    "event: message_delta",
-    "event: response.output",
-    "event: response.completed",
+static LATER_EVENTS: [Needle; 4] = [
+    Needle::new("event: content_block"),
+    Needle::new("event: message_delta"),
+    Needle::new("event: response.output"),
+    Needle::new("event: response.completed"),
 ];
 /// The ends of complete streams.
-const LAST_EVENTS: [&str; 3] = ["data: [DONE]", "message_stop", "response.completed"];
+static LAST_EVENTS: [Needle; 3] = [
+    Needle::new("data: [DONE]"),
+    Needle::new("message_stop"),
+    Needle::new("response.completed"),
+];
+static END_OF_EVENT: Needle = Needle::new("\n\n");
+/// The keys of generated text.
+static TEXT_KEYS: [Needle; 2] = [Needle::new(r#""choices""#), Needle::new(r#""delta""#)];
+/// The keys of numbers.
+static CODE: Needle = Needle::new(r#""code":"#);
+static PROMPT_TOKENS: Needle = Needle::new(r#""prompt_tokens":"#);
+static INPUT_TOKENS: Needle = Needle::new(r#""input_tokens":"#);
+static CACHED_TOKENS: Needle = Needle::new(r#""cached_tokens":"#);
+static CACHE_READ_INPUT_TOKENS: Needle = Needle::new(r#""cache_read_input_tokens":"#);
+static CACHE_CREATION_INPUT_TOKENS: Needle = Needle::new(r#""cache_creation_input_tokens":"#);
+static COMPLETION_TOKENS: Needle = Needle::new(r#""completion_tokens":"#);
+static OUTPUT_TOKENS: Needle = Needle::new(r#""output_tokens":"#);
 /// The starts of the lines with which a stream reports an error.
 const ERROR_EVENTS: [&str; 4] = [
     r#"data: {"error""#,
@@ -25,6 +42,25 @@ const ERROR_EVENTS: [&str; 4] = [
     "event: error",
     "event: response.failed",
 ];
+
+/// A text to search for. Its searcher is built once, because that takes longer than the search of a short response.
+struct Needle {
+    text: &'static str,
+    finder: OnceLock<Finder<'static>>,
+}
+
+impl Needle {
+    const fn new(text: &'static str) -> Self {
+        Self {
+            text,
+            finder: OnceLock::new(),
+        }
+    }
+
+    fn finder(&self) -> &Finder<'static> {
+        self.finder.get_or_init(|| Finder::new(self.text))
+    }
+}
 
 /// An answer that another engine might not have given.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -77,7 +113,7 @@ impl EngineFault {
     }
 
     fn of_event(event: &str) -> Option<Self> {
-        let code = number_after(event.as_bytes(), r#""code":"#)
+        let code = number_after(event.as_bytes(), &CODE)
             .and_then(|code| StatusCode::from_u16(code.try_into().ok()?).ok());
         match code {
             Some(status) => Self::of_status(status),
@@ -91,16 +127,16 @@ impl EngineFault {
 }
 
 /// Returns the number after the last occurrence of a key.
-fn number_after(text: &[u8], key: &str) -> Option<u64> {
+fn number_after(text: &[u8], key: &Needle) -> Option<u64> {
     // Most keys are missing, and only a forward search uses vector instructions.
-    let key_start = memmem::find_iter(text, key).last()?;
-    let value = text[key_start + key.len()..].trim_ascii_start();
+    let key_start = key.finder().find_iter(text).last()?;
+    let value = text[key_start + key.text.len()..].trim_ascii_start();
     let digits = value.split(|byte| !byte.is_ascii_digit()).next()?;
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-fn contains(text: &[u8], part: &str) -> bool {
-    memmem::find(text, part.as_bytes()).is_some()
+fn contains(text: &[u8], part: &Needle) -> bool {
+    part.finder().find(text).is_some()
 }
 
 impl ResponseReader {
@@ -165,8 +201,8 @@ impl ResponseReader {
         if !self.usage()?.is_final {
             return None;
         }
-        number_after(&self.tail, r#""completion_tokens":"#)
-            .or_else(|| number_after(&self.tail, r#""output_tokens":"#))
+        number_after(&self.tail, &COMPLETION_TOKENS)
+            .or_else(|| number_after(&self.tail, &OUTPUT_TOKENS))
     }
 
     /// Returns `None` if the engine has not served a prompt: a stream may have only an error, and a client may leave
@@ -174,24 +210,22 @@ impl ResponseReader {
     #[must_use]
     pub fn usage(&self) -> Option<PromptUsage> {
         let Self { head, tail, .. } = self;
-        let number = |key| number_after(tail, key).or_else(|| number_after(head, key));
+        let number = |key: &Needle| number_after(tail, key).or_else(|| number_after(head, key));
         // Messages does not count these in `input_tokens`.
-        let read = number(r#""cache_read_input_tokens":"#);
-        let created = number(r#""cache_creation_input_tokens":"#);
+        let read = number(&CACHE_READ_INPUT_TOKENS);
+        let created = number(&CACHE_CREATION_INPUT_TOKENS);
         let with_cache = |tokens: u64| {
             read.into_iter()
                 .chain(created)
                 .fold(tokens, u64::saturating_add)
         };
         let usage = PromptUsage {
-            tokens: number(r#""prompt_tokens":"#).or(number(r#""input_tokens":"#).map(with_cache)),
-            cached: number(r#""cached_tokens":"#).or(read),
-            is_final: !contains(tail, "\n\n")
+            tokens: number(&PROMPT_TOKENS).or(number(&INPUT_TOKENS).map(with_cache)),
+            cached: number(&CACHED_TOKENS).or(read),
+            is_final: !contains(tail, &END_OF_EVENT)
                 || LAST_EVENTS.iter().any(|event| contains(tail, event)),
         };
-        let has_text = [r#""choices""#, r#""delta""#]
-            .iter()
-            .any(|key| contains(tail, key));
+        let has_text = TEXT_KEYS.iter().any(|key| contains(tail, key));
         (self.has_output && (has_text || usage.tokens.is_some())).then_some(usage)
     }
 }
