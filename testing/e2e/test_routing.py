@@ -405,7 +405,11 @@ def test_a_pause_of_all_engines_ejects_nothing_and_moves_no_request(fleet, front
         for engine in fleet.engines:
             web.call(engine.address, path, method="POST")
 
+    def counted_prompt_tokens():
+        return sum(engine.counted_tokens()[1] for engine in fleet.engines)
+
     prefixes = [fleet.cache_prefix(engine) for engine in fleet.engines]
+    counted_before = counted_prompt_tokens()
     for engine in fleet.engines:
         engine.set_token_seconds(0.05)
     with ThreadPoolExecutor(len(prefixes)) as threads:
@@ -428,6 +432,10 @@ def test_a_pause_of_all_engines_ejects_nothing_and_moves_no_request(fleet, front
             call_all("/resume")
         for request in rollouts:
             assert '"completion_tokens":100' in request.result()
+    # By their own count, the engines got each prompt once. The surplus is that of the probes.
+    lengths = [prompt_tokens(request.result()) for request in rollouts]
+    surplus = counted_prompt_tokens() - counted_before - sum(lengths)
+    assert 0 <= surplus < min(lengths)
     for series in "ejections_total", 'served_total{by="fallback"}':
         assert fronts.metric(series) == {"picker": 0, "router": 0}, series
 
