@@ -273,8 +273,8 @@ struct RouterServeArgs {
     /// both engines itself
     #[arg(long, value_name = "HOST:PORT", value_parser = HostPort::parse)]
     proxy: Option<HostPort>,
-    /// Maximum time until the first byte of an engine's answer; after it, the request fails without a retry [default: no
-    /// limit while the engine works]
+    /// Maximum time until an engine's first token, or its whole answer if that is not streamed; after it, the request
+    /// fails without a retry [default: no limit while the engine works]
     #[arg(long, value_name = "DURATION", value_parser = units::time_limit)]
     answer_timeout: Option<Duration>,
     /// Believe the headers x-gateway-inference-objective and x-gateway-inference-fairness-id; only behind a gateway that

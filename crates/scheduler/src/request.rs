@@ -131,7 +131,8 @@ impl Precedence {
 pub enum Hint {
     /// The engine got this many leading tokens of the prompt before.
     Sent(EngineId, u32),
-    /// The same, and no engine got the rest, as with a new question about a document.
+    /// The same, and the scheduler's own record of the last turn adds nothing: the caller has sent the turn before, or
+    /// the record may be that of another branch.
     SentOnly(EngineId, u32),
     /// The engine has nothing yet, but other schedulers will send the next turn there.
     Agreed(EngineId),

@@ -164,7 +164,7 @@ async fn choice_stays_in_the_selection_while_workers_come_and_go() {
                 worker_id: changed.into(),
                 dp_rank: 0,
                 tokens: 50_000,
-                rest_is_new: false,
+                is_latest: false,
             }),
             total_tokens: 50_000,
             conversation: "the same".into(),

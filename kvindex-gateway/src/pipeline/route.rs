@@ -312,7 +312,7 @@ impl Routing<'_> {
                 worker_id: rank.name.clone(),
                 dp_rank: rank.dp_rank,
                 tokens,
-                rest_is_new: affinity.is_some_and(|affinity| affinity.outranks_node),
+                is_latest: affinity.is_some_and(|affinity| affinity.outranks_node),
             }),
             unmatched: unmatched.unwrap_or_default().into(),
             priority: local.precedence.priority,

@@ -119,7 +119,7 @@ pub(crate) struct RequestTerms {
 pub(crate) struct EarlierTurn {
     pub(crate) engine: EngineName,
     pub(crate) tokens: u32,
-    pub(crate) rest_is_new: bool,
+    pub(crate) is_latest: bool,
 }
 
 /// How a call names its candidates.

@@ -167,7 +167,7 @@ fn request(
     let prefix = Prefix::new(&blocks.hashes, blocks.block_size, adapter.unwrap_or(0));
     let hint = terms.previous.as_ref().and_then(|previous| {
         let engine = engines.engine_named(&previous.engine)?;
-        Some(if previous.rest_is_new {
+        Some(if previous.is_latest {
             Hint::SentOnly(engine, previous.tokens)
         } else {
             Hint::Sent(engine, previous.tokens)

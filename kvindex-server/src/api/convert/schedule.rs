@@ -230,7 +230,7 @@ impl<'a> ValidatedSchedule<'a> {
             Some(EarlierTurn {
                 engine: engine_name(&previous.worker_id, previous.dp_rank)?,
                 tokens: capped(previous.tokens),
-                rest_is_new: previous.rest_is_new,
+                is_latest: previous.is_latest,
             })
         });
         let max_output_tokens = capped(message.max_output_tokens.into());

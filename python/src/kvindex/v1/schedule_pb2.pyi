@@ -136,16 +136,16 @@ class CandidateSet(_message.Message):
     def __init__(self, names: _Optional[_Iterable[str]] = ..., dp_rank: _Optional[int] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ...) -> None: ...
 
 class PreviousTurn(_message.Message):
-    __slots__ = ("worker_id", "dp_rank", "tokens", "rest_is_new")
+    __slots__ = ("worker_id", "dp_rank", "tokens", "is_latest")
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
-    REST_IS_NEW_FIELD_NUMBER: _ClassVar[int]
+    IS_LATEST_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     dp_rank: int
     tokens: int
-    rest_is_new: bool
-    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., tokens: _Optional[int] = ..., rest_is_new: bool = ...) -> None: ...
+    is_latest: bool
+    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., tokens: _Optional[int] = ..., is_latest: bool = ...) -> None: ...
 
 class ScheduleResponse(_message.Message):
     __slots__ = ("engine", "decode", "fallbacks", "reason", "best_match_tokens", "waited_ms", "blind", "reservation", "freshness", "retry_after_ms", "candidates_id", "unknown_candidates", "wait_list_id", "prefill_tokens_per_s")
