@@ -264,7 +264,7 @@ impl Router {
         }
     }
 
-    /// Answers a request for the models, which counts as accepted while the engines are asked.
+    /// Returns the list of models, or one card. The request counts as accepted while the engines are asked.
     async fn list_models(&self, head: &Parts, lease: &Lease) -> Result<ModelAnswer, Refusal> {
         lease.accept(flow_of_request(&head.headers, self.header_author()), 0)?;
         let query = ModelQuery::of_path(head.uri.path()).unwrap_or(ModelQuery::List);

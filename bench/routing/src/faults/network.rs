@@ -103,7 +103,7 @@ impl<'a> Network<'a> {
         call
     }
 
-    /// Closes a call that nobody waits for any more.
+    /// Closes a call whose caller has stopped waiting for it.
     pub(super) fn close(&mut self, call: Call) {
         self.calls.remove(&call.number);
         self.generating.remove(&call.number);
