@@ -235,15 +235,19 @@ impl Tier {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Version(pub u8);
 
+// A variable that was left in the environment must not change the formats or the hash seeds of a release.
+#[cfg(all(any(kvindex_mutations, kvindex_next_version), not(debug_assertions)))]
+compile_error!("a test build needs debug assertions; unset KVINDEX_TEST_BUILD to build a release");
+
 impl Version {
     /// The newest version that this program has rules for.
-    pub const NEWEST: Self = Self(if cfg!(feature = "next-version") { 2 } else { 1 });
+    pub const NEWEST: Self = Self(if cfg!(kvindex_next_version) { 2 } else { 1 });
 
-    /// Returns true for the version that the feature `next-version` adds. Its rules exist only for the test of upgrades.
+    /// Returns true for the version that the test build `next-version` adds. Its rules exist only for the test of upgrades.
     #[doc(hidden)]
     #[must_use]
     pub fn has_test_rules(self) -> bool {
-        cfg!(feature = "next-version") && self == Self::NEWEST
+        cfg!(kvindex_next_version) && self == Self::NEWEST
     }
 }
 

@@ -63,6 +63,7 @@
 //! ```
 
 #![forbid(unsafe_code)]
+#![cfg_attr(docsrs, feature(doc_cfg))]
 
 mod builders;
 mod columns;
@@ -105,8 +106,3 @@ pub mod state {
     pub use crate::index::workers::stream::StreamStamp;
     pub use crate::index::{HeldBlock, WorkerStreams};
 }
-
-/// Compiles and runs the example in `docs/embedding.md`.
-#[cfg(doctest)]
-#[doc = include_str!("../../docs/embedding.md")]
-struct Embedding;

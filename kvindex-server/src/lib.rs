@@ -25,3 +25,9 @@ pub use app::{
 };
 pub use engines::{EngineKeyError, Engines};
 pub use kvindex_net::TaskFailure;
+
+/// Compiles and runs the examples in `docs/embedding.md`. A published crate cannot do that, because its package lacks
+/// the page.
+#[cfg(doctest)]
+#[doc = include_str!("../../docs/embedding.md")]
+struct Embedding;

@@ -12,13 +12,13 @@ pub(crate) type MapState = foldhash::fast::RandomState;
 pub(crate) type MapState = repeatable::State<foldhash::fast::SeedableRandomState>;
 
 /// Builds the hashers of number tables.
-#[cfg(all(not(feature = "mutations"), not(debug_assertions)))]
+#[cfg(all(not(kvindex_mutations), not(debug_assertions)))]
 pub(crate) type TableState = foldhash::quality::RandomState;
 /// Builds the hashers of number tables.
-#[cfg(all(not(feature = "mutations"), debug_assertions))]
+#[cfg(all(not(kvindex_mutations), debug_assertions))]
 pub(crate) type TableState = repeatable::State<foldhash::quality::SeedableRandomState>;
 /// Builds the hashers of number tables. A simulation must repeat exactly, whichever runs preceded it in its thread.
-#[cfg(feature = "mutations")]
+#[cfg(kvindex_mutations)]
 pub(crate) type TableState = foldhash::quality::FixedState;
 
 #[cfg(debug_assertions)]
@@ -105,7 +105,7 @@ mod tests {
     #[test]
     fn seeds_differ_between_tables_and_repeat_only_with_a_test_seed() {
         check_seeds::<MapState>();
-        #[cfg(not(feature = "mutations"))]
+        #[cfg(not(kvindex_mutations))]
         check_seeds::<TableState>();
     }
 }

@@ -45,7 +45,7 @@ pub(crate) struct Index {
     pub(crate) blocks: Blocks,
     pub(crate) journal: Journal,
     /// Deliberate bug: batches that were applied before are applied again. The simulation must detect it.
-    #[cfg(feature = "mutations")]
+    #[cfg(kvindex_mutations)]
     pub(crate) applies_again: bool,
 }
 
@@ -92,7 +92,7 @@ impl Index {
             workers: Workers::default(),
             blocks: Blocks::default(),
             journal: Journal::new(&limits),
-            #[cfg(feature = "mutations")]
+            #[cfg(kvindex_mutations)]
             applies_again: false,
         }
     }

@@ -120,7 +120,7 @@ impl EntryEncoder {
         } else {
             Body::Plain(&self.commands)
         };
-        #[cfg(feature = "next-version")]
+        #[cfg(kvindex_next_version)]
         if version == Version(2) {
             return postcard::to_stdvec(&(version, u8::MAX, body))
                 .map(Bytes::from)
@@ -139,7 +139,7 @@ impl EntryEncoder {
 pub fn decode(entry: &[u8]) -> Result<Entry, CodecError> {
     let (version, body) = match entry {
         [] | [0, ..] => return Err(invalid("no format version")),
-        #[cfg(feature = "next-version")]
+        #[cfg(kvindex_next_version)]
         [2, u8::MAX, body @ ..] => (Version(2), body),
         [version, body @ ..] => (Version(*version), body),
     };

@@ -337,7 +337,7 @@ impl ShardWriter<'_> {
     }
 
     /// Adds a bug for mutation tests: repeated batches are applied again.
-    #[cfg(feature = "mutations")]
+    #[cfg(kvindex_mutations)]
     pub fn apply_again(&mut self) {
         self.next_step().0.applies_again = true;
     }

@@ -166,13 +166,6 @@ impl Node {
         }
     }
 
-    /// Adds a bug for mutation tests: repeated batches are applied again.
-    #[cfg(feature = "mutations")]
-    pub fn apply_again(&self) {
-        let index = self.index.load();
-        (0..index.shard_count()).for_each(|shard| index.writer(shard).apply_again());
-    }
-
     /// Returns the stream's position in the index; `None` if nothing was ever applied for it.
     #[must_use]
     pub fn stream_stamp(&self, stream: &StreamId) -> Option<StreamStamp> {

@@ -11,7 +11,11 @@ BUILD = "cargo build --offline --locked --workspace --profile test --bin kvindex
 
 def next_version():
     """Returns the path of a binary that speaks the next cluster version."""
-    return build("next-version", "--features", "kvindex-server/next-version")
+    # The variable alone would make Cargo overwrite the ordinary core and all crates above it. With an optimisation
+    # level that no profile uses, they get other files, and so does the output of the core's build script.
+    setting = "profile.test.package.kvindex-core.opt-level='s'"
+    env = {"KVINDEX_TEST_BUILD": "next-version"}
+    return build("next-version", "--config", setting, env=env)
 
 
 def static():

@@ -128,11 +128,24 @@ struct RecordedMachine {
 #[derive(Debug)]
 pub(crate) struct RecorderAdapter(pub Arc<Recorder>);
 
+/// Makes the node's index apply a repeated batch again.
+#[cfg(kvindex_mutations)]
+fn apply_repeated_batches(node: &Node) {
+    let index = node.index();
+    for shard in 0..index.shard_count() {
+        index.writer(shard).apply_again();
+    }
+}
+
+#[cfg(not(kvindex_mutations))]
+fn apply_repeated_batches(_node: &Node) {
+    panic!("this build lacks the mutation skip-dedup; use `cargo sim`");
+}
+
 impl cluster::ApplyObserver for RecorderAdapter {
     fn wrap(&self, machine: Arc<NodeStateMachine>) -> Arc<dyn StateMachine> {
-        #[cfg(feature = "mutations")]
         if self.0.mutation == Mutation::SkipDedup {
-            self.0.node.apply_again();
+            apply_repeated_batches(&self.0.node);
         }
         let recorder = Arc::clone(&self.0);
         *recorder.state.lock() = RecorderState {

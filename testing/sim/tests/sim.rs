@@ -38,7 +38,7 @@ fn check(odd: u64) {
 
 /// Runs repeat only in the build of `cargo sim`. In others, the order in which tokio wakes tasks and the sizes of the
 /// index's tables are random.
-#[cfg(all(tokio_unstable, feature = "mutations"))]
+#[cfg(all(tokio_unstable, kvindex_mutations))]
 #[test]
 fn same_seed_gives_the_same_trace() {
     for seed in [1, 2, 3, 5, 8, 13, 660] {

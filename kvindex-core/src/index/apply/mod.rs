@@ -220,7 +220,7 @@ impl Cursor<'_> {
     fn begin_batch(&mut self, applier: &mut Applier<'_>, batch: &Batch) -> bool {
         let applied = applier.stream().stamp.applied;
         let is_duplicate = applied.is_some_and(|applied| batch.seq <= applied);
-        #[cfg(feature = "mutations")]
+        #[cfg(kvindex_mutations)]
         let is_duplicate = is_duplicate && !applier.index.applies_again;
         if is_duplicate {
             applier.outcome().duplicates += 1;

@@ -1,0 +1,37 @@
+//! Sets the `cfg` flag of a test build from the environment variable `KVINDEX_TEST_BUILD`.
+//!
+//! Test builds change hash seeds or the log's format. They are not Cargo features, because `--all-features` or any
+//! crate of a dependency graph could switch a feature on. The simulation uses this script too.
+
+use std::env;
+use std::process::ExitCode;
+
+const VARIABLE: &str = "KVINDEX_TEST_BUILD";
+
+/// The values of the variable, each with its flag.
+const TEST_BUILDS: [(&str, &str); 2] = [
+    // For the simulation: fixed hash seeds, and a bug that it can switch on to see that it finds it.
+    ("mutations", "kvindex_mutations"),
+    // For the test of upgrades: adds a version 2 with another entry format and other rules.
+    ("next-version", "kvindex_next_version"),
+];
+
+fn main() -> ExitCode {
+    // With this line, Cargo runs the script again only if the variable or the script has changed.
+    println!("cargo::rerun-if-env-changed={VARIABLE}");
+    for (_, flag) in TEST_BUILDS {
+        println!("cargo::rustc-check-cfg=cfg({flag})");
+    }
+
+    let value = env::var_os(VARIABLE).unwrap_or_default();
+    if value.is_empty() {
+        return ExitCode::SUCCESS;
+    }
+    let Some((_, flag)) = TEST_BUILDS.into_iter().find(|(name, _)| value == *name) else {
+        let names = TEST_BUILDS.map(|(name, _)| name).join(" or ");
+        eprintln!("{VARIABLE} has the unknown value {value:?}; unset it, or set it to {names}");
+        return ExitCode::FAILURE;
+    };
+    println!("cargo::rustc-cfg={flag}");
+    ExitCode::SUCCESS
+}
