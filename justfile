@@ -35,7 +35,6 @@ e2e *args:
 # Compares the index with others and three nodes with one, and measures the ingest of recorded engines; needs an idle machine; writes bench/results/.
 bench *args:
     just _measure ingest cargo run --profile dist -p kvindex-bench -- ingest
-    just _measure consensus-bytes cargo run --profile dist -p kvindex-bench -- consensus-bytes
     cargo build --profile dist --bin kvindex
     just _measure replication cargo run --profile dist -p kvindex-bench -- replication
     just _measure indexes cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- report {{ args }}
@@ -66,11 +65,6 @@ _routing name traces *args:
 bench-service *args:
     cargo build --profile dist --bin kvindex
     just _measure service cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- service --kvindex target/dist/kvindex {{ args }}
-    python3 bench/report.py
-
-# Compares instruction counts of the index with others under valgrind; writes bench/results/instructions.json.
-bench-instructions *args:
-    just _measure instructions cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- instructions {{ args }}
     python3 bench/report.py
 
 # Replaces a published result, unless the run fails or is a smoke test.

@@ -42,11 +42,11 @@ pub(crate) fn framed(message: &impl Message) -> Bytes {
 }
 
 impl QueryClient {
-    /// Connects. Each call tells the node how long it waits, if `timeout` is given.
+    /// Connects. Each call tells the node that it waits for `timeout`.
     pub(crate) async fn connect(
         authority: &Authority,
         question: Bytes,
-        timeout: Option<Duration>,
+        timeout: Duration,
     ) -> anyhow::Result<Self> {
         let socket = TcpStream::connect(authority.as_str()).await?;
         socket.set_nodelay(true)?;
@@ -57,17 +57,14 @@ impl QueryClient {
             .await?;
         tokio::spawn(connection);
         let uri = format!("http://{authority}/kvindex.v1.QueryService/Match");
-        let mut head = Request::builder()
+        let head = Request::builder()
             .method(Method::POST)
             .version(Version::HTTP_2)
             .uri(uri)
             .header("content-type", "application/grpc")
             .header("te", "trailers")
+            .header("grpc-timeout", format!("{}m", timeout.as_millis()))
             .body(())?;
-        if let Some(timeout) = timeout {
-            head.headers_mut()
-                .insert("grpc-timeout", format!("{}m", timeout.as_millis()).parse()?);
-        }
         Ok(Self {
             sender,
             head,

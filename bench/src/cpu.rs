@@ -21,16 +21,17 @@ use tokio::task::JoinSet;
 
 use crate::asker::{Outcome, QueryClient, framed};
 use crate::machine::{cpu_seconds, pin};
-use crate::prompt::{BLOCK, MODEL, some_tokens};
 
+/// Model of all workers.
+const MODEL: &str = "bench";
+/// Tokens of a block.
+const BLOCK: usize = 16;
 /// Workers that hold the whole prompt, and so are in each answer.
 const WORKERS: usize = 16;
 /// Tokens of the longest query.
 const TOKENS: usize = 32_000;
 /// Blocks of the queries by hashes.
 const BLOCKS: usize = 118;
-/// Highest accepted ratio of a query's CPU time to that of the bare service.
-const TARGET: f64 = 1.5;
 const CONNECTIONS: usize = 4;
 /// Queries that are open at a time on each connection.
 const IN_FLIGHT: usize = 4;
@@ -106,8 +107,7 @@ pub(crate) async fn run(results: &mut Results, args: &CpuArgs) -> anyhow::Result
         .set("seconds", args.seconds)
         .set("workers", WORKERS)
         .set("connections", CONNECTIONS)
-        .set("concurrent queries per connection", IN_FLIGHT)
-        .set("target ÷ bare tonic", TARGET);
+        .set("concurrent queries per connection", IN_FLIGHT);
     let time = Duration::from_secs_f64(args.seconds);
     for query in queries(&tokens) {
         eprintln!("measuring {}", query.name);
@@ -170,9 +170,7 @@ pub(crate) async fn run_load(
 ) -> anyhow::Result<(f64, u32)> {
     let mut askers = Vec::new();
     for _ in 0..CONNECTIONS {
-        askers.push(
-            QueryClient::connect(&server.address.parse()?, body.clone(), Some(TIMEOUT)).await?,
-        );
+        askers.push(QueryClient::connect(&server.address.parse()?, body.clone(), TIMEOUT).await?);
     }
     let before = cpu_seconds(server.pid)?;
     let began = Instant::now();
@@ -215,6 +213,13 @@ fn start_bare() -> anyhow::Result<(BareServer, Server)> {
             address: address.trim().to_owned(),
         },
     ))
+}
+
+/// Returns a prompt of `count` tokens.
+pub(crate) fn some_tokens(count: usize) -> Vec<u32> {
+    (0..count as u32)
+        .map(|i| i.wrapping_mul(2_654_435_761) % 128_256)
+        .collect()
 }
 
 /// Returns the queries, the longest last.

@@ -34,7 +34,7 @@ pub(crate) fn workers(recording: &Recording) -> anyhow::Result<Vec<(WorkerSpec, 
 }
 
 /// Creates an index with the recording's workers and no blocks.
-pub(crate) fn empty_index(workers: &[(WorkerSpec, StreamId)]) -> KvIndex {
+fn empty_index(workers: &[(WorkerSpec, StreamId)]) -> KvIndex {
     let index = KvIndex::default();
     for (spec, _) in workers {
         index.apply(&Command::register(spec.clone()));
@@ -43,7 +43,7 @@ pub(crate) fn empty_index(workers: &[(WorkerSpec, StreamId)]) -> KvIndex {
 }
 
 /// Returns the commands for hashed batches. Restarts of recorded engines start new generations.
-pub(crate) fn commands(
+fn commands(
     recording: &Recording,
     workers: &[(WorkerSpec, StreamId)],
     hashed: Vec<Changes>,

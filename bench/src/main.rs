@@ -1,26 +1,16 @@
-//! Benchmarks of a single node (ingest speed, memory per entry, latency of queries with long prompts), of replication,
-//! and of the hit statistics. The comparisons with other indexes and routers are in `peers/` and `routing/`. `--smoke`
-//! runs everything once, briefly.
+//! Benchmarks of a single node (ingest speed, CPU time of a query, sizing), of replication, and of the hit statistics.
+//! The comparisons with other indexes and routers are in `peers/` and `routing/`. `--smoke` runs the benchmarks of
+//! ingest and replication once, briefly.
 //!
 //! Results go to stdout as JSON. Absolute times depend on the machine. Use them to compare commits on one machine.
 
 mod asker;
 mod bare_server;
-mod consensus_bytes;
 mod cpu;
-mod dialects;
 mod hits;
-#[path = "../../kvindex-core/tests/it/hostile.rs"]
-#[allow(clippy::unwrap_used)]
-mod hostile;
 mod ingest;
 mod machine;
-mod memory;
-mod mirrors;
-mod overload;
-mod prompt;
 mod replication;
-mod steps;
 mod stopwatch;
 
 use std::path::{Path, PathBuf};
@@ -33,74 +23,32 @@ use tokio::runtime::{Builder, Runtime};
 
 use replication::Scale;
 
+/// The allocator of the `kvindex` program.
 #[global_allocator]
-static ALLOCATOR: memory::Counting = memory::Counting;
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 #[derive(Parser)]
 #[command(
-    about = "Benchmarks of kvindex; without a subcommand, all single-node benchmarks",
+    about = "Benchmarks of kvindex; without a subcommand, those of ingest and replication",
     args_conflicts_with_subcommands = true
 )]
 struct Cli {
     #[command(subcommand)]
     command: Option<Task>,
-    /// Run one short round of everything, as a quick check
+    /// Run one short round, as a quick check
     #[arg(long)]
     smoke: bool,
 }
 
 #[derive(Subcommand)]
 enum Task {
-    /// Size of the replicated log per stored block
-    ConsensusBytes(ConsensusArgs),
     /// CPU time of a query, compared with a bare tonic service
     Cpu(cpu::CpuArgs),
     /// Run the bare tonic service until killed, and print the address
     #[command(hide = true)]
     BareServer,
-    /// Queries in other indexers' formats over HTTP, compared with the native API
-    Dialects {
-        /// Prompt length in tokens
-        #[arg(long, default_value_t = TOKENS)]
-        tokens: usize,
-        /// Number of rounds with 50 calls of each format
-        #[arg(long, default_value_t = ROUNDS)]
-        rounds: usize,
-    },
     /// Speed of decoding, hashing and applying a recording's events
     Ingest(IngestArgs),
-    /// Memory used by a recording's blocks
-    Memory(RecordingArgs),
-    /// Cost of computing the engines' own block hashes, compared with the index's
-    Mirrors {
-        /// Number of rounds; the median is printed
-        #[arg(long, default_value_t = ROUNDS)]
-        rounds: usize,
-    },
-    /// Latency of a gRPC query with a long prompt, and of its parts
-    Prompt {
-        /// Prompt length in tokens
-        #[arg(long, default_value_t = TOKENS)]
-        tokens: usize,
-        /// Number of rounds with 50 calls
-        #[arg(long, default_value_t = ROUNDS)]
-        rounds: usize,
-    },
-    /// More queries than a node can answer: latency of answers and of rejections
-    Overload {
-        /// Duration of each part in seconds
-        #[arg(long, default_value_t = 10)]
-        seconds: u64,
-        /// Number of rounds
-        #[arg(long, default_value_t = 3)]
-        rounds: usize,
-        /// Base load in answers per second [default: the node's maximum, measured in each round]
-        #[arg(long)]
-        load: Option<f64>,
-        /// Path of the kvindex program [default: next to this program]
-        #[arg(long)]
-        program: Option<PathBuf>,
-    },
     /// Accuracy of `kvindex hits`, on a published trace with simulated engines
     Hits(hits::HitsArgs),
     /// Memory and CPU time of a node, compared with the formulas of docs/sizing.md
@@ -124,15 +72,6 @@ enum Task {
         #[arg(long)]
         program: Option<PathBuf>,
     },
-    /// Longest time that events of a hostile engine can block the index, in milliseconds
-    Steps {
-        /// Runs held by each of two other workers
-        #[arg(long, default_value_t = 1_000_000)]
-        runs: u64,
-        /// Number of random command sequences
-        #[arg(long, default_value_t = 200)]
-        sequences: u64,
-    },
     /// Three nodes compared with one: ingest, follower latency, restart, catch-up
     Replication(ReplicationArgs),
 }
@@ -154,34 +93,16 @@ struct ReplicationArgs {
 }
 
 #[derive(Args)]
-struct RecordingArgs {
+struct IngestArgs {
     /// Recording of engines: path without file extension
     #[arg(long, default_value = RECORDING)]
     recording: PathBuf,
-}
-
-#[derive(Args)]
-struct ConsensusArgs {
-    /// Folder with recordings
-    #[arg(long, default_value = RECORDINGS)]
-    recordings: PathBuf,
     /// Number of rounds; the median is printed
     #[arg(long, default_value_t = ROUNDS)]
     rounds: usize,
 }
 
-#[derive(Args)]
-struct IngestArgs {
-    #[command(flatten)]
-    recording: RecordingArgs,
-    /// Number of rounds; the median is printed
-    #[arg(long, default_value_t = ROUNDS)]
-    rounds: usize,
-}
-
-const RECORDINGS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/demo/cases");
 const RECORDING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/demo/cases/conv-a");
-const TOKENS: usize = 100_000;
 const ROUNDS: usize = 7;
 
 fn main() -> anyhow::Result<()> {
@@ -189,8 +110,8 @@ fn main() -> anyhow::Result<()> {
     let mut results = Results::default();
     let outcome = match cli.command {
         Some(task) => run(&mut results, task),
-        None if cli.smoke => everything(&mut results, RunSize::Smoke),
-        None => everything(&mut results, RunSize::Full),
+        None if cli.smoke => ingest_and_replication(&mut results, RunSize::Smoke),
+        None => ingest_and_replication(&mut results, RunSize::Full),
     };
     results.print();
     outcome
@@ -199,34 +120,9 @@ fn main() -> anyhow::Result<()> {
 fn run(results: &mut Results, task: Task) -> anyhow::Result<()> {
     let one_thread = || Builder::new_current_thread().enable_all().build();
     match task {
-        Task::ConsensusBytes(args) => consensus_bytes::run(results, &args.recordings, args.rounds),
         Task::Cpu(args) => one_thread()?.block_on(cpu::run(results, &args)),
         Task::BareServer => Runtime::new()?.block_on(bare_server::run()),
-        Task::Dialects { tokens, rounds } => {
-            Runtime::new()?.block_on(dialects::run(results, tokens, rounds))
-        }
-        Task::Ingest(args) => ingest::run(
-            results,
-            &Recording::open(&args.recording.recording)?,
-            args.rounds,
-        ),
-        Task::Memory(args) => memory::run(results, &Recording::open(&args.recording)?),
-        Task::Mirrors { rounds } => mirrors::run(results, rounds),
-        Task::Prompt { tokens, rounds } => prompt::run(results, tokens, rounds),
-        Task::Overload {
-            seconds,
-            rounds,
-            load,
-            program,
-        } => {
-            let program = program.map_or_else(replication::program, Ok)?;
-            let plan = overload::Plan {
-                time: Duration::from_secs(seconds),
-                rounds,
-                load,
-            };
-            one_thread()?.block_on(overload::run(results, program, plan))
-        }
+        Task::Ingest(args) => ingest::run(results, &Recording::open(&args.recording)?, args.rounds),
         Task::Hits(args) => hits::run(results, &args),
         Task::Sizing {
             entries,
@@ -242,10 +138,6 @@ fn run(results: &mut Results, task: Task) -> anyhow::Result<()> {
         Task::Snapshots { entries, program } => {
             let program = program.map_or_else(replication::program, Ok)?;
             one_thread()?.block_on(replication::snapshots::run(results, program, entries))
-        }
-        Task::Steps { runs, sequences } => {
-            steps::run(results, runs, sequences);
-            Ok(())
         }
         Task::Replication(args) => replicate(results, args),
     }
@@ -275,18 +167,11 @@ enum RunSize {
     Smoke,
 }
 
-fn everything(results: &mut Results, size: RunSize) -> anyhow::Result<()> {
+fn ingest_and_replication(results: &mut Results, size: RunSize) -> anyhow::Result<()> {
     let smoke = size == RunSize::Smoke;
     let rounds = if smoke { 1 } else { ROUNDS };
     let recording = Recording::open(&PathBuf::from(RECORDING))?;
     ingest::run(results, &recording, rounds)?;
-    consensus_bytes::run(results, Path::new(RECORDINGS), rounds)?;
-    memory::run(results, &recording)?;
-    mirrors::run(results, rounds)?;
-    prompt::run(results, TOKENS, rounds)?;
-    let runs = if smoke { 1_000 } else { 1_000_000 };
-    let sequences = if smoke { 5 } else { 200 };
-    steps::run(results, runs, sequences);
     let program = replication::program()?;
     if !program.exists() {
         eprintln!(

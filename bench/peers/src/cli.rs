@@ -6,7 +6,6 @@ use clap::{Args, Parser, Subcommand, ValueEnum};
 use strum::VariantArray;
 
 use crate::indexes::Implementation;
-use crate::runs;
 use crate::service::ServiceArgs;
 use crate::work::Scale;
 
@@ -27,8 +26,6 @@ pub(crate) struct Cli {
 pub(crate) enum Task {
     /// Measure time and memory of all indexes
     Report(ReportArgs),
-    /// Count instructions under valgrind
-    Instructions(InstructionArgs),
     /// Measure kvindex with two tiers and up to 10,000 engines
     Fleets,
     /// Run only the semantics probes
@@ -44,9 +41,6 @@ pub(crate) enum Task {
     /// Memory of one index on one load, started by `report`
     #[command(hide = true)]
     MemoryOf(ChildArgs),
-    /// Phases of one index on one load, started by `instructions`
-    #[command(hide = true)]
-    PhasesOf(ChildArgs),
 }
 
 /// A part of the report. Each part has its own load.
@@ -81,21 +75,6 @@ pub(crate) struct ReportArgs {
 }
 
 #[derive(Args)]
-pub(crate) struct InstructionArgs {
-    #[arg(long, default_value_t = 42)]
-    pub(crate) seed: u64,
-    /// Implementations to measure
-    #[arg(long, value_delimiter = ',', default_values_t = COUNTED)]
-    pub(crate) only: Vec<Implementation>,
-    /// Loads to measure: zipf, full64, full1000, stagger64, stagger1000
-    #[arg(long, value_delimiter = ',', default_values_t = runs::memory::LOADS.map(str::to_owned))]
-    pub(crate) loads: Vec<String>,
-    /// Use a tiny load, as a quick check
-    #[arg(long)]
-    pub(crate) smoke: bool,
-}
-
-#[derive(Args)]
 pub(crate) struct ChildArgs {
     pub(crate) which: Implementation,
     #[arg(long)]
@@ -106,22 +85,13 @@ pub(crate) struct ChildArgs {
     pub(crate) smoke: bool,
 }
 
-/// Implementations whose instructions are counted.
-const COUNTED: [Implementation; 5] = [
-    Implementation::Kvindex,
-    Implementation::Crtc,
-    Implementation::Radix,
-    Implementation::Pos,
-    Implementation::Smg,
-];
-
 impl ChildArgs {
     /// Returns the scale that the parent process uses.
-    pub(crate) fn scale(&self, normal: fn(u64) -> Scale) -> Scale {
+    pub(crate) fn scale(&self) -> Scale {
         if self.smoke {
             Scale::smoke(self.seed)
         } else {
-            normal(self.seed)
+            Scale::full(self.seed)
         }
     }
 }

@@ -6,8 +6,10 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
 use kvindex_bench_output::{Results, median};
+use kvindex_core::command::Change;
+use kvindex_core::engine::GroupKind;
 use kvindex_core::hash::LocalBlockHash;
-use kvindex_core::ids::Version;
+use kvindex_core::ids::{Group, Version};
 use kvindex_core::{
     Command, IndexLimits, KvIndex, Matches, Prompt, Query, SequenceHash, Tier, WorkerSpec,
 };
@@ -28,6 +30,51 @@ const QUERY_THREADS: usize = 4;
 /// Commands of one log entry, and blocks of one command.
 const COMMANDS_PER_ENTRY: usize = 64;
 const BLOCKS_PER_COMMAND: u64 = 24;
+/// Blocks of the sliding window: 128 tokens, as in gpt-oss.
+const WINDOW_BLOCKS: usize = 8;
+const WINDOW_GROUP: Group = Group(1);
+
+/// The KV-cache groups of a fleet's model.
+#[derive(Clone, Copy)]
+enum Model {
+    Plain,
+    /// Full attention, and a second group with a sliding window.
+    Windowed,
+}
+
+impl Model {
+    /// Returns the changes after which a tier can serve the system prompt and the whole conversation.
+    fn cache(self, tier: &Tier, blocks: &[Block]) -> Vec<Change> {
+        let store = || stored(tier.clone(), None, blocks, |hash| hash);
+        if matches!(self, Self::Plain) {
+            return vec![store()];
+        }
+        let mut full = store();
+        if let Change::Stored(chain) = &mut full {
+            chain.kind = Some(GroupKind::Full);
+        }
+        let mut window = store();
+        if let Change::Stored(chain) = &mut window {
+            chain.group = WINDOW_GROUP;
+            chain.kind = Some(GroupKind::SlidingWindow);
+            chain.sliding_window = Some(WINDOW_BLOCKS as u32 * BLOCK_SIZE);
+        }
+        // An engine frees the blocks that have left the window first.
+        let (system, own) = blocks.split_at(SYSTEM_BLOCKS as usize);
+        let outside = [system, own]
+            .into_iter()
+            .flat_map(|part| &part[..part.len() - WINDOW_BLOCKS]);
+        let mut removal = removed(outside.map(|block| block.engine));
+        if let Change::Removed {
+            tier: from, group, ..
+        } = &mut removal
+        {
+            *from = tier.clone();
+            *group = WINDOW_GROUP;
+        }
+        vec![full, window, removal]
+    }
+}
 
 /// An index with the next batch number of each engine.
 struct Fleet {
@@ -63,8 +110,9 @@ fn hashes(blocks: &[Block]) -> Vec<SequenceHash> {
 impl Fleet {
     /// Every engine holds the system prompt and a conversation on the device and in host memory. That of engine 0 is
     /// long.
-    fn new(engines: u32, shards: u16) -> Self {
+    fn new(engines: u32, shards: u16, model: Model) -> Self {
         let index = KvIndex::with_shards(shards, IndexLimits::default());
+        let mut next = Vec::new();
         for engine in 0..engines {
             let mut spec = WorkerSpec::new(stream(engine).worker, MODEL);
             spec.offload_chunk = Some(1);
@@ -73,18 +121,15 @@ impl Fleet {
                 engine.into(),
                 if engine == 0 { LONG_BLOCKS } else { OWN_BLOCKS },
             );
-            for (seq, tier) in (0..).zip([Tier::Device, Tier::Host]) {
-                index.apply(&command(
-                    &stream(engine),
-                    seq,
-                    stored(tier, None, &blocks, |hash| hash),
-                ));
+            let changes = [Tier::Device, Tier::Host]
+                .map(|tier| model.cache(&tier, &blocks))
+                .concat();
+            next.push(changes.len() as u64);
+            for (seq, change) in (0..).zip(changes) {
+                let _ = index.apply(&command(&stream(engine), seq, change));
             }
         }
-        Self {
-            index,
-            next: vec![2; engines as usize],
-        }
+        Self { index, next }
     }
 
     fn find(&self, hashes: &[SequenceHash], top_k: Option<usize>) -> Matches {
@@ -172,6 +217,25 @@ impl Fleet {
     }
 }
 
+/// Fails unless this is the answer for the conversation of engine 5.
+fn check(found: &Matches) -> anyhow::Result<()> {
+    let blocks: Vec<_> = found
+        .workers
+        .iter()
+        .map(|row| (row.matched_blocks as u64, row.tiers.len()))
+        .collect();
+    let expected = [
+        vec![(SYSTEM_BLOCKS + OWN_BLOCKS, 2)],
+        vec![(SYSTEM_BLOCKS, 2); TOP_K - 1],
+    ]
+    .concat();
+    anyhow::ensure!(
+        blocks == expected && found.workers[0].worker.id == stream(5).worker,
+        "wrong answer: {found:?}"
+    );
+    Ok(())
+}
+
 /// Measures each fleet size. Fails if an answer is wrong.
 pub(crate) fn run(results: &mut Results, size: RunSize) -> anyhow::Result<()> {
     let is_smoke = size == RunSize::Smoke;
@@ -187,12 +251,14 @@ pub(crate) fn run(results: &mut Results, size: RunSize) -> anyhow::Result<()> {
         .iter()
         .flat_map(|engines| [(*engines, 1), (*engines, NODE_SHARDS)])
     {
-        let mut fleet = Fleet::new(engines, shards);
+        let mut fleet = Fleet::new(engines, shards, Model::Plain);
+        let windowed = Fleet::new(engines, shards, Model::Windowed);
         let prompts: Vec<_> = (1..64)
             .map(|number| hashes(&conversation(number, OWN_BLOCKS)))
             .collect();
         let lengths = fleet.time(&prompts, Some(0), duration);
         let best = fleet.time(&prompts, Some(TOP_K), duration);
+        let best_windowed = windowed.time(&prompts, Some(TOP_K), duration);
         let all = fleet.time(&prompts, None, duration);
         let long = fleet.time(
             &[hashes(&conversation(0, LONG_BLOCKS))],
@@ -201,20 +267,8 @@ pub(crate) fn run(results: &mut Results, size: RunSize) -> anyhow::Result<()> {
         );
         let (found, allocations) =
             allocator::count_allocations(|| fleet.find(&prompts[4], Some(TOP_K)));
-        let blocks: Vec<_> = found
-            .workers
-            .iter()
-            .map(|it| (it.matched_blocks as u64, it.tiers.len()))
-            .collect();
-        let expected = [
-            vec![(SYSTEM_BLOCKS + OWN_BLOCKS, 2)],
-            vec![(SYSTEM_BLOCKS, 2); TOP_K - 1],
-        ]
-        .concat();
-        anyhow::ensure!(
-            blocks == expected && found.workers[0].worker.id == stream(5).worker,
-            "wrong answer: {found:?}"
-        );
+        check(&found)?;
+        check(&windowed.find(&prompts[4], Some(TOP_K)))?;
         let rounds = commands / 2 / u64::from(engines);
         let ratios = [(); 5].map(|()| {
             let spinning = fleet.ingest_rate(rounds, |_, i| _ = black_box(mix(i as u64)));
@@ -229,6 +283,7 @@ pub(crate) fn run(results: &mut Results, size: RunSize) -> anyhow::Result<()> {
             .set("shards", shards)
             .set("lengths, µs", lengths)
             .set("best 16, µs", best)
+            .set("best 16 with a window, µs", best_windowed)
             .set("allocations", allocations)
             .set("long, µs", long)
             .set("all described, µs", all)

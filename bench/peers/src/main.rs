@@ -10,7 +10,6 @@ mod cli;
 mod figures;
 mod fleets;
 mod indexes;
-mod instructions;
 mod machine;
 mod runs;
 mod samples;
@@ -26,7 +25,7 @@ use clap::Parser;
 use kvindex_bench_output::Results;
 
 use answers::Answers;
-use cli::{Cli, InstructionArgs, Part, ReportArgs, Task};
+use cli::{Cli, Part, ReportArgs, Task};
 use indexes::Implementation;
 use runs::Run;
 use samples::Samples;
@@ -52,21 +51,15 @@ fn run_command(results: &mut Results, cli: Cli) -> anyhow::Result<()> {
         None if cli.smoke => smoke(results),
         None => {
             anyhow::bail!(
-                "missing command: use report, fleets, instructions, probes, service or --smoke; see --help"
+                "missing command: use report, fleets, probes, service or --smoke; see --help"
             )
         }
         Some(Task::Report(args)) => full_report(results, &args),
-        Some(Task::Instructions(args)) => count_instructions(results, &args),
         Some(Task::Fleets) => fleets::run(results, RunSize::Full),
         Some(Task::Probes) => probes_only(results),
         Some(Task::Service(args)) => service::run(results, &args),
         Some(Task::DynamoServer { threads }) => service::dynamo(threads),
-        Some(Task::MemoryOf(args)) => {
-            runs::memory::child(args.which, &args.load, &args.scale(Scale::full))
-        }
-        Some(Task::PhasesOf(args)) => {
-            instructions::child(args.which, &args.load, &args.scale(Scale::counted))
-        }
+        Some(Task::MemoryOf(args)) => runs::memory::child(args.which, &args.load, &args.scale()),
     }
 }
 
@@ -185,26 +178,5 @@ fn probes_only(results: &mut Results) -> anyhow::Result<()> {
         Implementation::VARIANTS,
     );
     tables::probes(results, &runs::probes::run(&run)?);
-    Ok(())
-}
-
-fn count_instructions(results: &mut Results, args: &InstructionArgs) -> anyhow::Result<()> {
-    let size = if args.smoke {
-        RunSize::Smoke
-    } else {
-        RunSize::Full
-    };
-    let samples = instructions::run(&args.only, &args.loads, args.seed, size)?;
-    let scale = if args.smoke {
-        Scale::smoke(args.seed)
-    } else {
-        Scale::counted(args.seed)
-    };
-    results
-        .conditions
-        .set("zipf entries", scale.entries)
-        .set("most workers of other loads", scale.most_workers)
-        .set("most chains of other loads", scale.most_chains);
-    tables::medians(results, &figures::instructions(&samples), &samples);
     Ok(())
 }

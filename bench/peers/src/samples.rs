@@ -51,17 +51,6 @@ impl Samples {
             disturbed,
         })
     }
-
-    /// Returns the names of all figures in alphabetical order.
-    pub(crate) fn figures(&self) -> Vec<&str> {
-        let mut names: Vec<&str> = self
-            .taken
-            .keys()
-            .map(|(figure, _)| figure.as_str())
-            .collect();
-        names.dedup();
-        names
-    }
 }
 
 #[cfg(test)]

@@ -4,7 +4,7 @@ use kvindex_bench_output::Results;
 use strum::VariantArray;
 
 use crate::answers::{Answers, LoadAnswers};
-use crate::figures::{Bar, Figure};
+use crate::figures::Figure;
 use crate::indexes::Implementation;
 use crate::runs::probes::Probe;
 use crate::samples::{SampleSummary, Samples};
@@ -30,9 +30,8 @@ fn columns(figure: &Figure, samples: &Samples) -> Vec<(&'static str, Option<Samp
         .collect()
 }
 
-/// Adds each implementation's median, and the comparison with the target.
+/// Adds each implementation's median, and the comparison with the best peer.
 pub(crate) fn medians(results: &mut Results, figures: &[Figure], samples: &Samples) {
-    let mut reached = Vec::new();
     for figure in figures {
         let Some(outcome) = figure.outcome(samples) else {
             continue;
@@ -44,12 +43,6 @@ pub(crate) fn medians(results: &mut Results, figures: &[Figure], samples: &Sampl
         for (name, kept) in columns(figure, samples) {
             row.set(name, kept.map(|kept| kept.median));
         }
-        let target = match figure.bar {
-            Bar::Ratio(most) => Some(("ratio ≤", most)),
-            Bar::AtMost(most) => Some(("≤", most)),
-            Bar::AtLeast(least) => Some(("≥", least)),
-            Bar::Open => None,
-        };
         let best = outcome
             .best
             .and_then(|(which, _)| samples.kept(&figure.samples, which));
@@ -64,17 +57,8 @@ pub(crate) fn medians(results: &mut Results, figures: &[Figure], samples: &Sampl
                 .map(|(which, _)| which.name()),
         )
         .set("ratio", outcome.ratio)
-        .set("bound", target.map(|(bound, _)| bound))
-        .set("target", target.map(|(_, value)| value))
-        .set("reached", outcome.reached)
         .set("disturbed", disturbed > DISTURBED);
-        reached.extend(outcome.reached);
     }
-    let count = reached.iter().filter(|reached| **reached).count();
-    results
-        .row("targets")
-        .set("targets", reached.len())
-        .set("reached", count);
 }
 
 /// Adds the range of the samples, and the largest CPU share of other processes during one of them.

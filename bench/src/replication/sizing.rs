@@ -1,24 +1,20 @@
 //! Checks the formulas of `docs/sizing.md` with a real node: measures its memory for each entry and its CPU time for
-//! each block and query, and compares a mixed load with what they predict. Then measures queries of large fleets.
+//! each block and query, and compares a mixed load with what they predict.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use kvindex_bench_output::Results;
 use kvindex_demo::recording::Pace;
 use kvindex_faults::cluster::Cluster;
-use kvindex_proto::v1;
-use kvindex_proto::v1::query_service_client::QueryServiceClient;
 
 use super::engines::Engines;
 use super::intake::started;
 use super::load::{EngineHashes, RecordedCase, prefills};
-use super::pushed_fleet::{MEDIA, PushedEngine};
 use super::{Bench, Scale};
-use crate::cpu::{Server, fill, queries, run_load};
+use crate::cpu::{Server, fill, queries, run_load, some_tokens};
 use crate::machine::{cpu_seconds, resident_bytes};
-use crate::prompt::some_tokens;
 
 /// Tokens of each query.
 const TOKENS: usize = 2_000;
@@ -51,61 +47,6 @@ pub(crate) async fn run(
         ("different", EngineHashes::Different),
     ] {
         round(results, &bench, name, hashes, entries, time).await?;
-    }
-    for (engines, tiers) in [64, 1000, 4000]
-        .into_iter()
-        .flat_map(|engines| [(engines, 1), (engines, 2)])
-    {
-        fleet_round(results, &bench, engines, &MEDIA[..tiers], time / 2).await?;
-    }
-    Ok(())
-}
-
-/// Measures the CPU time of a query in three forms, with these engines and tiers.
-async fn fleet_round(
-    results: &mut Results,
-    bench: &Bench,
-    engines: u64,
-    media: &[&str],
-    time: Duration,
-) -> anyhow::Result<()> {
-    const OWN_BLOCKS: u64 = 96;
-    let cluster = started(Cluster::standalone(bench.options(&[]), "fleet")?, 1).await?;
-    let pid = cluster.pid(0)?;
-    let mut fleet = Vec::new();
-    for number in 0..engines {
-        let mut engine = PushedEngine::register(cluster.channel(0)?, number, media).await?;
-        engine
-            .publish(&engine.stored(Some(0), OWN_BLOCKS), media)
-            .await?;
-        fleet.push(engine);
-    }
-    let mut client = QueryServiceClient::new(cluster.channel(0)?);
-    let row = results
-        .row("fleets")
-        .set("engines", engines)
-        .set("tiers", media.len());
-    for (column, top_k, lengths) in [
-        ("best 16, µs", Some(16), false),
-        ("best and all lengths, µs", Some(1), true),
-        ("all rows, µs", None, false),
-    ] {
-        let query = v1::MatchRequest {
-            top_k,
-            lengths,
-            ..fleet[5].query(0, OWN_BLOCKS)
-        };
-        let before = cpu_seconds(pid)?;
-        let started = Instant::now();
-        let mut calls = 0.0;
-        while started.elapsed() < time {
-            ensure!(
-                fleet[5].holds_all_of(client.r#match(query.clone()).await?.get_ref()),
-                "wrong answer"
-            );
-            calls += 1.0;
-        }
-        row.set(column, (cpu_seconds(pid)? - before) / calls * 1e6);
     }
     Ok(())
 }

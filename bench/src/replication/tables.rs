@@ -1,4 +1,4 @@
-//! Reduces the rounds of each part to tables, and compares them with the targets.
+//! Reduces the rounds of each part to tables.
 
 use std::time::Duration;
 
@@ -11,44 +11,17 @@ use super::returning::RejoinResults;
 use crate::machine::cores;
 use crate::stopwatch::micros;
 
-#[derive(Clone, Copy)]
-enum Target {
-    AtLeast(f64),
-    AtMost(f64),
-}
-
-impl Target {
-    fn compare(
-        self,
-        results: &mut Results,
-        figure: &str,
-        values: impl Iterator<Item = f64> + Clone,
-    ) {
-        let (bound, target, reached) = match self {
-            Self::AtLeast(target) => ("≥", target, median(values.clone()) >= target),
-            Self::AtMost(target) => ("≤", target, median(values.clone()) <= target),
-        };
-        let row = results
-            .row("targets")
-            .set("figure", figure)
-            .spread("median", values);
-        row.set("bound", bound)
-            .set("target", target)
-            .set("reached", reached);
-    }
-}
-
 /// Adds a row for each topology. Each round has all topologies, the single node first.
 pub(super) fn ingest(results: &mut Results, topologies: &[Topology], rounds: &[Vec<IngestRound>]) {
     results
         .conditions
         .set("ingest: M blocks", rounds[0][0].blocks as f64 / 1e6);
     for (number, topology) in topologies.iter().enumerate() {
-        let (name, target) = match topology {
-            Topology::Alone => ("one node, memory", None),
-            Topology::Three("fsync") => ("three nodes, fsync", Some(Target::AtLeast(0.35))),
-            Topology::Three(_) => ("three nodes, memory", Some(Target::AtLeast(0.5))),
-            Topology::OneShard => ("three nodes, memory, one shard", None),
+        let name = match topology {
+            Topology::Alone => "one node, memory",
+            Topology::Three("fsync") => "three nodes, fsync",
+            Topology::Three(_) => "three nodes, memory",
+            Topology::OneShard => "three nodes, memory, one shard",
         };
         let each =
             |value: fn(&IngestRound) -> f64| rounds.iter().map(move |round| value(&round[number]));
@@ -65,7 +38,7 @@ pub(super) fn ingest(results: &mut Results, topologies: &[Topology], rounds: &[V
             .row("ingest")
             .set("nodes", name)
             .spread("M blocks/s", each(|it| it.rate() / 1e6))
-            .spread("÷ one node", ratios.clone())
+            .spread("÷ one node", ratios)
             .set("publisher finished after, %", 100.0 * median(published))
             .spread("CPU s per node", each(|it| it.per_million(it.mean_cpu())))
             .set(
@@ -83,9 +56,6 @@ pub(super) fn ingest(results: &mut Results, topologies: &[Topology], rounds: &[V
                     "CPU s per follower",
                     each(|it| it.per_million(it.cpu[1].midpoint(it.cpu[2]))),
                 );
-        }
-        if let Some(target) = target {
-            target.compare(results, &format!("ingest ÷ one node: {name}"), ratios);
         }
     }
 }
@@ -115,8 +85,6 @@ pub(super) fn queries(results: &mut Results, rounds: &[QueryRound]) {
                 )
                 .spread("follower ÷ single node", times.iter().map(ratio));
         }
-        let figure = format!("match p99, follower ÷ single node, {phase}");
-        Target::AtMost(1.2).compare(results, &figure, p99.iter().map(ratio));
     }
 }
 
@@ -134,7 +102,7 @@ pub(super) fn rejoin(results: &mut Results, rejoin: &RejoinResults) {
         .set("engines' hashes", hashes)
         .set("M entries", entries / 1e6)
         .set("snapshots, MB", rejoin.snapshots as f64 / 1e6)
-        .spread("restart, s", restarts.clone())
+        .spread("restart, s", restarts)
         .spread("joining, s", joins().map(|join| join.member.as_secs_f64()))
         .spread(
             "shards by snapshot",
@@ -148,15 +116,5 @@ pub(super) fn rejoin(results: &mut Results, rejoin: &RejoinResults) {
             "catch-up, s",
             joins().map(|join| join.caught_up.as_secs_f64()),
         )
-        .spread("M entries/s", rates.clone());
-    Target::AtMost(10.0).compare(
-        results,
-        &format!("restart to ready, s: {hashes} hashes"),
-        restarts,
-    );
-    Target::AtLeast(1.0).compare(
-        results,
-        &format!("catch-up, M entries/s: {hashes} hashes"),
-        rates,
-    );
+        .spread("M entries/s", rates);
 }

@@ -51,8 +51,8 @@ impl Remote {
                 stream_window: 1 << 20,
                 connection_window: 1 << 20,
                 // A prompt of 100,000 tokens takes 7 such frames instead of 25 of the default size, and each has a
-                // fixed cost. Larger frames gain nothing (bench/results/questions.md). An unauthenticated client can
-                // make the server buffer six: the current one, and five of an unfinished header.
+                // fixed cost. Larger frames gain nothing. An unauthenticated client can make the server buffer six:
+                // the current one, and five of an unfinished header.
                 max_frame: 64 << 10,
                 max_streams: 200,
                 ping_interval: Duration::from_secs(20),

@@ -19,8 +19,7 @@ use crate::config::Config;
 const MAX_TOKENIZE_CALLS: usize = 16;
 
 /// Work above which a call is long, in bytes to hash. Leaving the runtime's thread wakes another one, which can take as
-/// long as the work: for a prompt of 100,000 tokens, hashed in 60 µs, it was a third of the p99 latency
-/// (bench/results/questions.md).
+/// long as the work: for a prompt of 100,000 tokens, hashed in 60 µs, it was a third of the p99 latency.
 pub(crate) const LONG_WORK: usize = 1 << 20;
 
 /// The party among which the node's capacity is shared.

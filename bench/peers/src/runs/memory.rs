@@ -16,7 +16,7 @@ use crate::work::zipf::ZipfLoad;
 use crate::work::{RunSize, Scale};
 
 /// Loads whose memory is measured.
-pub(crate) const LOADS: [&str; 5] = ["zipf", "full64", "full1000", "stagger64", "stagger1000"];
+const LOADS: [&str; 5] = ["zipf", "full64", "full1000", "stagger64", "stagger1000"];
 
 /// Measures all implementations in child processes.
 pub(crate) fn run(run: &mut Run, size: RunSize) -> anyhow::Result<()> {

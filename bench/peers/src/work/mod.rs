@@ -74,17 +74,6 @@ impl Scale {
         }
     }
 
-    /// Returns a size for instruction counting, which is about fifty times slower.
-    pub(crate) fn counted(seed: u64) -> Self {
-        Self {
-            entries: 400_000,
-            questions: 200,
-            most_chains: 2,
-            most_workers: 250,
-            ..Self::full(seed)
-        }
-    }
-
     /// Returns the query lengths that chains of this depth allow.
     pub(crate) fn lengths(&self) -> impl Iterator<Item = usize> {
         let depth = self.depth;
