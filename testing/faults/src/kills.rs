@@ -2,6 +2,8 @@
 
 use std::time::{Duration, Instant};
 
+use kvindex_bench_output::Results;
+
 use crate::engines::Replay;
 use crate::report;
 use crate::rows::others;
@@ -10,9 +12,13 @@ use crate::stage::{Harness, Outcome, TestSettings};
 /// Seconds before a killed node is restarted.
 const DOWNTIME_S: f64 = 0.5;
 
-/// Kills `count` leaders. Returns the text to print and whether the run passed. Uses several clusters in sequence,
-/// because a recording ends before all kills are done.
-pub(crate) async fn run(play: &TestSettings, count: usize) -> anyhow::Result<(String, bool)> {
+/// Kills `count` leaders, and adds their write gaps to `results`. Returns the text to print and whether the run passed.
+/// Uses several clusters in sequence, because a recording ends before all kills are done.
+pub(crate) async fn run(
+    results: &mut Results,
+    play: &TestSettings,
+    count: usize,
+) -> anyhow::Result<(String, bool)> {
     let mut report = report::Report::default();
     let mut all = Outcome {
         equal: true,
@@ -45,6 +51,13 @@ pub(crate) async fn run(play: &TestSettings, count: usize) -> anyhow::Result<(St
         all.seen.failed,
         all.seen.answered + all.seen.failed,
     );
+    results
+        .row("kills")
+        .set("kills of the leader", count)
+        .set("median write gap, ms", at(0.5) as u64)
+        .set("longest write gap, ms", at(1.0) as u64)
+        .set("queries", all.seen.answered + all.seen.failed)
+        .set("failed queries", all.seen.failed);
     let good = all.is_good();
     report.add("repeated kills of the leader", &Ok(all));
     Ok((format!("{summary}\n\n{}", report.text()), good))

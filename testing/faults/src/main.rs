@@ -21,6 +21,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use clap::Parser;
+use kvindex_bench_output::Results;
 use kvindex_faults::cluster::Options;
 use kvindex_faults::network::Network;
 use kvindex_faults::program;
@@ -40,6 +41,9 @@ struct Args {
     /// Kill the leader N times instead of running all faults
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "50")]
     kills: Option<usize>,
+    /// Print the write gaps of the kills as JSON for bench/results, and the report to stderr
+    #[arg(long, requires = "kills")]
+    json: bool,
     /// Run fleets at full speed under a memory cap instead of the faults, and check that memory stays flat
     #[arg(long, conflicts_with_all = ["only", "kills"])]
     soak: bool,
@@ -139,6 +143,7 @@ async fn run(args: Args) -> anyhow::Result<bool> {
         "playing {records} event batches at {} per second",
         play.rate
     );
+    let mut results = Results::default();
     let (text, good) = match args.kills {
         _ if args.soak => {
             let security = if args.plain {
@@ -148,7 +153,7 @@ async fn run(args: Args) -> anyhow::Result<bool> {
             };
             soak::run(&play, args.minutes, security).await?
         }
-        Some(count) => kills::run(&play, count).await?,
+        Some(count) => kills::run(&mut results, &play, count).await?,
         None => {
             let rows = if args.only.is_empty() {
                 Fault::VARIANTS.to_vec()
@@ -158,7 +163,12 @@ async fn run(args: Args) -> anyhow::Result<bool> {
             table(&play, &rows).await
         }
     };
-    println!("{text}");
+    if args.json {
+        eprintln!("{text}");
+        results.print();
+    } else {
+        println!("{text}");
+    }
     if let Some(path) = &args.out {
         std::fs::write(path, format!("{text}\n"))
             .with_context(|| format!("cannot write {}", path.display()))?;
