@@ -4,11 +4,11 @@
 //! `cargo run --release -p kvindex-core --features replication --example log_store -- [directory] [rounds]`
 
 use bytes::Bytes;
-use kvindex_core::replication::ShardId;
-use kvindex_core::replication::log_store::{
+use kvindex_core::internal::replication::log_store::{
     BackendKind, LogBackend, LogChange, LogError, LogStore, MemoryBackend, SegmentBackend,
     SledBackend, WriteMode,
 };
+use kvindex_core::replication::ShardId;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};

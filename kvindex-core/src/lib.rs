@@ -76,6 +76,8 @@ pub mod hash;
 mod heap;
 pub mod ids;
 mod index;
+#[doc(hidden)]
+pub mod internal;
 pub mod limits;
 pub mod mirror;
 pub mod query;

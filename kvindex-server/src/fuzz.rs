@@ -4,8 +4,9 @@
 use kvindex_core::command::{Change, GapPolicy};
 use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
+use kvindex_core::internal::replication;
 use kvindex_core::limits::IndexLimits;
-use kvindex_core::replication::{self, ShardCommand};
+use kvindex_core::replication::ShardCommand;
 use kvindex_core::{Command, KvIndex};
 use kvindex_proto::v1;
 use prost::Message;

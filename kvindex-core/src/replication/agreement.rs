@@ -19,7 +19,7 @@ pub enum Agreement {
     Agrees,
     /// The voters differ, and this replica may or may not be right. It keeps its state.
     Disputed,
-    /// The state must be replaced with [`Replica::copy_shard`](super::Replica::copy_shard). The replica sends no
+    /// The state must be replaced with `ReplicaInternals::copy_shard`. The replica sends no
     /// snapshot, and stands for election only if no other voter wins.
     Diverged,
 }

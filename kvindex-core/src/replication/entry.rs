@@ -11,7 +11,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 
-use super::{ShardCommand, Version, VersionError, Versions};
+use super::command::ShardCommand;
+use super::version::{Version, VersionError, Versions};
 
 /// Maximum ratio of uncompressed to compressed size. Bounds the memory that a few bytes can request. Commands that
 /// compress better are stored uncompressed.
@@ -42,6 +43,7 @@ enum Body<'a> {
 /// Why bytes are not a log entry, or commands cannot be encoded as one. The log's records have checksums, so in
 /// production these errors indicate another program version or a bug, not a disk error.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum CodecError {
     /// This program does not speak the entry's version.
     #[error(transparent)]

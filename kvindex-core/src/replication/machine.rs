@@ -31,12 +31,18 @@ pub struct Piece {
 
 /// The replicated state of a node, shared by all its shards. Calls for different shards may be concurrent; calls for
 /// one shard are sequential.
+///
+/// [`IndexMachine`](super::IndexMachine) implements it for an index. To replicate other state too, wrap that type:
+/// apply the [`Host`](super::ShardCommand::Host) commands yourself, pass the others on, and add your state to the
+/// pieces.
+///
+/// A snapshot consists of one or more [pieces](Piece), so that a large shard can apply entries while it is exported. A
+/// machine that exports everything as one piece never gets a call of [`replay`](Self::replay).
 pub trait StateMachine: Debug + Send + Sync + 'static {
-    /// Applies one log entry, by the rules of its version: pass that on to
-    /// [`ShardWriter::apply`](crate::sharded::ShardWriter::apply).
+    /// Applies one log entry, by the rules of its [version](Entry::version).
     ///
-    /// Must be deterministic: the same entries in the same order lead to the
-    /// same state on every node. On the leader, the returned bytes are sent to the proposer; other nodes drop them.
+    /// Must be deterministic: the same entries in the same order lead to the same state on every node.
+    /// On the leader, the returned bytes are sent to the proposer; other nodes drop them.
     ///
     /// # Errors
     /// Returns an error if the entry cannot be decoded or applied. The shard then stops on this node, because skipping
@@ -48,8 +54,8 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
         Versions::OWN.oldest
     }
 
-    /// Exports the next streams whose ids are greater than `after`: up to `max_entries` index entries, but at least one
-    /// stream. The shard applies entries between two calls.
+    /// Exports the next streams whose ids are greater than `after`, at least one. The shard applies entries only
+    /// between two calls, so a piece should have no more than `max_entries` index entries.
     fn export(&self, shard: ShardId, after: Option<&StreamId>, max_entries: usize) -> Piece;
 
     /// Shows a piece that will be imported. Called for all pieces of a snapshot before the first import, so that they

@@ -8,11 +8,13 @@ use crate::sharded::placement;
 /// O(shards).
 ///
 /// ```
-/// use kvindex_core::{WorkerId, replication::{ShardId, shard_of}};
+/// use kvindex_core::WorkerId;
+/// use kvindex_core::internal::replication::shard_of;
+/// use kvindex_core::replication::ShardId;
 /// let worker = WorkerId::new("vllm-0")?;
 /// assert_eq!(shard_of(&worker, 1), ShardId(0));
 /// assert_eq!(shard_of(&worker, 8), shard_of(&worker, 8));
-/// # Ok::<(), kvindex_core::ids::NameError>(())
+/// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
 #[must_use]
 pub fn shard_of(worker: &WorkerId, shards: u16) -> ShardId {

@@ -12,6 +12,7 @@ const MAX_PENDING: usize = 1024;
 
 /// How far a node's applied entries are behind the committed ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ShardLag {
     /// Index of the last applied entry; `None` before the first.
     pub applied: Option<u64>,

@@ -53,11 +53,15 @@ impl StoppedReplica {
     ) -> Result<Self, StartError> {
         let mut shards = Vec::new();
         for id in (0..shard_count).map(ShardId) {
-            let log = logs.shard_log(id).await?;
+            let log = logs
+                .shard_log(id)
+                .await
+                .map_err(|error| StartError::of_log(&error))?;
             let state = open_state(id, &snapshots, &machine).await?;
             let shard = StoppedShard::read(id, log, state).await;
             // The error of a read does not state whether the log is damaged.
-            shards.push(shard.map_err(|error| logs.failure().map_or(error, StartError::from))?);
+            let cause = |error| logs.failure().as_ref().map_or(error, StartError::of_log);
+            shards.push(shard.map_err(cause)?);
         }
         Ok(Self {
             logs,
@@ -106,7 +110,8 @@ impl StoppedReplica {
                 .commit_in_new_term(node, membership.clone(), commands)
                 .await?;
         }
-        Ok(self.logs.close().await?)
+        let closed = self.logs.close().await;
+        closed.map_err(|error| StartError::of_log(&error))
     }
 }
 

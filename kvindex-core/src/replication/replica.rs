@@ -9,23 +9,20 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-use super::agreement::Agreement;
 use super::cluster_id::ClusterId;
 use super::command::ShardCommand;
-use super::copy::CopyError;
-use super::counters::{LogCounters, ProposalCounters};
+use super::counters::ProposalCounters;
+use super::deps::{ReplicaDeps, ReplicaParts};
 use super::entry::{self, CodecError};
 use super::envelope::{Envelope, ReceivedRequest, Refusal, encode_response};
 use super::ids::{NodeAddress, NodeId, ShardId};
 use super::lags::ShardLags;
-use super::log_store::{DiskFault, DiskSpace, LogError, LogStore};
+use super::log_store::{LogError, LogStore};
 use super::machine::{LogPosition, StateMachine};
 use super::placement::shard_of;
 use super::settings::RaftSettings;
 use super::shard::{ProposeError, ReadError, ReadLevel, Shard, ShardDeps};
-use super::snapshot::SnapshotStore;
 use super::status::ShardStatus;
-use super::transport::Transport;
 use super::version::Version;
 use crate::ids::WorkerId;
 
@@ -43,21 +40,9 @@ pub struct NodeIdentity {
     pub shards: u16,
 }
 
-/// Storage, state machine and transport of a [`Replica`].
-#[derive(Debug)]
-pub struct ReplicaDeps {
-    /// Storage for logs and votes.
-    pub logs: LogStore,
-    /// Storage for snapshots.
-    pub snapshots: Arc<dyn SnapshotStore>,
-    /// State machine that entries are applied to.
-    pub machine: Arc<dyn StateMachine>,
-    /// Sends requests to other nodes.
-    pub transport: Arc<dyn Transport>,
-}
-
 /// Why a [`Replica`] cannot start.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum StartError {
     /// Stored data are damaged, or acknowledged entries may be missing. This is permanent: the node must rejoin under a
     /// new id.
@@ -68,8 +53,8 @@ pub enum StartError {
     Other(String),
 }
 
-impl From<LogError> for StartError {
-    fn from(error: LogError) -> Self {
+impl StartError {
+    pub(crate) fn of_log(error: &LogError) -> Self {
         if error.is_damage() {
             Self::Damaged(error.to_string())
         } else {
@@ -78,21 +63,28 @@ impl From<LogError> for StartError {
     }
 }
 
-/// All shards of a cluster on one node.
+/// All shards of a cluster on one node. The [module's page](super) has an example.
+///
+/// All methods take `&self`, so tasks can share a replica in an [`Arc`]. Call [`shutdown`](Self::shutdown) before
+/// dropping it.
 #[derive(Debug)]
 pub struct Replica {
     identity: NodeIdentity,
     shards: Vec<Arc<Shard>>,
-    lags: ShardLags,
-    logs: LogStore,
+    pub(super) lags: ShardLags,
+    pub(super) logs: LogStore,
     machine: Arc<dyn StateMachine>,
-    proposals: ProposalCounters,
+    pub(super) proposals: ProposalCounters,
     /// The last rejection that was logged, and when.
     last_refusal: parking_lot::Mutex<Option<(Refusal, Instant)>>,
 }
 
 impl Replica {
-    /// Starts all shards from their stored state.
+    /// Starts all shards from their stored state: imports each snapshot into the state machine, and applies the
+    /// committed entries after it. O(stored data).
+    ///
+    /// A node without stored state belongs to no cluster until it is [initialized](Self::initialize), or a leader
+    /// [adds](Self::add) it.
     ///
     /// # Errors
     /// Returns an error if a log or snapshot cannot be read or used, or if the settings are invalid.
@@ -101,6 +93,7 @@ impl Replica {
         settings: RaftSettings,
         deps: ReplicaDeps,
     ) -> Result<Self, StartError> {
+        let ReplicaDeps(deps) = deps;
         let shards = Vec::with_capacity(usize::from(identity.shards));
         let mut replica = Self {
             identity,
@@ -124,9 +117,9 @@ impl Replica {
     async fn start_shards(
         &mut self,
         settings: RaftSettings,
-        deps: ReplicaDeps,
+        deps: ReplicaParts,
     ) -> Result<(), StartError> {
-        let ReplicaDeps {
+        let ReplicaParts {
             logs,
             snapshots,
             machine,
@@ -139,7 +132,10 @@ impl Replica {
                 node: self.identity.node,
                 shard,
                 settings,
-                log: logs.shard_log(shard).await?,
+                log: logs
+                    .shard_log(shard)
+                    .await
+                    .map_err(|error| StartError::of_log(&error))?,
                 snapshots: Arc::clone(&snapshots),
                 build_lock: Arc::clone(&build_lock),
                 machine: Arc::clone(&machine),
@@ -149,7 +145,7 @@ impl Replica {
             let started = Shard::start(shard_deps)
                 .await
                 .map_err(|error| match logs.failure() {
-                    Some(failure) => failure.into(),
+                    Some(failure) => StartError::of_log(&failure),
                     None => error,
                 });
             let shard = started?;
@@ -171,7 +167,7 @@ impl Replica {
         shard_of(worker, self.identity.shards)
     }
 
-    fn shard(&self, shard: ShardId) -> Result<&Arc<Shard>, ProposeError> {
+    pub(super) fn shard(&self, shard: ShardId) -> Result<&Arc<Shard>, ProposeError> {
         let no_such = || ProposeError::Refused {
             shard,
             reason: "there is no such shard".into(),
@@ -206,7 +202,7 @@ impl Replica {
     /// Encodes commands as one log entry, in the cluster's version.
     ///
     /// # Errors
-    /// See [`encode`](super::encode).
+    /// Returns an error if a command cannot be serialized, or if this program does not speak the cluster's version.
     pub fn encode(&self, commands: &[ShardCommand]) -> Result<Bytes, CodecError> {
         entry::encode(self.version(), commands)
     }
@@ -215,8 +211,13 @@ impl Replica {
     /// and the result of [`StateMachine::apply`]. A follower does not forward the entry: the host application sends its
     /// change to the leader, which may have to prepare for it.
     ///
+    /// The call takes one round trip to a majority of the voters, and one flush of their logs. So put many commands
+    /// into one entry. They must all belong to `shard`, see [`shard_of`](Self::shard_of).
+    ///
     /// # Errors
-    /// See [`ProposeError`].
+    /// Returns [`ProposeError::NotLeader`] if the entry must go to another node, and [`ProposeError::Refused`] if the
+    /// shard does not exist or the entry is too large. After [`ProposeError::UnknownOutcome`], for example at the
+    /// `timeout`, the entry may still be applied.
     pub async fn propose_as_leader(
         &self,
         shard: ShardId,
@@ -236,19 +237,10 @@ impl Replica {
         proposed
     }
 
-    /// Returns the counters of entries that this node has proposed.
-    #[must_use]
-    pub fn proposals(&self) -> &ProposalCounters {
-        &self.proposals
-    }
-
-    /// Returns the counters of log writes.
-    #[must_use]
-    pub fn log_counters(&self) -> &LogCounters {
-        self.logs.counters()
-    }
-
-    /// Waits until reads of `shards` on this node satisfy `level`.
+    /// Waits until reads of `shards` on this node satisfy `level`. Shards that do not exist are skipped.
+    ///
+    /// On a follower, [`ReadLevel::Lease`] costs a round trip to the leader. [`ReadLevel::Linearizable`] adds one from
+    /// the leader to a majority.
     ///
     /// # Errors
     /// Returns an error if a shard has no leader with a quorum within `timeout`.
@@ -270,6 +262,9 @@ impl Replica {
     }
 
     /// Handles a request of another node for one of the shards, and returns the response.
+    ///
+    /// `request` is what that node has passed to its [`Transport`](super::Transport). If it is malformed, or meant for
+    /// another cluster or node, the response is a refusal, which is also logged.
     pub async fn handle(&self, request: &[u8]) -> Bytes {
         self.pass_to_shard(request).await.unwrap_or_else(|refusal| {
             self.log_refusal(&refusal);
@@ -312,12 +307,6 @@ impl Replica {
         self.shards.iter().map(|shard| shard.status()).collect()
     }
 
-    /// Returns the lags of this node in its shards.
-    #[must_use]
-    pub fn lags(&self) -> &ShardLags {
-        &self.lags
-    }
-
     /// Returns the status of a shard as seen by this node, or `None` if the shard does not exist.
     #[must_use]
     pub fn shard_status(&self, shard: ShardId) -> Option<ShardStatus> {
@@ -334,24 +323,6 @@ impl Replica {
             let mut shards = self.status().into_iter();
             shards.find_map(|status| Some(format!("{} stopped: {}", status.shard, status.stopped?)))
         })
-    }
-
-    /// Returns why this node cannot store anything at the moment.
-    #[must_use]
-    pub fn disk_fault(&self) -> Option<DiskFault> {
-        self.logs.disk_fault()
-    }
-
-    /// Returns the space on the log's disk about a second ago; `None` for a log in memory.
-    #[must_use]
-    pub fn disk_space(&self) -> Option<DiskSpace> {
-        self.logs.disk_space()
-    }
-
-    /// Returns the damage found in the log, if any.
-    #[must_use]
-    pub fn damage(&self) -> Option<LogError> {
-        self.logs.failure().filter(LogError::is_damage)
     }
 
     /// Returns a future that resolves once leader, term or membership of a shard have changed since the call.
@@ -449,36 +420,8 @@ impl Replica {
         taken.map_err(|reason| ProposeError::Refused { shard, reason })
     }
 
-    /// Returns the last value of [`set_agreement`](Self::set_agreement); `Agrees` after a start, and for a shard that does
-    /// not exist.
-    #[must_use]
-    pub fn agreement(&self, shard: ShardId) -> Agreement {
-        self.shard(shard)
-            .map_or(Agreement::Agrees, |shard| shard.standing().agreement())
-    }
-
-    /// Reports how this node's state of a shard compares with that of the voters.
-    pub fn set_agreement(&self, shard: ShardId, agreement: Agreement) {
-        if let Ok(shard) = self.shard(shard) {
-            shard.standing().set_agreement(agreement);
-        }
-    }
-
-    /// Replaces this node's state and stored snapshot of a shard by those of the member `source`. The node keeps its
-    /// vote and its log, but applies no entries meanwhile. During the import, a worker can show an earlier state than
-    /// before.
-    ///
-    /// # Errors
-    /// See [`CopyError`].
-    pub async fn copy_shard(&self, shard: ShardId, source: NodeId) -> Result<(), CopyError> {
-        let shard = self
-            .shard(shard)
-            .map_err(|error| CopyError::Failed(error.to_string()))?;
-        shard.copy_from(source).await
-    }
-
-    /// Takes a snapshot whenever a shard's log has grown by `snapshot_after` bytes and by the size of its last
-    /// snapshot. Runs until the future is dropped.
+    /// Takes a snapshot whenever a shard's log has grown by [`RaftSettings::snapshot_after`] bytes and by the size of
+    /// its last snapshot, so that the log can drop its older entries. Runs until the future is dropped.
     pub async fn compact_logs(&self, settings: RaftSettings) {
         // Size of each log after its last snapshot, in bytes. The entries that are kept can be large.
         let mut baseline = vec![0; self.shards.len()];

@@ -1,12 +1,28 @@
 //! Timing and size settings of shards.
 
 use openraft::{Config, SnapshotPolicy};
+use std::ops::Range;
 use std::time::Duration;
 
 use super::ids::ShardId;
 
 /// Timing and size settings, the same for all shards of a node.
+///
+/// The defaults suit nodes in one data centre. Give each node its own [seed](Self::with_seed).
+///
+/// ```
+/// use std::time::Duration;
+/// use kvindex_core::replication::RaftSettings;
+///
+/// // For a slow network.
+/// let settings = RaftSettings::default()
+///     .with_heartbeat(Duration::from_millis(500))
+///     .with_election_timeout(Duration::from_secs(2)..Duration::from_secs(4))
+///     .with_seed(2);
+/// assert_eq!(settings.max_election_timeout, Duration::from_secs(4));
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct RaftSettings {
     /// Interval between a leader's heartbeats.
     pub heartbeat: Duration,
@@ -45,6 +61,60 @@ impl Default for RaftSettings {
 }
 
 impl RaftSettings {
+    /// Makes a leader send heartbeats at this interval, which must be below the election timeout. Default: 100 ms.
+    #[must_use]
+    pub fn with_heartbeat(mut self, interval: Duration) -> Self {
+        self.heartbeat = interval;
+        self
+    }
+
+    /// Makes a follower start an election after a random time in this range without a heartbeat. A shorter time gives a
+    /// quicker fail-over, but needless elections on a slow network. Default: 300 to 600 ms.
+    #[must_use]
+    pub fn with_election_timeout(mut self, timeout: Range<Duration>) -> Self {
+        self.min_election_timeout = timeout.start;
+        self.max_election_timeout = timeout.end;
+        self
+    }
+
+    /// Lets a shard's log grow by at least this many bytes between two snapshots. Default: 64 MiB.
+    #[must_use]
+    pub fn with_snapshot_after(mut self, bytes: u64) -> Self {
+        self.snapshot_after = bytes;
+        self
+    }
+
+    /// Asks the state machine for snapshot pieces of this many index entries. Default: 200,000.
+    #[must_use]
+    pub fn with_piece_entries(mut self, entries: usize) -> Self {
+        self.piece_entries = entries;
+        self
+    }
+
+    /// Keeps this many log entries that a snapshot already contains, so that a follower that is slightly behind needs
+    /// no snapshot. Default: 1,000.
+    #[must_use]
+    pub fn with_keep_entries(mut self, entries: u64) -> Self {
+        self.keep_entries = entries;
+        self
+    }
+
+    /// Gives a follower this much time to receive one part of a snapshot, and after the last part to install it.
+    /// Default: 30 s.
+    #[must_use]
+    pub fn with_install_timeout(mut self, timeout: Duration) -> Self {
+        self.install_timeout = timeout;
+        self
+    }
+
+    /// Seeds the random election timeouts. Nodes with equal seeds draw equal timeouts and may split their votes, so
+    /// use a random number or the node's id. Default: 0.
+    #[must_use]
+    pub fn with_seed(mut self, seed: u64) -> Self {
+        self.seed = seed;
+        self
+    }
+
     pub(crate) fn raft_config(&self, shard: ShardId) -> Result<Config, String> {
         let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let config = Config {

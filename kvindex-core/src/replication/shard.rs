@@ -45,6 +45,7 @@ const MAX_ENTRY_BYTES: usize = MAX_BATCH_BYTES + (64 << 10);
 
 /// Consistency level of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum ReadLevel {
     /// Reads what this node has applied, which may be stale.
     #[default]
@@ -57,6 +58,7 @@ pub enum ReadLevel {
 
 /// Why commands were not applied, or may not have been.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum ProposeError {
     /// Not applied: this node does not lead the shard, or its lease has expired.
     #[error("this node does not lead {shard}{}", .leader.map(|node| format!("; {node} does")).unwrap_or_default())]
@@ -88,11 +90,23 @@ pub enum ProposeError {
 /// Why a read cannot have the requested consistency level.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{shard} has no leader with a quorum: {reason}")]
+#[non_exhaustive]
 pub struct ReadError {
     /// Id of the shard.
     pub shard: ShardId,
     /// Why the last attempt failed.
     pub reason: String,
+}
+
+impl ReadError {
+    /// Creates an error for a host that cannot serve a read for a reason of its own.
+    #[must_use]
+    pub fn new(shard: ShardId, reason: impl Into<String>) -> Self {
+        Self {
+            shard,
+            reason: reason.into(),
+        }
+    }
 }
 
 /// Arguments of [`Shard::start`].

@@ -27,6 +27,7 @@ pub enum Role {
 
 /// A member of a shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct MemberStatus {
     /// Addresses of the node.
     pub address: NodeAddress,
@@ -41,6 +42,7 @@ pub struct MemberStatus {
 
 /// Status of a shard as seen by one node.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ShardStatus {
     /// Id of the shard.
     pub shard: ShardId,

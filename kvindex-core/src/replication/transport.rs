@@ -8,6 +8,7 @@ use std::time::Duration;
 
 /// Why a call returned no response. The other node may have processed the request anyway.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum TransportError {
     /// There is no connection to the node.
     #[error("{address} cannot be reached: {reason}")]

@@ -5,10 +5,10 @@
 //! output. A child whose flushes are ignored serves as control: it must lose entries.
 
 use bytes::Bytes;
-use kvindex_core::replication::ShardId;
-use kvindex_core::replication::log_store::{
+use kvindex_core::internal::replication::log_store::{
     BackendKind, LogChange, LogStore, StateField, StoredShard, WriteMode,
 };
+use kvindex_core::replication::ShardId;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::io::{BufRead, BufReader, Read, Write};

@@ -1,7 +1,8 @@
 //! The log keeps working while its process has no file descriptor left.
 
-use kvindex_core::replication::log_store::{LogBackend, LogChange, SegmentBackend};
-use kvindex_core::replication::{FileSnapshotStore, ShardId, SnapshotStore};
+use kvindex_core::internal::replication::log_store::{LogBackend, LogChange, SegmentBackend};
+use kvindex_core::internal::replication::{FileSnapshotStore, SnapshotStore};
+use kvindex_core::replication::ShardId;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use std::process::Command;
 use tempfile::TempDir;

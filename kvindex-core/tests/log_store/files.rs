@@ -1,8 +1,10 @@
 //! Truncated and corrupted files: the log must return correct entries or refuse to open.
 
 use bytes::Bytes;
+use kvindex_core::internal::replication::log_store::{
+    BackendKind, LogBackend, LogChange, StateField,
+};
 use kvindex_core::replication::ShardId;
-use kvindex_core::replication::log_store::{BackendKind, LogBackend, LogChange, StateField};
 use kvindex_testkit::wait;
 use std::fs::{self, OpenOptions};
 use std::io::{Seek, SeekFrom, Write};

@@ -1,10 +1,10 @@
 //! The log stores to test, and their entries.
 
 use bytes::Bytes;
-use kvindex_core::replication::ShardId;
-use kvindex_core::replication::log_store::{
+use kvindex_core::internal::replication::log_store::{
     BackendKind, LogBackend, LogChange, LogError, SegmentBackend, SledBackend,
 };
+use kvindex_core::replication::ShardId;
 use std::path::Path;
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;

@@ -1,6 +1,7 @@
 //! A replica replaces its state by that of another one, and a diverged replica does not spread its state.
 
-use kvindex_core::replication::{Agreement, CopyError, NodeId, Role, ShardId, SnapshotStore};
+use kvindex_core::internal::replication::{Agreement, CopyError, SnapshotStore};
+use kvindex_core::replication::{NodeId, Role, ShardId};
 use kvindex_testkit::wait;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -18,7 +19,9 @@ async fn cluster_with_a_wrong_word() -> Rig {
     rig.until_all_have(0, &["a"]).await;
     let wrong = vec!["wrong".into()];
     rig.nodes[&3].machine.words.lock().insert(SHARD, wrong);
-    rig.replica(3).set_agreement(SHARD, Agreement::Diverged);
+    rig.replica(3)
+        .internal()
+        .set_agreement(SHARD, Agreement::Diverged);
     rig
 }
 
@@ -35,7 +38,11 @@ async fn store_snapshot(rig: &Rig, node: u64) {
 async fn copy_replaces_the_state_and_a_stored_snapshot_of_the_same_position() {
     let mut rig = cluster_with_a_wrong_word().await;
     store_snapshot(&rig, 3).await;
-    rig.replica(3).copy_shard(SHARD, NodeId(2)).await.unwrap();
+    rig.replica(3)
+        .internal()
+        .copy_shard(SHARD, NodeId(2))
+        .await
+        .unwrap();
     assert_eq!(rig.nodes[&3].machine.words(0), ["a"]);
     rig.stop(3).await;
     rig.start(3).await;
@@ -56,7 +63,11 @@ async fn entries_during_a_copy_are_applied_exactly_once() {
     let copies = async {
         for source in [2, 1, 2].map(NodeId) {
             sleep(Duration::from_millis(50)).await;
-            rig.replica(3).copy_shard(SHARD, source).await.unwrap();
+            rig.replica(3)
+                .internal()
+                .copy_shard(SHARD, source)
+                .await
+                .unwrap();
         }
     };
     tokio::join!(writes, copies);
@@ -68,11 +79,11 @@ async fn entries_during_a_copy_are_applied_exactly_once() {
 #[tokio::test]
 async fn replica_applies_entries_again_after_a_failed_or_cancelled_copy() {
     let mut rig = cluster_with_a_wrong_word().await;
-    let copy = rig.replica(3).copy_shard(SHARD, NodeId(2));
+    let copy = rig.replica(3).internal().copy_shard(SHARD, NodeId(2));
     let cancelled = tokio::time::timeout(Duration::from_millis(1), copy).await;
     assert!(cancelled.is_err());
     rig.stop(2).await;
-    let failed = rig.replica(3).copy_shard(SHARD, NodeId(2)).await;
+    let failed = rig.replica(3).internal().copy_shard(SHARD, NodeId(2)).await;
     assert!(matches!(failed, Err(CopyError::Failed(_))), "{failed:?}");
     rig.propose(SHARD, &word("b")).await;
     rig.until("node 3 applies the entry", |rig| {
@@ -84,9 +95,9 @@ async fn replica_applies_entries_again_after_a_failed_or_cancelled_copy() {
 #[tokio::test]
 async fn leader_does_not_copy_and_a_diverged_replica_is_no_source() {
     let rig = cluster_with_a_wrong_word().await;
-    let of_leader = rig.replica(1).copy_shard(SHARD, NodeId(2)).await;
+    let of_leader = rig.replica(1).internal().copy_shard(SHARD, NodeId(2)).await;
     assert_eq!(of_leader, Err(CopyError::Leads));
-    let refused = rig.replica(2).copy_shard(SHARD, NodeId(3)).await;
+    let refused = rig.replica(2).internal().copy_shard(SHARD, NodeId(3)).await;
     let reason = refused.unwrap_err().to_string();
     assert!(reason.contains("differs from the others"), "{reason}");
 }
@@ -159,7 +170,7 @@ async fn source_of_a_copy_replaces_its_damaged_snapshot() {
     let rig = cluster_with_a_wrong_word().await;
     store_damaged_snapshot(&rig, 2).await;
     wait::until("the copy succeeds", async || {
-        rig.replica(3).copy_shard(SHARD, NodeId(2)).await
+        rig.replica(3).internal().copy_shard(SHARD, NodeId(2)).await
     })
     .await;
     assert_eq!(rig.nodes[&3].machine.words(0), ["a"]);

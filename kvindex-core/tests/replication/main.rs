@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod copies;
+mod index_machine;
 mod machine;
 mod members;
 mod network;

@@ -92,10 +92,10 @@ async fn node_with_lost_entries_reports_damage() {
     rig.disks.remove(&lost);
     rig.start(lost).await;
     rig.until("the node reports damage", |rig| {
-        rig.replica(lost).damage().is_some()
+        rig.replica(lost).internal().damage().is_some()
     })
     .await;
-    let text = rig.replica(lost).damage().unwrap().to_string();
+    let text = rig.replica(lost).internal().damage().unwrap().to_string();
     assert!(
         text.contains("shard 0: the log") && text.contains("which this node acknowledged to node"),
         "{text}"

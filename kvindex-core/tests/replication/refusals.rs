@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
+use kvindex_core::internal::replication::log_store::{LogStore, MemoryBackend};
+use kvindex_core::internal::replication::{MemorySnapshotStore, ReplicaParts};
 use kvindex_core::replication::{
-    ClusterId, MemorySnapshotStore, NodeId, NodeIdentity, RaftSettings, Replica, ReplicaDeps,
-    Transport, TransportError,
-    log_store::{LogStore, MemoryBackend},
+    ClusterId, NodeId, NodeIdentity, RaftSettings, Replica, Transport, TransportError,
 };
 use kvindex_testkit::wait;
 use std::sync::Arc;
@@ -60,12 +60,13 @@ impl Transport for Nowhere {
 }
 
 async fn replica(identity: NodeIdentity, transport: Arc<dyn Transport>) -> Arc<Replica> {
-    let deps = ReplicaDeps {
+    let deps = ReplicaParts {
         logs: LogStore::start(Arc::new(MemoryBackend::default())),
         snapshots: Arc::new(MemorySnapshotStore::default()),
         machine: Arc::new(Counting::default()),
         transport,
-    };
+    }
+    .into_deps();
     Arc::new(
         Replica::start(identity, RaftSettings::default(), deps)
             .await

@@ -1,10 +1,11 @@
 //! A cluster in one process.
 
 use bytes::Bytes;
-use kvindex_core::replication::log_store::{LogBackend, LogStore, MemoryBackend};
+use kvindex_core::internal::replication::log_store::{LogBackend, LogStore, MemoryBackend};
+use kvindex_core::internal::replication::{MemorySnapshotStore, ReplicaParts};
 use kvindex_core::replication::{
-    ClusterId, LogPosition, MemorySnapshotStore, NodeAddress, NodeId, NodeIdentity, ProposeError,
-    RaftSettings, Replica, ReplicaDeps, Role, ShardCommand, ShardId,
+    ClusterId, LogPosition, NodeAddress, NodeId, NodeIdentity, ProposeError, RaftSettings, Replica,
+    Role, ShardCommand, ShardId,
 };
 use kvindex_testkit::wait;
 use std::collections::BTreeMap;
@@ -43,11 +44,7 @@ pub(crate) fn address(node: u64) -> NodeAddress {
 }
 
 pub(crate) fn settings(node: u64) -> RaftSettings {
-    RaftSettings {
-        seed: node,
-        keep_entries: 3,
-        ..RaftSettings::default()
-    }
+    RaftSettings::default().with_seed(node).with_keep_entries(3)
 }
 
 impl Rig {
@@ -84,7 +81,7 @@ impl Rig {
         let disk = self.disks.entry(node).or_default();
         let own = own.to_owned();
         let machine = Arc::new(Counting::default());
-        let deps = ReplicaDeps {
+        let deps = ReplicaParts {
             logs: LogStore::start(Arc::clone(&disk.backend) as Arc<dyn LogBackend>),
             snapshots: Arc::clone(&disk.snapshots) as _,
             machine: Arc::clone(&machine) as _,
@@ -92,7 +89,8 @@ impl Rig {
                 wires: Arc::clone(&self.wires),
                 own: own.clone(),
             }),
-        };
+        }
+        .into_deps();
         let identity = NodeIdentity {
             cluster: ClusterId(7),
             node: NodeId(node),

@@ -2,11 +2,13 @@
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use kvindex_core::replication::log_store::LogStore;
+use kvindex_core::internal::replication::log_store::LogStore;
+use kvindex_core::internal::replication::{
+    FileSnapshotStore, MemorySnapshotStore, ReplicaParts, SnapshotFile, SnapshotStore,
+};
 use kvindex_core::replication::{
-    ClusterId, Entry, FileSnapshotStore, LogPosition, MemorySnapshotStore, NodeId, NodeIdentity,
-    Piece, RaftSettings, ReadLevel, Replica, ReplicaDeps, ShardCommand, ShardId, SnapshotFile,
-    SnapshotStore, StateMachine, StreamRange,
+    ClusterId, Entry, LogPosition, NodeId, NodeIdentity, Piece, RaftSettings, ReadLevel, Replica,
+    ShardCommand, ShardId, StateMachine, StreamRange,
 };
 use kvindex_core::{Command, DpRank, StreamId, WorkerId};
 use kvindex_testkit::wait::TIMEOUT;
@@ -155,7 +157,7 @@ fn clear(number: u32) -> Vec<ShardCommand> {
 
 async fn start(disk: &Disk) -> (Replica, Arc<Recording>) {
     let machine = Arc::new(Recording::default());
-    let deps = ReplicaDeps {
+    let deps = ReplicaParts {
         logs: LogStore::start(Arc::clone(&disk.backend) as _),
         snapshots: Arc::new(Slow(Arc::clone(&disk.snapshots))),
         machine: Arc::clone(&machine) as _,
@@ -163,7 +165,8 @@ async fn start(disk: &Disk) -> (Replica, Arc<Recording>) {
             wires: Arc::default(),
             own: address(1).peer,
         }),
-    };
+    }
+    .into_deps();
     let identity = NodeIdentity {
         cluster: ClusterId(7),
         node: NodeId(1),

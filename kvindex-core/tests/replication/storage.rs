@@ -1,10 +1,12 @@
 //! A replica whose snapshot is lost, or cannot be created at the moment.
 
 use futures_util::future::BoxFuture;
-use kvindex_core::replication::log_store::{LogBackend, LogStore, MemoryBackend};
+use kvindex_core::internal::replication::log_store::{LogBackend, LogStore, MemoryBackend};
+use kvindex_core::internal::replication::{
+    MemorySnapshotStore, ReplicaParts, SnapshotFile, SnapshotStore,
+};
 use kvindex_core::replication::{
-    ClusterId, MemorySnapshotStore, NodeId, NodeIdentity, ReadLevel, Replica, ReplicaDeps, ShardId,
-    SnapshotFile, SnapshotStore, StartError,
+    ClusterId, NodeId, NodeIdentity, ReadLevel, Replica, ShardId, StartError,
 };
 use kvindex_testkit::wait::{self, TIMEOUT};
 use std::collections::BTreeMap;
@@ -22,7 +24,7 @@ async fn start(
     log: &Arc<MemoryBackend>,
     snapshots: impl SnapshotStore,
 ) -> Result<Replica, StartError> {
-    let deps = ReplicaDeps {
+    let deps = ReplicaParts {
         logs: LogStore::start(Arc::clone(log) as _),
         snapshots: Arc::new(snapshots),
         machine: Arc::new(Counting::default()),
@@ -30,7 +32,8 @@ async fn start(
             wires: Arc::default(),
             own: address(1).peer,
         }),
-    };
+    }
+    .into_deps();
     let identity = NodeIdentity {
         cluster: ClusterId(7),
         node: NodeId(1),

@@ -1,7 +1,8 @@
 //! Proposals and reads.
 
-use kvindex_core::replication::log_store::{LogBackend, LogChange, StateField};
-use kvindex_core::replication::{ProposeError, ReadLevel, ShardId, Version, encode};
+use kvindex_core::internal::replication::encode;
+use kvindex_core::internal::replication::log_store::{LogBackend, LogChange, StateField};
+use kvindex_core::replication::{ProposeError, ReadLevel, ShardId, Version};
 use kvindex_testkit::wait::{self, TIMEOUT};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -254,9 +255,16 @@ async fn node_is_not_fresh_before_applying_all_acknowledged_entries() {
     // Runs as a task between those of the nodes, so that it observes every intermediate state.
     let observer = tokio::spawn(async move {
         loop {
-            let fresh = nodes
-                .iter()
-                .filter(|(replica, _)| replica.lags().iter().next().unwrap().age.is_some());
+            let fresh = nodes.iter().filter(|(replica, _)| {
+                replica
+                    .internal()
+                    .lags()
+                    .iter()
+                    .next()
+                    .unwrap()
+                    .age
+                    .is_some()
+            });
             let seen: Vec<_> = fresh.map(|(_, machine)| machine.words(0)).collect();
             assert!(
                 seen.iter().all(|seen| *seen == words),

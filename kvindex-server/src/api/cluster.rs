@@ -4,7 +4,8 @@ use futures_util::future::join_all;
 use std::time::Duration;
 
 use kvindex_core::WorkerId;
-use kvindex_core::replication::{Agreement, NodeId, ReadLevel, Role, ShardId, ShardStatus};
+use kvindex_core::internal::replication::Agreement;
+use kvindex_core::replication::{NodeId, ReadLevel, Role, ShardId, ShardStatus};
 use kvindex_proto::v1;
 
 use super::Api;
@@ -83,10 +84,10 @@ impl Api {
         let Some(replica) = self.cluster.replica() else {
             return v1::ListVersion::default();
         };
-        let lags = replica.lags().iter();
+        let lags = replica.internal().lags().iter();
         let positions = lags.zip(0..).map(|(lag, shard)| {
             // The registry of a diverged shard may be wrong, or half copied, whatever its position in the log.
-            if replica.agreement(ShardId(shard)) == Agreement::Diverged {
+            if replica.internal().agreement(ShardId(shard)) == Agreement::Diverged {
                 return v1::ShardPosition::default();
             }
             v1::ShardPosition {
@@ -115,7 +116,7 @@ impl Api {
                 ..freshness
             };
         };
-        for lag in replica.lags().iter() {
+        for lag in replica.internal().lags().iter() {
             freshness.age_ms = freshness
                 .age_ms
                 .zip(lag.age.map(millis))

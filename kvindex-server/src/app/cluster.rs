@@ -243,16 +243,14 @@ fn cluster_deps(
 ) -> Result<ClusterDeps, StartError> {
     // From the operating system, because two starts must never get the same number.
     let run = getrandom::u64()?;
-    let mut raft = RaftSettings {
-        heartbeat: config.heartbeat,
-        // The upper bound is also the lease. No node becomes a candidate before the old leader's lease is over, so an
-        // election follows after six to eight heartbeats of silence.
-        min_election_timeout: config.heartbeat * 2,
-        max_election_timeout: config.heartbeat * 4,
-        snapshot_after: config.snapshot_after,
-        seed: getrandom::u64()?,
-        ..RaftSettings::default()
-    };
+    // The upper bound is also the lease. No node becomes a candidate before the old leader's lease is over, so an
+    // election follows after six to eight heartbeats of silence.
+    let election_timeout = config.heartbeat * 2..config.heartbeat * 4;
+    let mut raft = RaftSettings::default()
+        .with_heartbeat(config.heartbeat)
+        .with_election_timeout(election_timeout)
+        .with_snapshot_after(config.snapshot_after)
+        .with_seed(getrandom::u64()?);
     let snapshot_content = if config.data_dir.is_some() || config.listen.is_some() {
         SnapshotContent::Full
     } else {

@@ -9,9 +9,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvindex_core::internal::replication::Versions;
 use kvindex_core::replication::{
     ClusterId, NodeAddress, NodeId, NodeIdentity, ReadLevel, Replica, ShardId, VersionError,
-    Versions,
 };
 
 use super::changes::ClusterError;
@@ -105,7 +105,7 @@ impl Cluster {
     /// Returns true if this node is a member, and is not cut off from any shard.
     pub(super) fn is_up_to_date(&self) -> bool {
         self.replica()
-            .is_some_and(|replica| !replica.lags().iter().any(is_cut_off))
+            .is_some_and(|replica| !replica.internal().lags().iter().any(is_cut_off))
     }
 
     /// Greets all configured peers. Ignores this process itself, and the members of a replaced cluster.

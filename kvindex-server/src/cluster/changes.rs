@@ -81,6 +81,10 @@ impl From<ProposeError> for ClusterError {
             },
             ProposeError::UnknownOutcome { reason, .. } => Self::UnknownOutcome { reason },
             ProposeError::Refused { .. } => Self::Refused(error.to_string()),
+            // The only statement that is true of every error.
+            _ => Self::UnknownOutcome {
+                reason: error.to_string(),
+            },
         }
     }
 }

@@ -12,9 +12,8 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use kvindex_core::replication::{
-    Agreement, CopyError, NodeId, Replica, Role, ShardId, ShardStatus,
-};
+use kvindex_core::internal::replication::{Agreement, CopyError};
+use kvindex_core::replication::{NodeId, Replica, Role, ShardId, ShardStatus};
 
 use super::checkpoints::{Checkpoint, Checkpoints};
 use super::messages::{MemberRequest, NodeResponse};
@@ -188,7 +187,7 @@ impl ShardComparison<'_> {
     /// Sets the replica's agreement and the sources of the next copy.
     fn accept(&mut self, verdict: Verdict) {
         let shard = self.shard;
-        let before = self.replica.agreement(shard);
+        let before = self.replica.internal().agreement(shard);
         let agreement = match verdict {
             Verdict::Unknown => return,
             // A source has gone down, which does not make this replica right.
@@ -206,7 +205,7 @@ impl ShardComparison<'_> {
         if agreement == before {
             return;
         }
-        self.replica.set_agreement(shard, agreement);
+        self.replica.internal().set_agreement(shard, agreement);
         match agreement {
             Agreement::Agrees => tracing::info!(%shard, "digest agrees with the majority again"),
             Agreement::Disputed => {
@@ -224,7 +223,7 @@ impl ShardComparison<'_> {
         }
         let shard = self.shard;
         for source in self.sources.clone() {
-            match self.replica.copy_shard(shard, source).await {
+            match self.replica.internal().copy_shard(shard, source).await {
                 Ok(()) => {
                     tracing::info!(%shard, %source, "copied the shard; comparing it again");
                     self.cluster.shard_copies.fetch_add(1, Relaxed);

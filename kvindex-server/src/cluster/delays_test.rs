@@ -6,12 +6,11 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use kvindex_core::StreamId;
 use kvindex_core::command::GapPolicy;
-use kvindex_core::replication::log_store::{
+use kvindex_core::internal::replication::log_store::{
     LogBackend, LogChange, LogError, MemoryBackend, StoredShard,
 };
-use kvindex_core::replication::{
-    NodeAddress, RaftSettings, ReceivedRequest, Role, SnapshotStore, TransportError, Versions,
-};
+use kvindex_core::internal::replication::{ReceivedRequest, SnapshotStore, Versions};
+use kvindex_core::replication::{NodeAddress, RaftSettings, Role, TransportError};
 use kvindex_ingest::{CommandSink, IngestError, Reception, Resume, Subscription};
 use parking_lot::Mutex;
 use tokio::time::sleep;
@@ -162,10 +161,7 @@ impl Rig {
                 peers: (1..=size).map(|number| address(number).peer).collect(),
                 size,
                 shards: Some(3),
-                raft: RaftSettings {
-                    seed: number.into(),
-                    ..RaftSettings::default()
-                },
+                raft: RaftSettings::default().with_seed(number.into()),
                 snapshot_content: SnapshotContent::Full,
                 change_timeout: 10 * SECOND,
                 checkpoint_interval: self.checkpoint_interval.lock().unwrap_or(60 * SECOND),

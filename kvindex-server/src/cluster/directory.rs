@@ -4,7 +4,8 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-use kvindex_core::replication::{NodeAddress, NodeId, Version, VersionError, Versions};
+use kvindex_core::internal::replication::Versions;
+use kvindex_core::replication::{NodeAddress, NodeId, Version, VersionError};
 
 /// A node that belongs to the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

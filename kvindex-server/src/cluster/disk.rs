@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 use std::time::Duration;
 
-use kvindex_core::replication::log_store::DiskFault;
+use kvindex_core::internal::replication::log_store::DiskFault;
 
 use super::Cluster;
 use super::messages::{MemberRequest, NodeResponse};
@@ -13,7 +13,7 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns why this node cannot store anything at the moment.
 pub(super) fn own_fault(cluster: &Cluster) -> Option<DiskFault> {
-    cluster.replica()?.disk_fault()
+    cluster.replica()?.internal().disk_fault()
 }
 
 /// Returns this node's disk fault, if it has one, as the response to [`MemberRequest::DiskFault`].

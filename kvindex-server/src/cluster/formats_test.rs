@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use kvindex_core::command::{Batch, GapPolicy, StreamEvents};
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::internal::replication::{ReceivedRequest, Versions};
 use kvindex_core::replication::{
-    Entry, LogPosition, NodeAddress, NodeIdentity, ReceivedRequest, ShardCommand, StateMachine,
-    StreamRange, Version, Versions,
+    Entry, LogPosition, NodeAddress, NodeIdentity, ShardCommand, StateMachine, StreamRange, Version,
 };
 use kvindex_core::{BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, StreamId};
 use serde_json::json;

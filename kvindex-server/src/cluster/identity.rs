@@ -10,7 +10,8 @@ use std::fs;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-use kvindex_core::replication::{ClusterId, NodeId, NodeIdentity, replace_file};
+use kvindex_core::internal::replication::replace_file;
+use kvindex_core::replication::{ClusterId, NodeId, NodeIdentity};
 
 use super::directory::KnownNode;
 

@@ -9,9 +9,8 @@ use tokio::time::{Instant, sleep};
 
 use futures_util::future::join_all;
 use kvindex_core::StreamId;
-use kvindex_core::replication::{
-    Agreement, NodeId, ProposeError, Replica, Role, ShardId, ShardStatus,
-};
+use kvindex_core::internal::replication::Agreement;
+use kvindex_core::replication::{NodeId, ProposeError, Replica, Role, ShardId, ShardStatus};
 use parking_lot::Mutex;
 
 use super::Cluster;
@@ -54,7 +53,7 @@ fn reason_not_to_lead(cluster: &Cluster, shard: ShardId) -> Option<String> {
     if let Some(fault) = super::disk::own_fault(cluster) {
         return Some(fault.to_string());
     }
-    if cluster.replica()?.agreement(shard) == Agreement::Diverged {
+    if cluster.replica()?.internal().agreement(shard) == Agreement::Diverged {
         return Some(
             "its digest differs from the other nodes, and it must copy the shard first".into(),
         );

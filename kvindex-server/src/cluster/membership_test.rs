@@ -1,9 +1,8 @@
 //! Follows a leader's steps from every combination of members, listed nodes and live nodes.
 #![allow(clippy::unwrap_used)]
 
-use std::collections::BTreeMap;
-
-use kvindex_core::replication::{MemberStatus, ShardLag, Version};
+use kvindex_core::internal::replication::{leader_status, learner_status};
+use kvindex_core::replication::{MemberStatus, Version};
 
 use super::*;
 use crate::cluster::{DirectoryChange, KnownNode};
@@ -42,40 +41,17 @@ fn directory_of(voters: &BTreeSet<NodeId>) -> Directory {
 /// Returns a learner that has caught up, and that has failed since unless it is in `live`.
 fn learner(node: NodeId, live: &BTreeSet<NodeId>) -> MemberStatus {
     let silent_seconds = if live.contains(&node) { 0 } else { 60 };
-    MemberStatus {
-        address: NodeAddress::default(),
-        voter: false,
-        matched: Some(9),
-        silent_for: Some(Duration::from_secs(silent_seconds)),
-    }
+    learner_status(9, Duration::from_secs(silent_seconds))
 }
 
 fn shard_of(voters: &BTreeSet<NodeId>, live: &BTreeSet<NodeId>) -> ShardStatus {
-    let mut members = BTreeMap::new();
+    let mut status = leader_status(DIRECTORY_SHARD, LEADER, 9);
     for node in voters {
-        let voter = MemberStatus {
-            voter: true,
-            ..learner(*node, live)
-        };
-        members.insert(*node, voter);
+        let mut voter = learner(*node, live);
+        voter.voter = true;
+        status.members.insert(*node, voter);
     }
-    ShardStatus {
-        shard: DIRECTORY_SHARD,
-        role: Role::Leader,
-        leader: Some(LEADER),
-        term: 1,
-        lag: ShardLag {
-            applied: Some(9),
-            entries: 0,
-            age: Some(Duration::ZERO),
-        },
-        last: Some(9),
-        snapshot: None,
-        members,
-        changing_voters: false,
-        members_committed: true,
-        stopped: None,
-    }
+    status
 }
 
 /// Takes steps until none is due, and checks that each leaves a live majority.

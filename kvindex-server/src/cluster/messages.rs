@@ -1,12 +1,13 @@
 //! Messages between nodes, apart from the shards' Raft messages: greetings, bootstrap, joining, and changes for the
-//! leader of a shard. They travel in the same [`Envelope`](kvindex_core::replication::Envelope) as those of the shards.
+//! leader of a shard. They travel in the same [`Envelope`](kvindex_core::internal::replication::Envelope) as those of the shards.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvindex_core::StreamId;
-use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId, Version, Versions};
+use kvindex_core::internal::replication::Versions;
+use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId, Version};
 
 use super::directory::{DirectoryChange, KnownNode, MemberCommand};
 use super::eviction::EvictionRequest;

@@ -8,8 +8,9 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use std::sync::atomic::Ordering::Relaxed;
 
-use kvindex_core::replication::log_store::DiskFault;
-use kvindex_core::replication::{Replica, Role, ShardStatus, Version, Versions};
+use kvindex_core::internal::replication::Versions;
+use kvindex_core::internal::replication::log_store::DiskFault;
+use kvindex_core::replication::{Replica, Role, ShardStatus, Version};
 
 use super::Cluster;
 use crate::node::metrics::HistogramSnapshot;
@@ -42,8 +43,8 @@ pub(crate) fn registry(cluster: &Cluster) -> Registry {
     registry.register("shard_copies", help, copies);
     if let Some(replica) = cluster.replica() {
         disk(&mut registry, replica);
-        let proposals = replica.proposals();
-        let log = replica.log_counters();
+        let proposals = replica.internal().proposals();
+        let log = replica.internal().log_counters();
         let help = "Time from proposing a log entry on this node until it is applied here";
         registry.register(
             "proposal_seconds",
@@ -76,7 +77,7 @@ pub(crate) fn registry(cluster: &Cluster) -> Registry {
 
 /// Reports what the log's last probe has found. A scrape must not access a disk, which may hang.
 fn disk(registry: &mut Registry, replica: &Replica) {
-    let fault = replica.disk_fault();
+    let fault = replica.internal().disk_fault();
     let faults = Family::<FaultLabels, Gauge>::default();
     let hangs = matches!(fault, Some(DiskFault::Hangs { .. }));
     let is_gone = matches!(fault, Some(DiskFault::Gone { .. }));
@@ -87,10 +88,10 @@ fn disk(registry: &mut Registry, replica: &Replica) {
     let help = "1 while writes wait because the disk hangs or the data directory has gone";
     registry.register("data_dir_fault", help, faults);
     let torn_writes = Counter::<u64>::default();
-    torn_writes.inc_by(replica.log_counters().torn_writes);
+    torn_writes.inc_by(replica.internal().log_counters().torn_writes);
     let help = "Incomplete commits that were dropped from the end of the log at the start";
     registry.register("log_torn_writes", help, torn_writes);
-    if let Some(space) = replica.disk_space() {
+    if let Some(space) = replica.internal().disk_space() {
         registry.register(
             "data_dir_free_bytes",
             "Free space on the disk of the data directory",

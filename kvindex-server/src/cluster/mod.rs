@@ -79,10 +79,11 @@ use std::time::Duration;
 use tokio::sync::watch;
 
 use kvindex_core::WorkerId;
-use kvindex_core::replication::log_store::{DiskFault, LogStore};
+use kvindex_core::internal::replication::log_store::{DiskFault, LogStore};
+use kvindex_core::internal::replication::{Agreement, Envelope, ReplicaParts};
 use kvindex_core::replication::{
-    Agreement, ClusterId, Envelope, NodeId, ReadError, ReadLevel, Replica, ReplicaDeps, ShardId,
-    ShardStatus, StartError, Transport, VersionError,
+    ClusterId, NodeId, ReadError, ReadLevel, Replica, ShardId, ShardStatus, StartError, Transport,
+    VersionError,
 };
 
 use crate::node::Node;
@@ -362,14 +363,15 @@ impl Cluster {
             Some(observer) => observer.wrap(Arc::clone(&machine)),
             None => Arc::clone(&machine) as _,
         };
-        let deps = ReplicaDeps {
+        let deps = ReplicaParts {
             logs,
             snapshots: self.storage.snapshots()?,
             machine: observed,
             transport: Arc::clone(&self.transport),
-        };
+        }
+        .into_deps();
         let replica = Arc::new(Replica::start(identity, self.settings.raft, deps).await?);
-        self.node.set_lags(replica.lags().clone());
+        self.node.set_lags(replica.internal().lags().clone());
         let wakeups = Arc::clone(&self.assignment.wakeups);
         let proposer = Arc::new(proposer::Proposer::new(
             Arc::clone(&replica),
@@ -516,7 +518,7 @@ impl Cluster {
     #[must_use]
     pub fn has_diverged(&self, shard: ShardId) -> bool {
         self.replica()
-            .is_some_and(|replica| replica.agreement(shard) != Agreement::Agrees)
+            .is_some_and(|replica| replica.internal().agreement(shard) != Agreement::Agrees)
     }
 
     async fn compact_logs(self: Arc<Self>) {
@@ -541,7 +543,10 @@ impl Cluster {
                 tokio::time::sleep(FAILURE_CHECK_INTERVAL).await;
                 continue;
             }
-            if let Some(damage) = self.replica().and_then(|replica| replica.damage()) {
+            if let Some(damage) = self
+                .replica()
+                .and_then(|replica| replica.internal().damage())
+            {
                 return format!(
                     "{damage}. Start the node again: it gets the data from its cluster, or names another remedy"
                 );
@@ -579,7 +584,7 @@ impl Cluster {
             return;
         };
         replica.shutdown().await;
-        let Some(damage) = replica.damage() else {
+        let Some(damage) = replica.internal().damage() else {
             return;
         };
         if let Err(error) = self.storage.note_damage(&damage) {
@@ -589,8 +594,5 @@ impl Cluster {
 }
 
 fn not_joined_error() -> ReadError {
-    ReadError {
-        shard: ShardId(0),
-        reason: "this node has not joined a cluster yet".into(),
-    }
+    ReadError::new(ShardId(0), "this node has not joined a cluster yet")
 }

@@ -15,8 +15,9 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
+use kvindex_core::internal::replication::{EntryEncoder, encode};
 use kvindex_core::replication::{
-    CodecError, EntryEncoder, ProposeError, Replica, Role, ShardCommand, ShardId, Version, encode,
+    CodecError, ProposeError, Replica, Role, ShardCommand, ShardId, Version,
 };
 use kvindex_core::{Command, StreamId};
 use kvindex_ingest::{CommandSink, Rejected, Resume};
@@ -270,6 +271,7 @@ impl CommandSink for Proposer {
 
     fn is_fresh(&self, stream: &StreamId) -> bool {
         self.replica
+            .internal()
             .lags()
             .of_worker(&stream.worker)
             .is_some_and(|lag| !is_cut_off(lag))
@@ -281,7 +283,7 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use kvindex_core::command::{Batch, Change, StreamEvents};
     use kvindex_core::ids::{Generation, Group, Registration};
-    use kvindex_core::replication::decode;
+    use kvindex_core::internal::replication::decode;
     use kvindex_core::{BatchSeq, DpRank, EngineBlockHash, Tier, WorkerId};
     use proptest::prelude::*;
 

@@ -10,7 +10,7 @@ use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::sync::{RwLock, RwLockReadGuard};
 
-use kvindex_core::replication::log_store::DiskFault;
+use kvindex_core::internal::replication::log_store::DiskFault;
 use kvindex_core::replication::{NodeId, ShardId, ShardStatus};
 
 use super::{Cluster, Directory, disk};

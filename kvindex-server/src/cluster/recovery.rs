@@ -11,10 +11,11 @@
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kvindex_core::replication::log_store::{LogError, LogStore, stored_backend};
+use kvindex_core::internal::replication::StoppedReplica;
+use kvindex_core::internal::replication::log_store::{LogError, LogStore, stored_backend};
 use kvindex_core::replication::{
     ClusterId, NodeAddress, NodeId, NodeIdentity, ShardCommand, ShardId, StartError, StateMachine,
-    StoppedReplica, Version,
+    Version,
 };
 
 use super::directory::DirectoryChange;
@@ -124,7 +125,7 @@ impl Recovery {
         .await
         .map_err(|error| match error {
             StartError::Damaged(_) => damaged(path, error),
-            StartError::Other(_) => unreadable(path, error),
+            _ => unreadable(path, error),
         })?;
         let empty_shards = replica.empty_shards();
         if empty_shards.len() == usize::from(identity.shards) {

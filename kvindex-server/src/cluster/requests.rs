@@ -3,10 +3,10 @@
 use bytes::Bytes;
 use std::time::Duration;
 
-use kvindex_core::replication::{
-    Envelope, ReceivedRequest, Refusal, Replica, ReplyError, Transport, decode_response,
-    encode_response,
+use kvindex_core::internal::replication::{
+    Envelope, ReceivedRequest, Refusal, ReplyError, decode_response, encode_response,
 };
+use kvindex_core::replication::{Replica, Transport};
 
 use super::messages::{MemberRequest, NodeRequest, NodeResponse};
 use super::{

@@ -7,9 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use tokio::sync::watch;
 
+use kvindex_core::internal::replication::{Versions, shard_of};
 use kvindex_core::replication::{
-    Entry, LogPosition, Piece, ShardCommand, ShardId, StateMachine, StreamRange, Version, Versions,
-    shard_of,
+    Entry, LogPosition, Piece, ShardCommand, ShardId, StateMachine, StreamRange, Version,
 };
 use kvindex_core::sharded::ExportedPiece;
 use kvindex_core::{StreamId, WorkerId};

@@ -6,12 +6,13 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use kvindex_core::replication::log_store::{
+use kvindex_core::internal::replication::log_store::{
     BackendKind, LogBackend, LogError, MemoryBackend, SegmentBackend, SledBackend,
 };
-use kvindex_core::replication::{
-    FileSnapshotStore, MemorySnapshotStore, ShardId, SnapshotStore, replace_file,
+use kvindex_core::internal::replication::{
+    FileSnapshotStore, MemorySnapshotStore, SnapshotStore, replace_file,
 };
+use kvindex_core::replication::ShardId;
 
 use super::identity::{self, IdentityError, NodeRecord};
 

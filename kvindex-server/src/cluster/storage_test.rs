@@ -4,7 +4,7 @@
 use std::fs;
 use tempfile::TempDir;
 
-use kvindex_core::replication::log_store::{BackendKind, LogError};
+use kvindex_core::internal::replication::log_store::{BackendKind, LogError};
 use kvindex_core::replication::{ClusterId, NodeId, NodeIdentity};
 
 use super::{DataDirectory, IdentityError, NodeRecord, NodeStorage};

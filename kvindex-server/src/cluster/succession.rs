@@ -7,7 +7,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvindex_core::replication::{ClusterId, Envelope};
+use kvindex_core::internal::replication::Envelope;
+use kvindex_core::replication::ClusterId;
 
 use super::Cluster;
 use super::bootstrap::GreetingReplies;

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use kvindex_core::replication::{Role, Versions};
+use kvindex_core::internal::replication::Versions;
+use kvindex_core::replication::Role;
 
 use super::state_machine::DIRECTORY_SHARD;
 use super::{Cluster, DirectoryChange};

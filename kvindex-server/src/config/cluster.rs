@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use kvindex_core::replication::log_store::BackendKind;
+use kvindex_core::internal::replication::log_store::BackendKind;
 
 use super::forms::{
     ByteSize, Count, FilePath, LIST, Listen, OneOf, Optional, TIMEOUT, Text, ValueSyntax,

@@ -7,7 +7,7 @@
 //! | connections to engines and pools | an eighth of the rest | 7,912 |
 //! | event streams | all others | 50,776 |
 
-use kvindex_core::replication::max_storage_files;
+use kvindex_core::internal::replication::max_storage_files;
 use rustix::process::{Resource, getrlimit};
 
 use super::{Config, DEFAULT_SHARDS};

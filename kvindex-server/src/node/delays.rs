@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use kvindex_core::ids::{Generation, StreamRef};
-use kvindex_core::replication::{ShardId, shard_of};
+use kvindex_core::internal::replication::shard_of;
+use kvindex_core::replication::ShardId;
 use kvindex_core::state::StreamStamp;
 use kvindex_core::{BatchSeq, StreamId, WorkerId};
 use parking_lot::RwLock;

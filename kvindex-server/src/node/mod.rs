@@ -32,7 +32,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Notify;
 
 use kvindex_core::ids::Version;
-use kvindex_core::replication::ShardLags;
+use kvindex_core::internal::replication::ShardLags;
 use kvindex_core::state::{IndexStats, StreamStamp, Usage};
 use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, StreamId, WorkerId};
 use kvindex_ingest::{StreamStatuses, Subscription};

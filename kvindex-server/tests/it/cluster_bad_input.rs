@@ -2,8 +2,9 @@
 //! messages and configurations.
 
 use bytes::Bytes;
-use kvindex_core::replication::log_store::BackendKind;
-use kvindex_core::replication::{ClusterId, Envelope, NodeId, ShardId, ShardSender, Transport};
+use kvindex_core::internal::replication::log_store::BackendKind;
+use kvindex_core::internal::replication::{Envelope, ShardSender};
+use kvindex_core::replication::{ClusterId, NodeId, ShardId, Transport};
 use kvindex_server::cluster::GrpcTransport;
 use kvindex_server::config::Config;
 use kvindex_testkit::wait;

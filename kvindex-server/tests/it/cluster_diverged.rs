@@ -1,6 +1,7 @@
 //! A node whose shard differs from the other nodes' is suspect, and copies the shard again.
 
-use kvindex_core::replication::{Agreement, ShardId};
+use kvindex_core::internal::replication::Agreement;
+use kvindex_core::replication::ShardId;
 use kvindex_core::{Command, DpRank, StreamId, WorkerId};
 use kvindex_proto::v1::{ListWorkersRequest, TrustState};
 use kvindex_testkit::wait;
@@ -99,7 +100,7 @@ async fn list_of_a_replica_that_must_copy_its_shard_has_no_position() {
     // The node's own comparison may withdraw the verdict at any time.
     wait::until("the list has no position", async || {
         let replica = rig.running(0).cluster().replica().unwrap();
-        replica.set_agreement(SHARD, Agreement::Diverged);
+        replica.internal().set_agreement(SHARD, Agreement::Diverged);
         wait::equal(listed_position(&mut rig, 0).await, None)
     })
     .await;

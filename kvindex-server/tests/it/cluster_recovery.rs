@@ -5,7 +5,7 @@ use std::path::Path;
 use std::pin::pin;
 use std::task::Poll;
 
-use kvindex_core::replication::log_store::{
+use kvindex_core::internal::replication::log_store::{
     BackendKind, LogBackend, LogChange, SegmentBackend, StateField, StoredShard,
 };
 use kvindex_core::replication::{ClusterId, ShardId};

@@ -4,10 +4,11 @@
 use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
-use kvindex_core::replication::log_store::{
+use kvindex_core::internal::replication::log_store::{
     LogBackend, LogChange, LogError, StateField, StoredShard,
 };
-use kvindex_core::replication::{NodeId, ShardId, SnapshotFile, SnapshotStore};
+use kvindex_core::internal::replication::{SnapshotFile, SnapshotStore};
+use kvindex_core::replication::{NodeId, ShardId};
 use kvindex_server::cluster::NodeRecord;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};

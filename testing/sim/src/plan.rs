@@ -204,21 +204,20 @@ impl Plan {
     /// Returns the replication settings of one process.
     #[must_use]
     pub(crate) fn settings(&self, node: u64, run: u64) -> RaftSettings {
-        RaftSettings {
-            heartbeat: Duration::from_millis(100),
-            min_election_timeout: Duration::from_millis(300),
-            max_election_timeout: Duration::from_millis(600),
-            snapshot_after: self.snapshot_after,
+        let seed = Rng::of(
+            self.seed,
+            &format!("elections of node {node} in life {run}"),
+        )
+        .next();
+        RaftSettings::default()
+            .with_heartbeat(Duration::from_millis(100))
+            .with_election_timeout(Duration::from_millis(300)..Duration::from_millis(600))
+            .with_snapshot_after(self.snapshot_after)
             // One worker in each piece, so that entries are applied between pieces.
-            piece_entries: 1,
-            keep_entries: self.keep_entries,
-            install_timeout: Duration::from_secs(3),
-            seed: Rng::of(
-                self.seed,
-                &format!("elections of node {node} in life {run}"),
-            )
-            .next(),
-        }
+            .with_piece_entries(1)
+            .with_keep_entries(self.keep_entries)
+            .with_install_timeout(Duration::from_secs(3))
+            .with_seed(seed)
     }
 }
 

@@ -3,8 +3,9 @@
 
 use bytes::Bytes;
 use kvindex_core::StreamId;
+use kvindex_core::internal::replication::encode;
 use kvindex_core::replication::{
-    Entry, LogPosition, Piece, ShardId, StateMachine, StreamRange, Version, encode,
+    Entry, LogPosition, Piece, ShardId, StateMachine, StreamRange, Version,
 };
 use kvindex_server::cluster::{self, NodeStateMachine};
 use kvindex_server::node::Node;

@@ -1,7 +1,8 @@
 //! Checks whether the cluster is complete (all members run and are listed) and idle (all replicas have applied the same
 //! entries and every stream matches its engine).
 
-use kvindex_core::replication::{NodeId, ShardId, shard_of};
+use kvindex_core::internal::replication::shard_of;
+use kvindex_core::replication::{NodeId, ShardId};
 use std::collections::BTreeMap;
 
 use crate::engine::EngineProgress;

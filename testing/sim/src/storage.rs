@@ -1,7 +1,7 @@
 //! Simulated persistent storage of a node, as the server requires it: identity record, log and snapshots.
 
-use kvindex_core::replication::SnapshotStore;
-use kvindex_core::replication::log_store::LogBackend;
+use kvindex_core::internal::replication::SnapshotStore;
+use kvindex_core::internal::replication::log_store::LogBackend;
 use kvindex_server::cluster::{self, IdentityError, NodeRecord, StorageError};
 use std::io;
 use std::sync::Arc;

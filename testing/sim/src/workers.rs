@@ -2,7 +2,8 @@
 //! register's value is a label of its definition, so writing it takes the same path as any worker change.
 
 use kvindex_core::command::GapPolicy;
-use kvindex_core::replication::{ShardId, shard_of};
+use kvindex_core::internal::replication::shard_of;
+use kvindex_core::replication::ShardId;
 use kvindex_core::{StreamId, WorkerId, WorkerSpec};
 use kvindex_engines::workers::{RankRouting, StreamSource, WorkerDefinition};
 use kvindex_server::node::Node;

@@ -4,7 +4,8 @@
 mod arbitrary;
 
 use kvindex_core::command::Change;
-use kvindex_core::replication::{self, CodecError, EntryEncoder, ShardCommand, Version};
+use kvindex_core::internal::replication::{self, EntryEncoder};
+use kvindex_core::replication::{CodecError, ShardCommand, Version};
 use kvindex_core::{Command, KvIndex};
 use proptest::prelude::*;
 

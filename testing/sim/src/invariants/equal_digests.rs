@@ -1,7 +1,8 @@
 //! Replicas that have applied a shard up to the same entry hold the same data of it, whether from the log or from a
 //! snapshot.
 
-use kvindex_core::replication::{LogPosition, ShardId, shard_of};
+use kvindex_core::internal::replication::shard_of;
+use kvindex_core::replication::{LogPosition, ShardId};
 use kvindex_server::node::RegisteredWorker;
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64;

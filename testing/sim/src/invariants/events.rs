@@ -1,7 +1,8 @@
 //! Events that the checker receives: applied entries, acknowledgements, queries, answers, and register operations.
 
 use kvindex_core::ids::Generation;
-use kvindex_core::replication::{LogPosition, ReadLevel, ShardCommand, ShardId, shard_of};
+use kvindex_core::internal::replication::shard_of;
+use kvindex_core::replication::{LogPosition, ReadLevel, ShardCommand, ShardId};
 use kvindex_core::{BatchSeq, Command, KvIndex, StreamId};
 use kvindex_server::cluster::{HostCommand, NodeStateMachine};
 use kvindex_server::node::RegisteredWorker;

@@ -4,7 +4,8 @@
 use kvindex_core::command::{Batch, Change, StreamEvents};
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
-use kvindex_core::replication::{LogPosition, ShardCommand, ShardId, Versions, encode, shard_of};
+use kvindex_core::internal::replication::{Versions, encode, shard_of};
+use kvindex_core::replication::{LogPosition, ShardCommand, ShardId};
 use kvindex_core::{BatchSeq, Command, EngineBlockHash, StreamId, Tier, WorkerId};
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_server::cluster::HostCommand;

@@ -1,0 +1,132 @@
+//! A replicated index that is built only from the public API.
+
+use kvindex_core::replication::{
+    ClusterId, IndexMachine, NodeId, NodeIdentity, ReadLevel, Replica, ReplicaDeps, ShardCommand,
+    ShardId, StateMachine, StreamRange,
+};
+use kvindex_core::{Command, IndexLimits, KvIndex, WorkerId, WorkerSpec};
+use kvindex_testkit::wait::{self, TIMEOUT};
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::sync::Arc;
+
+use super::machine::word;
+use super::network::Wire;
+use super::rig::{address, settings};
+
+const SHARDS: [ShardId; 2] = [ShardId(0), ShardId(1)];
+
+fn empty_index() -> Arc<KvIndex> {
+    Arc::new(KvIndex::with_shards(2, IndexLimits::default()))
+}
+
+fn worker(number: usize) -> WorkerId {
+    WorkerId::new(format!("w-{number}")).unwrap()
+}
+
+fn register(number: usize) -> Command {
+    Command::register(WorkerSpec::new(worker(number), "m"))
+}
+
+/// Starts a cluster of one node, and waits until it leads.
+async fn start(directory: &Path, index: &Arc<KvIndex>) -> Replica {
+    let wire = Arc::new(Wire {
+        wires: Arc::default(),
+        own: address(1).peer,
+    });
+    let machine = Arc::new(IndexMachine::new(Arc::clone(index)));
+    // The tasks of an earlier replica release the directory shortly after its shutdown.
+    let deps = wait::until("the directory is free", async || {
+        ReplicaDeps::on_disk(directory, Arc::clone(&machine) as _, Arc::clone(&wire) as _)
+    })
+    .await;
+    let identity = NodeIdentity {
+        cluster: ClusterId(7),
+        node: NodeId(1),
+        shards: 2,
+    };
+    let replica = Replica::start(identity, settings(1), deps).await.unwrap();
+    let voters = BTreeMap::from([(NodeId(1), address(1))]);
+    replica.initialize(&voters).await.unwrap();
+    let leading = replica.barrier(SHARDS, ReadLevel::Linearizable, TIMEOUT);
+    leading.await.unwrap();
+    replica
+}
+
+/// Returns the state machine's answer.
+async fn propose(replica: &Replica, shard: ShardId, commands: &[ShardCommand]) -> String {
+    let entry = replica.encode(commands).unwrap();
+    let proposal = replica.propose_as_leader(shard, entry, TIMEOUT);
+    let (_, answer) = proposal.await.unwrap();
+    String::from_utf8(answer.to_vec()).unwrap()
+}
+
+#[tokio::test]
+async fn restart_restores_the_index_from_snapshots_and_log() {
+    let directory = tempfile::tempdir().unwrap();
+    let index = empty_index();
+    let replica = start(directory.path(), &index).await;
+    for number in 0..16 {
+        let shard = replica.shard_of(&worker(number));
+        assert_eq!(
+            propose(&replica, shard, &[register(number).into()]).await,
+            ""
+        );
+        if number == 12 {
+            replica.snapshot(shard).await.unwrap();
+            wait::until("the snapshot is stored", async || {
+                replica.shard_status(shard)?.snapshot
+            })
+            .await;
+        }
+    }
+    replica.shutdown().await;
+    drop(replica);
+
+    let restored = empty_index();
+    let replica = start(directory.path(), &restored).await;
+    assert_eq!(restored.workers().len(), 16);
+    assert_eq!(restored.digest(), index.digest());
+    replica.shutdown().await;
+}
+
+#[tokio::test]
+async fn mistakes_are_answered_and_the_shard_continues() {
+    let directory = tempfile::tempdir().unwrap();
+    let index = empty_index();
+    let replica = start(directory.path(), &index).await;
+    let own = replica.shard_of(&worker(0));
+    let other = ShardId(1 - own.0);
+
+    let answer = propose(&replica, other, &[register(0).into()]).await;
+    assert!(answer.contains("belongs to"), "{answer}");
+    assert!(index.workers().is_empty());
+
+    let mut commands = word("host");
+    commands.push(register(0).into());
+    let answer = propose(&replica, own, &commands).await;
+    assert!(answer.contains("no host commands"), "{answer}");
+    assert_eq!(index.workers().len(), 1);
+    assert_eq!(replica.failure(), None);
+    replica.shutdown().await;
+}
+
+#[test]
+fn import_replaces_the_workers_of_its_shard_and_no_others() {
+    let source = empty_index();
+    let target = empty_index();
+    for number in 0..16 {
+        let _ = source.apply(&register(number));
+        let _ = target.apply(&register(number + 8));
+    }
+    let exporter = IndexMachine::new(Arc::clone(&source));
+    let importer = IndexMachine::new(Arc::clone(&target));
+    for shard in SHARDS {
+        assert_ne!(target.digest(), source.digest());
+        let piece = exporter.export(shard, None, 1);
+        importer
+            .import(shard, &StreamRange::default(), &piece.bytes)
+            .unwrap();
+    }
+    assert_eq!(target.digest(), source.digest());
+}
