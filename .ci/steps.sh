@@ -13,7 +13,7 @@ fi
 export CI=true
 
 # The groups together are all steps, with the cheap ones first.
-lints=(format dependencies clippy rustdoc packages)
+lints=(format dependencies clippy rustdoc api packages)
 rust=(build generated demo benchmarks tests)
 # These files start vLLM and SGLang. They take longest, so they start before the other files.
 engines=(e2e-engines e2e-routing e2e-readme)
@@ -72,6 +72,12 @@ step_rustdoc() {
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --keep-going
 }
 
+# Compares the public APIs with their listings in testing/public-api/. Passes its arguments to the script.
+step_api() {
+    step_rustdoc
+    testing/e2e/python .ci/public_api.py "$@" target/doc
+}
+
 step_packages() {
     .ci/packages
 }
@@ -118,4 +124,5 @@ step_write() {
     testing/e2e/python -m ruff format --quiet
     pytest -m generated --quiet --quiet --write
     KVINDEX_WRITE_RECORDED=1 cargo test --workspace --locked --quiet --test it recorded_engines
+    step_api --write
 }
