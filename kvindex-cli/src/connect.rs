@@ -2,7 +2,8 @@
 
 use anyhow::Context;
 use clap::Args;
-use kvindex_client::{Client, ClientConfig, Scheme};
+use kvindex_client::internal::{Scheme, server_url};
+use kvindex_client::{Client, ClientConfig};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -84,7 +85,7 @@ impl ServerArgs {
         } else {
             Scheme::Http
         };
-        kvindex_client::server_url(&self.server, scheme).unwrap_or_default()
+        server_url(&self.server, scheme).unwrap_or_default()
     }
 }
 

@@ -52,6 +52,7 @@ pub(crate) fn check_no_match(no_match: Option<v1::NoMatch>) -> anyhow::Result<Ex
 }
 
 /// Creates the error of a failed admin call to `server`.
+#[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn from_call(server: &str, error: CallError) -> anyhow::Error {
     match error {
         CallError::TimedOut { .. } | CallError::Unreachable { .. } => Failure::Unreachable {
@@ -63,10 +64,12 @@ pub(crate) fn from_call(server: &str, error: CallError) -> anyhow::Error {
             let next = next_step(code);
             anyhow::anyhow!("the server at {server} refused: {message}{next}")
         }
+        _ => anyhow::anyhow!("the call to {server} failed: {error}"),
     }
 }
 
 /// Creates the error of a failed routing call to `server`.
+#[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn from_unknown(server: &str, reason: &UnknownReason) -> anyhow::Error {
     match reason {
         UnknownReason::TimedOut { .. } | UnknownReason::Unreachable { .. } => {
@@ -82,6 +85,7 @@ pub(crate) fn from_unknown(server: &str, reason: &UnknownReason) -> anyhow::Erro
                 next_step(*code)
             )
         }
+        _ => anyhow::anyhow!("the call to {server} failed: {reason}"),
     }
 }
 

@@ -18,7 +18,7 @@ pub enum Scheme {
 /// port is 9590 by default, and the scheme is `default_scheme`.
 ///
 /// ```
-/// use kvindex_client::{Scheme, server_url};
+/// use kvindex_client::internal::{Scheme, server_url};
 ///
 /// assert_eq!(server_url("index", Scheme::Http).unwrap(), "http://index:9590");
 /// ```

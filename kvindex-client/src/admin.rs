@@ -10,6 +10,7 @@ use crate::routing::Client;
 
 /// A stream of index changes from one node. Created by [`Client::watch`].
 #[derive(Debug)]
+#[must_use = "dropping it ends the watch"]
 pub struct Watcher {
     events: Streaming<v1::WatchResponse>,
 }
@@ -83,6 +84,18 @@ impl Client {
 
     /// Returns the registered workers with their event streams.
     ///
+    /// The response grows with the number of streams, so do not call it for each request.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, v1};
+    /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
+    /// for worker in client.list_workers(v1::ListWorkersRequest::default()).await?.workers {
+    ///     println!("{}", worker.worker_id);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// If no node is reachable or the node does not answer in time.
     pub async fn list_workers(
@@ -151,6 +164,16 @@ impl Client {
 
     /// Removes a worker and all its blocks from the index. Returns false if the worker was not registered.
     ///
+    /// ```no_run
+    /// # use kvindex_client::Client;
+    /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
+    /// if !client.unregister("vllm-0").await? {
+    ///     println!("vllm-0 was not registered");
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// If no node is reachable or the node does not answer in time.
     pub async fn unregister(&self, worker_id: impl Into<String>) -> Result<bool, CallError> {
@@ -183,6 +206,16 @@ impl Client {
 
     /// Tells routers to send no new requests to a worker. Its blocks stay in the index. Returns false if it was drained
     /// already.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::Client;
+    /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
+    /// client.drain("vllm-0").await?;
+    /// // Wait until its requests have ended, and service the engine.
+    /// client.undrain("vllm-0").await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// If no node is reachable, the node does not answer in time, or the worker is not registered.
@@ -218,6 +251,23 @@ impl Client {
     /// Publishes one event batch of an engine that has no ZeroMQ publisher. A batch is applied exactly once, so the
     /// call is retried at another node if one fails.
     ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, v1};
+    /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
+    /// # let payload = Vec::<u8>::new();
+    /// // `payload` is one batch in the engine's own MessagePack encoding.
+    /// let batch = v1::PublishRequest {
+    ///     worker_id: "vllm-0".into(),
+    ///     generation: 1,
+    ///     seq: 0,
+    ///     payload: payload.into(),
+    ///     ..Default::default()
+    /// };
+    /// client.publish(batch).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// If no node is reachable, the node does not answer in time, the worker is not registered, or the batch is not the
     /// next one of its stream.
@@ -234,6 +284,17 @@ impl Client {
 
     /// Watches the changes of one node, starting when this call returns. The stream ends with the node;
     /// [`Client::follow`] continues at another one.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, v1};
+    /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
+    /// let mut watcher = client.watch(v1::WatchRequest::default()).await?;
+    /// while let Some(change) = watcher.next().await? {
+    ///     println!("{}: {}", change.worker_id, change.kind());
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// If no node is reachable, the node does not answer in time, or it has too many watchers.

@@ -12,9 +12,24 @@ use crate::error::CallError;
 /// Minimum time between two warnings of one kind. While the index is down, every request would cause one.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
-/// The result of a routing call.
+/// The result of a query. A query *fails open*: if the index is down, the answer is `Unknown`, and no error.
+///
+/// ```
+/// use kvindex_client::{Answer, Client, ClientConfig, PromptTokens};
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), kvindex_client::ConnectError> {
+/// // No node listens on this port.
+/// let client = Client::connect(ClientConfig::new("127.0.0.1:1"))?;
+/// let answer = client.match_tokens(&PromptTokens::new("llama", &[1, 2, 3])).await;
+/// assert!(matches!(answer, Answer::Unknown { .. }));
+/// assert!(answer.workers().is_empty());
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq)]
 #[allow(clippy::large_enum_variant)] // the large variant is the usual one
+#[must_use = "the answer may be `Unknown`"]
 pub enum Answer {
     /// The index answered. If the query cannot match, `no_match` says why.
     Known(v1::MatchResponse),
@@ -28,6 +43,7 @@ pub enum Answer {
 
 /// Why an answer is unknown.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum UnknownReason {
     /// No answer within the routing timeout.
     TimedOut {

@@ -9,6 +9,7 @@ use crate::routing::Client;
 
 /// Whether a cluster's status contains a digest of each shard's part of the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Digests {
     /// No digests.
     Skip,
@@ -100,23 +101,42 @@ impl Client {
             .map(|_| ())
     }
 
-    /// Makes a node a voter or a learner. A learner replicates the log and answers queries, but does not vote.
+    /// Makes a learner a voter. A learner replicates the log and answers queries, but does not vote.
     /// Returns when the change is complete in all shards, like [`Client::remove_node`]. Repeating the call succeeds.
     ///
     /// ```no_run
     /// use kvindex_client::{CallError, Client};
     ///
     /// # async fn grow(client: Client) -> Result<(), CallError> {
-    /// client.set_voter(4, true).await?;
+    /// client.promote_node(4).await?;
     /// # Ok(())
     /// # }
     /// ```
     ///
     /// # Errors
     /// If no node is reachable, the node does not answer in time, there is no leader, or the change is rejected: the
-    /// node does not exist, it is the last voter, or too few nodes respond. Also if the change is not complete in time.
-    pub async fn set_voter(&self, node_id: u64, voter: bool) -> Result<(), CallError> {
-        let request = v1::SetVoterRequest { node_id, voter };
+    /// node does not exist, or too few nodes respond. Also if the change is not complete in time.
+    pub async fn promote_node(&self, node_id: u64) -> Result<(), CallError> {
+        self.set_voter(v1::SetVoterRequest {
+            node_id,
+            voter: true,
+        })
+        .await
+    }
+
+    /// Makes a voter a learner. Returns when the change is complete in all shards. Repeating the call succeeds.
+    ///
+    /// # Errors
+    /// As for [`Client::promote_node`], and if the node is the last voter.
+    pub async fn demote_node(&self, node_id: u64) -> Result<(), CallError> {
+        self.set_voter(v1::SetVoterRequest {
+            node_id,
+            voter: false,
+        })
+        .await
+    }
+
+    async fn set_voter(&self, request: v1::SetVoterRequest) -> Result<(), CallError> {
         let call =
             |channel| async move { ClusterServiceClient::new(channel).set_voter(request).await };
         self.admin_at(Retry::IfUnsent, CallForm::MemberChange, call)

@@ -41,6 +41,7 @@ const MAX_DURATION: Duration = Duration::from_secs(24 * 3600);
 /// When to send a routing call to a second node because the first one is slow (a hedged call). The first answer is
 /// used. At most 5% of the calls are hedged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub enum Hedge {
     /// After the 95th percentile of recent response times; until that is known, after half the routing timeout.
     #[default]
@@ -109,13 +110,22 @@ pub enum ConnectError {
         /// The problem with them.
         reason: String,
     },
+    /// A timeout, an interval or a size is zero. No call could succeed, or probes would never pause.
+    #[error("{setting} is zero: give a larger value, or keep the default")]
+    Zero {
+        /// The method of [`ClientConfig`] that has set it.
+        setting: &'static str,
+    },
     /// There is no tokio runtime to drive the connection.
     #[error("Client::connect must be called inside a tokio runtime")]
     NoRuntime,
 }
 
 impl ClientConfig {
-    /// Creates a configuration for one node, with default timeouts. See [`server_url`] for the forms of addresses.
+    /// Creates a configuration for one node, with default timeouts.
+    ///
+    /// The address is `host`, `host:port`, or a URL without a path. Without a scheme, the default port is 9590, and the
+    /// client uses TLS if a [CA](Self::ca) is set.
     #[must_use]
     pub fn new(server: impl Into<String>) -> Self {
         Self::of([server])
@@ -152,7 +162,8 @@ impl ClientConfig {
         }
     }
 
-    /// Sets the timeout of routing calls. After it, the answer is [`Answer::Unknown`](crate::Answer::Unknown).
+    /// Sets the timeout of routing calls: 20 ms by default. After it, the answer is
+    /// [`Answer::Unknown`](crate::Answer::Unknown).
     /// [`Client::schedule`](crate::Client::schedule) allows a long prompt more time.
     #[must_use]
     pub fn routing_timeout(mut self, timeout: Duration) -> Self {
@@ -160,7 +171,7 @@ impl ClientConfig {
         self
     }
 
-    /// Sets the timeout of admin calls.
+    /// Sets the timeout of admin calls: 5 s by default.
     #[must_use]
     pub fn admin_timeout(mut self, timeout: Duration) -> Self {
         self.admin_timeout = timeout.min(MAX_DURATION);
@@ -175,7 +186,7 @@ impl ClientConfig {
         self
     }
 
-    /// Sets the maximum size of a response, in bytes.
+    /// Sets the maximum size of a response, in bytes: 64 MiB by default.
     #[must_use]
     pub fn max_answer_bytes(mut self, bytes: usize) -> Self {
         self.max_answer_bytes = bytes;
@@ -226,7 +237,7 @@ impl ClientConfig {
     }
 
     /// Reads the access token from a file. The file is read again every 5 s, so that the token can be replaced while
-    /// the client runs.
+    /// the client runs. The file outranks a [`token`](Self::token).
     #[must_use]
     pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
         self.token_file = Some(path.into());
@@ -252,8 +263,7 @@ impl ClientConfig {
     }
 
     /// Replaces all addresses with `server`.
-    #[must_use]
-    pub fn with_server(mut self, server: impl Into<String>) -> Self {
+    pub(crate) fn with_server(mut self, server: impl Into<String>) -> Self {
         self.servers = vec![server.into()];
         self
     }
@@ -289,6 +299,21 @@ impl ClientConfig {
     #[must_use]
     pub fn servers(&self) -> &[String] {
         &self.servers
+    }
+
+    /// Rejects limits of zero. Other libraries read zero as "no limit", but here every call would fail.
+    pub(crate) fn check_limits(&self) -> Result<(), ConnectError> {
+        let limits = [
+            ("routing_timeout", self.routing_timeout.is_zero()),
+            ("admin_timeout", self.admin_timeout.is_zero()),
+            ("progress_timeout", self.progress_timeout.is_zero()),
+            ("probe_interval", self.probe_interval.is_zero()),
+            ("max_answer_bytes", self.max_answer_bytes == 0),
+        ];
+        match limits.into_iter().find(|(_, is_zero)| *is_zero) {
+            Some((setting, _)) => Err(ConnectError::Zero { setting }),
+            None => Ok(()),
+        }
     }
 
     /// Replaces all addresses by complete URLs.

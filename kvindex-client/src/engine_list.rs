@@ -9,7 +9,8 @@ use tonic::{Request, Response, Status};
 use crate::balancer::CallChannel;
 
 /// An engine in an [`EngineList`].
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct ListedEngine<'a> {
     /// A worker's id or address. Any other name stands for an engine whose cache is unknown.
     pub name: &'a str,
@@ -21,6 +22,40 @@ pub struct ListedEngine<'a> {
     pub pd_group: Option<&'a str>,
 }
 
+impl<'a> ListedEngine<'a> {
+    /// Creates the entry for all ranks of the worker with this id or address.
+    #[must_use]
+    pub fn new(name: &'a str) -> Self {
+        Self {
+            name,
+            dp_rank: None,
+            role: None,
+            pd_group: None,
+        }
+    }
+
+    /// Limits the entry to one data-parallel rank.
+    #[must_use]
+    pub fn with_dp_rank(mut self, dp_rank: impl Into<Option<u32>>) -> Self {
+        self.dp_rank = dp_rank.into();
+        self
+    }
+
+    /// Sets the role, such as `prefill` or `decode`. A registered role outranks it.
+    #[must_use]
+    pub fn with_role(mut self, role: impl Into<Option<&'a str>>) -> Self {
+        self.role = role.into();
+        self
+    }
+
+    /// Sets the prefill-decode group. A registered group outranks it.
+    #[must_use]
+    pub fn with_pd_group(mut self, group: impl Into<Option<&'a str>>) -> Self {
+        self.pd_group = group.into();
+        self
+    }
+}
+
 /// The engines that a caller can send requests to. Clones are cheap.
 ///
 /// Keep it for as long as your engines stay the same. Its names travel with the first call, and again if a node does
@@ -29,7 +64,7 @@ pub struct ListedEngine<'a> {
 /// ```
 /// # use kvindex_client::{EngineList, ListedEngine};
 /// let addresses = ["10.0.0.1:8000", "10.0.0.2:8000"];
-/// let engines = addresses.map(|name| ListedEngine { name, ..ListedEngine::default() });
+/// let engines = addresses.map(ListedEngine::new);
 /// let list = EngineList::new(engines).expect("the list has engines");
 /// let only_second = list.without([0]); // For `Client::schedule_among`.
 /// ```

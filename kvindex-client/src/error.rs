@@ -7,10 +7,11 @@ use tonic::{Code, Status};
 
 use crate::stats::Outcome;
 
-/// Why an admin call failed.
+/// Why a call to a node failed.
 #[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
 pub enum CallError {
-    /// No answer within the admin timeout. The call may have taken effect.
+    /// No answer within the call's timeout. The call may have taken effect.
     #[error("no answer within {} ms", after.as_millis())]
     TimedOut {
         /// The timeout.

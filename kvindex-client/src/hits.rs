@@ -14,6 +14,17 @@ impl Client {
     ///
     /// Returns at once. Only sampled queries are reported, by a task on the current tokio runtime, and only those sent
     /// after the first call of this function. A request of [`Client::schedule`] needs no such report.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, PromptTokens};
+    /// # async fn example(client: Client) {
+    /// let answer = client.match_tokens(&PromptTokens::new("llama", &[101, 102, 103])).await;
+    /// if let Some(best) = answer.workers().first() {
+    ///     // Send the request there. Its response says that 96 tokens were cached.
+    ///     client.served(best, Some(96));
+    /// }
+    /// # }
+    /// ```
     pub fn served(&self, worker: &v1::WorkerMatch, cached_tokens: Option<u64>) {
         self.balancer().has_routes.store(true, Ordering::Relaxed);
         let v1::WorkerMatch {

@@ -1,36 +1,55 @@
-//! kvindex-client: the client library for routers. Queries a kvindex node for the workers that have a prompt's prefix
-//! cached.
+//! Asks a kvindex cluster which LLM inference engine should get a request, or how much of a prompt each has cached.
 //!
-//! There are three kinds of calls:
-//! - [`Client::schedule`] chooses the engine for a request, by caches and by the load of all routers. Start here.
-//! - **Routing calls** ([`Client::match_tokens`], [`Client::match_hashes`], [`Client::match_prompt`],
-//!   [`Client::match_batch`]) *fail open*. They end within a deadline (20 ms by default) and
-//!   return an [`Answer`], which is [`Answer::Unknown`] if the nodes are slow, unreachable or reject the query. They
-//!   return no error: a user's request must not fail because the index is down.
-//! - **Admin calls** ([`Client::explain`], [`Client::list_workers`], [`Client::register`], [`Client::unregister`],
-//!   [`Client::publish`], [`Client::watch`], and for clusters [`Client::cluster_status`], [`Client::remove_node`],
-//!   [`Client::set_voter`], [`Client::hand_over`]) return a [`CallError`], which tells whether a retry may succeed.
-//!
-//! With several nodes ([`ClientConfig::of`]) the client prefers the node with the lowest expected latency, uses another
-//! one if a call fails or is slow, and excludes failing nodes; [`Client::stats`] reports their state.
-//! [`Client::follow`] watches changes and continues at another node when one ends. A router that chooses by itself
-//! gives [`Client::hits`] its data with [`Client::served`]. Reports are sent in the background;
-//! [`Client::flush`] waits for them before a router exits.
+//! Use this crate in a router or gateway. It needs a tokio runtime, and a running node (`kvindex serve`) that follows
+//! your engines.
 //!
 //! ```no_run
-//! use kvindex_client::{Answer, Client, ClientConfig, PromptTokens};
+//! use kvindex_client::{Client, ClientConfig, PromptTokens};
 //!
-//! # async fn route() -> Result<(), kvindex_client::ConnectError> {
-//! let client = Client::connect(ClientConfig::new("http://127.0.0.1:9590"))?;
-//! let prompt = PromptTokens::new("llama", &[101, 102, 103]);
-//! match client.match_tokens(&prompt).await {
-//!     // Best first.
-//!     Answer::Known(answer) => println!("{:?}", answer.workers.first()),
-//!     Answer::Unknown { reason } => println!("route without the index: {reason}"),
+//! #[tokio::main]
+//! async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//!     let client = Client::connect(ClientConfig::new("127.0.0.1:9590"))?;
+//!     let prompt = PromptTokens::new("llama", &[101, 102, 103]);
+//!     let (choice, reservation) = client.schedule(&prompt).await?;
+//!     println!("send the request to {:?}", choice.engine);
+//!     drop(reservation); // When the response has ended.
+//!     client.flush().await?; // Before the process exits.
+//!     Ok(())
 //! }
-//! # Ok(())
-//! # }
 //! ```
+//!
+//! Create one [`Client`] and clone it. A real router does not pass on the error of `schedule`, because a request must
+//! not fail only because the index is down: it chooses an engine itself. [`Client::schedule`] shows how.
+//!
+//! # Which call to use
+//!
+//! | you want to | call | default timeout | on failure |
+//! |---|---|---|---|
+//! | let kvindex choose the engine, by caches and the load of all routers | [`schedule`](Client::schedule) | 20 to 500 ms, and up to 30 s in the queue | [`ScheduleError`] |
+//! | choose by yourself, and need the cached lengths | [`match_tokens`](Client::match_tokens), [`match_hashes`](Client::match_hashes), [`match_prompt`](Client::match_prompt), [`match_batch`](Client::match_batch) | 20 ms | [`Answer::Unknown`] |
+//! | know why a prompt misses | [`explain`](Client::explain), [`hits`](Client::hits) | 5 s | [`CallError`] |
+//! | manage engines | [`register`](Client::register), [`list_workers`](Client::list_workers), [`drain`](Client::drain), [`unregister`](Client::unregister) | 5 s | [`CallError`] |
+//! | keep a copy of the index's state | [`follow`](Client::follow) | none | continues at another node |
+//!
+//! The calls of the first two rows are *routing calls*. The others are *admin calls*; [`CallError::is_retryable`] tells
+//! whether a retry may succeed.
+//!
+//! # Concepts
+//!
+//! - A *worker* is an engine's registration in the index. Each of its data-parallel ranks has its own cache and match.
+//! - A match has a [trust state](v1::TrustState), which tells whether it may be too short or too long.
+//! - A [`Reservation`] stands for a request in flight. It reports the request's progress in the background, and ends the
+//!   request when it is dropped.
+//! - With [several nodes](ClientConfig::of), the client prefers the fastest, tries another if a call fails or is slow,
+//!   and excludes failing nodes. [`Client::stats`] shows their state.
+//!
+//! # Stability
+//!
+//! The types in [`v1`] are generated from the protocol, and later releases add fields and enum values to them. Build
+//! messages with `..Default::default()`, and give each `match` a wildcard arm.
+//!
+//! [`tonic`], [`prost`] and [`http`] are public dependencies: their types, such as [`tonic::Code`] and
+//! [`http::HeaderMap`], appear in this crate's API. They are re-exported, so that you need not match their versions.
 
 mod address;
 mod admin;
@@ -43,6 +62,8 @@ mod engine_list;
 mod error;
 mod flush;
 mod hits;
+#[doc(hidden)]
+pub mod internal;
 mod prefill_speeds;
 mod prompt;
 mod reports;
@@ -54,7 +75,6 @@ mod token;
 mod waiting;
 mod watch;
 
-pub use address::{Scheme, server_url};
 pub use admin::Watcher;
 pub use answer::{Answer, UnknownReason};
 pub use cluster::Digests;
@@ -65,9 +85,15 @@ pub use config::{
 pub use engine_list::{EngineList, EngineSelection, ListedEngine};
 pub use error::CallError;
 pub use flush::FlushError;
-pub use kvindex_proto::v1;
+pub use kvindex_proto::{prost, v1};
 pub use prompt::{PromptHashes, PromptTokens};
 pub use routing::Client;
 pub use schedule::{Reservation, ScheduleError};
 pub use stats::{ClientStats, EndpointState, EndpointStats, LATENCY_BOUNDS};
 pub use watch::{Followed, ReconnectingWatcher, ResyncReason};
+pub use {http, tonic};
+
+/// Compiles the README's example.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

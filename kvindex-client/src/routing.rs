@@ -14,6 +14,9 @@ use crate::prompt::{PromptHashes, PromptTokens};
 use crate::stats::ClientStats;
 
 /// A client of one node or of several nodes of a cluster. Clones share the connections: create one client and clone it.
+///
+/// The [crate's first page](crate) says which call to use. The client's background tasks stop when its last clone and
+/// its last [`Reservation`](crate::Reservation) are dropped.
 #[derive(Debug, Clone)]
 pub struct Client {
     running: Arc<BalancerHandle>,
@@ -25,10 +28,24 @@ impl Client {
     /// towards that call's deadline. To connect before the first routing call, make an admin call such as
     /// [`Client::list_workers`]. With several nodes, readiness probes connect to each of them immediately.
     ///
+    /// It starts a few tasks on the current tokio runtime, and does not wait for the network.
+    ///
+    /// ```
+    /// use kvindex_client::{Client, ClientConfig};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), kvindex_client::ConnectError> {
+    /// let client = Client::connect(ClientConfig::of(["127.0.0.1:9590", "127.0.0.1:9591"]))?;
+    /// assert_eq!(client.stats().endpoints.len(), 2);
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
-    /// If no address is given or one is invalid, the token file or the certificates cannot be used, or the function is
-    /// called outside of a tokio runtime. An unreachable node is not an error.
+    /// If no address is given or one is invalid, a limit is zero, the token file or the certificates cannot be used, or
+    /// the function is called outside of a tokio runtime. An unreachable node is not an error.
     pub fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
+        config.check_limits()?;
         let config = config.with_urls()?;
         let running = Arc::new(BalancerHandle::start(&config)?);
         Ok(Self {
@@ -45,17 +62,47 @@ impl Client {
 
     /// Returns the length of the cached prefix of these tokens: in `workers` for the best 16, with tiers and doubts,
     /// and in `lengths` for all workers.
+    ///
+    /// The call takes one round trip, sends 4 bytes for each token, and ends within the
+    /// [routing timeout](ClientConfig::routing_timeout). It reserves nothing, so cancelling it is safe.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, PromptTokens};
+    /// # async fn example(client: Client) {
+    /// let answer = client.match_tokens(&PromptTokens::new("llama", &[101, 102, 103])).await;
+    /// match answer.workers().first() {
+    ///     Some(best) => println!("{} has {} tokens, {}", best.worker_id, best.matched_tokens, best.trust_state()),
+    ///     None => println!("route without the index"),
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// There is no error value. The answer is [`Answer::Unknown`] if no node answers in time or the query is rejected. If
+    /// the query cannot match, for example because of a mistyped model, the response's `no_match` says why.
     pub async fn match_tokens(&self, prompt: &PromptTokens) -> Answer {
         self.match_prompt(best_and_lengths(prompt.into())).await
     }
 
     /// Like [`Client::match_tokens`], with the hashes of the prompt's blocks.
+    ///
+    /// The call sends 8 bytes for each block, and the node need not hash the prompt.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, PromptHashes};
+    /// # async fn example(client: Client) {
+    /// let prompt = PromptHashes::sequence("llama", 16, vec![0x4cf1, 0x77aa]);
+    /// for stream in client.match_hashes(&prompt).await.lengths() {
+    ///     println!("{} has {} tokens", stream.worker_id, stream.length.matched_tokens);
+    /// }
+    /// # }
+    /// ```
     pub async fn match_hashes(&self, prompt: &PromptHashes) -> Answer {
         self.match_prompt(best_and_lengths(prompt.into())).await
     }
 
     /// Like [`Client::match_tokens`], with all options of a query: candidates, role, group, labels, tier, top k.
-    /// Without `top_k`, every worker gets a full row.
+    /// Without `top_k`, every worker gets a full row, so set it for a large fleet.
     ///
     /// ```no_run
     /// use kvindex_client::{Client, PromptTokens, v1::MatchRequest};
@@ -81,6 +128,19 @@ impl Client {
     }
 
     /// Sends many queries in one call. Returns one answer for each, in the same order.
+    ///
+    /// All queries share one routing timeout. If the call fails, each answer is [`Answer::Unknown`]; an invalid query
+    /// affects only its own answer.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, PromptTokens};
+    /// # async fn example(client: Client) {
+    /// let prompts = [PromptTokens::new("llama", &[1, 2, 3]), PromptTokens::new("llama", &[4, 5, 6])];
+    /// let answers = client.match_batch(prompts.iter().map(Into::into).collect()).await;
+    /// assert_eq!(answers.len(), 2);
+    /// # }
+    /// ```
+    #[must_use = "each answer may be `Unknown`"]
     pub async fn match_batch(&self, mut requests: Vec<v1::MatchRequest>) -> Vec<Answer> {
         let query_count = requests.len();
         requests
@@ -98,7 +158,7 @@ impl Client {
                 return response
                     .results
                     .into_iter()
-                    .map(|it| Answer::from_parts(it.response, it.error))
+                    .map(|result| Answer::from_parts(result.response, result.error))
                     .collect();
             }
             Ok(response) => CallError::Refused {

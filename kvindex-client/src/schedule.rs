@@ -27,6 +27,7 @@ const TOLERATED_PAUSE: Duration = Duration::from_millis(250);
 
 /// Why [`Client::schedule`] has returned no engine.
 #[derive(Debug, Clone, thiserror::Error)]
+#[non_exhaustive]
 pub enum ScheduleError {
     /// The request is `sheddable`, and would have to wait long. Do not send it; answer its client with status 429.
     #[error("all engines are busy; try again in {} ms", retry_after.as_millis())]
@@ -58,6 +59,16 @@ impl From<&PromptHashes> for v1::ScheduleRequest {
 }
 
 /// A request in flight. It counts as load of its engine until this value is dropped. No method waits or fails.
+///
+/// The client renews all reservations once a second, in shared calls. If the router dies, its reservations end after 3 s.
+///
+/// ```no_run
+/// # fn stream(mut reservation: kvindex_client::Reservation) {
+/// reservation.first_token();
+/// reservation.set_output_tokens(40); // For each chunk.
+/// reservation.end(Some(1024), 250); // With the response's usage; or `cancel`, `fail`, or just drop it.
+/// # }
+/// ```
 #[derive(Debug)]
 #[must_use = "dropping it ends the request"]
 pub struct Reservation {
@@ -74,23 +85,35 @@ pub struct Reservation {
 impl Client {
     /// Returns the engines for a request, and reserves them. The response always has an `engine`.
     ///
-    /// The node may take a quarter of the prompt's prefill time to answer, but at most 500 ms and at least the routing
-    /// timeout. The request may then wait in the queue for its `queue_timeout_ms`. Dropping the future gives up its place.
+    /// Pass a prompt, or a [`v1::ScheduleRequest`] for more options. The client sets its `request_id`, `client_id`,
+    /// `lease_ms` and `wait_ms`, and ignores your values for them.
+    ///
+    /// The call takes one round trip. The node may take a quarter of the prompt's prefill time to answer, but at most
+    /// 500 ms and at least the routing timeout. The request may then wait in the queue for its `queue_timeout_ms`, 30 s by
+    /// default.
     ///
     /// ```no_run
-    /// # use kvindex_client::{Client, PromptTokens, ScheduleError};
-    /// # async fn send(_: Option<kvindex_client::v1::ScheduledEngine>) {}
-    /// # async fn route(client: Client) -> Result<(), ScheduleError> {
-    /// let (choice, mut reservation) = client.schedule(&PromptTokens::new("llama", &[101, 102, 103])).await?;
-    /// send(choice.engine).await;
-    /// reservation.first_token(); // Keep it until the response ends.
-    /// # Ok(())
+    /// use kvindex_client::{Client, PromptTokens, ScheduleError, v1};
+    ///
+    /// # async fn route(client: Client, prompt: PromptTokens) {
+    /// let request = v1::ScheduleRequest { streamed: true, ..(&prompt).into() };
+    /// match client.schedule(request).await {
+    ///     Ok((choice, mut reservation)) => {
+    ///         println!("send the request to {:?}", choice.engine);
+    ///         reservation.first_token(); // Keep the reservation until the response ends.
+    ///     }
+    ///     Err(ScheduleError::Shed { retry_after }) => println!("answer 429; retry after {retry_after:?}"),
+    ///     Err(error) => println!("choose an engine yourself, and announce it: {error}"),
+    /// }
     /// # }
     /// ```
     ///
     /// # Errors
     /// Returns [`ScheduleError::Shed`] if a sheddable request is refused. Returns [`ScheduleError::Call`] if no node
     /// answers in time, all nodes are silent for 2 s while the request waits, or a node rejects the call.
+    ///
+    /// # Cancel safety
+    /// Dropping the future gives up the request's place in the queue, and cancels whatever a node has reserved for it.
     pub async fn schedule(
         &self,
         request: impl Into<v1::ScheduleRequest>,
@@ -112,6 +135,19 @@ impl Client {
     }
 
     /// Like [`schedule_with_headers`](Self::schedule_with_headers), with `engines` in place of the request's candidates.
+    ///
+    /// The engines' names are sent once, so later calls do not grow with the list.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, EngineList, ListedEngine, PromptTokens, http};
+    /// # async fn example(client: Client) -> Result<(), kvindex_client::ScheduleError> {
+    /// let engines = ["10.0.0.1:8000", "10.0.0.2:8000"].map(ListedEngine::new);
+    /// let list = EngineList::new(engines).expect("the list has engines");
+    /// let prompt = PromptTokens::new("llama", &[101, 102, 103]);
+    /// let (choice, reservation) = client.schedule_among((&prompt).into(), &list.all(), http::HeaderMap::new()).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// The same as for `schedule`.
@@ -253,6 +289,21 @@ impl Client {
 
     /// Tells the scheduler about a request whose engine the caller has chosen. The record needs the model, the worker and
     /// the prompt's length.
+    ///
+    /// Returns at once, and sends the record in the background. [`flush`](Self::flush) tells whether it has
+    /// reached a node.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, v1};
+    /// # async fn example(client: Client) {
+    /// let reservation = client.announce(v1::Reservation {
+    ///     model: "llama".into(),
+    ///     worker_id: "vllm-0".into(),
+    ///     prompt_tokens: 1200,
+    ///     ..Default::default()
+    /// });
+    /// # }
+    /// ```
     pub fn announce(&self, record: v1::Reservation) -> Reservation {
         let mut reservation = Reservation::new(self, record);
         reservation.open(Urgency::Now);

@@ -45,6 +45,7 @@ struct OpenWatch {
 /// An item of a [`ReconnectingWatcher`].
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
+#[must_use = "after a `Resync`, state that was derived from earlier changes is out of date"]
 pub enum Followed {
     /// The index changed.
     Change(v1::WatchResponse),

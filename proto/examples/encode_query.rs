@@ -1,7 +1,7 @@
 //! Builds a query with packed token ids, the form that costs a node least.
 
+use kvindex_proto::prost::Message;
 use kvindex_proto::v1;
-use prost::Message;
 
 fn main() {
     let token_ids_le = (0..1000_u32).flat_map(u32::to_le_bytes).collect();

@@ -27,6 +27,12 @@ pub fn code_name(code: Code) -> &'static str {
 }
 
 /// Parses the result of [`code_name`]. Returns [`Code::Unknown`] for any other text.
+///
+/// ```
+/// use kvindex_proto::{code_name, parse_code, tonic::Code};
+///
+/// assert_eq!(parse_code(code_name(Code::NotFound)), Code::NotFound);
+/// ```
 #[must_use]
 pub fn parse_code(name: &str) -> Code {
     let numbers = Code::Ok as i32..=Code::Unauthenticated as i32;

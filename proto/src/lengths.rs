@@ -4,6 +4,7 @@ use crate::v1::{MatchLength, TierMatch, Trust, WorkerMatch};
 
 /// One stream of a [`MatchLength`].
 #[derive(Debug, Clone, Copy, PartialEq)]
+#[non_exhaustive]
 pub struct StreamLength<'a> {
     /// The worker's id.
     pub worker_id: &'a str,
@@ -28,6 +29,19 @@ impl MatchLength {
     }
 
     /// Returns the streams that have this match.
+    ///
+    /// ```
+    /// use kvindex_proto::v1::MatchLength;
+    ///
+    /// let length = MatchLength {
+    ///     matched_tokens: 512,
+    ///     worker_ids: vec!["a".into(), "b".into()],
+    ///     dp_ranks: vec![0, 0],
+    ///     generations: vec![1, 1],
+    ///     ..Default::default()
+    /// };
+    /// assert!(length.streams().map(|stream| stream.worker_id).eq(["a", "b"]));
+    /// ```
     pub fn streams(&self) -> impl Iterator<Item = StreamLength<'_>> {
         (0..).map_while(|at| self.stream(at))
     }

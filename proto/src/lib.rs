@@ -1,22 +1,83 @@
-//! Messages and services of kvindex, generated from the `.proto` files:
+//! The messages and gRPC clients of kvindex, a KV-cache index and scheduler for LLM inference.
 //!
-//! - [`v1`]: the public API. The feature `server` adds JSON (serde) and OpenAPI schemas (utoipa).
-//! - [`peer`]: the protocol between the nodes of a cluster.
-//! - [`dialects`]: gRPC calls of other indexers that kvindex supports.
+//! Use this crate to call a kvindex node over a channel of your own, or to store and forward its messages. Routers
+//! should use `kvindex-client`, which re-exports these messages, and adds deadlines and fail-over.
+//!
+//! ```
+//! use kvindex_proto::prost::Message;
+//! use kvindex_proto::v1;
+//!
+//! let prompt = v1::Prompt {
+//!     model: "llama".into(),
+//!     token_ids: vec![101, 102, 103],
+//!     ..Default::default()
+//! };
+//! let query = v1::MatchRequest { prompt: Some(prompt), top_k: Some(16), ..Default::default() };
+//! let bytes = query.encode_to_vec();
+//! assert_eq!(v1::MatchRequest::decode(&bytes[..]), Ok(query));
+//! ```
+//!
+//! # Calling a node
+//!
+//! [`v1`] has a client for each service: [queries](v1::query_service_client::QueryServiceClient),
+//! [scheduling](v1::schedule_service_client::ScheduleServiceClient),
+//! [workers and events](v1::ingest_service_client::IngestServiceClient), and the
+//! [cluster](v1::cluster_service_client::ClusterServiceClient). A call fails with a [`tonic::Status`]. It has no
+//! deadline unless you set one, and is not retried.
+//!
+//! ```no_run
+//! use kvindex_proto::tonic::transport::Channel;
+//! use kvindex_proto::v1::{self, query_service_client::QueryServiceClient};
+//!
+//! # async fn ask(query: v1::MatchRequest) -> Result<(), Box<dyn std::error::Error>> {
+//! let channel = Channel::from_static("http://127.0.0.1:9590").connect().await?;
+//! let answer = QueryServiceClient::new(channel).r#match(query).await?.into_inner();
+//! for worker in &answer.workers {
+//!     println!("{}: {} tokens, {}", worker.worker_id, worker.matched_tokens, worker.trust_state());
+//! }
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! # Enums
+//!
+//! An enum field is an `i32`, as in all code of prost. Its getter returns the enum, and `Unspecified` for a value that
+//! this version does not know. Each enum also has the words of kvindex's JSON API:
+//!
+//! ```
+//! use kvindex_proto::v1::TrustState;
+//!
+//! assert_eq!(TrustState::Live.name(), "live");
+//! assert_eq!("live".parse(), Ok(TrustState::Live));
+//! assert_eq!(TrustState::word(99), "99");
+//! ```
+//!
+//! # Stability
+//!
+//! Later releases add fields to messages and values to enums, and that does not count as a breaking change. Build
+//! messages with `..Default::default()`, and give each `match` a wildcard arm.
+//!
+//! [`prost`], [`tonic`] and [`bytes`] are public dependencies. They are re-exported, so that you need not match their
+//! versions.
+//!
+//! The feature `server` is for kvindex's own node. It adds implementations of serde's and utoipa's traits, which are not
+//! stable. It changes no message and no encoding.
 
 #[cfg(feature = "server")]
 mod base64_bytes;
 mod codes;
 mod encoded;
+#[doc(hidden)]
+pub mod internal;
 #[cfg(feature = "server")]
 mod json_words;
 mod lengths;
 mod words;
 
 pub use codes::{code_name, parse_code};
-pub use encoded::Encoded;
+pub use {bytes, prost, tonic};
 
-/// Package `kvindex.v1`.
+/// The messages and gRPC clients of the package `kvindex.v1`, which is the public API of a node.
 #[allow(
     missing_docs,
     clippy::all,
@@ -28,84 +89,10 @@ pub mod v1 {
     tonic::include_proto!("kvindex.v1");
 }
 
-/// Protocol between the nodes of a cluster. Private to them.
-pub mod peer {
-    /// Package `kvindex.peer.v1`.
-    #[allow(
-        missing_docs,
-        clippy::all,
-        clippy::semicolon_if_nothing_returned,
-        unreachable_pub
-    )]
-    pub mod v1 {
-        tonic::include_proto!("kvindex.peer.v1");
-    }
-}
-
-/// gRPC calls of other indexers, with their names and field numbers.
-pub mod dialects {
-    /// Package `kv_indexer.v1`, defined by SGLang.
-    #[allow(
-        missing_docs,
-        clippy::all,
-        clippy::semicolon_if_nothing_returned,
-        unreachable_pub
-    )]
-    pub mod sglang {
-        tonic::include_proto!("kv_indexer.v1");
-    }
-}
-
 /// The files of package `kvindex.v1` with their comments, as an encoded `google.protobuf.FileDescriptorSet`.
 pub const FILE_DESCRIPTOR_SET: &[u8] = tonic::include_file_descriptor_set!("kvindex.v1");
 
-#[cfg(test)]
-mod tests {
-    #![allow(clippy::unwrap_used)]
-    use super::dialects::sglang::{
-        ExternalKvPrefixMatch, MatchExternalKvPrefixRequest, MatchExternalKvPrefixResponse,
-    };
-    use super::peer::v1::{PeerReply, PeerRequest};
-    use prost::Message;
-
-    /// Nodes of two releases exchange these messages during a rolling upgrade, so the encoding must not change.
-    #[test]
-    fn peer_message_encoding_is_unchanged() {
-        let request = PeerRequest { body: "ab".into() };
-        assert_eq!(request.encode_to_vec(), b"\x0a\x02ab");
-        assert_eq!(PeerRequest::decode(&b"\x0a\x02ab"[..]).unwrap(), request);
-        assert_eq!(
-            PeerReply { body: "ab".into() }.encode_to_vec(),
-            b"\x0a\x02ab"
-        );
-    }
-
-    /// SGLang's router sends and reads these messages, so the encoding must not change.
-    #[test]
-    fn sglang_message_encoding_is_unchanged() {
-        let asked = MatchExternalKvPrefixRequest {
-            hashes: vec![-1, 2],
-            max_blocks: 3,
-        };
-        let hashes = [[0xff; 8], [2, 0, 0, 0, 0, 0, 0, 0]].concat();
-        assert_eq!(
-            asked.encode_to_vec(),
-            [&[0x0a, 16][..], &hashes, &[0x10, 3]].concat()
-        );
-        let matched = ExternalKvPrefixMatch {
-            worker_address: "a".into(),
-            matched_prefix_blocks: 4,
-            worker_id: "w".into(),
-        };
-        let answer = MatchExternalKvPrefixResponse {
-            matches: vec![matched],
-            best_prefix_blocks: 4,
-            blocks_read: 5,
-        };
-        let matched = b"\x0a\x01a\x10\x04\x1a\x01w";
-        assert_eq!(
-            answer.encode_to_vec(),
-            [&[0x0a, 8][..], matched, &[0x10, 4, 0x18, 5]].concat()
-        );
-    }
-}
+/// Compiles the README's example.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

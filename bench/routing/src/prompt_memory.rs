@@ -3,9 +3,8 @@
 //! The product's rule decides when a prompt is rendered. Rendering takes no time, and the memory has no limit.
 
 use foldhash::{HashMap, HashSet};
-use kvindex_scheduler::{
-    EngineId, Hint, LONG_PROMPT_TOKENS, PartRelation, RenderTime, RenderedPart,
-};
+use kvindex_scheduler::internal::{LONG_PROMPT_TOKENS, PartRelation, RenderTime, RenderedPart};
+use kvindex_scheduler::{EngineId, Hint};
 
 use crate::trace::Request;
 

@@ -8,10 +8,11 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use kvindex_demo::model::{EngineModel, Metrics, Stages};
+use kvindex_scheduler::internal::least_match_of_beginning;
 use kvindex_scheduler::{
     self as scheduler, Cached, Candidate, Candidates, DEFAULT_QUEUE_TIMEOUT, Decision, Ending,
     EngineId, EngineReading, FlowId, Hint, Matches, Offer, Precedence, Prefix, Reason, RequestId,
-    Scheduler, least_match_of_beginning,
+    Scheduler,
 };
 
 use crate::client::{Delivery, Lookup, Path};
@@ -137,34 +138,23 @@ impl<'a> ScheduledRouter<'a> {
         } else {
             Matches::default()
         };
-        Offer {
-            candidates: Arc::clone(&self.candidates),
-            matches,
-            ..Offer::default()
-        }
+        Offer::new(Arc::clone(&self.candidates)).with_matches(matches)
     }
 
     fn describe(&self, replica: usize, request: &Request) -> scheduler::Request {
         let client = request.client;
-        let mut described = scheduler::Request {
-            tokens: request.tokens as u32,
-            sequences: client.choices,
-            // Embeddings and the requests of a prefill pool say so. No other request has a limit.
-            max_output_tokens: (self.scenario.stages() == Stages::Prefill || request.output == 1)
-                .then_some(1),
-            conversation: self
-                .scenario
-                .conditions
-                .has_keys
-                .then_some(request.conversation),
-            precedence: Precedence {
-                priority: client.priority,
-                flow: FlowId(client.flow),
-                ..Precedence::default()
-            },
-            is_streamed: client.delivery == Delivery::Streamed,
-            ..scheduler::Request::default()
-        };
+        // Embeddings and the requests of a prefill pool say so. No other request has a limit.
+        let ends_with_prefill = self.scenario.stages() == Stages::Prefill || request.output == 1;
+        let has_keys = self.scenario.conditions.has_keys;
+        let precedence = Precedence::default()
+            .with_priority(client.priority)
+            .with_flow(FlowId(client.flow));
+        let mut described = scheduler::Request::unmatched(request.tokens as u32)
+            .with_sequences(client.choices)
+            .with_max_output_tokens(ends_with_prefill.then_some(1))
+            .with_conversation(has_keys.then_some(request.conversation))
+            .with_precedence(precedence)
+            .with_streamed(client.delivery == Delivery::Streamed);
         if self.is_matched(request) {
             let known = &request.blocks[..self.known_blocks[request.number]];
             let block_tokens = self.scenario.block_tokens() as u32;
@@ -304,11 +294,12 @@ impl<'a> ScheduledRouter<'a> {
             return;
         }
         for (metrics, engine) in readings.metrics.iter().zip(0..) {
-            let reading = EngineReading {
-                running: metrics.running as u32,
-                waiting: metrics.waiting as u32,
-                kv_usage: (telemetry == Telemetry::RequestsAndMemory).then_some(metrics.usage),
-            };
+            let reading = EngineReading::default()
+                .with_running(metrics.running as u32)
+                .with_waiting(metrics.waiting as u32)
+                .with_kv_usage(
+                    (telemetry == Telemetry::RequestsAndMemory).then_some(metrics.usage),
+                );
             for scheduler in &mut self.schedulers {
                 scheduler.record_reading(now, &[EngineId(engine)], reading);
             }
@@ -342,7 +333,8 @@ impl Router for ScheduledRouter<'_> {
         let submitted =
             self.scheduler_of(request)
                 .submit(world.time(), id_of(request), described, offer);
-        if let Some(decision) = submitted.expect("every simulated engine is a candidate") {
+        let submission = submitted.expect("every simulated engine is a candidate");
+        if let Some(decision) = submission.decision() {
             self.follow(request, &decision);
         }
         self.dispatch(world.time());

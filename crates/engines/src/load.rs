@@ -94,11 +94,10 @@ impl PageLoad {
         let running = readings().map(|reading| reading.running);
         let waiting = readings().map(|reading| reading.waiting);
         let usage: Option<f64> = readings().map(|reading| reading.kv_usage).sum();
-        EngineReading {
-            running: running.fold(0, u32::saturating_add),
-            waiting: waiting.fold(0, u32::saturating_add),
-            kv_usage: usage.map(|sum| sum / self.0.len() as f64),
-        }
+        EngineReading::default()
+            .with_running(running.fold(0, u32::saturating_add))
+            .with_waiting(waiting.fold(0, u32::saturating_add))
+            .with_kv_usage(usage.map(|sum| sum / self.0.len() as f64))
     }
 }
 
@@ -112,10 +111,7 @@ mod tests {
     fn page(ranks: &[Option<u32>]) -> PageLoad {
         let load = |rank: &Option<u32>| RankLoad {
             rank: *rank,
-            reading: EngineReading {
-                running: rank.unwrap_or(100),
-                ..EngineReading::default()
-            },
+            reading: EngineReading::default().with_running(rank.unwrap_or(100)),
         };
         ranks.iter().map(load).collect()
     }

@@ -7,7 +7,7 @@
 use kvindex_core::hash::HashScheme;
 use kvindex_core::query::Tokens;
 use kvindex_core::{Prompt, Query};
-use kvindex_scheduler::{PartRelation, RenderTime, RenderedPart};
+use kvindex_scheduler::internal::{PartRelation, RenderTime, RenderedPart};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
 use std::sync::Arc;

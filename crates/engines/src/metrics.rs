@@ -237,11 +237,10 @@ impl EngineMetrics {
             Some(u64::from(requests(sum)))
         };
         let load = running.iter().filter_map(|(label, running)| {
-            let reading = EngineReading {
-                running: requests(*running),
-                waiting: requests(*waiting.get(label)?),
-                kv_usage: kv_usage.get(label).map(|usage| usage.min(1.0)),
-            };
+            let reading = EngineReading::default()
+                .with_running(requests(*running))
+                .with_waiting(requests(*waiting.get(label)?))
+                .with_kv_usage(kv_usage.get(label).map(|usage| usage.min(1.0)));
             let rank = label.and_then(|number| number.parse().ok());
             Some(RankLoad { rank, reading })
         });
@@ -479,11 +478,10 @@ mod tests {
         }
         let load = |rank, running, kv_usage| RankLoad {
             rank: Some(rank),
-            reading: EngineReading {
-                running,
-                waiting: 1,
-                kv_usage,
-            },
+            reading: EngineReading::default()
+                .with_running(running)
+                .with_waiting(1)
+                .with_kv_usage(kv_usage),
         };
         let expected = [load(2, 3, None), load(10, 0, Some(0.5))];
         for page in [

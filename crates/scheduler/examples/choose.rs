@@ -1,7 +1,8 @@
 //! Chooses between an empty engine and one that has cached most of a prompt.
 
 use kvindex_scheduler::{
-    Cached, Candidate, Decision, Ending, Matches, NoEngine, Offer, Request, RequestId, Scheduler,
+    Cached, Candidate, Candidates, Decision, Ending, Matches, NoEngine, Offer, Request, RequestId,
+    Scheduler,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,14 +12,12 @@ fn main() -> Result<(), NoEngine> {
     let now = Duration::ZERO;
     let cold = scheduler.add_engine(now);
     let warm = scheduler.add_engine(now);
-    let offer = Offer {
-        candidates: Arc::new([cold, warm].into_iter().map(Candidate::new).collect()),
-        matches: Matches::from_iter([(warm, Cached::on_device(900))]),
-        ..Offer::default()
-    };
+    let candidates = Candidates::from_iter([cold, warm].map(Candidate::new));
+    let matches = Matches::from_iter([(warm, Cached::on_device(900))]);
+    let offer = Offer::new(Arc::new(candidates)).with_matches(matches);
     let id = RequestId(1);
-    let decision = scheduler.submit(now, id, Request::matched(1000), offer)?;
-    let Some(Decision::Assigned(assignment)) = decision else {
+    let submission = scheduler.submit(now, id, Request::matched(1000), offer)?;
+    let Some(Decision::Assigned(assignment)) = submission.decision() else {
         unreachable!("the request may not wait, and is not sheddable");
     };
     assert_eq!(assignment.prefill.engine, warm);

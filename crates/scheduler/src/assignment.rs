@@ -6,12 +6,38 @@ use std::time::Duration;
 use crate::engine_set::EngineId;
 use crate::matches::Cached;
 
-/// What becomes of a request that does not wait, or no longer.
+/// What becomes of a new request. [`Scheduler::submit`](crate::Scheduler::submit) returns it.
 #[derive(Debug, Clone, PartialEq)]
+#[must_use = "the request has reserved an engine, is refused, or waits in the queue"]
+pub enum Submission {
+    /// The scheduler has decided at once.
+    Decided(Decision),
+    /// The request waits in the queue. [`Scheduler::dispatch`](crate::Scheduler::dispatch) returns its decision later.
+    Waiting,
+}
+
+impl Submission {
+    /// Returns the decision, or `None` if the request waits.
+    #[must_use]
+    pub fn decision(self) -> Option<Decision> {
+        match self {
+            Self::Decided(decision) => Some(decision),
+            Self::Waiting => None,
+        }
+    }
+}
+
+/// What becomes of a request that does not wait, or no longer.
+///
+/// Send a request only if it is `Assigned`, and treat a variant that you do not know as a refusal.
+#[derive(Debug, Clone, PartialEq)]
+#[must_use = "an assigned request counts as load until it is finished"]
+#[non_exhaustive]
 pub enum Decision {
     /// Its engines are reserved.
     Assigned(Assignment),
     /// It is sheddable, and would have to wait long. Nothing of it is remembered.
+    #[non_exhaustive]
     Refused {
         /// The time after which the engines will probably have less to do.
         retry_after: Duration,
@@ -20,6 +46,7 @@ pub enum Decision {
 
 /// The engines that are reserved for a request.
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub struct Assignment {
     /// The engine that computes the prompt.
     pub prefill: Target,
@@ -37,6 +64,7 @@ pub struct Assignment {
 
 /// A chosen engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Target {
     /// The engine.
     pub engine: EngineId,
@@ -48,6 +76,7 @@ pub struct Target {
 
 /// Where a request is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Placement {
     /// The engine that computes the prompt.
     pub prefill: EngineId,
@@ -58,6 +87,30 @@ pub struct Placement {
 }
 
 impl Placement {
+    /// Creates the placement of a request that one engine serves alone, with nothing cached.
+    #[must_use]
+    pub fn new(prefill: EngineId) -> Self {
+        Self {
+            prefill,
+            decode: None,
+            cached: Cached::default(),
+        }
+    }
+
+    /// Sets the engine that generates the response.
+    #[must_use]
+    pub fn with_decode(mut self, engine: impl Into<Option<EngineId>>) -> Self {
+        self.decode = engine.into();
+        self
+    }
+
+    /// Sets the match at the engine that computes the prompt.
+    #[must_use]
+    pub fn with_cached(mut self, cached: Cached) -> Self {
+        self.cached = cached;
+        self
+    }
+
     pub(crate) fn engines(self) -> impl Iterator<Item = EngineId> {
         [self.prefill].into_iter().chain(self.decode)
     }
@@ -82,18 +135,10 @@ impl Assignment {
 }
 
 /// Why a prompt goes to its engine.
-#[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Serialize,
-    Deserialize,
-    strum::IntoStaticStr,
-    strum::VariantArray,
-)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr)]
+#[cfg_attr(test, derive(strum::VariantArray))]
 #[strum(serialize_all = "snake_case")]
+#[non_exhaustive]
 pub enum Reason {
     /// No engine has less to compute or load.
     BestMatch,
@@ -114,9 +159,32 @@ pub enum Reason {
 }
 
 impl Reason {
+    /// All reasons, in the order of their declaration.
+    pub const ALL: &[Self] = &[
+        Self::BestMatch,
+        Self::BestMatchBusy,
+        Self::SameConversation,
+        Self::ConversationHash,
+        Self::LeastLoaded,
+        Self::Random,
+        Self::RoundRobin,
+        Self::LengthBucket,
+    ];
+
     /// Returns one word for answers, logs and metrics.
     #[must_use]
     pub fn name(self) -> &'static str {
         self.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use strum::VariantArray;
+
+    #[test]
+    fn list_has_every_variant_in_order() {
+        assert_eq!(Reason::ALL, Reason::VARIANTS);
     }
 }

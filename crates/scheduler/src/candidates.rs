@@ -9,6 +9,7 @@ use crate::role::Role;
 
 /// The engines that may serve one request, and how much of its prompt they have.
 #[derive(Debug, Clone, Default)]
+#[non_exhaustive]
 pub struct Offer {
     /// The engines. Many requests share this value.
     pub candidates: Arc<Candidates>,
@@ -18,8 +19,35 @@ pub struct Offer {
     pub matches: Matches,
 }
 
+impl Offer {
+    /// Creates an offer of all `candidates`, of which none has cached anything.
+    #[must_use]
+    pub fn new(candidates: Arc<Candidates>) -> Self {
+        Self {
+            candidates,
+            excluded: EngineSet::default(),
+            matches: Matches::default(),
+        }
+    }
+
+    /// Sets the candidates that this request must not use, such as one that has just failed it.
+    #[must_use]
+    pub fn with_excluded(mut self, engines: EngineSet) -> Self {
+        self.excluded = engines;
+        self
+    }
+
+    /// Sets how much of the prompt each engine has cached.
+    #[must_use]
+    pub fn with_matches(mut self, matches: Matches) -> Self {
+        self.matches = matches;
+        self
+    }
+}
+
 /// An engine that may serve requests.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Candidate {
     /// The engine.
     pub engine: EngineId,
@@ -39,12 +67,36 @@ impl Candidate {
             group: None,
         }
     }
+
+    /// Sets the part of a request that the engine handles.
+    #[must_use]
+    pub fn with_role(mut self, role: Role) -> Self {
+        self.role = role;
+        self
+    }
+
+    /// Sets the prefill-decode group. Both engines of a pair are in one group.
+    #[must_use]
+    pub fn with_group(mut self, group: impl Into<Option<Arc<str>>>) -> Self {
+        self.group = group.into();
+        self
+    }
 }
 
 /// A set of candidates, sorted by role and group.
 ///
 /// Collecting one takes O(engines × log groups), so keep it for as long as the fleet stays the same. An engine that is
 /// listed twice counts as it was listed first, and encoders are left out.
+///
+/// ```
+/// use kvindex_scheduler::{Candidate, Candidates, EngineId, Role};
+///
+/// let pair = Candidates::from_iter([
+///     Candidate::new(EngineId(0)).with_role(Role::Prefill),
+///     Candidate::new(EngineId(1)).with_role(Role::Decode),
+/// ]);
+/// assert!(pair.prefill_engines().contains(EngineId(0)));
+/// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Candidates {
     all: EngineSet,
@@ -69,9 +121,7 @@ impl Candidates {
         &self.prefill
     }
 
-    /// Returns the memory that it has allocated.
-    #[must_use]
-    pub fn heap_bytes(&self) -> usize {
+    pub(crate) fn heap_bytes(&self) -> usize {
         let sets = self.all.heap_bytes() + self.prefill.heap_bytes() + self.decode.heap_bytes();
         let groups = self.groups.len() * size_of::<Vec<EngineId>>();
         sets + groups + (self.all.len() + self.group_numbers.len()) * size_of::<u32>()

@@ -1,22 +1,61 @@
-//! Chooses the engine for each request, and decides which requests wait for one.
+//! Chooses the LLM inference engine for each request, by cached prefixes and by load.
 //!
-//! The crate is pure: it has no clock, no I/O and no randomness. A node, a gateway and the routing benchmark each feed a
-//! [`Scheduler`] with requests, matches and reports. `now` is always the time since one fixed moment, and never goes
-//! back. `docs/scheduling.md` explains the policy with an example.
+//! Use this crate to put kvindex's scheduler into your own router or simulation. It has no clock, no I/O and no
+//! randomness: you supply the time, the matches and the reports, and equal calls give equal decisions. If your router
+//! has several replicas, use `kvindex-client` instead, so that one scheduler on a kvindex node sees all their requests.
 //!
 //! ```
-#![doc = include_str!("../examples/choose.rs")]
+//! use kvindex_scheduler::*;
+//! use std::{sync::Arc, time::Duration};
+//!
+//! let now = Duration::ZERO;
+//! let mut scheduler = Scheduler::default();
+//! let engines = [scheduler.add_engine(now), scheduler.add_engine(now)];
+//! let candidates = Arc::new(Candidates::from_iter(engines.map(Candidate::new)));
+//!
+//! // The second engine has cached 900 of the prompt's 1,000 tokens.
+//! let matches = Matches::from_iter([(engines[1], Cached::on_device(900))]);
+//! let offer = Offer::new(candidates).with_matches(matches);
+//! let submission = scheduler.submit(now, RequestId(1), Request::matched(1000), offer)?;
+//! let Submission::Decided(Decision::Assigned(assignment)) = submission else {
+//!     panic!("this request neither waits nor is sheddable");
+//! };
+//! assert_eq!(assignment.prefill.engine, engines[1]);
+//! scheduler.finish(Duration::from_secs(2), RequestId(1), Ending::Served);
+//! # Ok::<(), NoEngine>(())
 //! ```
 //!
-//! A scheduler has three parts:
+//! # Concepts
 //!
-//! | module | question |
+//! - A [`Scheduler`] serves one model. An *engine* is one cache with one queue, so add each data-parallel rank as an
+//!   engine of its own.
+//! - An [`Offer`] names the engines that may serve a [`Request`], and their [`Matches`]: how many leading tokens of the
+//!   prompt each has cached. An index such as `kvindex-core` finds the matches.
+//! - The scheduler estimates in seconds how long the request would take at each engine, and how much it would delay
+//!   the others. It learns the engines' speeds from your reports.
+//! - If the best engine should not get the request yet, the request *waits* in the scheduler's queue, where its
+//!   [`Precedence`] orders it. Only a request with a [queue timeout](Request::with_queue_timeout) waits.
+//! - `now` is the time since any fixed moment, such as the `elapsed()` of one `Instant`. It must never go back.
+//!
+//! # What to call when
+//!
+//! | when | call |
 //! |---|---|
-//! | `ledger` | What is in flight at each engine? The engines' metrics correct it. |
-//! | `estimate` | How many seconds would a request take at an engine, and how much would it delay the others? |
-//! | `queue` | Which waiting request goes next? |
+//! | an engine joins or leaves | [`add_engine`](Scheduler::add_engine), [`remove_engine`](Scheduler::remove_engine) |
+//! | a request arrives | [`submit`](Scheduler::submit) |
+//! | its first token arrives | [`end_prefill`](Scheduler::end_prefill) |
+//! | it ends, for any reason | [`finish`](Scheduler::finish) |
+//! | you have read an engine's metrics | [`record_reading`](Scheduler::record_reading) |
+//! | every second; every 50 ms while requests wait | [`tick`](Scheduler::tick) |
+//! | after any of these, while requests wait | [`dispatch`](Scheduler::dispatch) |
 //!
-//! `choice` applies the estimate to the candidates of one request.
+//! A request counts as load until you finish it. The scheduler has no leases, so finish a request also if its client
+//! leaves.
+//!
+//! # Stability
+//!
+//! Later releases add fields and variants. Build values with their constructors and `with_*` methods, and give each
+//! `match` a wildcard arm. `serde` is a public dependency, but the serialized forms may change in any release.
 
 #![forbid(unsafe_code)]
 
@@ -26,6 +65,8 @@ mod candidates;
 mod choice;
 mod engine_set;
 mod estimate;
+#[doc(hidden)]
+pub mod internal;
 mod ledger;
 mod matches;
 mod policy;
@@ -37,10 +78,7 @@ mod role;
 mod scheduler;
 mod work;
 
-pub use assignment::{Assignment, Decision, Placement, Reason, Target};
-pub use beginning::{
-    LONG_PROMPT_TOKENS, PartRelation, RenderTime, RenderedPart, least_match_of_beginning,
-};
+pub use assignment::{Assignment, Decision, Placement, Reason, Submission, Target};
 pub use candidates::{Candidate, Candidates, Offer};
 pub use engine_set::{EngineId, EngineSet};
 pub use matches::{Cached, Matches};
@@ -50,3 +88,8 @@ pub use reports::{Ending, EngineLoad, EngineReading, QueueLoad};
 pub use request::{DEFAULT_QUEUE_TIMEOUT, FlowId, Hint, Precedence, Request, RequestId};
 pub use role::Role;
 pub use scheduler::{NoEngine, Scheduler};
+
+/// Compiles the README's example.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;

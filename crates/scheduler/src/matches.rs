@@ -5,6 +5,15 @@ use serde::{Deserialize, Serialize};
 use crate::engine_set::{EngineId, EngineSet};
 
 /// The cached prefixes of one prompt. Engines with equal lengths form one group, as the index returns them.
+///
+/// ```
+/// use kvindex_scheduler::{Cached, EngineId, EngineSet, Matches};
+///
+/// let mut matches = Matches::default();
+/// matches.push(Cached::on_device(512), EngineSet::from_iter([EngineId(0), EngineId(2)]));
+/// assert_eq!(matches.of(EngineId(2)).all, 512);
+/// assert_eq!(matches.of(EngineId(1)).all, 0);
+/// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Matches {
     groups: Vec<(Cached, EngineSet)>,
@@ -54,7 +63,16 @@ impl FromIterator<(EngineId, Cached)> for Matches {
 }
 
 /// Lengths of a cached prefix in tokens. Each includes the faster tiers.
+///
+/// ```
+/// use kvindex_scheduler::Cached;
+///
+/// // The GPU has the first 1,000 tokens, and the host's memory the next 3,000.
+/// let cached = Cached::on_device(1000).with_host(4000);
+/// assert_eq!((cached.device, cached.host, cached.all), (1000, 4000, 4000));
+/// ```
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Cached {
     /// On the GPU.
     pub device: u32,
@@ -73,6 +91,21 @@ impl Cached {
             host: tokens,
             all: tokens,
         }
+    }
+
+    /// Sets the length with the host's memory. [`all`](Self::all) becomes at least as long.
+    #[must_use]
+    pub fn with_host(mut self, tokens: u32) -> Self {
+        self.host = tokens;
+        self.all = self.all.max(tokens);
+        self
+    }
+
+    /// Sets the length with all tiers, including disks and shared pools.
+    #[must_use]
+    pub fn with_all(mut self, tokens: u32) -> Self {
+        self.all = tokens;
+        self
     }
 
     /// Returns half of each length, for a match that may be too long.

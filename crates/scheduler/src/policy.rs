@@ -1,7 +1,6 @@
 //! The selectable policies.
 
 use serde::{Deserialize, Serialize};
-use strum::VariantArray;
 
 /// How an engine is chosen. Requests wait in the queue only with [`Policy::Cost`].
 #[derive(
@@ -15,9 +14,10 @@ use strum::VariantArray;
     Deserialize,
     strum::EnumString,
     strum::IntoStaticStr,
-    strum::VariantArray,
 )]
+#[cfg_attr(test, derive(strum::VariantArray))]
 #[strum(serialize_all = "snake_case", parse_err_ty = String, parse_err_fn = unknown_policy)]
+#[non_exhaustive]
 pub enum Policy {
     /// By cached prefix and load.
     #[default]
@@ -32,6 +32,14 @@ pub enum Policy {
 }
 
 impl Policy {
+    /// All policies, in the order of their declaration.
+    pub const ALL: &[Self] = &[
+        Self::Cost,
+        Self::Random,
+        Self::RoundRobin,
+        Self::LengthBuckets,
+    ];
+
     /// Returns its name in calls and flags.
     #[must_use]
     pub fn name(self) -> &'static str {
@@ -40,6 +48,17 @@ impl Policy {
 }
 
 fn unknown_policy(_name: &str) -> String {
-    let names = Vec::from_iter(Policy::VARIANTS.iter().map(|policy| policy.name()));
+    let names = Vec::from_iter(Policy::ALL.iter().map(|policy| policy.name()));
     format!("must be one of {}", names.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use strum::VariantArray;
+
+    #[test]
+    fn list_has_every_variant_in_order() {
+        assert_eq!(Policy::ALL, Policy::VARIANTS);
+    }
 }

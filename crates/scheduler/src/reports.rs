@@ -5,6 +5,7 @@ use std::time::Duration;
 
 /// How a request has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Ending {
     /// The engine has accepted the prompt.
     Served,
@@ -18,6 +19,7 @@ pub enum Ending {
 
 /// The load in one page of an engine's metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct EngineReading {
     /// Sequences that the engine is computing.
     pub running: u32,
@@ -27,8 +29,32 @@ pub struct EngineReading {
     pub kv_usage: Option<f64>,
 }
 
+impl EngineReading {
+    /// Sets the number of sequences that the engine is computing.
+    #[must_use]
+    pub fn with_running(mut self, sequences: u32) -> Self {
+        self.running = sequences;
+        self
+    }
+
+    /// Sets the number of sequences in the engine's own queue.
+    #[must_use]
+    pub fn with_waiting(mut self, sequences: u32) -> Self {
+        self.waiting = sequences;
+        self
+    }
+
+    /// Sets the share of the KV cache that is in use. A value outside of 0 to 1 counts as unknown.
+    #[must_use]
+    pub fn with_kv_usage(mut self, share: impl Into<Option<f64>>) -> Self {
+        self.kv_usage = share.into();
+        self
+    }
+}
+
 /// The state of an engine, for people and autoscalers.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
+#[non_exhaustive]
 pub struct EngineLoad {
     /// Requests in flight.
     pub requests: usize,
@@ -54,6 +80,7 @@ pub struct EngineLoad {
 
 /// The state of the queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct QueueLoad {
     /// Requests that wait.
     pub requests: usize,

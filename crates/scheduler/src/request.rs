@@ -7,7 +7,7 @@ use crate::engine_set::EngineId;
 use crate::policy::Policy;
 use crate::prefix::Prefix;
 
-/// How long a request may wait in the queue, unless its caller decides otherwise.
+/// The queue timeout that kvindex nodes use by default. Pass it to [`Request::with_queue_timeout`] to let a request wait.
 pub const DEFAULT_QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Identifies a request. The caller chooses it.
@@ -20,8 +20,19 @@ pub struct RequestId(pub u64);
 )]
 pub struct FlowId(pub u64);
 
-/// A request to schedule.
+/// A request to schedule. Start with [`Request::matched`] or [`Request::unmatched`].
+///
+/// ```
+/// use kvindex_scheduler::{DEFAULT_QUEUE_TIMEOUT, FlowId, Precedence, Request};
+///
+/// let request = Request::matched(8000)
+///     .with_conversation(0x5e55)
+///     .with_precedence(Precedence::default().with_flow(FlowId(7)))
+///     .with_queue_timeout(DEFAULT_QUEUE_TIMEOUT);
+/// assert_eq!(request.known_tokens, 8000);
+/// ```
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub struct Request {
     /// Length of the whole prompt in tokens, or of all its prompts together. It may be an estimate.
     pub tokens: u32,
@@ -93,10 +104,112 @@ impl Request {
             ..Self::default()
         }
     }
+
+    /// Returns a request that the index was not asked about, so `tokens` may be an estimate. It is not streamed, and
+    /// does not wait.
+    #[must_use]
+    pub fn unmatched(tokens: u32) -> Self {
+        Self {
+            tokens,
+            ..Self::default()
+        }
+    }
+
+    /// Sets the length of the beginning that the index has answered for.
+    #[must_use]
+    pub fn with_known_tokens(mut self, tokens: u32) -> Self {
+        self.known_tokens = tokens;
+        self
+    }
+
+    /// Sets the block hashes of that beginning. The scheduler then finds prompts in flight that begin alike.
+    #[must_use]
+    pub fn with_prefix(mut self, prefix: Prefix) -> Self {
+        self.prefix = prefix;
+        self
+    }
+
+    /// Sets the number of answers: prompts × choices. The default is 1, and the scheduler counts 1 to 16,384.
+    #[must_use]
+    pub fn with_sequences(mut self, sequences: u32) -> Self {
+        self.sequences = sequences;
+        self
+    }
+
+    /// Sets the most tokens of one answer. Use 1 for embeddings.
+    #[must_use]
+    pub fn with_max_output_tokens(mut self, tokens: impl Into<Option<u32>>) -> Self {
+        self.max_output_tokens = tokens.into();
+        self
+    }
+
+    /// Sets a number that is equal for all turns of a conversation, such as a hash of its session id.
+    #[must_use]
+    pub fn with_conversation(mut self, conversation: impl Into<Option<u64>>) -> Self {
+        self.conversation = conversation.into();
+        self
+    }
+
+    /// Sets a hash of the LoRA adapter's name.
+    #[must_use]
+    pub fn with_adapter(mut self, name_hash: impl Into<Option<u64>>) -> Self {
+        self.adapter = name_hash.into();
+        self
+    }
+
+    /// Sets where the caller expects the part of the prompt that the index has not answered for.
+    #[must_use]
+    pub fn with_hint(mut self, hint: impl Into<Option<Hint>>) -> Self {
+        self.hint = hint.into();
+        self
+    }
+
+    /// Sets the priorities and the flow that order the request in the queue.
+    #[must_use]
+    pub fn with_precedence(mut self, precedence: Precedence) -> Self {
+        self.precedence = precedence;
+        self
+    }
+
+    /// Sets how long the request may wait in the queue, at most 300 s. By default it does not wait.
+    #[must_use]
+    pub fn with_queue_timeout(mut self, timeout: Duration) -> Self {
+        self.queue_timeout = timeout;
+        self
+    }
+
+    /// Sets whether the caller reports the first token, with [`end_prefill`](crate::Scheduler::end_prefill).
+    #[must_use]
+    pub fn with_streamed(mut self, is_streamed: bool) -> Self {
+        self.is_streamed = is_streamed;
+        self
+    }
+
+    /// Sets whether a decode engine must get even a short prompt from a prefill engine, as SGLang requires.
+    #[must_use]
+    pub fn with_always_split(mut self, always_split: bool) -> Self {
+        self.always_split = always_split;
+        self
+    }
+
+    /// Sets how many next best engines the assignment names. The default is 0.
+    #[must_use]
+    pub fn with_fallbacks(mut self, count: usize) -> Self {
+        self.fallbacks = count;
+        self
+    }
+
+    /// Sets how the engine is chosen. The default is [`Policy::Cost`].
+    #[must_use]
+    pub fn with_policy(mut self, policy: Policy) -> Self {
+        self.policy = policy;
+        self
+    }
 }
 
 /// Decides which of the waiting requests goes first. Higher numbers go first.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Precedence {
     /// Orders all requests. The operator gives it to a class of traffic.
     pub priority: i32,
@@ -118,6 +231,41 @@ pub(crate) struct Urgency {
 }
 
 impl Precedence {
+    /// Sets the priority among all requests. Higher goes first, and the default is 0.
+    #[must_use]
+    pub fn with_priority(mut self, priority: i32) -> Self {
+        self.priority = priority;
+        self
+    }
+
+    /// Sets the flow. By default all requests are in one.
+    #[must_use]
+    pub fn with_flow(mut self, flow: FlowId) -> Self {
+        self.flow = flow;
+        self
+    }
+
+    /// Sets the priority within the flow. Higher goes first, and the default is 0.
+    #[must_use]
+    pub fn with_request_priority(mut self, priority: i64) -> Self {
+        self.request_priority = priority;
+        self
+    }
+
+    /// Sets whether the priority within the flow also counts between flows. Allow it only for trusted clients.
+    #[must_use]
+    pub fn with_crosses_flows(mut self, crosses_flows: bool) -> Self {
+        self.crosses_flows = crosses_flows;
+        self
+    }
+
+    /// Sets whether the request is refused if it would wait for more than 2 s.
+    #[must_use]
+    pub fn with_sheddable(mut self, is_sheddable: bool) -> Self {
+        self.is_sheddable = is_sheddable;
+        self
+    }
+
     pub(crate) fn urgency(self) -> Urgency {
         Urgency {
             priority: self.priority,
@@ -128,6 +276,7 @@ impl Precedence {
 
 /// A reason to prefer an engine that the index cannot give.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Hint {
     /// The engine got this many leading tokens of the prompt before.
     Sent(EngineId, u32),

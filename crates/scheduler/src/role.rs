@@ -22,6 +22,7 @@ const SPELLINGS: [(&str, Role); 11] = [
     Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, strum::IntoStaticStr,
 )]
 #[strum(serialize_all = "snake_case")]
+#[non_exhaustive]
 pub enum Role {
     /// All of it.
     #[default]

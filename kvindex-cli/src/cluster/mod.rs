@@ -199,8 +199,8 @@ fn outcome(change: Change) -> &'static str {
 async fn apply(client: &Client, change: Change) -> Result<(), kvindex_client::CallError> {
     match change {
         Change::Remove { node } => client.remove_node(node).await,
-        Change::Promote { node } => client.set_voter(node, true).await,
-        Change::Demote { node } => client.set_voter(node, false).await,
+        Change::Promote { node } => client.promote_node(node).await,
+        Change::Demote { node } => client.demote_node(node).await,
         Change::Transfer { shard, to } => client.hand_over(shard, to).await,
     }
 }

@@ -1,6 +1,7 @@
 //! Status of a cluster, collected from all its nodes. Only the leader of a shard knows how far its followers are, and
 //! only nodes that respond count for a quorum.
 
+use kvindex_client::internal::with_server;
 use kvindex_client::{Client, ClientConfig, Digests, v1};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -39,7 +40,7 @@ impl ClusterView {
         let config = connect::config(server)?.admin_timeout(PEER_TIMEOUT);
         let status_of = |node: v1::ClusterNode| {
             let at = node.address.clone();
-            status_of(node, config.clone().with_server(at))
+            status_of(node, with_server(config.clone(), at))
         };
         let statuses = others
             .map(status_of)

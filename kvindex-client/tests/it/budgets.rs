@@ -80,7 +80,7 @@ async fn open_breaker_fails_fast_and_closes_after_recovery() {
     assert!(timed_out >= 5, "{stats:#?}");
     let before = matches_at(&nodes[0]).await;
     for _ in 0..1_000 {
-        client.match_tokens(&prompt()).await;
+        let _ = client.match_tokens(&prompt()).await;
     }
     // Trial calls may be made meanwhile.
     let arrived = matches_at(&nodes[0]).await - before;
@@ -164,7 +164,7 @@ async fn retries_are_bounded_when_all_nodes_refuse() {
         .hedge(Hedge::Off);
     let client = Client::connect(config).unwrap();
     for _ in 0..CALLS {
-        client.match_tokens(&prompt()).await;
+        let _ = client.match_tokens(&prompt()).await;
     }
     let stats = client.stats();
     let arrived = wait_for_matches(&nodes, CALLS + stats.retries).await;

@@ -56,7 +56,7 @@ async fn node_that_is_not_ready_is_excluded() {
     );
     // A node that is not ready is still used if there is no other.
     let alone = Client::connect(config(&[waits])).unwrap();
-    alone.match_tokens(&prompt()).await;
+    let _ = alone.match_tokens(&prompt()).await;
     assert_eq!(alone.stats().endpoints[0].outstanding, 0);
     assert_eq!(
         alone.stats().endpoints[0].unavailable + alone.stats().endpoints[0].answered,

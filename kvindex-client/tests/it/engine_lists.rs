@@ -24,10 +24,7 @@ fn request(model: &str, prompt_tokens: u32) -> v1::ScheduleRequest {
 }
 
 fn list_of(names: &[&str]) -> EngineList {
-    let engines = names.iter().map(|name| ListedEngine {
-        name,
-        ..ListedEngine::default()
-    });
+    let engines = names.iter().map(|name| ListedEngine::new(name));
     EngineList::new(engines).unwrap()
 }
 
@@ -103,11 +100,10 @@ async fn each_engine_has_the_lengths_of_match_through_a_node_that_forwards() {
         let prompt = request(&model, prompt_tokens).prompt.unwrap();
         let rows = cluster.node(slot).find(prompt).await.workers;
         assert!(rows.len() >= 10, "seed {seed}: {rows:?}");
-        let list = EngineList::new(rows.iter().map(|row| ListedEngine {
-            name: &row.worker_id,
-            dp_rank: Some(row.dp_rank),
-            ..ListedEngine::default()
-        }));
+        let list = EngineList::new(
+            rows.iter()
+                .map(|row| ListedEngine::new(&row.worker_id).with_dp_rank(row.dp_rank)),
+        );
         let list = list.unwrap();
         let client = client_of(cluster.node_ref(slot).address());
         for (position, row) in rows.iter().enumerate() {
@@ -237,11 +233,7 @@ async fn role_in_a_call_applies_only_where_the_definition_has_none() {
             .await;
     }
     for (name, can_decode) in [("defined", true), ("plain", false), ("no-worker", false)] {
-        let list = EngineList::new([ListedEngine {
-            name,
-            role: Some("prefill"),
-            ..ListedEngine::default()
-        }]);
+        let list = EngineList::new([ListedEngine::new(name).with_role("prefill")]);
         let engines = list.unwrap().all();
         let scheduled = client.schedule_among(request("llama", 64), &engines, HeaderMap::new());
         assert_eq!(scheduled.await.is_ok(), can_decode, "{name}");

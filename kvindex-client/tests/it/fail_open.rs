@@ -198,3 +198,21 @@ fn connect_without_a_runtime_is_an_error() {
     let error = Client::connect(ClientConfig::new("http://127.0.0.1:1")).unwrap_err();
     assert_eq!(error, ConnectError::NoRuntime);
 }
+
+#[tokio::test]
+async fn limit_of_zero_is_an_error_that_names_its_setting() {
+    let config = || ClientConfig::new("127.0.0.1");
+    for (setting, config) in [
+        ("routing_timeout", config().routing_timeout(Duration::ZERO)),
+        ("admin_timeout", config().admin_timeout(Duration::ZERO)),
+        (
+            "progress_timeout",
+            config().progress_timeout(Duration::ZERO),
+        ),
+        ("probe_interval", config().probe_interval(Duration::ZERO)),
+        ("max_answer_bytes", config().max_answer_bytes(0)),
+    ] {
+        let error = Client::connect(config).unwrap_err();
+        assert_eq!(error, ConnectError::Zero { setting });
+    }
+}

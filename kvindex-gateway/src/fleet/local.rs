@@ -3,7 +3,7 @@
 
 use kvindex_engines::{PageLoad, ScheduledRank};
 use kvindex_scheduler::{
-    Decision, Ending, EngineId, NoEngine, Offer, Placement, Request, RequestId, Scheduler,
+    Decision, Ending, EngineId, Offer, Placement, Request, RequestId, Scheduler,
 };
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -133,14 +133,13 @@ impl LocalScheduler {
 
 impl LocalReservation {
     /// Chooses the engines at once, or refuses a sheddable request.
-    pub(crate) fn choose(&self, request: Request, offer: Offer) -> Result<Decision, NoEngine> {
-        let request = Request {
-            queue_timeout: Duration::ZERO,
-            ..request
-        };
+    ///
+    /// Returns `None` if no engine of the offer can decode.
+    pub(crate) fn choose(&self, request: Request, offer: Offer) -> Option<Decision> {
+        let request = request.with_queue_timeout(Duration::ZERO);
         let submit =
             |scheduler: &mut Scheduler, now| scheduler.submit(now, self.id, request, offer);
-        self.local.with_scheduler(submit)?.ok_or(NoEngine)
+        self.local.with_scheduler(submit).ok()?.decision()
     }
 
     /// Records the engines that a node or a gateway has chosen. `request` is ignored if it had engines before.

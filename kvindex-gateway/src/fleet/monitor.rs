@@ -116,11 +116,10 @@ impl Fleet {
 fn node_reading(state: &v1::EngineState, asked_at: Instant) -> Option<NodeReading> {
     let rank_load = |gauges: &v1::RankGauges| RankLoad {
         rank: gauges.rank,
-        reading: EngineReading {
-            running: gauges.running,
-            waiting: gauges.waiting,
-            kv_usage: gauges.kv_usage,
-        },
+        reading: EngineReading::default()
+            .with_running(gauges.running)
+            .with_waiting(gauges.waiting)
+            .with_kv_usage(gauges.kv_usage),
     };
     let metrics = state.readable.then(|| EngineMetrics {
         waiting: state.waiting,

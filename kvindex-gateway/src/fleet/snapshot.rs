@@ -147,16 +147,16 @@ impl FleetSnapshot {
         let mut ranks = Vec::from_iter(self.ranks.iter().flatten().filter(may_have_model));
         // All replicas then have the same list, and a node keeps it once.
         ranks.sort_by_key(|rank| (rank.name.clone(), rank.dp_rank));
-        let listed = ranks.iter().map(|rank| ListedEngine {
-            name: &rank.name,
-            dp_rank: Some(rank.dp_rank),
-            role: Some(rank.engine.role.name()),
-            pd_group: rank.engine.group.as_deref(),
+        let listed = ranks.iter().map(|rank| {
+            ListedEngine::new(&rank.name)
+                .with_dp_rank(rank.dp_rank)
+                .with_role(rank.engine.role.name())
+                .with_pd_group(rank.engine.group.as_deref())
         });
-        let candidates = ranks.iter().map(|rank| Candidate {
-            engine: rank.id,
-            role: rank.engine.role,
-            group: rank.engine.group.clone(),
+        let candidates = ranks.iter().map(|rank| {
+            Candidate::new(rank.id)
+                .with_role(rank.engine.role)
+                .with_group(rank.engine.group.clone())
         });
         ModelEngines {
             candidates: Arc::new(candidates.collect()),

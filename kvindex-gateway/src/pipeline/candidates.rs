@@ -5,7 +5,7 @@ use kvindex_client::EngineSelection;
 use kvindex_core::EngineKind;
 use kvindex_engines::MAX_MODEL_BYTES;
 use kvindex_resilience::{EngineKey, Failure, RetryTargets};
-use kvindex_scheduler::{EngineId, EngineSet, Matches, Offer, Role};
+use kvindex_scheduler::{EngineId, EngineSet, Offer, Role};
 use std::sync::Arc;
 
 use super::length::PromptLength;
@@ -120,10 +120,12 @@ impl EligibleEngines {
                 continue;
             }
             is_any_awake = true;
+            #[deny(clippy::wildcard_enum_match_arm)]
             let has_role = match engine.role {
                 Role::Encode => false,
                 Role::Prefill => request.can_be_split(engine.model.kind),
                 Role::Aggregate | Role::Decode => true,
+                _ => false,
             };
             if !has_role {
                 left_out.push(numbered);
@@ -331,11 +333,7 @@ impl EligibleEngines {
 
     /// Returns the engines for the local scheduler, which has no matches.
     pub(super) fn offer(&self) -> Offer {
-        Offer {
-            candidates: Arc::clone(&self.selection.of_model.candidates),
-            excluded: self.excluded(),
-            matches: Matches::default(),
-        }
+        Offer::new(Arc::clone(&self.selection.of_model.candidates)).with_excluded(self.excluded())
     }
 }
 

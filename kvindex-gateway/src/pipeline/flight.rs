@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use kvindex_client::Reservation;
 use kvindex_engines::{Api, EngineFault, PromptUsage, RequestBody, ResponsePiece, ResponseReader};
 use kvindex_resilience::{Attempt, Blame, Failure, Outcome, Work};
-use kvindex_scheduler::{Cached, Ending, Placement, Request};
+use kvindex_scheduler::{Ending, Placement, Request};
 use quick_cache::sync::Cache;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -467,14 +467,7 @@ impl InFlight {
         if let (Some(Reservations { local, shared, .. }), Some(moved)) =
             (&mut self.reservations, moved)
         {
-            local.place(
-                Request::default(),
-                Placement {
-                    prefill: moved.id,
-                    decode: None,
-                    cached: Cached::default(),
-                },
-            );
+            local.place(Request::default(), Placement::new(moved.id));
             if let Some(shared) = shared {
                 shared.update(|record| {
                     record.worker_id.clone_from(&moved.name);
@@ -508,6 +501,7 @@ impl InFlight {
         self.fail(outcome);
     }
 
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn release(&mut self, ending: Ending) {
         let Some(Reservations {
             mut local, shared, ..
@@ -520,13 +514,15 @@ impl InFlight {
         if output_tokens > 0 {
             local.record_output(output_tokens);
         }
-        match (shared, ending) {
-            (None, _) => {}
-            (Some(shared), Ending::Served | Ending::Expired) => {
-                self.report_usage(shared, output_tokens);
-            }
-            (Some(shared), Ending::Cancelled) => shared.cancel(),
-            (Some(shared), Ending::Failed) => shared.fail(),
+        let Some(shared) = shared else {
+            return;
+        };
+        match ending {
+            Ending::Served | Ending::Expired => self.report_usage(shared, output_tokens),
+            Ending::Cancelled => shared.cancel(),
+            Ending::Failed => shared.fail(),
+            // Ends the reservation, and blames no engine.
+            _ => drop(shared),
         }
     }
 

@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use kvindex_client::v1;
 use kvindex_engines::{BeginningSource, BlockHashing, PartialPrompt, PromptRequest, large_work};
-use kvindex_scheduler::least_match_of_beginning;
+use kvindex_scheduler::internal::least_match_of_beginning;
 use prost::Message;
 use std::sync::Arc;
 

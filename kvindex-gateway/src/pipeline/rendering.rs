@@ -10,7 +10,7 @@ use kvindex_engines::{
     BlockHashing, EngineAddress, EngineClient, KnownBeginning, MAX_RENDERED_BYTES, PromptError,
     PromptMemory, PromptRequest, Renderer, Renewal, large_work,
 };
-use kvindex_scheduler::{LONG_PROMPT_TOKENS, RenderTime};
+use kvindex_scheduler::internal::{LONG_PROMPT_TOKENS, RenderTime};
 use std::cmp::Reverse;
 use std::pin::pin;
 use std::sync::Arc;

@@ -87,11 +87,11 @@ impl Route {
     }
 
     fn placement(&self) -> Placement {
-        Placement {
-            prefill: self.prefill.id,
-            decode: self.decode.as_ref().map(|decode| decode.id),
-            cached: Cached::on_device(self.prefill.scheduled.cached_tokens as u32),
-        }
+        Placement::new(self.prefill.id)
+            .with_decode(self.decode.as_ref().map(|decode| decode.id))
+            .with_cached(Cached::on_device(
+                self.prefill.scheduled.cached_tokens as u32,
+            ))
     }
 }
 
@@ -221,34 +221,31 @@ impl Routing<'_> {
 
     fn precedence(&self) -> Precedence {
         let class = self.request.class;
-        Precedence {
-            priority: class.priority,
-            flow: class.flow,
-            request_priority: self.request.demand.priority_at(self.engines.kind()),
-            crosses_flows: self.pipeline.options.queue.trusts_body_priority,
-            is_sheddable: class.is_sheddable() && self.request.computes && !self.options.is_retry,
-        }
+        Precedence::default()
+            .with_priority(class.priority)
+            .with_flow(class.flow)
+            .with_request_priority(self.request.demand.priority_at(self.engines.kind()))
+            .with_crosses_flows(self.pipeline.options.queue.trusts_body_priority)
+            .with_sheddable(class.is_sheddable() && self.request.computes && !self.options.is_retry)
     }
 
     fn local_request(&self) -> Request {
         // SGLang's decode engines cannot compute a prompt.
         let is_sglang = |engine: &Arc<Engine>| engine.model.kind == EngineKind::Sglang;
         let has_sglang = self.engines.engines().any(is_sglang);
-        Request {
-            tokens: self.prompt.tokens as u32,
-            sequences: self.request.demand.sequences,
-            max_output_tokens: self.request.demand.max_output_tokens,
-            precedence: self.precedence(),
-            is_streamed: self.request.shows_tokens(),
-            always_split: self.pipeline.options.always_split || has_sglang,
-            fallbacks: if self.options.has_fallbacks {
-                MAX_FALLBACKS
-            } else {
-                0
-            },
-            policy: self.pipeline.options.policy,
-            ..Request::default()
-        }
+        let fallbacks = if self.options.has_fallbacks {
+            MAX_FALLBACKS
+        } else {
+            0
+        };
+        Request::unmatched(self.prompt.tokens as u32)
+            .with_sequences(self.request.demand.sequences)
+            .with_max_output_tokens(self.request.demand.max_output_tokens)
+            .with_precedence(self.precedence())
+            .with_streamed(self.request.shows_tokens())
+            .with_always_split(self.pipeline.options.always_split || has_sglang)
+            .with_fallbacks(fallbacks)
+            .with_policy(self.pipeline.options.policy)
     }
 
     /// Returns the time for which the request may wait in a node's queue.
@@ -343,8 +340,7 @@ impl Routing<'_> {
         let call = pipeline.client.schedule_among(message, &engines, headers);
         let (response, reservation) = match call.await {
             Ok(scheduled) => scheduled,
-            Err(ScheduleError::Shed { retry_after }) => return Err(NoRoute::Shed(retry_after)),
-            Err(ScheduleError::Call(error)) => return Err(NoRoute::Blind(self.explain(&error))),
+            Err(error) => return Err(self.no_route(&error)),
         };
         match response.blind() {
             // The state of the index does not matter for a prompt that it was not asked about.
@@ -358,6 +354,18 @@ impl Routing<'_> {
             return Err(NoRoute::Blind(BlindReason::IndexUnavailable));
         };
         Ok((route, reservation))
+    }
+
+    #[deny(clippy::wildcard_enum_match_arm)]
+    fn no_route(&self, error: &ScheduleError) -> NoRoute {
+        match error {
+            ScheduleError::Shed { retry_after } => NoRoute::Shed(*retry_after),
+            ScheduleError::Call(error) => NoRoute::Blind(self.explain(error)),
+            _ => {
+                tracing::warn!(%error, "no node has scheduled the request; choosing locally");
+                NoRoute::Blind(BlindReason::IndexUnavailable)
+            }
+        }
     }
 
     /// Logs a failed call to a node, and returns its reason for the request's outcome.
@@ -377,14 +385,19 @@ impl Routing<'_> {
 
     fn choose_locally(&self, local: &LocalReservation) -> Result<Route, Refusal> {
         let affinity = self.prompt.affinity.as_ref();
-        let request = Request {
-            hint: affinity.and_then(|affinity| affinity.hint(&self.engines, self.prompt.tokens)),
-            ..self.local_request()
+        let hint = affinity.and_then(|affinity| affinity.hint(&self.engines, self.prompt.tokens));
+        let request = self.local_request().with_hint(hint);
+        let Some(decision) = local.choose(request, self.engines.offer()) else {
+            return Err(Refusal::nothing_decodes());
         };
-        let assignment = match local.choose(request, self.engines.offer()) {
-            Ok(Decision::Assigned(assignment)) => assignment,
-            Ok(Decision::Refused { retry_after }) => return Err(self.shed(retry_after)),
-            Err(_) => return Err(Refusal::nothing_decodes()),
+        #[deny(clippy::wildcard_enum_match_arm)]
+        let assignment = match decision {
+            Decision::Assigned(assignment) => assignment,
+            Decision::Refused { retry_after, .. } => return Err(self.shed(retry_after)),
+            _ => {
+                tracing::error!(?decision, "unknown decision; refusing the request");
+                return Err(Refusal::nothing_decodes());
+            }
         };
         let rank_of = |id| {
             let rank = self.engines.rank(id);
@@ -483,12 +496,14 @@ impl Routing<'_> {
     }
 }
 
+#[deny(clippy::wildcard_enum_match_arm)]
 fn schedule_policy(policy: Policy) -> v1::SchedulePolicy {
     match policy {
         Policy::Cost => v1::SchedulePolicy::Cost,
         Policy::Random => v1::SchedulePolicy::Random,
         Policy::RoundRobin => v1::SchedulePolicy::RoundRobin,
         Policy::LengthBuckets => v1::SchedulePolicy::LengthBuckets,
+        _ => v1::SchedulePolicy::Unspecified,
     }
 }
 

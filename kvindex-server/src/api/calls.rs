@@ -7,7 +7,8 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use kvindex_core::WorkerId;
 use kvindex_core::sharded::PreparedQuery;
-use kvindex_proto::{Encoded, v1};
+use kvindex_proto::internal::Encoded;
+use kvindex_proto::v1;
 use tokio::task::JoinError;
 
 use super::Api;

@@ -3,7 +3,7 @@
 
 use hyper_util::rt::TokioIo;
 use kvindex_net::{HostPort, PeerTls, Remote};
-use kvindex_proto::peer::v1::peer_client::PeerClient;
+use kvindex_proto::internal::peer::v1::peer_client::PeerClient;
 use parking_lot::Mutex;
 use std::io;
 use std::net::SocketAddr;

@@ -8,8 +8,8 @@ use futures_util::future::BoxFuture;
 use kvindex_net::{
     ConnectionLimiter, NetMetrics, PeerTls, Remote, RequestHandler, Server, Timeouts, TlsMode,
 };
-use kvindex_proto::peer::v1::peer_server::{Peer, PeerServer};
-use kvindex_proto::peer::v1::{PeerReply, PeerRequest};
+use kvindex_proto::internal::peer::v1::peer_server::{Peer, PeerServer};
+use kvindex_proto::internal::peer::v1::{PeerReply, PeerRequest};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;

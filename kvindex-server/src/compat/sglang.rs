@@ -4,8 +4,8 @@
 
 use axum::Router;
 use axum::extract::{Request as HttpRequest, State};
-use kvindex_proto::dialects::sglang as wire;
-use kvindex_proto::dialects::sglang::kv_indexer_server::{KvIndexer, KvIndexerServer};
+use kvindex_proto::internal::dialects::sglang as wire;
+use kvindex_proto::internal::dialects::sglang::kv_indexer_server::{KvIndexer, KvIndexerServer};
 use kvindex_proto::v1;
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -128,11 +128,11 @@ impl CandidateList {
             positions[position] = Some(NamedRanks::One(other.id));
             if !seen.contains(other.id) {
                 seen.insert(other.id);
-                candidates.push(Candidate {
-                    engine: other.id,
-                    role: set.role.unwrap_or_default(),
-                    group: set.group.clone(),
-                });
+                candidates.push(
+                    Candidate::new(other.id)
+                        .with_role(set.role.unwrap_or_default())
+                        .with_group(set.group.clone()),
+                );
             }
         }
         Ok(ResolvedSet {
@@ -202,6 +202,7 @@ impl ResolvedSet {
         }
     }
 
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn with_role(&self, role: Role) -> EngineSet {
         let prefill = self.candidates.prefill_engines();
         match role {
@@ -212,6 +213,7 @@ impl ResolvedSet {
                 .candidates
                 .engines()
                 .difference(&prefill.union(&self.decode)),
+            _ => EngineSet::default(),
         }
     }
 
@@ -229,6 +231,8 @@ impl ResolvedSet {
     }
 
     pub(super) fn heap_bytes(&self) -> usize {
-        self.candidates.heap_bytes() + size_of_val(&self.positions[..]) + size_of_val(&*self.others)
+        kvindex_scheduler::internal::heap_bytes_of(&self.candidates)
+            + size_of_val(&self.positions[..])
+            + size_of_val(&*self.others)
     }
 }

@@ -124,11 +124,11 @@ impl ModelEngines {
             .decode
             .as_ref()
             .and_then(|name| self.engine_named(name));
-        Some(Placement {
-            prefill,
-            decode: decode.filter(|decode| *decode != prefill),
-            cached: Cached::on_device(named.cached_tokens),
-        })
+        Some(
+            Placement::new(prefill)
+                .with_decode(decode.filter(|decode| *decode != prefill))
+                .with_cached(Cached::on_device(named.cached_tokens)),
+        )
     }
 
     /// Finds a request's candidates and their matches.

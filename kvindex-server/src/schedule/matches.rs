@@ -91,11 +91,9 @@ impl PromptMatches {
     /// The pool's answer replaces the blocks that an engine has announced on tier `external`.
     fn counted(&self, lengths: TierLengths, engine: EngineId) -> Cached {
         let mut local = lengths.disk;
-        let mut cached = Cached {
-            device: lengths.device,
-            host: lengths.host,
-            all: lengths.all,
-        };
+        let mut cached = Cached::on_device(lengths.device)
+            .with_host(lengths.host)
+            .with_all(lengths.all);
         if self.suspect.contains(engine) {
             local /= 2;
             cached = cached.halved();

@@ -212,7 +212,7 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
         let labels = labels_of(model);
         let (all, _) = model.lock();
         let with = |reason: &str| [&labels[..], &[("reason", reason.into())]].concat();
-        for (reason, count) in Reason::VARIANTS.iter().zip(all.statistics.by_reason) {
+        for (reason, count) in Reason::ALL.iter().zip(all.statistics.by_reason) {
             requests.get_or_create(&with(reason.name())).inc_by(count);
         }
         expired

@@ -78,11 +78,9 @@ pub(super) fn prepare(
     PreparedRequest {
         claimant: submission.claimant,
         request,
-        offer: Offer {
-            candidates,
-            excluded: chosen.excluded,
-            matches: matches.unwrap_or_default(),
-        },
+        offer: Offer::new(candidates)
+            .with_excluded(chosen.excluded)
+            .with_matches(matches.unwrap_or_default()),
         blocks: answer.blocks,
         draft: ResponseDraft {
             response,
@@ -174,20 +172,18 @@ fn request(
         })
     });
     let claimed_tokens = fleet.length_limit.bound(terms.tokens, terms.sequences);
-    Request {
-        tokens: claimed_tokens.max(answer.known_tokens),
-        known_tokens: answer.known_tokens,
-        prefix: prefix.with_scope(terms.scope),
-        sequences: terms.sequences,
-        max_output_tokens: terms.max_output_tokens,
-        conversation: terms.conversation,
-        adapter,
-        hint,
-        precedence: terms.precedence,
-        queue_timeout: terms.queue_timeout,
-        is_streamed: terms.is_streamed,
-        always_split: terms.always_split || fleet.roster.always_splits,
-        fallbacks: terms.fallbacks,
-        policy: terms.policy,
-    }
+    Request::unmatched(claimed_tokens.max(answer.known_tokens))
+        .with_known_tokens(answer.known_tokens)
+        .with_prefix(prefix.with_scope(terms.scope))
+        .with_sequences(terms.sequences)
+        .with_max_output_tokens(terms.max_output_tokens)
+        .with_conversation(terms.conversation)
+        .with_adapter(adapter)
+        .with_hint(hint)
+        .with_precedence(terms.precedence)
+        .with_queue_timeout(terms.queue_timeout)
+        .with_streamed(terms.is_streamed)
+        .with_always_split(terms.always_split || fleet.roster.always_splits)
+        .with_fallbacks(terms.fallbacks)
+        .with_policy(terms.policy)
 }

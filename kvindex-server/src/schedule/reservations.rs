@@ -172,13 +172,15 @@ impl Reservations {
             request.queue_timeout = Duration::ZERO;
             self.statistics.overflows += 1;
         }
-        let Ok(decision) = self.scheduler.submit(now, id, request, offer) else {
+        let Ok(submission) = self.scheduler.submit(now, id, request, offer) else {
             return SchedulerReply::NoEngine;
         };
+        let decision = submission.decision();
         let prompt = match decision {
             None => self.keep_prompt(id, blocks, HashUse::Waiting),
             Some(Decision::Assigned(_)) => self.keep_prompt(id, blocks, HashUse::Running),
-            Some(Decision::Refused { .. }) => None,
+            // Every other decision is answered as a refusal.
+            Some(_) => None,
         };
         self.draft_bytes += bytes;
         let waiting = WaitingStage {
@@ -294,7 +296,7 @@ impl Reservations {
                     RequestStage::Refused(Some(response))
                 }
             }
-            Err(NoEngine) => RequestStage::Refused(None),
+            Err(NoEngine { .. }) => RequestStage::Refused(None),
         };
         let has_engine = matches!(open.stage, RequestStage::Assigned(_));
         if self.lists.client_of(id).is_some() {
@@ -564,12 +566,9 @@ impl Reservations {
     ) {
         let id = report.id;
         self.lists.leave(id);
-        let request = Request {
-            tokens: plausible.tokens,
-            sequences: report.sequences,
-            conversation: report.conversation,
-            ..Request::default()
-        };
+        let request = Request::unmatched(plausible.tokens)
+            .with_sequences(report.sequences)
+            .with_conversation(report.conversation);
         self.scheduler.announce(now, id, request, placement);
         self.expiries
             .renew(now, Expiring::Request(id), report.lease);

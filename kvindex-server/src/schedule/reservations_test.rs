@@ -3,7 +3,7 @@
 
 use kvindex_proto::v1;
 use kvindex_scheduler::{
-    Cached, Candidate, Ending, EngineId, EngineReading, Offer, Placement, Request, RequestId,
+    Candidate, Ending, EngineId, EngineReading, Offer, Placement, Request, RequestId,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,14 +60,10 @@ impl Rig {
 
     fn prepared(&self) -> PreparedRequest {
         PreparedRequest {
-            request: Request {
-                queue_timeout: Duration::from_secs(300),
-                ..Request::matched(TOKENS)
-            },
-            offer: Offer {
-                candidates: Arc::new([Candidate::new(self.engine)].into_iter().collect()),
-                ..Offer::default()
-            },
+            request: Request::matched(TOKENS).with_queue_timeout(Duration::from_secs(300)),
+            offer: Offer::new(Arc::new(
+                [Candidate::new(self.engine)].into_iter().collect(),
+            )),
             blocks: PromptBlocks::default(),
             claimant: Claimant::default(),
             draft: ResponseDraft {
@@ -144,11 +140,7 @@ impl Rig {
             first_token: None,
             per_token: None,
         };
-        let placement = Placement {
-            prefill: engine,
-            decode: None,
-            cached: Cached::default(),
-        };
+        let placement = Placement::new(engine);
         let claimant = Claimant::default();
         if self.all.allow_report(self.now, &claimant, &report) {
             self.all

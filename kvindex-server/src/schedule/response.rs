@@ -43,14 +43,23 @@ impl ResponseDraft {
     }
 
     /// Returns the response for a decision. Call it while the scheduler is still locked, so that no engine has left.
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn decided(&self, decision: &Decision) -> v1::ScheduleResponse {
         match decision {
             Decision::Assigned(assignment) => self.assigned(assignment),
-            Decision::Refused { retry_after } => v1::ScheduleResponse {
-                retry_after_ms: Some(millis(*retry_after).max(1)),
-                reservation: None,
-                ..self.response.clone()
-            },
+            Decision::Refused { retry_after, .. } => self.refused(*retry_after),
+            _ => {
+                tracing::error!(?decision, "unknown decision; refusing the request");
+                self.refused(Duration::ZERO)
+            }
+        }
+    }
+
+    fn refused(&self, retry_after: Duration) -> v1::ScheduleResponse {
+        v1::ScheduleResponse {
+            retry_after_ms: Some(millis(retry_after).max(1)),
+            reservation: None,
+            ..self.response.clone()
         }
     }
 

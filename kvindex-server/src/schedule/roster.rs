@@ -30,11 +30,9 @@ pub(crate) struct FleetEngine {
 impl FleetEngine {
     /// Returns the engine as a candidate. `role` and `group` apply only where its definition has none.
     pub(super) fn candidate(&self, role: Option<Role>, group: Option<&Arc<str>>) -> Candidate {
-        Candidate {
-            engine: self.id,
-            role: self.role.or(role).unwrap_or_default(),
-            group: self.group.as_ref().or(group).cloned(),
-        }
+        Candidate::new(self.id)
+            .with_role(self.role.or(role).unwrap_or_default())
+            .with_group(self.group.as_ref().or(group).cloned())
     }
 }
 

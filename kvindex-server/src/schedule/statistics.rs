@@ -6,7 +6,6 @@ use kvindex_scheduler::{Assignment, EngineId, EngineReading, Reason, Scheduler};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use std::collections::VecDeque;
 use std::time::Duration;
-use strum::VariantArray;
 
 use super::fleet::{FleetEngine, ModelFleet};
 use super::messages::ModelKey;
@@ -26,7 +25,7 @@ pub(super) struct ScheduleStatistics {
     pub(super) first_token: Histogram,
     pub(super) per_token: Histogram,
     pub(super) waited: Histogram,
-    pub(super) by_reason: [u64; Reason::VARIANTS.len()],
+    pub(super) by_reason: [u64; Reason::ALL.len()],
     /// Reservations whose lease has ended.
     pub(super) expired: u64,
     /// Calls that this node has handled because it did not reach the model's node.
@@ -220,6 +219,7 @@ impl PastDecision {
 }
 
 /// Converts the reason for a decision to the protocol's.
+#[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn schedule_reason(reason: Reason) -> v1::ScheduleReason {
     match reason {
         Reason::BestMatch => v1::ScheduleReason::BestMatch,
@@ -231,6 +231,7 @@ pub(crate) fn schedule_reason(reason: Reason) -> v1::ScheduleReason {
         Reason::LengthBucket => v1::ScheduleReason::LengthBucket,
         // Only a gateway's own scheduler gives this reason.
         Reason::ConversationHash => v1::ScheduleReason::Unspecified,
+        _ => v1::ScheduleReason::Unspecified,
     }
 }
 
@@ -243,7 +244,7 @@ mod tests {
         let mut scheduler = Scheduler::default();
         let [first, second] = [(); 2].map(|()| scheduler.add_engine(Duration::ZERO));
         let idle = EngineReading::default();
-        let busy = EngineReading { running: 1, ..idle };
+        let busy = idle.with_running(1);
         let demand = |statistics: &ScheduleStatistics, now, tokens| {
             let backlogs = [(first, tokens), (second, tokens)];
             statistics.demand_tokens(now, tokens, backlogs.into_iter())

@@ -3,8 +3,8 @@
 
 use axum::body::Body;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use kvindex_proto::dialects::sglang::kv_indexer_client::KvIndexerClient;
-use kvindex_proto::dialects::sglang::{
+use kvindex_proto::internal::dialects::sglang::kv_indexer_client::KvIndexerClient;
+use kvindex_proto::internal::dialects::sglang::{
     MatchExternalKvPrefixRequest, MatchExternalKvPrefixResponse, NotServed,
 };
 use kvindex_proto::v1;

@@ -150,18 +150,13 @@ impl Gateway {
         let request = &placed.request;
         let spec = network.case.fleet[0];
         let block_tokens = spec.block_tokens as u32;
-        let described = scheduler::Request {
-            prefix: Prefix::new(&request.blocks, block_tokens, 0),
-            max_output_tokens: (spec.stages == Stages::Prefill).then_some(1),
-            conversation: Some(request.conversation),
-            precedence: Precedence {
-                flow: FlowId(request.client.flow),
-                ..Precedence::default()
-            },
-            queue_timeout,
-            is_streamed: placed.is_streamed(),
-            ..scheduler::Request::matched(request.tokens as u32)
-        };
+        let described = scheduler::Request::matched(request.tokens as u32)
+            .with_prefix(Prefix::new(&request.blocks, block_tokens, 0))
+            .with_max_output_tokens((spec.stages == Stages::Prefill).then_some(1))
+            .with_conversation(request.conversation)
+            .with_precedence(Precedence::default().with_flow(FlowId(request.client.flow)))
+            .with_queue_timeout(queue_timeout)
+            .with_streamed(placed.is_streamed());
         let engines = self.candidates.engines().iter();
         let match_at = |engine: EngineId| {
             let blocks = network.servers[engine.index()]
@@ -170,15 +165,13 @@ impl Gateway {
             (engine, Cached::on_device(blocks as u32 * block_tokens))
         };
         let is_excluded = |engine: &EngineId| !allowed.contains(&self.keys[engine.index()]);
-        let offer = Offer {
-            candidates: Arc::clone(&self.candidates),
-            excluded: engines.clone().filter(is_excluded).collect(),
-            matches: engines.map(match_at).collect(),
-        };
+        let offer = Offer::new(Arc::clone(&self.candidates))
+            .with_excluded(engines.clone().filter(is_excluded).collect())
+            .with_matches(engines.map(match_at).collect());
         let submitted = self
             .scheduler
             .submit(network.time(), id_of(order), described, offer);
-        if let Some(decision) = submitted.expect("an engine is allowed") {
+        if let Some(decision) = submitted.expect("an engine is allowed").decision() {
             self.send(network, order, &decision);
         }
     }
@@ -329,11 +322,10 @@ impl Gateway {
         self.breakers
             .set_presence(now, self.keys[engine], Presence::Up);
         let metrics = server.model().metrics();
-        let reading = EngineReading {
-            running: metrics.running as u32,
-            waiting: metrics.waiting as u32,
-            kv_usage: Some(metrics.usage),
-        };
+        let reading = EngineReading::default()
+            .with_running(metrics.running as u32)
+            .with_waiting(metrics.waiting as u32)
+            .with_kv_usage(metrics.usage);
         self.scheduler
             .record_reading(now, &[EngineId(engine as u32)], reading);
         let mut shows_steps = network.case.counts_steps;

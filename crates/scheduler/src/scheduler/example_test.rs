@@ -114,7 +114,8 @@ fn documented_example_has_the_schedulers_numbers() {
             .collect(),
         ..offer(&ENGINES)
     };
-    let decision = scheduler.submit(now, RequestId(9), request, offer);
+    let submitted = scheduler.submit(now, RequestId(9), request, offer);
+    let decision = submitted.map(crate::Submission::decision);
     let Ok(Some(Decision::Assigned(assignment))) = decision else {
         panic!("{decision:?}");
     };

@@ -6,7 +6,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::assignment::{Decision, Placement};
+use crate::assignment::{Decision, Placement, Submission};
 use crate::candidates::Offer;
 use crate::choice::{Choice, OtherPolicies, Shortlister, Situation};
 use crate::engine_set::{EngineId, EngineSet};
@@ -28,13 +28,14 @@ const MAX_SEQUENCES: u32 = 16_384;
 /// More tokens each second than any engine generates for one sequence. Bounds what a caller can claim.
 const MAX_TOKENS_PER_SECOND: f64 = 5000.0;
 
-/// None of a request's candidates can generate a response.
+/// None of a request's candidates can generate a response: all are excluded, unavailable, removed, or prefill engines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct NoEngine;
 
 impl fmt::Display for NoEngine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("none of the engines for this request can decode")
+        f.write_str("none of the engines for this request can decode: offer an aggregate or decode engine that is available")
     }
 }
 
@@ -42,7 +43,11 @@ impl std::error::Error for NoEngine {}
 
 /// The engines of one model, their requests in flight, and the requests that wait for them.
 ///
-/// Calls about unknown requests and engines do nothing.
+/// Create it with `Scheduler::default()`. The [crate's first page](crate) has an example, and says what to call when.
+/// To share it between threads, put it into a mutex; no call blocks.
+///
+/// Reports about unknown requests and engines do nothing, because a report may arrive after its request has ended or
+/// its engine has left.
 #[derive(Debug, Default)]
 pub struct Scheduler {
     ledger: Ledger,
@@ -57,6 +62,17 @@ pub struct Scheduler {
 impl Scheduler {
     /// Adds an engine, and returns its number. The number of a removed engine is used again after ten minutes at the
     /// earliest.
+    ///
+    /// The engine gets requests as soon as an [`Offer`] names it.
+    ///
+    /// ```
+    /// # use kvindex_scheduler::*;
+    /// # use std::time::Duration;
+    /// let mut scheduler = Scheduler::default();
+    /// let engine = scheduler.add_engine(Duration::ZERO);
+    /// scheduler.set_cache_tokens(engine, Some(400_000));
+    /// assert_eq!(scheduler.load(engine).requests, 0);
+    /// ```
     pub fn add_engine(&mut self, now: Duration) -> EngineId {
         let engine = self.ledger.add_engine(now);
         self.estimator.add_engine(engine);
@@ -64,6 +80,17 @@ impl Scheduler {
     }
 
     /// Removes an engine. No request goes there any more, whatever its offer says. Its requests stay until they end.
+    ///
+    /// ```
+    /// # use kvindex_scheduler::*;
+    /// # use std::{sync::Arc, time::Duration};
+    /// # let now = Duration::ZERO;
+    /// # let mut scheduler = Scheduler::default();
+    /// # let engine = scheduler.add_engine(now);
+    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// scheduler.remove_engine(now, engine);
+    /// assert!(scheduler.submit(now, RequestId(1), Request::matched(1000), offer).is_err());
+    /// ```
     pub fn remove_engine(&mut self, now: Duration, engine: EngineId) {
         self.ledger.remove_engine(now, engine);
     }
@@ -101,6 +128,20 @@ impl Scheduler {
     ///
     /// Requests that the scheduler does not know count as load, and no request waits for such an engine. Requests that
     /// the engine does not know stop counting after two readings.
+    ///
+    /// It takes O(requests at these ranks).
+    ///
+    /// ```
+    /// # use kvindex_scheduler::*;
+    /// # use std::{sync::Arc, time::Duration};
+    /// # let now = Duration::ZERO;
+    /// # let mut scheduler = Scheduler::default();
+    /// # let engine = scheduler.add_engine(now);
+    /// // The engine runs three requests, and this scheduler has sent none.
+    /// let reading = EngineReading::default().with_running(3).with_kv_usage(0.2);
+    /// scheduler.record_reading(now, &[engine], reading);
+    /// assert_eq!(scheduler.load(engine).other_requests, 3);
+    /// ```
     pub fn record_reading(&mut self, now: Duration, ranks: &[EngineId], reading: EngineReading) {
         self.ledger.record_reading(now, ranks, reading);
     }
@@ -108,20 +149,37 @@ impl Scheduler {
 
 /// Choosing.
 impl Scheduler {
-    /// Decides about a new request, or puts it into the queue and returns `None`. Cancels a request with the same id.
+    /// Decides about a new request, or puts it into the queue. Cancels an earlier request with the same id.
     ///
     /// A waiting request needs no new matches, because the ledger knows the prompts that were sent meanwhile. The call
     /// takes a few nanoseconds for each candidate, and does not depend on the length of the queue.
     ///
+    /// ```
+    /// # use kvindex_scheduler::*;
+    /// # use std::{sync::Arc, time::Duration};
+    /// # let now = Duration::ZERO;
+    /// # let mut scheduler = Scheduler::default();
+    /// # let engine = scheduler.add_engine(now);
+    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// let request = Request::matched(1000).with_queue_timeout(DEFAULT_QUEUE_TIMEOUT);
+    /// match scheduler.submit(now, RequestId(1), request, offer)? {
+    ///     Submission::Decided(Decision::Assigned(assignment)) => println!("send to {:?}", assignment.prefill.engine),
+    ///     Submission::Decided(refusal) => println!("answer with status 429: {refusal:?}"),
+    ///     Submission::Waiting => println!("`dispatch` returns the decision later"),
+    /// }
+    /// assert_eq!(scheduler.load(engine).requests, 1);
+    /// # Ok::<(), NoEngine>(())
+    /// ```
+    ///
     /// # Errors
-    /// Returns an error if no candidate is left, or only prefill engines.
+    /// Returns [`NoEngine`] if no candidate is left, or only prefill engines. The request is then not recorded.
     pub fn submit(
         &mut self,
         now: Duration,
         id: RequestId,
         request: Request,
         offer: Offer,
-    ) -> Result<Option<Decision>, NoEngine> {
+    ) -> Result<Submission, NoEngine> {
         self.finish(now, id, Ending::Cancelled);
         let mut pending = Pending {
             id,
@@ -136,7 +194,7 @@ impl Scheduler {
         let wait_rule = self.queue.wait_rule(now, &pending);
         let choice = Choice::new(self.situation(now, self.queue.plans(), wait_rule), &pending)?;
         if pending.request.precedence.is_sheddable && choice.expected_wait > SHEDDING_WAIT {
-            return Ok(Some(refusal(&choice)));
+            return Ok(Submission::Decided(refusal(&choice)));
         }
         let tokens = self.expected_tokens(&pending.request, &choice);
         let fits = self.queue.has_memory_for(&pending);
@@ -157,19 +215,46 @@ impl Scheduler {
                 },
                 choice.plan,
             );
-            return Ok(None);
+            return Ok(Submission::Waiting);
         }
         let precedence = pending.request.precedence;
         self.queue
             .record_passing(now, precedence, choice.plan.engine);
         self.queue.charge(precedence, tokens);
-        Ok(Some(self.reserve(now, pending, choice, tokens)))
+        let decision = self.reserve(now, pending, choice, tokens);
+        Ok(Submission::Decided(decision))
     }
 
-    /// Returns the waiting requests that wait no longer. Call it after each batch of other calls.
+    /// Returns the waiting requests that wait no longer, each with its decision. Call it after each batch of other calls.
     ///
-    /// It does nothing unless an engine has changed or a request's time is over. The error means that all engines of a
-    /// request have gone.
+    /// It does nothing unless an engine has changed or a request's time is over. It then prices up to 128 requests at the
+    /// front of the queue, each at about the cost of [`submit`](Self::submit). Of the others, it prices only those that
+    /// wait for an engine that has become free, and those whose time is over.
+    ///
+    /// ```
+    /// # use kvindex_scheduler::*;
+    /// # use std::{sync::Arc, time::Duration};
+    /// # let now = Duration::ZERO;
+    /// # let mut scheduler = Scheduler::default();
+    /// # let engine = scheduler.add_engine(now);
+    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// // The engine computes one long prompt at a time, so the second one waits.
+    /// let long = Request::matched(50_000).with_queue_timeout(DEFAULT_QUEUE_TIMEOUT);
+    /// let first = scheduler.submit(now, RequestId(1), long.clone(), offer.clone())?;
+    /// let second = scheduler.submit(now, RequestId(2), long, offer)?;
+    /// assert!(matches!(first, Submission::Decided(_)));
+    /// assert_eq!(second, Submission::Waiting);
+    ///
+    /// let later = now + Duration::from_secs(3);
+    /// scheduler.end_prefill(later, RequestId(1));
+    /// let decisions = scheduler.dispatch(later);
+    /// assert!(matches!(decisions[..], [(RequestId(2), Ok(Decision::Assigned(_)))]));
+    /// # Ok::<(), NoEngine>(())
+    /// ```
+    ///
+    /// # Errors
+    /// A request gets [`NoEngine`] if all its engines have gone while it waited.
+    #[must_use = "the requests have left the queue, and their decisions are returned only once"]
     pub fn dispatch(&mut self, now: Duration) -> Vec<(RequestId, Result<Decision, NoEngine>)> {
         let mut decisions = Vec::new();
         self.absorb_changes(now);
@@ -184,6 +269,21 @@ impl Scheduler {
 
     /// Lets time pass: ends prefills that make no progress, and updates the estimates. Call it at least once a second,
     /// and every 50 ms while requests wait. O(engines + waiting requests).
+    ///
+    /// ```
+    /// # use kvindex_scheduler::*;
+    /// # use std::{sync::Arc, time::Duration};
+    /// # let now = Duration::ZERO;
+    /// # let mut scheduler = Scheduler::default();
+    /// # let engine = scheduler.add_engine(now);
+    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// // This request is not streamed, so nothing reports the end of its prefill.
+    /// let _ = scheduler.submit(now, RequestId(1), Request::unmatched(1000), offer)?;
+    /// assert_eq!(scheduler.load(engine).backlog_tokens, 1000);
+    /// scheduler.tick(now + Duration::from_secs(1));
+    /// assert_eq!(scheduler.load(engine).backlog_tokens, 0);
+    /// # Ok::<(), NoEngine>(())
+    /// ```
     pub fn tick(&mut self, now: Duration) {
         let speeds = &self.estimator.speeds;
         let expected = |engine, work| speeds.expected_time(engine, work);
@@ -282,6 +382,19 @@ fn refusal(choice: &Choice) -> Decision {
 impl Scheduler {
     /// Records a request that was placed without this scheduler, or moves a known one to other engines. Repeat it once
     /// a second: an engine ignores it while its metrics contradict such claims.
+    ///
+    /// The call does nothing if the placement names an unknown engine. [`placement`](Self::placement) tells whether the
+    /// request is recorded.
+    ///
+    /// ```
+    /// # use kvindex_scheduler::*;
+    /// # use std::{sync::Arc, time::Duration};
+    /// # let now = Duration::ZERO;
+    /// # let mut scheduler = Scheduler::default();
+    /// # let engine = scheduler.add_engine(now);
+    /// scheduler.announce(now, RequestId(1), Request::unmatched(1000), Placement::new(engine));
+    /// assert_eq!(scheduler.placement(RequestId(1)), Some(Placement::new(engine)));
+    /// ```
     pub fn announce(
         &mut self,
         now: Duration,
@@ -314,6 +427,21 @@ impl Scheduler {
 
     /// Records how many tokens of a prompt the index shows on its engine's device. The prefill ends with the last block.
     /// Returns false when further calls are of no use.
+    ///
+    /// ```
+    /// # use kvindex_scheduler::*;
+    /// # use std::{sync::Arc, time::Duration};
+    /// # let now = Duration::ZERO;
+    /// # let mut scheduler = Scheduler::default();
+    /// # let engine = scheduler.add_engine(now);
+    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// let block_hashes = Vec::from_iter(1..=625);
+    /// let request = Request::matched(10_000).with_prefix(Prefix::new(&block_hashes, 16, 0));
+    /// let _ = scheduler.submit(now, RequestId(1), request, offer)?;
+    /// assert!(scheduler.record_cached(now, RequestId(1), engine, 2000));
+    /// assert_eq!(scheduler.load(engine).backlog_tokens, 8000);
+    /// # Ok::<(), NoEngine>(())
+    /// ```
     pub fn record_cached(
         &mut self,
         now: Duration,
@@ -329,6 +457,22 @@ impl Scheduler {
     }
 
     /// Records that a prompt has just been computed. Releases the prefill engine of a pair.
+    ///
+    /// Call it when the first token arrives. The scheduler learns the engine's speed from that time.
+    ///
+    /// ```
+    /// # use kvindex_scheduler::*;
+    /// # use std::{sync::Arc, time::Duration};
+    /// # let now = Duration::ZERO;
+    /// # let mut scheduler = Scheduler::default();
+    /// # let engine = scheduler.add_engine(now);
+    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// let _ = scheduler.submit(now, RequestId(1), Request::matched(1000), offer)?;
+    /// assert_eq!(scheduler.load(engine).backlog_tokens, 1000);
+    /// scheduler.end_prefill(now + Duration::from_millis(80), RequestId(1));
+    /// assert_eq!(scheduler.load(engine).backlog_tokens, 0);
+    /// # Ok::<(), NoEngine>(())
+    /// ```
     pub fn end_prefill(&mut self, now: Duration, id: RequestId) {
         if let Some(flight) = self.ledger.flight(id)
             && flight.arrival().is_some()
@@ -364,6 +508,22 @@ impl Scheduler {
     }
 
     /// Ends a request that waits or is in flight.
+    ///
+    /// Call it once for each request that was assigned, announced or put into the queue. Until then, the request counts as
+    /// load and uses memory.
+    ///
+    /// ```
+    /// # use kvindex_scheduler::*;
+    /// # use std::{sync::Arc, time::Duration};
+    /// # let now = Duration::ZERO;
+    /// # let mut scheduler = Scheduler::default();
+    /// # let engine = scheduler.add_engine(now);
+    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// let _ = scheduler.submit(now, RequestId(1), Request::matched(1000), offer)?;
+    /// scheduler.finish(now + Duration::from_secs(2), RequestId(1), Ending::Served);
+    /// assert_eq!(scheduler.load(engine).requests, 0);
+    /// # Ok::<(), NoEngine>(())
+    /// ```
     pub fn finish(&mut self, now: Duration, id: RequestId, ending: Ending) {
         if ending == Ending::Served
             && let Some(flight) = self.ledger.flight(id)
@@ -400,7 +560,7 @@ impl Scheduler {
 
 /// State.
 impl Scheduler {
-    /// Returns where a request in flight is.
+    /// Returns where a request in flight is, or `None` if it waits or is unknown. O(1).
     #[must_use]
     pub fn placement(&self, id: RequestId) -> Option<Placement> {
         Some(self.ledger.flight(id)?.placement)
@@ -419,7 +579,7 @@ impl Scheduler {
         self.queue.load()
     }
 
-    /// Returns the state of an engine. O(1).
+    /// Returns the state of an engine. An unknown engine has no load. O(1).
     #[must_use]
     pub fn load(&self, id: EngineId) -> EngineLoad {
         if !self.ledger.exists(id) {

@@ -1,6 +1,6 @@
 //! Turns of which the index knows only the beginning.
 
-use kvindex_scheduler::{Cached, EngineId, Hint, Offer, Prefix, Reason, Request};
+use kvindex_scheduler::{Cached, EngineId, Hint, Prefix, Reason, Request};
 
 use crate::rig::{BLOCK_TOKENS, Prompt, Rig, SECOND, cached, only};
 
@@ -9,12 +9,11 @@ const KNOWN: u32 = 40_000;
 
 /// Returns a turn of the conversation 1. The caller has sent `sent` of its tokens to the engine 0.
 fn turn(tokens: u32, sent: u32) -> Request {
-    Request {
-        known_tokens: KNOWN,
-        prefix: Prefix::new(&Prompt::new(1, KNOWN).hashes, BLOCK_TOKENS, 0),
-        hint: Some(Hint::Sent(EngineId(0), sent)),
-        ..Prompt::new(1, tokens).request()
-    }
+    Prompt::new(1, tokens)
+        .request()
+        .with_known_tokens(KNOWN)
+        .with_prefix(Prefix::new(&Prompt::new(1, KNOWN).hashes, BLOCK_TOKENS, 0))
+        .with_hint(Hint::Sent(EngineId(0), sent))
 }
 
 /// Returns a scheduler whose last turn of the conversation had `tokens` and went to `engine`.
@@ -54,15 +53,8 @@ fn rest_is_not_cached_at_an_engine_that_lacks_the_beginning() {
 
 #[test]
 fn rest_is_in_no_faster_tier_than_the_beginning() {
-    let on_host = |tokens| Cached {
-        device: 1600,
-        host: tokens,
-        all: tokens,
-    };
-    let offer = Offer {
-        matches: [(EngineId(0), on_host(KNOWN))].into_iter().collect(),
-        ..only(0)
-    };
+    let on_host = |tokens| Cached::on_device(1600).with_host(tokens);
+    let offer = only(0).with_matches([(EngineId(0), on_host(KNOWN))].into_iter().collect());
     let assignment = after_turn(70_001, 0).assign(turn(71_000, 70_001), &offer);
     assert_eq!(assignment.prefill.cached, on_host(70_000));
 }
@@ -85,10 +77,7 @@ fn last_turn_at_another_engine_counts_only_if_the_caller_can_have_missed_it() {
 
 #[test]
 fn new_question_about_a_document_is_work_at_the_engine_of_the_last_one() {
-    let question = Request {
-        hint: Some(Hint::SentOnly(EngineId(0), KNOWN)),
-        ..turn(43_000, 0)
-    };
+    let question = turn(43_000, 0).with_hint(Hint::SentOnly(EngineId(0), KNOWN));
     let assignment = after_turn(42_000, 0).assign(question, &cached(&[KNOWN, 0]));
     assert_eq!(assignment.prefill.cached.all, KNOWN);
 }

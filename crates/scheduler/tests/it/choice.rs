@@ -35,28 +35,16 @@ fn without_a_match_the_least_loaded_engine_is_chosen() {
 
 #[test]
 fn hit_counts_by_its_tier_and_fallbacks_come_best_first() {
-    let on_disk = Cached {
-        all: 8000,
-        ..Cached::default()
-    };
-    let on_host = Cached {
-        host: 8000,
-        ..on_disk
-    };
+    let on_disk = Cached::default().with_all(8000);
+    let on_host = Cached::default().with_host(8000);
     let worst_first = [
         Cached::on_device(2000),
         on_disk,
         on_host,
         Cached::on_device(7984),
     ];
-    let offer = Offer {
-        matches: (0..).map(EngineId).zip(worst_first).collect(),
-        ..empty(4)
-    };
-    let with_fallbacks = Request {
-        fallbacks: 9,
-        ..request(1, 8000)
-    };
+    let offer = empty(4).with_matches((0..).map(EngineId).zip(worst_first).collect());
+    let with_fallbacks = request(1, 8000).with_fallbacks(9);
     let assignment = Rig::new(4).assign(with_fallbacks, &offer);
     assert_eq!(assignment.prefill.engine, EngineId(3));
     assert_eq!(assignment.fallbacks, [2, 1, 0].map(EngineId));
@@ -65,10 +53,7 @@ fn hit_counts_by_its_tier_and_fallbacks_come_best_first() {
 #[test]
 fn match_of_an_engine_that_may_not_serve_the_request_is_ignored() {
     let all = cached(&[0, 8000]);
-    let not_a_candidate = Offer {
-        candidates: only(0).candidates,
-        ..all.clone()
-    };
+    let not_a_candidate = Offer::new(only(0).candidates).with_matches(all.matches.clone());
     for offer in [not_a_candidate, excluding(&all, &[1])] {
         let assignment = Rig::new(2).assign(request(1, 8000), &offer);
         assert_eq!(assignment.prefill.engine, EngineId(0));
@@ -83,7 +68,7 @@ fn request_without_an_engine_is_an_error() {
         let result = rig
             .scheduler
             .submit(rig.now, RequestId(1), request(1, 100), offer);
-        assert_eq!(result, Err(NoEngine));
+        assert!(matches!(result, Err(NoEngine { .. })), "{result:?}");
     }
 }
 
@@ -126,10 +111,7 @@ fn prompt_in_flight_counts_only_within_its_scope() {
 fn engine_with_the_adapter_is_preferred() {
     let mut rig = Rig::new(2);
     let chosen = [(1, 7), (2, 7), (3, 8), (4, 7), (5, 8)].map(|(text, adapter)| {
-        let with_adapter = Request {
-            adapter: Some(adapter),
-            ..request(text, 100)
-        };
+        let with_adapter = request(text, 100).with_adapter(adapter);
         rig.serve(with_adapter, &empty(2))
     });
     assert_eq!(chosen, [0, 0, 1, 0, 1]);
@@ -150,12 +132,9 @@ fn failing_engine_is_avoided_for_some_seconds() {
 
 /// Returns a turn of a conversation for which the index has no answer.
 fn blind(conversation: u64, hint: Option<Hint>) -> Request {
-    Request {
-        tokens: 9000,
-        conversation: Some(conversation),
-        hint,
-        ..Request::default()
-    }
+    Request::unmatched(9000)
+        .with_conversation(conversation)
+        .with_hint(hint)
 }
 
 #[test]

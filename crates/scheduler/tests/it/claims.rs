@@ -1,19 +1,13 @@
 //! The engines' metrics correct what callers report.
 
-use kvindex_scheduler::{
-    Cached, Ending, EngineId, EngineReading, Placement, Request, RequestId, Role,
-};
+use kvindex_scheduler::{Ending, EngineId, EngineReading, Placement, Request, RequestId, Role};
 use std::time::Duration;
 
 use crate::fleet::{Fleet, Job, USUAL};
 use crate::rig::{Rig, SECOND, cached, empty, in_groups, only, request};
 
 fn announce(rig: &mut Rig, id: RequestId, engine: u32, tokens: u32) {
-    let placement = Placement {
-        prefill: EngineId(engine),
-        decode: None,
-        cached: Cached::default(),
-    };
+    let placement = Placement::new(EngineId(engine));
     rig.scheduler
         .announce(rig.now, id, request(id.0, tokens), placement);
 }
@@ -200,11 +194,7 @@ fn renewal_does_not_revive_a_discounted_request() {
     for decode in [None, Some(EngineId(0))] {
         let mut rig = Rig::new(1);
         let id = RequestId(100);
-        let placement = Placement {
-            prefill: EngineId(0),
-            decode,
-            cached: Cached::default(),
-        };
+        let placement = Placement::new(EngineId(0)).with_decode(decode);
         for _ in 0..2 {
             rig.scheduler
                 .announce(rig.now, id, request(1, 400_000), placement);
@@ -234,13 +224,7 @@ fn prefill_that_the_index_shows_is_not_discounted() {
 fn answers_that_end_early_discount_no_other_request() {
     let mut rig = Rig::new(1);
     for (text, sequences) in [(1, 16), (2, 1), (3, 1), (4, 1)] {
-        rig.send(
-            Request {
-                sequences,
-                ..request(text, 1000)
-            },
-            &only(0),
-        );
+        rig.send(request(text, 1000).with_sequences(sequences), &only(0));
         rig.compute(rig.last());
     }
     observe(&mut rig, 0, 2 + 3);
@@ -251,13 +235,7 @@ fn answers_that_end_early_discount_no_other_request() {
 fn invented_answers_stop_counting_in_place_of_real_requests() {
     let mut rig = Rig::new(2);
     for (text, engine, sequences) in [(1, 0, 1), (2, 0, 1000), (3, 1, 10)] {
-        rig.send(
-            Request {
-                sequences,
-                ..request(text, 1000)
-            },
-            &only(engine),
-        );
+        rig.send(request(text, 1000).with_sequences(sequences), &only(engine));
         rig.compute(rig.last());
     }
     // The engine runs the first request, and one of another client.
@@ -270,13 +248,7 @@ fn invented_answers_stop_counting_in_place_of_real_requests() {
 fn pair_whose_prefill_ends_unseen_is_not_discounted() {
     let mut rig = Rig::new(2);
     let pair = in_groups(&[(Role::Prefill, "a", 0), (Role::Decode, "a", 0)]);
-    rig.send(
-        Request {
-            tokens: 5000,
-            ..Request::default()
-        },
-        &pair,
-    );
+    rig.send(Request::unmatched(5000), &pair);
     for _ in 0..5 {
         rig.pass(SECOND);
         rig.read(0, 0);
@@ -293,10 +265,7 @@ fn reading_of_an_engine_with_several_ranks_covers_them_all() {
         rig.send(request(text, 100), &only(rank));
         rig.end_prefill(rig.last());
     }
-    let reading = EngineReading {
-        running: 4,
-        ..EngineReading::default()
-    };
+    let reading = EngineReading::default().with_running(4);
     for _ in 0..4 {
         rig.pass(SECOND);
         rig.scheduler

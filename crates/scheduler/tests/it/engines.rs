@@ -19,10 +19,7 @@ fn withdrawn_engine_is_neither_chosen_nor_a_fallback() {
     for withdraw in WITHDRAWALS {
         let mut rig = Rig::new(3);
         withdraw(&mut rig, EngineId(0));
-        let with_fallbacks = Request {
-            fallbacks: 2,
-            ..request(1, 9000)
-        };
+        let with_fallbacks = request(1, 9000).with_fallbacks(2);
         let assignment = rig.assign(with_fallbacks, &cached(&[9000, 1000, 0]));
         assert_eq!(assignment.prefill.engine, EngineId(1));
         assert_eq!(assignment.fallbacks, [EngineId(2)]);
@@ -48,7 +45,11 @@ fn waiting_request_is_told_when_its_last_engine_has_gone() {
         let waiting = rig.enqueue(request(2, 9000), &only(0));
         withdraw(&mut rig, EngineId(0));
         rig.now += REACTION_TIME;
-        assert_eq!(rig.scheduler.dispatch(rig.now), [(waiting, Err(NoEngine))]);
+        let decisions = rig.scheduler.dispatch(rig.now);
+        assert!(
+            matches!(decisions[..], [(id, Err(NoEngine { .. }))] if id == waiting),
+            "{decisions:?}"
+        );
         assert_eq!(rig.scheduler.queue_load().requests, 0);
     }
 }
@@ -113,10 +114,6 @@ fn restart_forgets_an_engines_conversations() {
     assert!(rig.load(1).context_tokens > 0);
     rig.scheduler.record_restart(rig.now, EngineId(1));
     assert_eq!(rig.load(1).context_tokens, 0);
-    let blind = Request {
-        tokens: 9000,
-        conversation: Some(1),
-        ..Request::default()
-    };
+    let blind = Request::unmatched(9000).with_conversation(1);
     assert_eq!(rig.assign(blind, &empty(2)).reason, Reason::LeastLoaded);
 }

@@ -127,11 +127,10 @@ impl Engine {
     }
 
     fn reading(&self, jobs: &[Job]) -> EngineReading {
-        EngineReading {
-            running: self.running.len() as u32,
-            waiting: self.waiting.len() as u32,
-            kv_usage: Some(self.used_tokens(jobs) as f64 / self.hardware.cache_tokens as f64),
-        }
+        EngineReading::default()
+            .with_running(self.running.len() as u32)
+            .with_waiting(self.waiting.len() as u32)
+            .with_kv_usage(self.used_tokens(jobs) as f64 / self.hardware.cache_tokens as f64)
     }
 }
 
@@ -263,10 +262,11 @@ impl Fleet {
                 job.waited = assignment.waited;
                 self.engines[engine].waiting.push_back(number);
             }
-            Decision::Refused { retry_after } => {
+            Decision::Refused { retry_after, .. } => {
                 job.retry_after = Some(*retry_after);
                 job.has_ended = true;
             }
+            other => panic!("job {number} got {other:?}"),
         }
     }
 

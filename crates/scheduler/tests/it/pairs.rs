@@ -2,15 +2,11 @@
 
 use kvindex_scheduler::Role::{Aggregate, Decode, Encode, Prefill};
 use kvindex_scheduler::{EngineId, NoEngine, Offer, Policy, Request, RequestId};
-use strum::VariantArray;
 
 use crate::rig::{Rig, SECOND, empty, excluding, in_groups, request};
 
 fn always_split(request: Request) -> Request {
-    Request {
-        always_split: true,
-        ..request
-    }
+    request.with_always_split(true)
 }
 
 #[test]
@@ -45,18 +41,15 @@ fn prefill_engines_alone_serve_nothing() {
     let result = rig
         .scheduler
         .submit(rig.now, RequestId(1), request(1, 9), offer);
-    assert_eq!(result, Err(NoEngine));
+    assert!(matches!(result, Err(NoEngine { .. })), "{result:?}");
 }
 
 #[test]
 fn encoder_is_never_chosen() {
     let all = in_groups(&[(Encode, "a", 6400), (Aggregate, "a", 0)]);
     let mut rig = Rig::new(2);
-    for (text, policy) in (0..8).zip(Policy::VARIANTS.iter().copied().cycle()) {
-        let request = Request {
-            policy,
-            ..request(text, 9000)
-        };
+    for (text, policy) in (0..8).zip(Policy::ALL.iter().copied().cycle()) {
+        let request = request(text, 9000).with_policy(policy);
         assert_eq!(rig.serve(request, &all), 1, "{policy:?}");
     }
 }
@@ -64,12 +57,9 @@ fn encoder_is_never_chosen() {
 #[test]
 fn request_that_must_be_split_avoids_a_group_without_a_prefill_engine() {
     let all = in_groups(&[(Decode, "a", 0), (Prefill, "b", 0), (Decode, "b", 0)]);
-    let split = |text, policy| Request {
-        policy,
-        ..always_split(request(text, 9000))
-    };
+    let split = |text, policy| always_split(request(text, 9000)).with_policy(policy);
     let mut rig = Rig::new(3);
-    for (text, policy) in (0..30).zip(Policy::VARIANTS.iter().copied().cycle()) {
+    for (text, policy) in (0..30).zip(Policy::ALL.iter().copied().cycle()) {
         assert_eq!(rig.serve(split(text, policy), &all), 1, "{policy:?}");
     }
     let no_pair = excluding(&all, &[2]);
@@ -85,10 +75,7 @@ fn index_ends_all_prefills_of_a_long_queue_and_frees_the_prefill_engine() {
     let mut rig = Rig::new(2);
     let pair = in_groups(&[(Prefill, "a", 0), (Decode, "a", 0)]);
     for text in 1..=200 {
-        let not_streamed = Request {
-            is_streamed: false,
-            ..request(text, 1000)
-        };
+        let not_streamed = request(text, 1000).with_streamed(false);
         rig.send(not_streamed, &pair);
     }
     for id in (1..=200).map(RequestId) {

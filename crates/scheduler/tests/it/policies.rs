@@ -7,10 +7,7 @@ use std::collections::BTreeSet;
 use crate::rig::{Rig, cached, excluding, in_groups, request};
 
 fn under(policy: Policy, text: u64, tokens: u32) -> Request {
-    Request {
-        policy,
-        ..request(text, tokens)
-    }
+    request(text, tokens).with_policy(policy)
 }
 
 #[test]
@@ -62,10 +59,7 @@ fn two_buckets() -> Offer {
 #[test]
 fn length_buckets_ignore_the_best_match_and_skip_an_overloaded_group() {
     let mut rig = Rig::new(2);
-    let by_length = |tokens| Request {
-        prefix: Prefix::default(),
-        ..under(Policy::LengthBuckets, 1, tokens)
-    };
+    let by_length = |tokens| under(Policy::LengthBuckets, 1, tokens).with_prefix(Prefix::default());
     let chosen = [9000, 100, 9000, 200].map(|tokens| rig.serve(by_length(tokens), &two_buckets()));
     assert_eq!(chosen, [0, 1, 0, 1]);
     let burst = [9000; 4].map(|tokens| rig.send(by_length(tokens), &two_buckets()));

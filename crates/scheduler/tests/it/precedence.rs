@@ -7,31 +7,19 @@ use crate::fleet::{Fleet, Hardware, Job, USUAL};
 use crate::rig::{Rig, SECOND, TICK, cached, only, request};
 
 fn of_flow(flow: u64) -> Precedence {
-    Precedence {
-        flow: FlowId(flow),
-        ..Precedence::default()
-    }
+    Precedence::default().with_flow(FlowId(flow))
 }
 
 fn with_priority(priority: i32) -> Precedence {
-    Precedence {
-        priority,
-        ..Precedence::default()
-    }
+    Precedence::default().with_priority(priority)
 }
 
 fn sheddable() -> Precedence {
-    Precedence {
-        is_sheddable: true,
-        ..with_priority(-1)
-    }
+    with_priority(-1).with_sheddable(true)
 }
 
 fn request_with(precedence: Precedence, text: u64, tokens: u32) -> Request {
-    Request {
-        precedence,
-        ..request(text, tokens)
-    }
+    request(text, tokens).with_precedence(precedence)
 }
 
 /// Lets prompts of these lengths wait for one engine. Returns their positions in the order in which they leave.
@@ -79,9 +67,8 @@ fn priority_outranks_size_and_age() {
 
 #[test]
 fn request_priority_orders_one_flow_but_not_the_priorities() {
-    let asking = |request_priority, priority| Precedence {
-        request_priority,
-        ..with_priority(priority)
+    let asking = |request_priority, priority| {
+        with_priority(priority).with_request_priority(request_priority)
     };
     let waiting = [
         (asking(i64::MIN, 0), 9000),
@@ -95,10 +82,10 @@ fn request_priority_orders_one_flow_but_not_the_priorities() {
 #[test]
 fn request_priority_orders_different_flows_only_if_it_may() {
     for (crosses_flows, expected) in [(false, 0..=1), (true, 3..=3)] {
-        let asking = |flow, request_priority| Precedence {
-            request_priority,
-            crosses_flows,
-            ..of_flow(flow)
+        let asking = |flow, request_priority| {
+            of_flow(flow)
+                .with_request_priority(request_priority)
+                .with_crosses_flows(crosses_flows)
         };
         let modest = (asking(1, 0), 9000);
         let pushy = (asking(2, 100), 9000);
@@ -242,10 +229,7 @@ fn short_prompts_of_rivals_do_not_wait_while_the_engine_has_places() {
     let mut fleet = Fleet::new(&[USUAL]);
     fleet.submit_every(TICK, 100, |fleet| {
         let number = fleet.jobs.len();
-        let precedence = Precedence {
-            priority: number as i32 % 2,
-            ..of_flow(number as u64 % 3)
-        };
+        let precedence = of_flow(number as u64 % 3).with_priority(number as i32 % 2);
         Job::new(fleet.prompt(100), 200).with(precedence)
     });
     fleet.drain();
@@ -285,17 +269,14 @@ fn sheddable_request_is_refused_behind_a_long_queue_and_leaves_nothing() {
     for queue_timeout in [30 * SECOND, Duration::ZERO] {
         let mut rig = Rig::new(1);
         let submit = |rig: &mut Rig, precedence, text| {
-            let request = Request {
-                queue_timeout,
-                ..request_with(precedence, text, 20_000)
-            };
+            let request = request_with(precedence, text, 20_000).with_queue_timeout(queue_timeout);
             rig.submit(request, &only(0))
         };
         for text in 1..=20 {
             submit(&mut rig, Precedence::default(), text);
         }
         let before = (rig.scheduler.queue_load(), rig.load(0));
-        let Some(Decision::Refused { retry_after }) = submit(&mut rig, sheddable(), 21) else {
+        let Some(Decision::Refused { retry_after, .. }) = submit(&mut rig, sheddable(), 21) else {
             panic!("not refused with a timeout of {queue_timeout:?}");
         };
         assert!((SECOND..=60 * SECOND).contains(&retry_after));
@@ -346,10 +327,7 @@ fn sheddable_request_is_not_refused_for_its_own_number_of_sequences() {
     for sequences in [2, 16, 1000] {
         let mut fleet = full_engine();
         fleet.drain();
-        let request = Request {
-            sequences,
-            ..request_with(sheddable(), 1000, 100)
-        };
+        let request = request_with(sheddable(), 1000, 100).with_sequences(sequences);
         fleet.rig.assign(request, &only(0));
     }
 }
@@ -382,10 +360,7 @@ fn huge_request_of_one_flow_does_not_put_later_flows_behind_a_flood() {
     for (tokens, sequences) in [(500_000, 1), (30_000, 1000)] {
         let mut rig = Rig::new(1);
         let first = flood_behind(&mut rig, request_with(of_flow(1), 1, 30_000));
-        let huge = Request {
-            sequences,
-            ..request_with(of_flow(2), 2, tokens)
-        };
+        let huge = request_with(of_flow(2), 2, tokens).with_sequences(sequences);
         let huge = rig.enqueue(huge, &only(0));
         departures_before(&mut rig, first, huge);
         let late = rig.enqueue(request_with(of_flow(3), 3, 30_000), &only(0));
@@ -397,10 +372,7 @@ fn huge_request_of_one_flow_does_not_put_later_flows_behind_a_flood() {
 fn flow_gains_nothing_by_requests_that_do_not_end_as_expected() {
     for ending in [Ending::Cancelled, Ending::Failed, Ending::Served] {
         let mut rig = Rig::new(1);
-        let huge = Request {
-            sequences: 1000,
-            ..request_with(of_flow(1), 1, 30_000)
-        };
+        let huge = request_with(of_flow(1), 1, 30_000).with_sequences(1000);
         let huge = flood_behind(&mut rig, huge);
         let other = rig.enqueue(request_with(of_flow(2), 2, 30_000), &only(0));
         rig.scheduler.record_output(rig.now, huge, 1);
@@ -433,17 +405,11 @@ fn flow_whose_clients_leave_before_the_first_token_pays_for_their_prompts() {
 
 #[test]
 fn urgent_prompt_does_not_wait_for_less_urgent_ones_that_have_piled_up_at_an_engine() {
-    let within_flow = Precedence {
-        request_priority: 1,
-        ..Precedence::default()
-    };
+    let within_flow = Precedence::default().with_request_priority(1);
     for urgent in [with_priority(1), within_flow] {
         let mut rig = Rig::new(1);
         for text in 1..=5 {
-            let overdue = Request {
-                queue_timeout: Duration::ZERO,
-                ..request(text, 20_000)
-            };
+            let overdue = request(text, 20_000).with_queue_timeout(Duration::ZERO);
             rig.send(overdue, &only(0));
         }
         rig.enqueue(request(6, 20_000), &only(0));
@@ -478,12 +444,9 @@ fn flood_without_match_or_streaming_waits_for_a_rival_unless_the_engine_keeps_up
     let mut rig = Rig::new(1);
     rig.read(0, 0);
     rig.serve(request_with(of_flow(2), 1, 100), &only(0));
-    let unseen = Request {
-        tokens: 20_000,
-        queue_timeout: 30 * SECOND,
-        precedence: of_flow(1),
-        ..Request::default()
-    };
+    let unseen = Request::unmatched(20_000)
+        .with_queue_timeout(30 * SECOND)
+        .with_precedence(of_flow(1));
     for _ in 0..10 {
         rig.submit(unseen.clone(), &only(0));
     }

@@ -4,12 +4,11 @@ use fastrand::Rng;
 use kvindex_scheduler::{
     Assignment, Cached, Candidate, Decision, Ending, EngineId, EngineReading, EngineSet, FlowId,
     Hint, NoEngine, Offer, Placement, Policy, Precedence, QueueLoad, Request, RequestId, Role,
-    Scheduler,
+    Scheduler, Submission,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use strum::VariantArray;
 
 use crate::rig::{Prompt, SECOND};
 
@@ -78,17 +77,16 @@ impl Run {
             lengths.sort_unstable();
         }
         let [device, host, all] = lengths;
-        Cached { device, host, all }
+        Cached::on_device(device).with_host(host).with_all(all)
     }
 
     fn any_precedence(&mut self) -> Precedence {
-        Precedence {
-            priority: self.number_below(2) as i32,
-            flow: FlowId(self.random.u64(..3)),
-            request_priority: self.random.choice([0, 0, 1, i64::MIN, i64::MAX]).unwrap(),
-            crosses_flows: self.one_in(4),
-            is_sheddable: self.one_in(8),
-        }
+        Precedence::default()
+            .with_priority(self.number_below(2) as i32)
+            .with_flow(FlowId(self.random.u64(..3)))
+            .with_request_priority(self.random.choice([0, 0, 1, i64::MIN, i64::MAX]).unwrap())
+            .with_crosses_flows(self.one_in(4))
+            .with_sheddable(self.one_in(8))
     }
 
     fn any_request(&mut self) -> Request {
@@ -99,20 +97,19 @@ impl Run {
             Hint::Agreed(self.any_engine()),
             Hint::Sent(self.any_engine(), self.number_below(9000)),
         ];
-        let mut request = Request {
-            sequences: self.number_below(4),
-            max_output_tokens: self.random.bool().then(|| self.number_below(2000)),
-            adapter: self.one_in(5).then(|| self.random.u64(..8)),
-            hint: self.one_in(4).then(|| self.random.choice(hints).unwrap()),
-            precedence: self.any_precedence(),
-            queue_timeout: self.number_below(8) * SECOND,
-            is_streamed: self.random.bool(),
-            always_split: self.one_in(4),
-            fallbacks: self.number_below(4) as usize,
-            ..prompt.request()
-        };
+        let mut request = prompt
+            .request()
+            .with_sequences(self.number_below(4))
+            .with_max_output_tokens(self.random.bool().then(|| self.number_below(2000)))
+            .with_adapter(self.one_in(5).then(|| self.random.u64(..8)))
+            .with_hint(self.one_in(4).then(|| self.random.choice(hints).unwrap()))
+            .with_precedence(self.any_precedence())
+            .with_queue_timeout(self.number_below(8) * SECOND)
+            .with_streamed(self.random.bool())
+            .with_always_split(self.one_in(4))
+            .with_fallbacks(self.number_below(4) as usize);
         if self.one_in(4) {
-            request.policy = *self.random.choice(Policy::VARIANTS).unwrap();
+            request.policy = *self.random.choice(Policy::ALL).unwrap();
         }
         if self.one_in(5) {
             request.known_tokens = self.number_below(1 + request.tokens);
@@ -200,17 +197,16 @@ impl Run {
         };
         let matched = self.some_engines(3).into_iter();
         let matches = matched.map(|candidate| (candidate.engine, self.any_cached()));
-        let offer = Offer {
-            candidates: Arc::new(submitted.candidates.iter().cloned().collect()),
-            excluded: submitted.excluded.clone(),
-            matches: matches.collect(),
-        };
+        let offer = Offer::new(Arc::new(submitted.candidates.iter().cloned().collect()))
+            .with_excluded(submitted.excluded.clone())
+            .with_matches(matches.collect());
         let request = submitted.request.clone();
         let may_wait = request.policy == Policy::Cost && !request.queue_timeout.is_zero();
         self.waiting.insert(id, submitted);
         match self
             .scheduler
             .submit(self.now, id, request, offer)
+            .map(Submission::decision)
             .transpose()
         {
             Some(decision) => self.check_decision(id, decision),
@@ -226,11 +222,9 @@ impl Run {
     }
 
     fn announce(&mut self, id: RequestId) {
-        let placement = Placement {
-            prefill: self.any_engine(),
-            decode: self.one_in(3).then(|| self.any_engine()),
-            cached: self.any_cached(),
-        };
+        let placement = Placement::new(self.any_engine())
+            .with_decode(self.one_in(3).then(|| self.any_engine()))
+            .with_cached(self.any_cached());
         let request = self.any_request();
         self.scheduler.announce(self.now, id, request, placement);
         if self.scheduler.placement(id).is_some() {
@@ -243,11 +237,10 @@ impl Run {
         if self.one_in(4) {
             ranks = Vec::from_iter((0..self.random.u32(..4)).map(|_| self.any_engine()));
         }
-        let mut reading = EngineReading {
-            running: self.number_below(4),
-            waiting: self.number_below(2),
-            kv_usage: self.random.bool().then(|| self.random.f64()),
-        };
+        let mut reading = EngineReading::default()
+            .with_running(self.number_below(4))
+            .with_waiting(self.number_below(2))
+            .with_kv_usage(self.random.bool().then(|| self.random.f64()));
         if self.is_absurd() {
             reading.kv_usage = self.random.choice([f64::NAN, f64::INFINITY, -1.0, 1e300]);
         }
@@ -318,11 +311,12 @@ impl Run {
                 assert_eq!(assignment.waited, self.now - submitted.time);
                 placement = Some(assignment.placement());
             }
-            Ok(Decision::Refused { retry_after }) => {
+            Ok(Decision::Refused { retry_after, .. }) => {
                 assert!(submitted.request.precedence.is_sheddable);
                 assert!(!retry_after.is_zero());
             }
-            Err(NoEngine) => {
+            Ok(other) => panic!("{id:?} got {other:?}"),
+            Err(NoEngine { .. }) => {
                 let can_decode = |candidate: &Candidate| candidate.role != Role::Prefill;
                 assert!(!usable.iter().any(can_decode), "{id:?} had {usable:?}");
             }

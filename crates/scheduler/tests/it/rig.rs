@@ -40,7 +40,7 @@ impl Rig {
         self.submitted += 1;
         let id = self.last();
         let result = self.scheduler.submit(self.now, id, request, offer.clone());
-        result.unwrap()
+        result.unwrap().decision()
     }
 
     /// Submits a request that must wait.
@@ -91,10 +91,7 @@ impl Rig {
 
     /// Records that an engine's metrics show this many running sequences.
     pub(crate) fn read(&mut self, engine: u32, running: u32) {
-        let reading = EngineReading {
-            running,
-            ..EngineReading::default()
-        };
+        let reading = EngineReading::default().with_running(running);
         self.scheduler
             .record_reading(self.now, &[EngineId(engine)], reading);
     }
@@ -165,12 +162,10 @@ impl Prompt {
 
     /// Returns a streamed request that may wait.
     pub(crate) fn request(&self) -> Request {
-        Request {
-            prefix: Prefix::new(&self.hashes, BLOCK_TOKENS, 0),
-            conversation: Some(self.conversation),
-            queue_timeout: DEFAULT_QUEUE_TIMEOUT,
-            ..Request::matched(self.tokens)
-        }
+        Request::matched(self.tokens)
+            .with_prefix(Prefix::new(&self.hashes, BLOCK_TOKENS, 0))
+            .with_conversation(self.conversation)
+            .with_queue_timeout(DEFAULT_QUEUE_TIMEOUT)
     }
 }
 
@@ -183,11 +178,8 @@ pub(crate) fn request(text: u64, tokens: u32) -> Request {
 pub(crate) fn cached(tokens: &[u32]) -> Offer {
     let engines = (0..tokens.len() as u32).map(EngineId);
     let lengths = tokens.iter().copied().map(Cached::on_device);
-    Offer {
-        candidates: Arc::new(engines.clone().map(Candidate::new).collect()),
-        matches: engines.zip(lengths).collect(),
-        ..Offer::default()
-    }
+    Offer::new(Arc::new(engines.clone().map(Candidate::new).collect()))
+        .with_matches(engines.zip(lengths).collect())
 }
 
 /// Offers this many engines, which have nothing of the prompt.
@@ -197,29 +189,25 @@ pub(crate) fn empty(engines: usize) -> Offer {
 
 /// Offers one engine.
 pub(crate) fn only(engine: u32) -> Offer {
-    Offer {
-        candidates: Arc::new([Candidate::new(EngineId(engine))].into_iter().collect()),
-        ..Offer::default()
-    }
+    Offer::new(Arc::new(
+        [Candidate::new(EngineId(engine))].into_iter().collect(),
+    ))
 }
 
 /// Offers the engines from 0 upwards, each with its role, its group and its cached tokens.
 pub(crate) fn in_groups(members: &[(Role, &str, u32)]) -> Offer {
-    let candidates = (0..).zip(members).map(|(number, member)| Candidate {
-        engine: EngineId(number),
-        role: member.0,
-        group: Some(member.1.into()),
+    let candidates = (0..).zip(members).map(|(number, member)| {
+        Candidate::new(EngineId(number))
+            .with_role(member.0)
+            .with_group(Arc::<str>::from(member.1))
     });
-    Offer {
-        candidates: Arc::new(candidates.collect()),
-        ..cached(&Vec::from_iter(members.iter().map(|member| member.2)))
-    }
+    let lengths = Vec::from_iter(members.iter().map(|member| member.2));
+    Offer::new(Arc::new(candidates.collect())).with_matches(cached(&lengths).matches)
 }
 
 /// Returns the offer without some of its engines.
 pub(crate) fn excluding(offer: &Offer, engines: &[u32]) -> Offer {
-    Offer {
-        excluded: engines.iter().copied().map(EngineId).collect(),
-        ..offer.clone()
-    }
+    offer
+        .clone()
+        .with_excluded(engines.iter().copied().map(EngineId).collect())
 }

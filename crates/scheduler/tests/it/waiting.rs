@@ -1,6 +1,9 @@
 //! Which requests wait, and what ends their wait.
 
-use kvindex_scheduler::{Decision, Ending, EngineId, Policy, QueueLoad, Request, RequestId};
+use kvindex_scheduler::internal::heap_bytes_of;
+use kvindex_scheduler::{
+    Decision, Ending, EngineId, Policy, QueueLoad, Request, RequestId, Submission,
+};
 use std::time::Duration;
 
 use crate::fleet::{Fleet, Job, USUAL};
@@ -80,10 +83,7 @@ fn wait_ends_with_the_requests_own_timeout() {
     let mut rig = Rig::new(1);
     rig.send(request(1, ENDLESS_TOKENS), &only(0));
     for (text, seconds) in [(2, 30), (3, 5)] {
-        let impatient = Request {
-            queue_timeout: seconds * SECOND,
-            ..request(text, 9000)
-        };
+        let impatient = request(text, 9000).with_queue_timeout(seconds * SECOND);
         rig.enqueue(impatient, &only(0));
     }
     assert_eq!(rig.pass(5 * SECOND - TICK), []);
@@ -100,17 +100,11 @@ fn wait_ends_with_the_requests_own_timeout() {
 #[test]
 fn request_does_not_wait_without_a_timeout_or_under_another_policy() {
     let mut rig = busy_with(ENDLESS_TOKENS);
-    let without_timeout = Request {
-        queue_timeout: Duration::ZERO,
-        ..request(3, 9000)
-    };
+    let without_timeout = request(3, 9000).with_queue_timeout(Duration::ZERO);
     rig.assign(without_timeout, &only(0));
     let policies = [Policy::Random, Policy::RoundRobin, Policy::LengthBuckets];
     for (text, policy) in (4..).zip(policies) {
-        let under_policy = Request {
-            policy,
-            ..request(text, 9000)
-        };
+        let under_policy = request(text, 9000).with_policy(policy);
         rig.assign(under_policy, &only(0));
     }
 }
@@ -119,11 +113,9 @@ fn request_does_not_wait_without_a_timeout_or_under_another_policy() {
 fn no_request_waits_behind_a_prompt_whose_end_will_not_be_seen() {
     for is_streamed in [true, false] {
         let mut rig = Rig::new(1);
-        let blind = Request {
-            known_tokens: 0,
-            is_streamed,
-            ..request(1, 50_000)
-        };
+        let blind = request(1, 50_000)
+            .with_known_tokens(0)
+            .with_streamed(is_streamed);
         rig.send(blind, &only(0));
         let waits = rig.submit(request(2, 9000), &only(0)).is_none();
         assert_eq!(waits, is_streamed);
@@ -133,10 +125,7 @@ fn no_request_waits_behind_a_prompt_whose_end_will_not_be_seen() {
 #[test]
 fn prompt_whose_end_is_not_seen_leaves_the_backlog_after_its_expected_time() {
     let mut rig = Rig::new(1);
-    let blind = Request {
-        tokens: 50_000,
-        ..Request::default()
-    };
+    let blind = Request::unmatched(50_000);
     rig.send(blind, &only(0));
     let expected = rig.load(0).backlog;
     rig.pass(expected / 2);
@@ -148,10 +137,7 @@ fn prompt_whose_end_is_not_seen_leaves_the_backlog_after_its_expected_time() {
 
 #[test]
 fn no_request_waits_for_an_index_that_misses_prompts_until_it_shows_them_again() {
-    let unstreamed = |text| Request {
-        is_streamed: false,
-        ..request(text, 9000)
-    };
+    let unstreamed = |text| request(text, 9000).with_streamed(false);
     for is_served in [true, false] {
         let mut rig = Rig::new(1);
         rig.send(unstreamed(0), &only(0));
@@ -228,7 +214,7 @@ fn request_that_leaves_or_is_submitted_again_is_in_the_queue_no_longer() {
     let again = rig
         .scheduler
         .submit(rig.now, RequestId(2), request(2, 12_000), only(0));
-    assert_eq!(again, Ok(None));
+    assert_eq!(again, Ok(Submission::Waiting));
     assert_eq!(rig.scheduler.queue_load().requests, 1);
     assert_eq!(rig.scheduler.queue_load().tokens, 12_000);
 
@@ -270,7 +256,7 @@ fn each_set_of_candidates_counts_once_in_the_queue_whoever_else_has_it() {
         rig.enqueue(request(2, 9000), offer);
         rig.scheduler.queue_load().bytes - before
     });
-    assert_eq!(growth[0], growth[1] + one.candidates.heap_bytes());
+    assert_eq!(growth[0], growth[1] + heap_bytes_of(&one.candidates));
     assert_eq!(growth[2], growth[0]);
     for id in 2..=4 {
         rig.finish(RequestId(id), Ending::Cancelled);

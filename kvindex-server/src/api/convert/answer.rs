@@ -5,7 +5,8 @@ use kvindex_core::query::{NoMatch, Reason, TierMatch};
 use kvindex_core::worker::Namespace;
 use kvindex_core::{Doubt, EngineKind, WorkerMatch, WorkerSpec};
 use kvindex_ingest::HashCheck;
-use kvindex_proto::{Encoded, v1};
+use kvindex_proto::internal::Encoded;
+use kvindex_proto::v1;
 use prost::Message;
 
 use super::descriptions::DescriptionCache;

@@ -266,13 +266,12 @@ impl<'a> ValidatedSchedule<'a> {
         } else {
             xxh3_64(message.flow.as_bytes())
         };
-        Precedence {
-            priority: message.priority,
-            flow: FlowId(flow),
-            request_priority: message.request_priority,
-            crosses_flows: message.request_priority_crosses_flows,
-            is_sheddable: message.sheddable,
-        }
+        Precedence::default()
+            .with_priority(message.priority)
+            .with_flow(FlowId(flow))
+            .with_request_priority(message.request_priority)
+            .with_crosses_flows(message.request_priority_crosses_flows)
+            .with_sheddable(message.sheddable)
     }
 
     /// O(names in the call).

@@ -333,7 +333,7 @@ fn peer_port_is_idle_after_calls_were_ended_at_any_point() {
         stopping,
     ));
 
-    let request = kvindex_proto::peer::v1::PeerRequest {
+    let request = kvindex_proto::internal::peer::v1::PeerRequest {
         body: vec![7; 1000].into(),
     };
     let accepted = Call::grpc("/kvindex.peer.v1.Peer/Call", &request);

@@ -1,0 +1,13 @@
+//! What only kvindex's own node, gateway and benchmarks need. It may change in any release.
+
+use crate::candidates::Candidates;
+
+pub use crate::beginning::{
+    LONG_PROMPT_TOKENS, PartRelation, RenderTime, RenderedPart, least_match_of_beginning,
+};
+
+/// Returns the bytes that `candidates` has allocated.
+#[must_use]
+pub fn heap_bytes_of(candidates: &Candidates) -> usize {
+    candidates.heap_bytes()
+}

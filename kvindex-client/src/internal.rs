@@ -1,0 +1,11 @@
+//! What only kvindex's own command line needs. It may change in any release.
+
+use crate::config::ClientConfig;
+
+pub use crate::address::{Scheme, server_url};
+
+/// Returns `config` with `server` as its only address.
+#[must_use]
+pub fn with_server(config: ClientConfig, server: impl Into<String>) -> ClientConfig {
+    config.with_server(server)
+}
