@@ -3,7 +3,7 @@
 use kvindex_bench_output::{Results, median};
 use kvindex_core::command::{Batch, Change, Changes, StreamEvents};
 use kvindex_core::hash::BlockHasher;
-use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::ids::Generation;
 use kvindex_core::{
     BatchSeq, Command, DpRank, EngineKind, EventBatch, KvIndex, StreamId, WorkerId, WorkerSpec,
 };
@@ -37,7 +37,9 @@ pub(crate) fn workers(recording: &Recording) -> anyhow::Result<Vec<(WorkerSpec, 
 fn empty_index(workers: &[(WorkerSpec, StreamId)]) -> KvIndex {
     let index = KvIndex::default();
     for (spec, _) in workers {
-        index.apply(&Command::register(spec.clone()));
+        index
+            .register(spec.clone())
+            .expect("the worker is valid and new");
     }
     index
 }
@@ -55,18 +57,18 @@ fn commands(
         life.0 += u64::from(record.seq == 0 && life.1);
         life.1 = true;
         let (_, stream) = workers.get(record.engine as usize)?;
-        Some(Command::Events(StreamEvents {
-            stream: stream.clone(),
-            generation: Generation(life.0),
-            at_ms: record.t_us / 1000,
-            payload_digest: None,
-            registration: Registration::default(),
-            batches: vec![Batch {
-                seq: BatchSeq(record.seq),
-                changes,
-            }]
-            .into(),
-        }))
+        Some(Command::Events(
+            StreamEvents::new(
+                stream.clone(),
+                Generation(life.0),
+                vec![Batch {
+                    seq: BatchSeq(record.seq),
+                    changes,
+                }]
+                .into(),
+            )
+            .with_at_ms(record.t_us / 1000),
+        ))
     };
     records.filter_map(command).collect()
 }

@@ -6,8 +6,7 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use kvindex_core::KvIndex;
-use kvindex_core::state::HeldBlock;
-use kvindex_core::worker::Namespace;
+use kvindex_core::internal::{HeldBlock, Namespace};
 use kvindex_server::config::{Config, Flags};
 use serde_json::json;
 
@@ -66,7 +65,7 @@ fn print_blocks(index: &KvIndex, output: Output, out: &mut impl Write) -> std::i
         position,
         copies,
         ..
-    } in index.held_blocks()
+    } in index.internal().held_blocks()
     {
         let Some((namespace, hash)) = position else {
             continue;
@@ -92,7 +91,7 @@ fn print_blocks(index: &KvIndex, output: Output, out: &mut impl Write) -> std::i
 
 fn print_totals(index: &KvIndex, output: Output, out: &mut impl Write) -> std::io::Result<()> {
     let stats = index.stats();
-    let digest = format!("{:016x}", index.digest());
+    let digest = format!("{:016x}", index.internal().digest());
     if output == Output::Json {
         let totals = json!({"totals": {"workers": stats.workers, "streams": stats.streams,
             "entries": stats.entries, "blocks": stats.blocks, "runs": stats.runs, "orphans": stats.orphans,

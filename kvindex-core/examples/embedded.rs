@@ -3,17 +3,14 @@
 //! `cargo run -p kvindex-core --example embedded`
 
 use kvindex_core::{
-    BatchSeq, BlockRemoved, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, IndexLimits,
-    KvEvent, KvIndex, Query, StreamId, WorkerId, WorkerSpec,
+    BatchSeq, BlockRemoved, BlockStored, DpRank, EngineBlockHash, EventBatch, IndexLimits, KvEvent,
+    KvIndex, Query, StreamId, WorkerId, WorkerSpec,
 };
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let index = KvIndex::default();
     let worker = WorkerId::new("vllm-0")?;
-    index.apply(&Command::register(WorkerSpec::new(
-        worker.clone(),
-        "llama-3-8b",
-    )));
+    index.register(WorkerSpec::new(worker.clone(), "llama-3-8b"))?;
 
     // The engine caches two blocks of four tokens, with the engine hashes 11 and 12.
     let prompt: Vec<u32> = (100..112).collect();
@@ -23,7 +20,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         worker,
         dp_rank: DpRank(0),
     };
-    index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![stored]));
+    index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![stored]))?;
 
     let query = Query::tokens("llama-3-8b", &prompt);
     for found in index.find(&query)?.workers {
@@ -38,7 +35,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     // The engine evicts the second block. Explain why the match is shorter now.
     let hashes = vec![EngineBlockHash(12)];
     let removed = KvEvent::BlockRemoved(BlockRemoved::new(hashes));
-    index.apply_batch(&stream, BatchSeq(1), &EventBatch::new(vec![removed]));
+    index.apply_batch(&stream, BatchSeq(1), &EventBatch::new(vec![removed]))?;
     for explained in index.explain(&query)?.workers {
         let at = explained.broke_at.unwrap_or(explained.prompt_blocks);
         println!(
@@ -50,9 +47,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let bytes = index.snapshot();
     let restored = KvIndex::restore(&bytes, IndexLimits::default())?;
     println!(
-        "snapshot of {} bytes, equal after restore: {}",
+        "snapshot of {} bytes, same answer after restore: {}",
         bytes.len(),
-        restored.digest() == index.digest()
+        restored.find(&query)? == index.find(&query)?
     );
     Ok(())
 }

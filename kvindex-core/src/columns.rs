@@ -8,9 +8,10 @@ use std::fmt;
 use std::marker::PhantomData;
 
 use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
+use crate::inline_vec::InlineVec;
 
 /// Hashes of an event's blocks. Up to two are stored inline, which covers most events of a decoding engine.
-pub type Column<T> = SmallVec<[T; 2]>;
+pub type Column<T> = InlineVec<T, 2>;
 
 /// A newtype of a 64-bit value.
 pub(crate) trait HashWord: Copy {

@@ -2,18 +2,21 @@
 //! same commands in the same order build the same index on every replica.
 
 use serde::{Deserialize, Serialize};
-use smallvec::SmallVec;
 use std::sync::Arc;
 
+use crate::builders::builder_methods;
 pub use crate::columns::Column;
 use crate::engine::GroupKind;
 use crate::hash::{EngineBlockHash, HashScheme, LocalBlockHash};
 use crate::ids::{BatchSeq, Generation, Group, Registration, StreamId, Tier, WorkerId};
+pub use crate::inline_vec::InlineVec;
 use crate::limits::MAX_NAME_BYTES;
+use crate::named_values::named_values;
 use crate::worker::WorkerSpec;
 
 /// A change to an index.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Command {
     /// Adds a worker under this registration number, or replaces the description of a known one, which keeps its number
     /// and its blocks. A worker of another tenant or model than before starts without blocks.
@@ -59,8 +62,8 @@ pub enum Command {
         registration: Registration,
     },
     /// Evicts blocks of one owner from the index, to keep the index below its size limit. Matches of the stream may
-    /// then be too short, never too long. [`KvIndex::plan_eviction`](crate::KvIndex::plan_eviction) selects the
-    /// blocks.
+    /// then be too short, never too long. [`KvIndex::plan_eviction_to`](crate::KvIndex::plan_eviction_to)
+    /// selects the blocks.
     Evict(EvictedBlocks),
     /// Removes all blocks of a stream whose engine has dropped them without an event. The index cannot verify that, so
     /// the stream's coverage is incomplete until the engine announces a cleared cache or restarts.
@@ -131,18 +134,7 @@ pub struct EvictedBlocks {
 
 /// What to do with a worker's blocks when lost events cannot be recovered.
 #[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Default,
-    Serialize,
-    Deserialize,
-    strum::EnumString,
-    strum::IntoStaticStr,
-    strum::VariantArray,
+    Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, strum::IntoStaticStr,
 )]
 #[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
@@ -154,14 +146,17 @@ pub enum GapPolicy {
     KeepAsSuspect,
 }
 
+named_values!(GapPolicy: Purge, KeepAsSuspect);
+
 /// Batches of one command. A single batch, the usual case, needs no allocation.
-pub type Batches = SmallVec<[Batch; 1]>;
+pub type Batches = InlineVec<Batch, 1>;
 
 /// Changes of one batch. A single change needs no allocation.
-pub type Changes = SmallVec<[Change; 1]>;
+pub type Changes = InlineVec<Change, 1>;
 
 /// Consecutive event batches of one stream.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct StreamEvents {
     /// Stream that published the batches.
     pub stream: StreamId,
@@ -191,6 +186,28 @@ pub struct Batch {
 }
 
 impl StreamEvents {
+    /// Creates the events of a stream, without a time and a payload digest, for any registration of its worker.
+    #[must_use]
+    pub fn new(stream: StreamId, generation: Generation, batches: Batches) -> Self {
+        Self {
+            stream,
+            generation,
+            at_ms: 0,
+            batches,
+            payload_digest: None,
+            registration: Registration::default(),
+        }
+    }
+
+    builder_methods! {
+        with_stream(stream: StreamId),
+        with_generation(generation: Generation),
+        with_at_ms(at_ms: u64),
+        with_batches(batches: Batches),
+        with_payload_digest(payload_digest: Option<u64>),
+        with_registration(registration: Registration),
+    }
+
     /// Returns the number of engine hashes in all batches.
     #[must_use]
     pub fn blocks(&self) -> usize {
@@ -252,6 +269,7 @@ impl Change {
 
 /// One event, with token ids replaced by hashes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum Change {
     /// Blocks were added to a cache.
     Stored(StoredChain),
@@ -278,6 +296,7 @@ pub enum Change {
 /// A chain of stored blocks: one parent and two hash columns, 16 bytes per block. An empty chain announces only that a
 /// group exists, and its kind.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct StoredChain {
     /// LoRA adapter name; `None` for the base model.
     pub lora: Option<Arc<str>>,
@@ -307,4 +326,43 @@ pub struct StoredChain {
     /// if the event does not show which tokens belong to which block.
     #[serde(with = "crate::columns")]
     pub local_hashes: Column<LocalBlockHash>,
+}
+
+impl StoredChain {
+    /// Creates a chain at the start of a prompt: of the base model, on the device, in group 0, with the default hash
+    /// scheme and one local hash per block.
+    #[must_use]
+    pub fn new(
+        block_size: u32,
+        engine_hashes: Column<EngineBlockHash>,
+        local_hashes: Column<LocalBlockHash>,
+    ) -> Self {
+        Self {
+            lora: None,
+            block_size,
+            hashes_per_block: 1,
+            scheme: HashScheme::default(),
+            tier: Tier::Device,
+            group: Group(0),
+            kind: None,
+            sliding_window: None,
+            parent: None,
+            engine_hashes,
+            local_hashes,
+        }
+    }
+
+    builder_methods! {
+        with_lora(lora: Option<Arc<str>>),
+        with_block_size(block_size: u32),
+        with_hashes_per_block(hashes_per_block: u32),
+        with_scheme(scheme: HashScheme),
+        with_tier(tier: Tier),
+        with_group(group: Group),
+        with_kind(kind: Option<GroupKind>),
+        with_sliding_window(sliding_window: Option<u32>),
+        with_parent(parent: Option<EngineBlockHash>),
+        with_engine_hashes(engine_hashes: Column<EngineBlockHash>),
+        with_local_hashes(local_hashes: Column<LocalBlockHash>),
+    }
 }

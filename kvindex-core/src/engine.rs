@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use crate::builders::builder_methods;
 use crate::hash::{HashScheme, ItemForm};
 use crate::ids::Group;
+use crate::named_values::named_values;
 
 /// The first SGLang release whose block hashes cover a block's prefix. Earlier ones hash only its content.
 pub(crate) const OLDEST_SGLANG: Release = Release::new(0, 5, 6);
@@ -65,21 +66,11 @@ pub struct UnsupportedEngine {
 
 /// Engine software. Decides how to interpret events where their fields are ambiguous.
 #[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Default,
-    Serialize,
-    Deserialize,
-    strum::EnumString,
-    strum::IntoStaticStr,
-    strum::VariantArray,
+    Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, strum::IntoStaticStr,
 )]
 #[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum EngineKind {
     /// vLLM and its derivatives.
     #[default]
@@ -87,6 +78,8 @@ pub enum EngineKind {
     /// SGLang.
     Sglang,
 }
+
+named_values!(EngineKind: Vllm, Sglang);
 
 impl EngineKind {
     /// Returns the engine's name in configurations and APIs.
@@ -223,18 +216,7 @@ impl EngineProfile {
 /// Which tiers an `AllBlocksCleared` event clears. The event does not contain a tier. vLLM sends it after resetting the
 /// device cache, whether or not the offload tiers were reset too.
 #[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Default,
-    Serialize,
-    Deserialize,
-    strum::EnumString,
-    strum::IntoStaticStr,
-    strum::VariantArray,
+    Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, strum::IntoStaticStr,
 )]
 #[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
@@ -246,21 +228,12 @@ pub enum ClearPolicy {
     AllTiers,
 }
 
+named_values!(ClearPolicy: Device, AllTiers);
+
 /// Whether requests may use features that change block hashes but do not appear in events: SGLang's `extra_key`, salts
 /// and images before vLLM 0.17, an adapter name that is loaded from another path (vLLM 0.31 and later).
 #[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Default,
-    Serialize,
-    Deserialize,
-    strum::EnumString,
-    strum::IntoStaticStr,
-    strum::VariantArray,
+    Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, strum::IntoStaticStr,
 )]
 #[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
@@ -272,9 +245,12 @@ pub enum HiddenIdentity {
     Unused,
 }
 
+named_values!(HiddenIdentity: Possible, Unused);
+
 /// Which blocks of a prefix a KV-cache group of a hybrid model needs to continue from its end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum GroupKind {
     /// All blocks.
     Full,

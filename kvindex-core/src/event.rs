@@ -23,6 +23,9 @@ pub struct EventBatch {
     pub dp_rank: Option<DpRank>,
     /// The events, in order.
     pub events: Vec<KvEvent>,
+    /// True if the engine sent further events that could not be decoded. One of them may have been a removal, so the
+    /// stream's coverage becomes [`Suspect`](crate::Coverage::Suspect).
+    pub has_unreadable_events: bool,
 }
 
 impl EventBatch {
@@ -38,6 +41,7 @@ impl EventBatch {
     builder_methods! {
         with_engine_time_ms(engine_time_ms: u64),
         with_dp_rank(dp_rank: Option<DpRank>),
+        with_has_unreadable_events(has_unreadable_events: bool),
         with_events(events: Vec<KvEvent>),
     }
 }
@@ -163,9 +167,11 @@ impl EventBatch {
             .block_sizes()
             .fold(engine.hash_block_size.unwrap_or(0), gcd);
         let salts = self.salts();
+        let unreadable = self.has_unreadable_events.then_some(Change::Unreadable);
         self.events
             .iter()
             .map(|event| event.hash_tokens(engine, hash_block_size, &salts, hasher))
+            .chain(unreadable)
             .collect()
     }
 
@@ -289,6 +295,13 @@ impl BlockStored {
             .or_else(|| self.lora_id.map(|id| format!("lora_id:{id}")))
     }
 
+    /// Returns true if the tokens are whole blocks, at least as many as the event has hashes.
+    pub(crate) fn tokens_fill_blocks(&self) -> bool {
+        let size = self.block_size as usize;
+        let tokens = self.token_ids.len();
+        size > 0 && tokens.is_multiple_of(size) && tokens / size >= self.block_hashes.len()
+    }
+
     /// Returns the local hashes of all hash blocks that the tokens cover, `hashes_per_block` per block. Empty if the
     /// event does not show which tokens or extra keys belong to which block.
     fn local_hashes(
@@ -299,8 +312,7 @@ impl BlockStored {
     ) -> Column<LocalBlockHash> {
         let size = self.block_size as usize;
         let hashes = self.block_hashes.len();
-        let whole = size > 0 && self.token_ids.len().is_multiple_of(size);
-        if hashes == 0 || !whole || self.token_ids.len() / size < hashes {
+        if hashes == 0 || !self.tokens_fill_blocks() {
             return Column::new();
         }
         let aligned = hashes_per_block == 1 && self.token_ids.len() == size * hashes;

@@ -10,6 +10,8 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use crate::builders::builder_methods;
+
 /// Seed of local and sequence hashes, defined by the standard.
 pub const HASH_SEED: u64 = 1337;
 
@@ -68,6 +70,7 @@ impl EngineBlockHash {
 
 /// An additional input of a block's hash, besides its tokens.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+#[non_exhaustive]
 pub enum ExtraKey {
     /// A plain string: a cache salt, or an image in versions that send no offset.
     Text(String),
@@ -181,6 +184,7 @@ thread_local! {
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
+#[non_exhaustive]
 pub struct HashScheme {
     /// Whether events show cache salts.
     pub salt: bool,
@@ -190,10 +194,19 @@ pub struct HashScheme {
     pub lookahead: u8,
 }
 
+impl HashScheme {
+    builder_methods! {
+        with_salt(salt: bool),
+        with_items(items: ItemForm),
+        with_lookahead(lookahead: u8),
+    }
+}
+
 /// How an engine's events identify the multimodal items in a block.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
+#[non_exhaustive]
 pub enum ItemForm {
     /// Not at all: different images have equal placeholder tokens and cannot be distinguished.
     #[default]

@@ -8,6 +8,7 @@ use crate::limits::MAX_NAME_BYTES;
 
 /// Error for a name that is empty, too long or contains control characters.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum NameError {
     /// The name is empty.
     #[error("{field} is empty")]
@@ -143,27 +144,11 @@ pub struct StreamId {
     pub dp_rank: DpRank,
 }
 
-/// A borrowed [`StreamId`] with the same hash. Looks up a stream in a `hashbrown` table without cloning the worker's id.
-#[derive(Debug, Clone, Copy, Hash)]
-pub struct StreamRef<'a> {
-    /// Worker that publishes the stream.
-    pub worker: &'a WorkerId,
-    /// Data-parallel rank of the worker.
-    pub dp_rank: DpRank,
-}
-
-impl<'a> From<&'a StreamId> for StreamRef<'a> {
-    fn from(id: &'a StreamId) -> Self {
-        Self {
-            worker: &id.worker,
-            dp_rank: id.dp_rank,
-        }
-    }
-}
-
-impl hashbrown::Equivalent<StreamId> for StreamRef<'_> {
-    fn equivalent(&self, id: &StreamId) -> bool {
-        self.dp_rank == id.dp_rank && *self.worker == id.worker
+impl StreamId {
+    /// Creates the id of one rank's stream. An engine without data parallelism has only `DpRank(0)`.
+    #[must_use]
+    pub fn new(worker: WorkerId, dp_rank: DpRank) -> Self {
+        Self { worker, dp_rank }
     }
 }
 
@@ -189,6 +174,7 @@ impl fmt::Display for StreamId {
     strum::Display,
 )]
 #[strum(serialize_all = "snake_case")]
+#[non_exhaustive]
 pub enum Tier {
     /// Accelerator memory.
     #[default]
@@ -227,33 +213,6 @@ impl Tier {
     #[must_use]
     pub fn name(&self) -> &str {
         self.as_ref()
-    }
-}
-
-/// A version of formats and rules. Each entry of a replicated log has one, and is applied by the rules of that version,
-/// so that an old and a new program get the same result. An index without replicas uses [`Version::NEWEST`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Version(pub u8);
-
-// A variable that was left in the environment must not change the formats or the hash seeds of a release.
-#[cfg(all(any(kvindex_mutations, kvindex_next_version), not(debug_assertions)))]
-compile_error!("a test build needs debug assertions; unset KVINDEX_TEST_BUILD to build a release");
-
-impl Version {
-    /// The newest version that this program has rules for.
-    pub const NEWEST: Self = Self(if cfg!(kvindex_next_version) { 2 } else { 1 });
-
-    /// Returns true for the version that the test build `next-version` adds. Its rules exist only for the test of upgrades.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn has_test_rules(self) -> bool {
-        cfg!(kvindex_next_version) && self == Self::NEWEST
-    }
-}
-
-impl fmt::Display for Version {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
     }
 }
 

@@ -1,4 +1,36 @@
-//! What only other crates of the kvindex workspace need. It can change in any release.
+//! What the other crates of kvindex need beyond the API. Anything here may change in any release, also in a patch.
 
 #[cfg(feature = "replication")]
 pub mod replication;
+
+pub use crate::index::HeldBlock;
+pub use crate::index::outcome::ChangeEvent;
+pub use crate::index::usage::{TenantUsage, Usage};
+pub use crate::namespace::Namespace;
+pub use crate::query::hashed::QueryCost;
+pub use crate::query::held_prefix::HeldPrefix;
+pub use crate::query::keys::PromptKeys;
+pub use crate::query::length_groups::{LengthGroup, StreamNumbering, TierLengths, grouped_lengths};
+pub use crate::sharded::{
+    EvictionBudget, ExportedPiece, IndexInternals, LostBlocks, PreparedQuery, Recovery, ShardLimit,
+    ShardWriter, StreamRange,
+};
+pub use crate::stream_ref::StreamRef;
+pub use crate::version::{Version, has_test_rules};
+
+/// Histograms of durations.
+pub mod durations {
+    pub use crate::durations::*;
+}
+
+/// The engines' own hash functions.
+pub mod mirror {
+    pub use crate::mirror::*;
+}
+
+/// Counts of accesses to the index, and injected panics, for tests.
+pub mod visits {
+    #[cfg(debug_assertions)]
+    pub use crate::visits::inject_panics;
+    pub use crate::visits::{take_most_per_lock, total};
+}

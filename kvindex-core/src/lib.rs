@@ -11,12 +11,12 @@
 //! use kvindex_core::*;
 //! let index = KvIndex::default();
 //! let worker = WorkerId::new("vllm-0")?;
-//! index.apply(&Command::register(WorkerSpec::new(worker.clone(), "llama")));
+//! index.register(WorkerSpec::new(worker.clone(), "llama"))?;
 //!
 //! let hashes = vec![EngineBlockHash(11), EngineBlockHash(12)];
 //! let stored = BlockStored::new(hashes, vec![1, 2, 3, 4, 5, 6, 7, 8], 4);
 //! let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
-//! index.apply_batch(&StreamId { worker, dp_rank: DpRank(0) }, BatchSeq(0), &batch);
+//! index.apply_batch(&StreamId { worker, dp_rank: DpRank(0) }, BatchSeq(0), &batch)?;
 //!
 //! let found = index.find(&Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]))?;
 //! assert_eq!(found.workers[0].matched_tokens, 8);
@@ -69,24 +69,28 @@ mod builders;
 mod columns;
 pub mod command;
 mod containers;
-pub mod durations;
+mod durations;
 pub mod engine;
 mod event;
 pub mod hash;
 mod heap;
 pub mod ids;
 mod index;
+mod inline_vec;
 #[doc(hidden)]
 pub mod internal;
 pub mod limits;
-pub mod mirror;
+mod mirror;
+mod named_values;
+mod namespace;
 pub mod query;
 #[cfg(feature = "replication")]
 pub mod replication;
-pub mod sharded;
+mod sharded;
+mod stream_ref;
 mod tree;
-#[doc(hidden)]
-pub mod visits;
+mod version;
+mod visits;
 pub mod worker;
 
 pub use command::Command;
@@ -97,14 +101,14 @@ pub use ids::{BatchSeq, DpRank, StreamId, Tier, WorkerId};
 pub use index::outcome::Outcome;
 pub use index::workers::stream::Coverage;
 pub use limits::IndexLimits;
+pub use named_values::UnknownValue;
 pub use query::{Doubt, Explanation, Filter, Matches, Prompt, Query, QueryError, WorkerMatch};
-pub use sharded::KvIndex;
+pub use sharded::{ApplyError, EvictError, KvIndex, RegisterError, SnapshotError};
 pub use worker::WorkerSpec;
 
-/// What an index tells about its content: workers, streams, blocks, memory and changes.
+/// What an index tells about its content: workers, streams and sizes.
 pub mod state {
-    pub use crate::index::outcome::ChangeEvent;
-    pub use crate::index::usage::{IndexStats, TenantUsage, Usage};
+    pub use crate::index::WorkerStreams;
+    pub use crate::index::usage::IndexStats;
     pub use crate::index::workers::stream::StreamStamp;
-    pub use crate::index::{HeldBlock, WorkerStreams};
 }

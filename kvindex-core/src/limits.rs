@@ -1,5 +1,7 @@
 //! All limits, each with its reason.
 
+use crate::builders::builder_methods;
+
 /// Maximum length of a name (worker, model, tenant, LoRA adapter, label) in bytes. Kubernetes names have at most 253.
 pub const MAX_NAME_BYTES: usize = 256;
 
@@ -48,8 +50,9 @@ pub const MAX_HASHINGS_PER_QUERY: usize = 2 * MAX_HASHINGS_PER_WORKER;
 pub const MAX_PANICS_PER_GENERATION: u8 = 3;
 
 /// Size limits of an index. They decide which commands take effect, so every replica must use the
-/// same values. The number of entries has no limit: [evict](crate::KvIndex::plan_eviction) to bound the memory.
+/// same values. The number of entries has no limit: [evict](crate::KvIndex::evict_to) to bound the memory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct IndexLimits {
     /// Maximum number of blocks per owner that wait for an unknown parent. Blocks beyond it keep their engine hash, but
     /// are not linked when the parent arrives.
@@ -58,6 +61,14 @@ pub struct IndexLimits {
     pub journal_removals: usize,
     /// Number of gaps and restarts kept in the journal for each stream.
     pub journal_incidents_per_stream: usize,
+}
+
+impl IndexLimits {
+    builder_methods! {
+        with_max_orphans_per_owner(max_orphans_per_owner: usize),
+        with_journal_removals(journal_removals: usize),
+        with_journal_incidents_per_stream(journal_incidents_per_stream: usize),
+    }
 }
 
 impl Default for IndexLimits {

@@ -2,15 +2,14 @@
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use crate::builders::builder_methods;
 use crate::engine::{
     ClearPolicy, EngineKind, EngineProfile, GroupSpec, HiddenIdentity, Release, UnsupportedEngine,
     gcd, parse_version,
 };
-use crate::hash::HashScheme;
 use crate::ids::{NameError, WorkerId, check_name};
+use crate::named_values::named_values;
 
 /// Tenant of workers and queries that specify none.
 pub const DEFAULT_TENANT: &str = "default";
@@ -80,6 +79,7 @@ impl WorkerSpec {
 
 /// Why a worker cannot be registered.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum InvalidWorker {
     /// A name or a label is invalid.
     #[error(transparent)]
@@ -102,18 +102,7 @@ pub struct PodRef {
 
 /// Whether an engine announces each physical copy of a block, or each block once.
 #[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    Hash,
-    Default,
-    Serialize,
-    Deserialize,
-    strum::EnumString,
-    strum::IntoStaticStr,
-    strum::VariantArray,
+    Debug, Clone, Copy, PartialEq, Eq, Hash, Default, Serialize, Deserialize, strum::IntoStaticStr,
 )]
 #[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "lowercase")]
@@ -124,6 +113,8 @@ pub enum CopyPolicy {
     /// A block is present or absent. Repeated stores have no effect.
     Set,
 }
+
+named_values!(CopyPolicy: Count, Set);
 
 impl WorkerSpec {
     /// Creates a worker with defaults for everything but its id and model.
@@ -149,8 +140,8 @@ impl WorkerSpec {
         }
     }
 
-    /// Checks the length and the characters of every name and label, and the engine's release. Call it before
-    /// registering the worker, because applying a command returns no error.
+    /// Checks the length and the characters of every name and label, and the engine's release.
+    /// [`KvIndex::register`](crate::KvIndex::register) calls it. Call it yourself before you create a command.
     ///
     /// # Errors
     /// Returns an error for the first name that is empty, too long or contains control characters, or if the engine is
@@ -203,19 +194,4 @@ impl WorkerSpec {
     pub fn version(&self) -> Option<Release> {
         self.engine_version.as_deref().and_then(parse_version)
     }
-}
-
-/// Scope in which equal prompts have equal blocks. Blocks of different namespaces never match.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub struct Namespace {
-    /// Tenant of the workers.
-    pub tenant: Arc<str>,
-    /// Model name.
-    pub model: Arc<str>,
-    /// LoRA adapter name; `None` for the base model.
-    pub lora: Option<Arc<str>>,
-    /// Tokens per block.
-    pub block_size: u32,
-    /// What the block hashes cover besides tokens.
-    pub scheme: HashScheme,
 }

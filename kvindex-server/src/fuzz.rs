@@ -19,7 +19,8 @@ use crate::access::{Caller, check_access};
 use crate::api::{ValidatedQuery, parse_json, publication, raw_worker, walk_message};
 use crate::compat::{QueryBy, WireFormat, prompt_of};
 use crate::config::{ApiLimits, Config, Setting};
-use kvindex_ingest::decode::{blocks_of, decode};
+use kvindex_ingest::decode::decode;
+use kvindex_ingest::internal::blocks_of;
 
 /// Limits of a small node: larger inputs must be refused, not buffered. Created once, because a run has millions of
 /// inputs.
@@ -43,7 +44,9 @@ pub fn event_batch(payload: &[u8]) -> bool {
     let changes = decoded
         .batch
         .hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
-    assert_eq!(changes.len(), decoded.batch.events.len());
+    // One more change stands for all skipped events.
+    let unreadable = usize::from(decoded.skipped.total() > 0);
+    assert_eq!(changes.len(), decoded.batch.events.len() + unreadable);
     true
 }
 
@@ -76,6 +79,7 @@ fn count_hashes(commands: &[ShardCommand]) -> usize {
         Change::Stored(run) => run.engine_hashes.len() + run.local_hashes.len(),
         Change::Removed { hashes, .. } => hashes.len(),
         Change::Cleared { .. } | Change::Unreadable => 0,
+        other => panic!("the hashes of {other:?} are not counted"),
     });
     hashes.sum()
 }
@@ -309,6 +313,6 @@ pub fn snapshot(input: &[u8]) -> bool {
     };
     let again =
         KvIndex::restore(&index.snapshot(), limits).expect("a restored index has a valid snapshot");
-    assert_eq!(again.digest(), index.digest());
+    assert_eq!(again.internal().digest(), index.internal().digest());
     true
 }

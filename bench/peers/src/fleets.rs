@@ -9,7 +9,8 @@ use kvindex_bench_output::{Results, median};
 use kvindex_core::command::Change;
 use kvindex_core::engine::GroupKind;
 use kvindex_core::hash::LocalBlockHash;
-use kvindex_core::ids::{Group, Version};
+use kvindex_core::ids::Group;
+use kvindex_core::internal::Version;
 use kvindex_core::{
     Command, IndexLimits, KvIndex, Matches, Prompt, Query, SequenceHash, Tier, WorkerSpec,
 };
@@ -116,7 +117,7 @@ impl Fleet {
         for engine in 0..engines {
             let mut spec = WorkerSpec::new(stream(engine).worker, MODEL);
             spec.offload_chunk = Some(1);
-            index.apply(&Command::register(spec));
+            index.register(spec).expect("the worker is valid and new");
             let blocks = conversation(
                 engine.into(),
                 if engine == 0 { LONG_BLOCKS } else { OWN_BLOCKS },
@@ -173,7 +174,7 @@ impl Fleet {
                 let remove = removed(own.iter().rev().map(|block| block.engine));
                 let id = stream(engine);
                 let commands = [command(&id, *next, store), command(&id, *next + 1, remove)];
-                by_shard[usize::from(self.index.shard_of(&id.worker))].extend(commands);
+                by_shard[usize::from(self.index.internal().shard_of(&id.worker))].extend(commands);
                 *next += 2;
             }
             for (shard, commands) in (0..).zip(by_shard) {
@@ -203,7 +204,7 @@ impl Fleet {
             let started = Instant::now();
             let mut blocks = 0;
             for (shard, commands) in &entries {
-                let mut writer = fleet.index.writer(*shard);
+                let mut writer = fleet.index.internal().writer(*shard);
                 let outcomes = commands
                     .iter()
                     .map(|command| writer.apply(command, Version::NEWEST, None));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use kvindex_core::command::{Batch, StreamEvents};
 use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
-use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::ids::Generation;
 use kvindex_core::{
     BatchSeq, Command, DpRank, KvIndex, Query, StreamId, WorkerId, WorkerMatch, WorkerSpec,
 };
@@ -69,7 +69,9 @@ impl IndexFeed {
             let id = WorkerId::new(format!("engine-{number}"))?;
             let spec = WorkerSpec::new(id.clone(), MODEL);
             let profile = spec.profile();
-            index.apply(&Command::register(spec.clone()));
+            index
+                .register(spec.clone())
+                .expect("the worker is valid and new");
             workers.push(Worker {
                 spec: spec.into(),
                 stream: StreamId {
@@ -136,29 +138,32 @@ impl IndexFeed {
                 continue;
             };
             let decoded = decode(&payload)?;
-            let changes = decoded.hash_tokens(&worker.profile, &mut self.hasher);
-            let command = Command::Events(StreamEvents {
-                stream: worker.stream.clone(),
-                generation: Generation(0),
-                at_ms: (at * 1e3) as u64,
-                payload_digest: None,
-                registration: Registration::default(),
-                batches: vec![Batch {
-                    seq: BatchSeq(worker.next),
-                    changes,
-                }]
-                .into(),
-            });
+            let changes = decoded.batch.hash_tokens(&worker.profile, &mut self.hasher);
+            let command = Command::Events(
+                StreamEvents::new(
+                    worker.stream.clone(),
+                    Generation(0),
+                    vec![Batch {
+                        seq: BatchSeq(worker.next),
+                        changes,
+                    }]
+                    .into(),
+                )
+                .with_at_ms((at * 1e3) as u64),
+            );
             let mut collectors = Vec::from_iter(
                 self.nodes
                     .iter()
                     .map(|node| node.hits.collector(Arc::clone(&worker.spec))),
             );
-            let outcome = self.index.apply_observed(&command, &mut |event| {
-                collectors
-                    .iter_mut()
-                    .for_each(|changes| changes.record(event));
-            });
+            let outcome = self
+                .index
+                .internal()
+                .apply_observed(&command, &mut |event| {
+                    collectors
+                        .iter_mut()
+                        .for_each(|changes| changes.record(event));
+                });
             for (node, mut changes) in self.nodes.iter().zip(collectors) {
                 changes.read_capacity(|| {
                     self.index

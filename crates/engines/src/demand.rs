@@ -81,10 +81,13 @@ impl Truncation {
     }
 
     /// Returns what an engine of this kind does.
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub(crate) fn at(self, kind: EngineKind) -> Self {
         match kind {
             EngineKind::Vllm => self,
             EngineKind::Sglang => Self::Never,
+            // Another engine is not known to cut prompts.
+            _ => Self::Never,
         }
     }
 
@@ -181,6 +184,7 @@ impl Demand {
     ///
     /// vLLM serves lower values of `priority` first, and SGLang by default higher ones.
     #[must_use]
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub fn priority_at(&self, kind: EngineKind) -> i64 {
         match kind {
             EngineKind::Vllm => {
@@ -188,6 +192,8 @@ impl Demand {
                 priority.unwrap_or(0).saturating_neg()
             }
             EngineKind::Sglang => self.body_priority.unwrap_or(0),
+            // The order of another engine is unknown.
+            _ => 0,
         }
     }
 }

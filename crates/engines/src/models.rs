@@ -87,6 +87,7 @@ impl EngineModel {
     }
 
     /// Returns the adapter that the engine uses for a name; `None` for the base model.
+    #[deny(clippy::wildcard_enum_match_arm)]
     fn adapter_for(&self, name: &str) -> Option<String> {
         let adapter = match self.kind {
             _ if self.has_name(name) => None,
@@ -96,6 +97,8 @@ impl EngineModel {
                 .or(self.has_adapter(name).then_some(name)),
             // vLLM may load an adapter when a request first names it.
             EngineKind::Vllm => self.adapter_after_base(name).or(Some(name)),
+            // Taking the name for an adapter can only make a match too short.
+            _ => Some(name),
         };
         adapter.map(str::to_owned)
     }

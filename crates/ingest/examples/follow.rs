@@ -1,7 +1,7 @@
 //! Usage: `follow tcp://engine:5557,tcp://engine:6590 ...`, the publisher and the replay socket of each engine.
 //! Reads prompts as lines of token ids, and prints how many tokens each engine has cached.
 
-use kvindex_core::{Command, KvIndex, Query, WorkerId, WorkerSpec};
+use kvindex_core::{KvIndex, Query, WorkerId, WorkerSpec};
 use kvindex_ingest::{Ingest, IngestConfig, Subscription};
 
 #[tokio::main]
@@ -13,7 +13,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             .split_once(',')
             .ok_or("expected PUBLISHER,REPLAY")?;
         let worker = WorkerSpec::new(WorkerId::new(format!("engine-{number}"))?, "model");
-        index.apply(&Command::register(worker.clone()));
+        index.register(worker.clone())?;
         ingest.follow(
             Subscription::new(&worker, publisher).with_replay(replay),
             index.clone(),
@@ -24,7 +24,7 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
             .split_whitespace()
             .map(str::parse)
             .collect::<Result<_, _>>()?;
-        let found = index.find(&Query::tokens("model", &tokens).with_top_k(Some(0)))?;
+        let found = index.find(&Query::tokens("model", &tokens).with_top_k(0))?;
         let cached = found
             .lengths
             .iter()

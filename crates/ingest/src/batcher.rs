@@ -73,14 +73,10 @@ impl Batcher {
             self.open = Some(open);
             return;
         }
-        let events = StreamEvents {
-            stream: stream.id.clone(),
-            generation,
-            at_ms,
-            payload_digest: Some(digest),
-            registration: stream.registration,
-            batches: vec![batch].into(),
-        };
+        let events = StreamEvents::new(stream.id.clone(), generation, vec![batch].into())
+            .with_at_ms(at_ms)
+            .with_payload_digest(Some(digest))
+            .with_registration(stream.registration);
         self.commands.push(Command::Events(events));
         self.open = Some(size);
     }

@@ -2,10 +2,10 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use kvindex_core::durations::Durations;
+use kvindex_core::internal::durations::Durations;
 use strum::VariantNames;
 
-use super::decode::{DecodeError, DecodedBatch};
+use super::decode::{DecodeError, DecodeErrorKind, DecodedBatch};
 
 /// Totals over all streams of a process. Read them with [`Counter::get`].
 #[derive(Debug, Default)]
@@ -66,7 +66,7 @@ pub struct IngestCounters {
     pub skipped_block_size: Counter,
     /// Events skipped because a field has a wrong type or range.
     pub skipped_malformed: Counter,
-    decode_errors: [Counter; DecodeError::VARIANTS.len()],
+    decode_errors: [Counter; DecodeErrorKind::VARIANTS.len()],
 }
 
 /// A monotonic counter.
@@ -112,7 +112,7 @@ impl Gauge {
 impl IngestCounters {
     /// Returns the number of payloads that could not be decoded, for each reason.
     pub fn decode_errors(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
-        DecodeError::VARIANTS
+        DecodeErrorKind::VARIANTS
             .iter()
             .zip(&self.decode_errors)
             .map(|(name, counter)| (*name, counter.get()))
@@ -145,5 +145,7 @@ mod tests {
         counters.count_decode_error(&DecodeError::TrailingBytes { len: 2 });
         let counted: Vec<_> = counters.decode_errors().filter(|(_, n)| *n > 0).collect();
         assert_eq!(counted, [("trailing_bytes", 2)]);
+        let mut names = counters.decode_errors().map(|(name, _)| name);
+        assert!(names.any(|name| name == "too_few_elements"));
     }
 }

@@ -2,20 +2,37 @@
 
 use std::io;
 
-use kvindex_core::StreamId;
+use kvindex_core::{StreamId, WorkerId};
 
-/// Why ingest cannot start, or cannot follow a stream.
+/// Why an [`Ingest`](crate::Ingest) cannot be created, or cannot follow a stream.
+///
+/// An engine that is down or sends bad messages causes no error. That shows in its
+/// [`StreamStatus`](crate::StreamStatus).
 #[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
 pub enum IngestError {
+    /// The caller is not inside a tokio runtime.
+    #[error(
+        "ingest needs a tokio runtime; call this from async code, or pass a runtime to `Ingest::on_runtime`"
+    )]
+    NoRuntime,
+    /// The worker of the subscription is not registered in the index.
+    #[error("worker {0} is not registered in the index; call `KvIndex::register` first")]
+    UnknownWorker(WorkerId),
+    /// The index describes the worker's engine differently than the subscription does, so the events would be misread.
+    #[error(
+        "worker {0} is registered with another engine, version, groups or clear policy; create the subscription from the registered `WorkerSpec`"
+    )]
+    WorkerDiffers(WorkerId),
     /// An address that ZeroMQ cannot connect to.
-    #[error("{field}: cannot connect to {endpoint:?}: {source}")]
+    #[error("{field}: cannot connect to {endpoint:?}: {reason}")]
     BadEndpoint {
         /// `endpoint` or `replay_endpoint`.
         field: &'static str,
         /// The address.
         endpoint: String,
-        /// The error from ZeroMQ.
-        source: zmq::Error,
+        /// Description of the problem.
+        reason: String,
     },
     /// An address in a form that kvindex does not support for engines.
     #[error("{field}: {message}")]
@@ -26,14 +43,14 @@ pub enum IngestError {
         message: String,
     },
     /// An address that kvindex cannot bind.
-    #[error("{field}: cannot bind {endpoint:?}: {}", bind_error_text(*.source))]
+    #[error("{field}: cannot bind {endpoint:?}: {reason}")]
     NotBound {
         /// `endpoint`.
         field: &'static str,
         /// The address.
         endpoint: String,
-        /// The error from ZeroMQ.
-        source: zmq::Error,
+        /// Description of the problem.
+        reason: String,
     },
     /// A text that exceeds its length limit.
     #[error("{field}: {len} bytes, the limit is {limit}")]
@@ -48,10 +65,7 @@ pub enum IngestError {
     /// The stream is already followed.
     #[error("kvindex already subscribes to {0}")]
     AlreadyFollowed(StreamId),
-    /// An internal socket failed.
-    #[error("ingest socket: {0}")]
-    Socket(#[from] zmq::Error),
-    /// The operating system refused a resource for a socket, usually file descriptors.
+    /// A socket could not be opened, usually because the process has no file descriptors left.
     #[error("ingest socket: {0}")]
     System(std::io::Error),
     /// A thread could not be started.
@@ -62,7 +76,8 @@ pub enum IngestError {
     ShutDown,
 }
 
-fn bind_error_text(error: zmq::Error) -> String {
+/// Describes why ZeroMQ could not bind an address.
+pub(crate) fn bind_error_text(error: zmq::Error) -> String {
     match error {
         zmq::Error::EADDRINUSE => {
             "the address is in use, by another stream's endpoint or another program on this machine"

@@ -18,29 +18,32 @@
 
 mod batcher;
 mod budget;
+mod config;
 mod counters;
 pub mod decode;
 mod error;
-pub mod limits;
-pub mod link;
+#[doc(hidden)]
+pub mod internal;
+mod limits;
+mod link;
 mod profile_check;
-pub mod sequencer;
+mod sequencer;
 mod service;
+#[cfg(test)]
+mod service_test;
 mod sink;
-pub mod standby;
+mod standby;
 mod status;
 mod stream;
 mod subscription;
 mod warnings;
 mod zeromq;
 
-pub use counters::{Counter, Gauge, IngestCounters};
+pub use config::IngestConfig;
 pub use error::IngestError;
-pub use profile_check::HashCheck;
-pub use sequencer::Resume;
-pub use service::{Ingest, IngestConfig, StartMode};
+pub use sequencer::{Resume, SyncPhase};
+pub use service::Ingest;
 pub use sink::{CommandSink, Rejected};
-pub use standby::SETTLED_MS;
-pub use status::{Reception, StreamStatus, StreamStatuses};
+pub use status::StreamStatus;
 pub use subscription::Subscription;
 pub use warnings::{Warning, Warnings};

@@ -2,46 +2,46 @@
 
 /// Largest payload of one event batch in bytes. A 10-million-token prefill in one-token pages needs about 140 MB on the
 /// wire, but every engine splits it over many steps; 64 MiB is far above any single step.
-pub const MAX_PAYLOAD_BYTES: usize = 64 << 20;
+pub(crate) const MAX_PAYLOAD_BYTES: usize = 64 << 20;
 
 /// Largest ZeroMQ frame accepted from a socket, in bytes. Above the payload limit, so that an oversized payload is
 /// counted as such. libzmq reserves the announced size, but uses memory only for the bytes that arrive.
-pub const MAX_FRAME_BYTES: i64 = 4 * MAX_PAYLOAD_BYTES as i64;
+pub(crate) const MAX_FRAME_BYTES: i64 = 4 * MAX_PAYLOAD_BYTES as i64;
 
 /// Digests of applied batches kept for each stream. An older duplicate is treated as a batch of a new generation, which
 /// is safe but costs a replay.
-pub const DIGEST_WINDOW: usize = 1024;
+pub(crate) const DIGEST_WINDOW: usize = 1024;
 
 /// How long batches below the index's last applied one may wait for that one to arrive, in milliseconds. Two
 /// subscriptions to one engine differ by far less. If it has not arrived by then, the waiting batches belong to a new
 /// generation.
-pub const MAX_RESUME_WAIT_MS: u64 = 2_000;
+pub(crate) const MAX_RESUME_WAIT_MS: u64 = 2_000;
 
 /// Maximum number of blocks in a command that combines several batches.
-pub const MAX_BLOCKS_PER_COMMAND: usize = 16_384;
+pub(crate) const MAX_BLOCKS_PER_COMMAND: usize = 16_384;
 
 /// Maximum size of a command that combines several batches, in bytes of the log entry.
-pub const MAX_BYTES_PER_COMMAND: usize = 256 << 10;
+pub(crate) const MAX_BYTES_PER_COMMAND: usize = 256 << 10;
 
 /// Blocks after which a stream's commands are proposed and its remaining events wait.
-pub const MAX_PROPOSAL_BLOCKS: usize = 4 * MAX_BLOCKS_PER_COMMAND;
+pub(crate) const MAX_PROPOSAL_BLOCKS: usize = 4 * MAX_BLOCKS_PER_COMMAND;
 
 /// Lowest limit of bytes after which a stream's commands are proposed. Between this and [`MAX_PROPOSAL_BYTES`], the
 /// proposals of all streams together get a quarter of the byte budget.
-pub const MIN_PROPOSAL_BYTES: usize = 4 << 10;
+pub(crate) const MIN_PROPOSAL_BYTES: usize = 4 << 10;
 
 /// Highest limit of bytes after which a stream's commands are proposed.
-pub const MAX_PROPOSAL_BYTES: usize = 4 * MAX_BYTES_PER_COMMAND;
+pub(crate) const MAX_PROPOSAL_BYTES: usize = 4 * MAX_BYTES_PER_COMMAND;
 
 /// Messages that a stream reads before it lets other tasks run.
-pub const MESSAGES_PER_ROUND: usize = 512;
+pub(crate) const MESSAGES_PER_ROUND: usize = 512;
 
 /// Longest ZeroMQ topic or endpoint text in bytes.
-pub const MAX_ENDPOINT_BYTES: usize = 1024;
+pub(crate) const MAX_ENDPOINT_BYTES: usize = 1024;
 
 /// Streams per ZeroMQ context. libzmq allows 1023 sockets per context, and a stream has up to ten: its subscription, a
 /// replay, and the previous replay while it closes, each with the ends of a monitor.
-pub const MAX_STREAMS_PER_CONTEXT: usize = 100;
+pub(crate) const MAX_STREAMS_PER_CONTEXT: usize = 100;
 
 /// Most file descriptors of a subscription or a replay. The socket and both ends of its monitor have two each. One is
 /// the connection, and one searches for a reachable address of a host name.

@@ -1,5 +1,4 @@
-//! The interface between a stream's task and its engine. ZeroMQ implements it, and so does a simulation. Other users
-//! need nothing of this module.
+//! The interface between a stream's task and its engine. ZeroMQ implements it, and so does a simulation.
 
 use std::io;
 use std::sync::Arc;

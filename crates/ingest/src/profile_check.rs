@@ -2,7 +2,7 @@
 //! computed engine hashes never match, and nothing else reveals the cause. So the first blocks of each generation are
 //! hashed again from the content of their events.
 
-use kvindex_core::mirror::{Comparison, Difference, HashProfile, ProfileRelease};
+use kvindex_core::internal::mirror::{Comparison, Difference, HashProfile, ProfileRelease};
 use kvindex_core::{BlockStored, EventBatch, KvEvent, StreamId};
 
 /// Result of comparing a stream's hashes with its hash profile.

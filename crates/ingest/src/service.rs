@@ -11,49 +11,68 @@ use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::budget::Budget;
+use crate::config::IngestConfig;
 use crate::error::IngestError;
+use crate::internal::{IngestInternals, StartMode, ingest_on_runtime};
 use crate::link::Environment;
-use crate::sequencer::Resume;
 use crate::sink::CommandSink;
-use crate::status::{SharedStatus, StreamStatuses};
+use crate::status::{SharedStatus, StreamStatus, StreamStatuses};
 use crate::stream::{self, Order, Shared, StreamTask};
 use crate::subscription::Subscription;
-use crate::zeromq::ZeroMq;
 
-/// Settings of an [`Ingest`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct IngestConfig {
-    /// Idle time after which an engine's last batch is requested again, to detect lost batches and restarts.
-    pub idle_poll: Duration,
-    /// Timeout of a replay for the first batch and between batches. The whole replay may take ten times as long.
-    pub replay_timeout: Duration,
-    /// Maximum number of bytes that all streams buffer. libzmq has what they leave.
-    pub budget: usize,
-}
-
-impl Default for IngestConfig {
-    fn default() -> Self {
-        Self {
-            idle_poll: Duration::from_secs(5),
-            replay_timeout: Duration::from_secs(2),
-            budget: 512 << 20,
-        }
-    }
-}
-
-/// Initial mode of a stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StartMode {
-    /// Events go to the index, which is already at this position.
-    Led(Option<Resume>),
-    /// Events are only buffered, until [`Ingest::lead`] is called.
-    OnStandby,
-}
-
-/// Follows the event streams of engines, each in a task of its own. Dropping it ends the tasks.
+/// Feeds a [`KvIndex`](kvindex_core::KvIndex), or another [`CommandSink`], with the events of engines.
+///
+/// Use it if your program owns the index. Otherwise [`FleetIndex`](crate::FleetIndex) is simpler: it also registers
+/// the engines and limits the index's memory.
+///
+/// Each stream is one tokio task. The task connects to its engine, and connects again whenever that is necessary. It
+/// fetches lost batches from the replay socket, detects restarts of the engine, and applies each batch once and in
+/// order. Problems with an engine show in the stream's [status](Self::status), and are logged with `tracing`.
+///
+/// All methods take `&self`, so tasks can share an ingest. **Dropping it ends all streams**; the index keeps the blocks
+/// that it has.
+///
+/// # Cost
+///
+/// An ingest has one thread that watches ZeroMQ's memory, and ZeroMQ has two for every 100 streams. A stream needs up
+/// to 8 file descriptors, and 8 more during a replay, so raise the limit of open files for a large fleet. The tasks
+/// decode, hash and apply events on the runtime's threads, up to a few milliseconds at a time. If that would delay your
+/// requests, give them [a runtime of their own](Self::on_runtime).
+///
+/// # Examples
+///
+/// ```no_run
+/// use std::sync::Arc;
+/// use std::time::Duration;
+///
+/// use kvindex_core::{KvIndex, Query, WorkerId, WorkerSpec};
+/// use kvindex_ingest::{Ingest, IngestConfig, Subscription};
+///
+/// #[tokio::main]
+/// async fn main() -> Result<(), Box<dyn std::error::Error>> {
+///     let index = Arc::new(KvIndex::default());
+///     let worker = WorkerSpec::new(WorkerId::new("vllm-0")?, "llama");
+///     index.register(worker.clone())?;
+///
+///     let ingest = Ingest::new(IngestConfig::default())?;
+///     let subscription = Subscription::new(&worker, "tcp://vllm-0:5557").with_replay("tcp://vllm-0:6590");
+///     ingest.follow(subscription, Arc::clone(&index))?;
+///
+///     let prompt: Vec<u32> = (1..=64).collect();
+///     loop {
+///         for matched in index.find(&Query::tokens("llama", &prompt))?.workers {
+///             // The index alone cannot know whether the engine is still connected.
+///             let answer = ingest.assess(matched);
+///             println!("{} tokens, {:?}", answer.matched.matched_tokens, answer.trust.state);
+///         }
+///         tokio::time::sleep(Duration::from_secs(1)).await;
+///     }
+/// }
+/// ```
+#[must_use = "dropping an `Ingest` ends its streams"]
 pub struct Ingest {
     pub(crate) shared: Arc<Shared>,
-    statuses: Arc<StreamStatuses>,
+    pub(crate) table: Arc<StreamStatuses>,
     /// The sender of each task's orders; `None` after the shutdown.
     tasks: Mutex<Option<BTreeMap<StreamId, mpsc::UnboundedSender<Order>>>>,
 }
@@ -65,33 +84,65 @@ impl fmt::Debug for Ingest {
 }
 
 impl Ingest {
-    /// Creates an ingest whose tasks run on the current tokio runtime. They decode and hash, up to a few milliseconds
-    /// at a time.
+    /// Creates an ingest whose tasks run on the current tokio runtime.
     ///
     /// # Errors
-    /// Returns an error if the thread that limits libzmq's memory cannot be started.
+    ///
+    /// - [`IngestError::NoRuntime`] if it is called outside a tokio runtime.
+    /// - [`IngestError::Thread`] if the thread that watches ZeroMQ's memory cannot be started.
     ///
     /// # Panics
-    /// Panics outside of a tokio runtime.
+    ///
+    /// Panics if the runtime was built without timers.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use kvindex_ingest::{Ingest, IngestConfig};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let ingest = Ingest::new(IngestConfig::default())?;
+    /// assert!(ingest.statuses().is_empty());
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn new(config: IngestConfig) -> Result<Self, IngestError> {
-        Self::on_runtime(config, Handle::current(), Arc::default())
+        let runtime = Handle::try_current().map_err(|_| IngestError::NoRuntime)?;
+        Self::on_runtime(config, runtime)
     }
 
-    /// Like [`Ingest::new`], on another runtime, which needs I/O and timers. The streams report to `statuses`.
+    /// Creates an ingest whose tasks run on the given runtime. The caller needs no runtime of its own.
+    ///
+    /// The runtime needs I/O and timers, and must outlive the ingest. If it stops, or is a current-thread runtime that
+    /// no thread drives, the streams are reported as [halted](StreamStatus::halted).
     ///
     /// # Errors
-    /// See [`Ingest::new`].
-    pub fn on_runtime(
-        config: IngestConfig,
-        runtime: Handle,
-        statuses: Arc<StreamStatuses>,
-    ) -> Result<Self, IngestError> {
-        let zeromq = ZeroMq::start(runtime, config.budget, Arc::clone(statuses.counters()))?;
-        Ok(Self::in_environment(config, zeromq, statuses))
+    ///
+    /// Returns [`IngestError::Thread`] if the thread that watches ZeroMQ's memory cannot be started.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the runtime was built without timers.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use kvindex_ingest::{Ingest, IngestConfig};
+    ///
+    /// let runtime = tokio::runtime::Builder::new_multi_thread()
+    ///     .worker_threads(1)
+    ///     .enable_all()
+    ///     .build()?;
+    /// let ingest = Ingest::on_runtime(IngestConfig::default(), runtime.handle().clone())?;
+    /// assert!(ingest.statuses().is_empty());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn on_runtime(config: IngestConfig, runtime: Handle) -> Result<Self, IngestError> {
+        ingest_on_runtime(config, runtime, Arc::default())
     }
 
-    /// Creates an ingest with other links than ZeroMQ's, for a simulation.
-    pub fn in_environment(
+    pub(crate) fn in_environment(
         config: IngestConfig,
         environment: impl Environment,
         statuses: Arc<StreamStatuses>,
@@ -107,31 +158,68 @@ impl Ingest {
         };
         Self {
             shared: Arc::new(shared),
-            statuses,
+            table: statuses,
             tasks: Mutex::new(Some(BTreeMap::new())),
         }
     }
 
-    /// Applies a stream's events to an index from now on, continuing at its position. The worker must be registered
-    /// there.
+    /// Starts to apply a stream's events to a sink, which is usually a [`KvIndex`](kvindex_core::KvIndex).
+    ///
+    /// It returns at once, and does not wait for the engine. An engine that cannot be reached is no error: the stream
+    /// keeps trying, and its [status](Self::status) is not `connected` meanwhile.
+    ///
+    /// If the sink already has a part of the stream, for example from a snapshot, the stream continues at that
+    /// [position](CommandSink::position). Otherwise it fetches all batches that the engine's replay socket still has.
     ///
     /// # Errors
-    /// See [`Ingest::subscribe`].
+    ///
+    /// - [`IngestError::UnknownWorker`] if the worker is not registered in the index, and
+    ///   [`IngestError::WorkerDiffers`] if it is registered with other properties of its engine.
+    /// - [`IngestError::AlreadyFollowed`] if this ingest follows the same rank of the worker already.
+    /// - [`IngestError::BadEndpoint`], [`IngestError::UnsupportedEndpoint`] or [`IngestError::TooLong`] for an invalid
+    ///   endpoint or topic, and [`IngestError::NotBound`] if an endpoint cannot be bound. Each names the field.
+    /// - [`IngestError::System`] if no socket can be opened, and [`IngestError::ShutDown`] after
+    ///   [`shutdown`](Self::shutdown).
+    ///
+    /// # Panics
+    ///
+    /// Panics if the ingest's runtime was built without I/O.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// use std::sync::Arc;
+    ///
+    /// use kvindex_core::{KvIndex, WorkerId, WorkerSpec};
+    /// use kvindex_ingest::{Ingest, IngestConfig, IngestError, Subscription};
+    ///
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let index = Arc::new(KvIndex::default());
+    /// let ingest = Ingest::new(IngestConfig::default())?;
+    /// let worker = WorkerSpec::new(WorkerId::new("vllm-0")?, "llama");
+    /// let subscription = Subscription::new(&worker, "tcp://127.0.0.1:5557");
+    ///
+    /// // The index must know the worker first.
+    /// let refused = ingest.follow(subscription.clone(), Arc::clone(&index));
+    /// assert!(matches!(refused, Err(IngestError::UnknownWorker(_))));
+    ///
+    /// index.register(worker)?;
+    /// ingest.follow(subscription, Arc::clone(&index))?;
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn follow(
         &self,
-        source: Subscription,
-        index: Arc<impl CommandSink>,
+        subscription: Subscription,
+        sink: Arc<impl CommandSink>,
     ) -> Result<(), IngestError> {
-        let position = index.position(&source.stream);
-        self.subscribe(source, StartMode::Led(position), index)
+        sink.validate(&subscription)?;
+        let position = sink.position(&subscription.stream);
+        self.start_stream(subscription, StartMode::Led(position), sink)
     }
 
-    /// Starts a stream's task. If the engine cannot be reached, the stream is pending and the connection is retried.
-    ///
-    /// # Errors
-    /// Returns an error if the stream is already followed, or an endpoint is invalid or cannot be bound. The error
-    /// names the field.
-    pub fn subscribe(
+    pub(crate) fn start_stream(
         &self,
         source: Subscription,
         mode: StartMode,
@@ -160,7 +248,7 @@ impl Ingest {
             reason = "orders come from the embedder, and `lead` must not wait or fail"
         )]
         let (orders, received) = mpsc::unbounded_channel();
-        self.statuses.table.write().insert(id.clone(), status);
+        self.table.by_stream.write().insert(id.clone(), status);
         tasks.insert(id, orders);
         self.shared
             .environment
@@ -168,26 +256,38 @@ impl Ingest {
         Ok(())
     }
 
-    /// Proposes a stream's events from now on, beginning with the buffered ones. Returns false if the stream is not
-    /// followed. `resume` is the index's position. It must be read after all commands of other leaders and of earlier
-    /// proposals have either been applied or can no longer be.
-    pub fn lead(&self, stream: &StreamId, resume: Option<Resume>) -> bool {
-        self.orders(stream)
-            .is_some_and(|orders| orders.send(Order::Lead(resume)).is_ok())
-    }
-
-    /// Moves a stream to standby, where its events are only buffered. Returns false if it is not followed. Waits for a
-    /// running proposal; no further one follows until the stream is led again.
-    pub async fn stand_by(&self, stream: &StreamId) -> bool {
-        let Some(orders) = self.orders(stream) else {
-            return false;
-        };
-        confirmed(&orders, Order::StandBy).await;
-        true
-    }
-
-    /// Ends a stream's task and closes its sockets. Returns false if it was not followed. Waits for a running proposal.
-    pub async fn unsubscribe(&self, stream: &StreamId) -> bool {
+    /// Stops following a stream and closes its sockets. Returns false if the stream was not followed.
+    ///
+    /// It waits until the sink has applied the commands that it is working on, and no further ones follow. The index
+    /// keeps the stream's blocks until you [unregister](kvindex_core::KvIndex::unregister) the worker.
+    ///
+    /// # Cancel safety
+    ///
+    /// If the future is dropped after its first poll, the stream still ends, but it may apply commands until then.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use kvindex_core::{KvIndex, WorkerId, WorkerSpec};
+    /// # use kvindex_ingest::{Ingest, IngestConfig, Subscription};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let index = Arc::new(KvIndex::default());
+    /// # let ingest = Ingest::new(IngestConfig::default())?;
+    /// # let worker = WorkerSpec::new(WorkerId::new("vllm-0")?, "llama");
+    /// # index.register(worker.clone())?;
+    /// let subscription = Subscription::new(&worker, "tcp://127.0.0.1:5557");
+    /// let stream = subscription.stream.clone();
+    /// ingest.follow(subscription, Arc::clone(&index))?;
+    ///
+    /// assert!(ingest.unfollow(&stream).await);
+    /// index.unregister(&stream.worker)?;
+    /// assert_eq!(ingest.status(&stream), None);
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub async fn unfollow(&self, stream: &StreamId) -> bool {
         let Some(orders) = self
             .tasks
             .lock()
@@ -196,32 +296,126 @@ impl Ingest {
         else {
             return false;
         };
-        self.statuses.table.write().remove(stream);
+        self.table.by_stream.write().remove(stream);
         confirmed(&orders, Order::Stop).await;
         true
     }
 
-    /// Ends all tasks, and waits for their running proposals. Later subscriptions fail.
+    /// Stops following all streams, and waits until their sinks have applied the commands that they are working on.
+    ///
+    /// Dropping the ingest also ends the streams, but does not wait. So call this first if the index must not change
+    /// any more, for example before its last snapshot.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use kvindex_core::{KvIndex, WorkerId, WorkerSpec};
+    /// # use kvindex_ingest::{Ingest, IngestConfig, Subscription};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let index = Arc::new(KvIndex::default());
+    /// # let ingest = Ingest::new(IngestConfig::default())?;
+    /// # let worker = WorkerSpec::new(WorkerId::new("vllm-0")?, "llama");
+    /// # index.register(worker.clone())?;
+    /// let subscription = Subscription::new(&worker, "tcp://127.0.0.1:5557");
+    /// ingest.follow(subscription.clone(), Arc::clone(&index))?;
+    ///
+    /// ingest.shutdown().await;
+    /// assert!(ingest.statuses().is_empty());
+    /// assert!(ingest.follow(subscription, index).is_err());
+    /// # Ok(())
+    /// # }
+    /// ```
     pub async fn shutdown(&self) {
         let tasks = self.tasks.lock().take().unwrap_or_default();
-        self.statuses.table.write().clear();
+        self.table.by_stream.write().clear();
         futures_util::future::join_all(tasks.values().map(|orders| confirmed(orders, Order::Stop)))
             .await;
     }
 
-    /// Returns the state of all streams, and the counters.
+    /// Returns the status of a stream, or `None` if it is not followed.
+    ///
+    /// O(1). It does not wait for the stream's task.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use kvindex_core::{KvIndex, WorkerId, WorkerSpec};
+    /// # use kvindex_ingest::{Ingest, IngestConfig, Subscription};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let index = Arc::new(KvIndex::default());
+    /// # let ingest = Ingest::new(IngestConfig::default())?;
+    /// # let worker = WorkerSpec::new(WorkerId::new("vllm-0")?, "llama");
+    /// # index.register(worker.clone())?;
+    /// // No engine listens on this port.
+    /// let subscription = Subscription::new(&worker, "tcp://127.0.0.1:1");
+    /// let stream = subscription.stream.clone();
+    /// ingest.follow(subscription, index)?;
+    ///
+    /// let status = ingest.status(&stream).ok_or("not followed")?;
+    /// assert!(!status.connected);
+    /// assert_eq!(status.received, 0);
+    /// # Ok(())
+    /// # }
+    /// ```
     #[must_use]
-    pub fn statuses(&self) -> &Arc<StreamStatuses> {
-        &self.statuses
+    pub fn status(&self, stream: &StreamId) -> Option<StreamStatus> {
+        self.table.get(stream)
     }
 
-    fn orders(&self, stream: &StreamId) -> Option<mpsc::UnboundedSender<Order>> {
+    /// Returns every followed stream with its status, in no particular order.
+    ///
+    /// O(streams). It does not wait for the streams' tasks.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # use std::sync::Arc;
+    /// # use kvindex_core::{KvIndex, WorkerId, WorkerSpec};
+    /// # use kvindex_ingest::{Ingest, IngestConfig, Subscription};
+    /// # #[tokio::main(flavor = "current_thread")]
+    /// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// # let index = Arc::new(KvIndex::default());
+    /// # let ingest = Ingest::new(IngestConfig::default())?;
+    /// # let worker = WorkerSpec::new(WorkerId::new("vllm-0")?, "llama");
+    /// # index.register(worker.clone())?;
+    /// ingest.follow(Subscription::new(&worker, "tcp://127.0.0.1:1"), index)?;
+    ///
+    /// let mut disconnected = Vec::new();
+    /// for (stream, status) in ingest.statuses() {
+    ///     if !status.connected {
+    ///         disconnected.push(stream.to_string());
+    ///     }
+    /// }
+    /// assert_eq!(disconnected, ["vllm-0/dp0"]);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn statuses(&self) -> Vec<(StreamId, StreamStatus)> {
+        self.table.all()
+    }
+
+    /// Returns the methods that only kvindex's server needs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn internal(&self) -> IngestInternals<'_> {
+        IngestInternals(self)
+    }
+
+    pub(crate) fn orders(&self, stream: &StreamId) -> Option<mpsc::UnboundedSender<Order>> {
         self.tasks.lock().as_ref()?.get(stream).cloned()
     }
 }
 
 /// Sends an order, and waits until the task has executed it or has ended.
-async fn confirmed(orders: &mpsc::UnboundedSender<Order>, order: fn(oneshot::Sender<()>) -> Order) {
+pub(crate) async fn confirmed(
+    orders: &mpsc::UnboundedSender<Order>,
+    order: fn(oneshot::Sender<()>) -> Order,
+) {
     let (confirmation, dropped) = oneshot::channel();
     if orders.send(order(confirmation)).is_ok() {
         let _ = dropped.await;

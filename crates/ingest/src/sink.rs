@@ -5,47 +5,146 @@ use kvindex_core::ids::Generation;
 use kvindex_core::state::StreamStamp;
 use kvindex_core::{Command, KvIndex, StreamId};
 
+use crate::error::IngestError;
 use crate::sequencer::Resume;
+use crate::subscription::Subscription;
 
-/// Commands were not applied. Some of them may still be. Proposing them again is safe, because each batch is applied
-/// once per generation and number.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+/// The error of a [`CommandSink`] that cannot confirm that it has applied a stream's commands.
+///
+/// Some of the commands may have been applied. Receiving them again is safe for an index, because it applies each batch
+/// once for each generation and number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("the sink rejected the stream's commands; unfollow the stream and follow it again")]
 pub struct Rejected;
 
-/// Applies the commands of streams. [`KvIndex`] implements it, and so does the server's `cluster/proposer.rs`.
+/// The receiver of a stream's [commands](Command).
+///
+/// [`KvIndex`] implements it. Implement it yourself to observe the commands on their way to an index, or to write them
+/// to a replicated log first. A sink receives [`Command::Events`], [`Command::NewGeneration`] and [`Command::Gap`],
+/// already in order and without duplicates.
+///
+/// # Examples
+///
+/// A sink that counts the restarts of engines, and passes everything on to an index:
+///
+/// ```
+/// use std::pin::Pin;
+/// use std::sync::Arc;
+/// use std::sync::atomic::{AtomicU64, Ordering};
+///
+/// use kvindex_core::{Command, KvIndex, StreamId, WorkerId, WorkerSpec};
+/// use kvindex_ingest::{CommandSink, Ingest, IngestConfig, IngestError, Rejected, Resume, Subscription};
+///
+/// #[derive(Default)]
+/// struct RestartCounter {
+///     index: KvIndex,
+///     restarts: AtomicU64,
+/// }
+///
+/// impl CommandSink for RestartCounter {
+///     fn propose<'a>(
+///         &'a self,
+///         stream: &'a StreamId,
+///         commands: Vec<Command>,
+///     ) -> Pin<Box<dyn Future<Output = Result<(), Rejected>> + Send + 'a>> {
+///         for command in &commands {
+///             if let Command::NewGeneration { .. } = command {
+///                 self.restarts.fetch_add(1, Ordering::Relaxed);
+///             }
+///         }
+///         self.index.propose(stream, commands)
+///     }
+///
+///     fn position(&self, stream: &StreamId) -> Option<Resume> {
+///         self.index.position(stream)
+///     }
+///
+///     fn validate(&self, subscription: &Subscription) -> Result<(), IngestError> {
+///         self.index.validate(subscription)
+///     }
+/// }
+///
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let sink = Arc::new(RestartCounter::default());
+/// let worker = WorkerSpec::new(WorkerId::new("vllm-0")?, "llama");
+/// sink.index.register(worker.clone())?;
+///
+/// let ingest = Ingest::new(IngestConfig::default())?;
+/// ingest.follow(Subscription::new(&worker, "tcp://127.0.0.1:5557"), Arc::clone(&sink))?;
+/// assert_eq!(sink.restarts.load(Ordering::Relaxed), 0);
+/// # Ok(())
+/// # }
+/// ```
 pub trait CommandSink: Send + Sync + 'static {
-    /// Applies commands of one stream, in order. Resolves once they and all earlier ones are applied, also if there are
-    /// none. A stream has one call at a time.
+    /// Applies commands of one stream, in order. Resolves once they and all earlier ones are applied, also if
+    /// `commands` is empty.
+    ///
+    /// A stream has one call at a time; different streams call concurrently. While a call runs, the stream buffers new
+    /// batches within the [budget](crate::IngestConfig::budget). The future runs in the stream's task, so it should
+    /// not block for long.
     ///
     /// # Errors
-    /// After an error, the stream only buffers its events until [`Ingest::lead`](crate::Ingest::lead) is called.
+    ///
+    /// Return [`Rejected`] if the commands may not have been applied, and log the cause. The stream then only buffers
+    /// its events, and [`StreamStatus::led`](crate::StreamStatus::led) is false. To continue,
+    /// [unfollow](crate::Ingest::unfollow) the stream and follow it again.
     fn propose<'a>(
         &'a self,
         stream: &'a StreamId,
         commands: Vec<Command>,
     ) -> BoxFuture<'a, Result<(), Rejected>>;
 
-    /// Returns the index's position in a stream; `None` if it holds nothing of it.
+    /// Returns the position up to which a stream is applied, or `None` if the sink has nothing of it.
+    ///
+    /// The stream continues there when it is followed, and when its task is reopened after a panic.
     fn position(&self, stream: &StreamId) -> Option<Resume>;
 
-    /// Returns true if the index has applied all committed commands of the stream, whichever node proposed them.
+    /// Checks that the sink can apply the commands of a subscription. [`Ingest::follow`](crate::Ingest::follow) calls
+    /// it first. By default every subscription is accepted, so a sink in front of an index should ask that index.
+    ///
+    /// # Errors
+    ///
+    /// `follow` returns the error to its caller, and starts no stream.
+    fn validate(&self, _subscription: &Subscription) -> Result<(), IngestError> {
+        Ok(())
+    }
+
+    /// Returns true if [`position`](Self::position) is up to date. Only a replica of a log needs to implement it: it
+    /// returns false while it may lack commands that another process has committed.
     fn is_fresh(&self, _stream: &StreamId) -> bool {
         true
     }
 }
 
+/// Applies the commands at once. Refuses a subscription whose worker is not registered, and rejects a stream's commands
+/// after its worker was unregistered.
 impl CommandSink for KvIndex {
     fn propose<'a>(
         &'a self,
-        _: &'a StreamId,
+        stream: &'a StreamId,
         commands: Vec<Command>,
     ) -> BoxFuture<'a, Result<(), Rejected>> {
         Box::pin(async move {
             for command in &commands {
-                self.apply(command);
+                if self.apply(command).unknown_worker > 0 {
+                    tracing::warn!(%stream, "the stream's worker was unregistered; its events are no longer applied");
+                    return Err(Rejected);
+                }
             }
             Ok(())
         })
+    }
+
+    fn validate(&self, subscription: &Subscription) -> Result<(), IngestError> {
+        let worker = &subscription.stream.worker;
+        let Some(registered) = self.worker(worker) else {
+            return Err(IngestError::UnknownWorker(worker.clone()));
+        };
+        if registered.profile() != subscription.profile {
+            return Err(IngestError::WorkerDiffers(worker.clone()));
+        }
+        Ok(())
     }
 
     fn position(&self, stream: &StreamId) -> Option<Resume> {

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 
-use kvindex_core::ids::{Generation, StreamRef};
+use kvindex_core::ids::Generation;
+use kvindex_core::internal::StreamRef;
 use kvindex_core::{BatchSeq, StreamId};
 use parking_lot::RwLock;
 use tokio::time::Instant;
@@ -16,36 +17,42 @@ use super::profile_check::HashCheck;
 use super::sequencer::SyncPhase;
 use super::warnings::{SharedWarnings, Warnings};
 
-/// The ingest state of a stream.
+/// The state of a stream's subscription at one moment, as returned by [`Ingest::status`](crate::Ingest::status).
+///
+/// Use it to monitor streams and to find out why one is not up to date. To know whether a match is reliable, use
+/// [`Ingest::assess`](crate::Ingest::assess), which combines this state with that of the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct StreamStatus {
-    /// True if the stream's events go to the index; false on standby, where they are only buffered.
+    /// True if the stream's events go to its sink. False after the sink has [rejected](crate::Rejected) commands: the
+    /// events are then only buffered.
     pub led: bool,
     /// Whether the index is up to date with the engine.
     pub phase: SyncPhase,
-    /// Whether the subscription is connected.
+    /// Whether the subscription is connected to the engine's publisher.
     pub connected: bool,
     /// Whether kvindex binds the endpoint and the engine connects to it.
     pub binds: bool,
     /// Number of connected publishers. More than one only if several engines connect to the same bound endpoint by
     /// mistake.
     pub publishers: u32,
-    /// Problems found in the engine's messages.
+    /// Problems found in the engine's messages since it connected.
     pub warnings: Warnings,
     /// True if no events are processed: the stream's task has panicked and is not reopened yet, or has not run for 3 s.
+    /// The latter happens if the runtime's threads are blocked.
     pub halted: bool,
     /// Whether the engine's block hashes match its hash profile.
-    pub hash_check: HashCheck,
-    /// Age in milliseconds of the oldest batch known to exist and not yet applied. If batches are being fetched whose
-    /// age is unknown, the time since that began. `None` if the stream is not behind.
-    pub behind_ms: Option<u64>,
-    /// Current generation.
+    pub(crate) hash_check: HashCheck,
+    /// Age of the oldest batch that is known to exist and is not applied yet. While batches of unknown age are being
+    /// fetched, the time since that began. `None` if the stream is not behind.
+    pub behind: Option<Duration>,
+    /// Current generation. It grows with each detected restart of the engine.
     pub generation: Generation,
     /// Number of the next batch to apply.
     pub next: BatchSeq,
-    /// Batches received, live and by replay.
+    /// Number of batches received since the stream is followed, live and by replay.
     pub received: u64,
-    /// Gaps recorded.
+    /// Number of gaps since the stream is followed. A gap is a range of batches that were lost or unreadable.
     pub gaps: u64,
 }
 
@@ -56,14 +63,14 @@ pub struct Reception {
     pub connected_for: Duration,
     /// Number and age of the last published batch that was received, on any connection. Replays do not count.
     pub last_batch: Option<(BatchSeq, Duration)>,
-    /// Like [`StreamStatus::behind_ms`]; zero if the stream is not behind.
+    /// Like [`StreamStatus::behind`]; zero if the stream is not behind.
     pub lag: Duration,
 }
 
 /// The states of all streams of an [`Ingest`](crate::Ingest), and its counters.
 #[derive(Debug, Default)]
 pub struct StreamStatuses {
-    pub(crate) table: RwLock<hashbrown::HashMap<StreamId, Arc<SharedStatus>>>,
+    pub(crate) by_stream: RwLock<hashbrown::HashMap<StreamId, Arc<SharedStatus>>>,
     pub(crate) clock: Clock,
     counters: Arc<IngestCounters>,
 }
@@ -79,14 +86,14 @@ impl StreamStatuses {
     /// block.
     pub fn lookup(&self) -> impl Fn(StreamRef<'_>) -> Option<StreamStatus> {
         let now_ms = self.clock.now_ms();
-        let table = self.table.read();
+        let table = self.by_stream.read();
         move |stream| table.get(&stream).map(|status| status.read(now_ms))
     }
 
     /// Returns what a stream receives; `None` if it is not followed, not connected or halted.
     #[must_use]
     pub fn reception(&self, stream: &StreamId) -> Option<Reception> {
-        self.table
+        self.by_stream
             .read()
             .get(stream)?
             .reception(self.clock.now_ms())
@@ -96,7 +103,7 @@ impl StreamStatuses {
     #[must_use]
     pub fn all(&self) -> Vec<(StreamId, StreamStatus)> {
         let now_ms = self.clock.now_ms();
-        self.table
+        self.by_stream
             .read()
             .iter()
             .map(|(id, status)| (id.clone(), status.read(now_ms)))
@@ -247,7 +254,7 @@ impl SharedStatus {
         Some(Reception {
             connected_for: age(self.connected_ms.load(Ordering::Relaxed)),
             last_batch: (last_batch_ms != NOTHING_RECEIVED).then(|| (last_seq, age(last_batch_ms))),
-            lag: Duration::from_millis(status.behind_ms.unwrap_or(0)),
+            lag: status.behind.unwrap_or_default(),
         })
     }
 
@@ -274,7 +281,8 @@ impl SharedStatus {
             warnings: self.warnings.read(),
             halted: now_ms >= self.halted_from_ms.load(Ordering::Relaxed),
             hash_check,
-            behind_ms: (since != NOT_BEHIND).then(|| now_ms.saturating_sub(since)),
+            behind: (since != NOT_BEHIND)
+                .then(|| Duration::from_millis(now_ms.saturating_sub(since))),
             generation: Generation(self.generation.load(Ordering::Relaxed)),
             next: BatchSeq(self.next.load(Ordering::Relaxed)),
             received: self.received.load(Ordering::Relaxed),

@@ -1,11 +1,13 @@
 //! Problems in the messages of a stream. Each is logged when it first occurs, not for every message, and is given as
 //! the reason in the trust stamps of answers. A new connection resets them.
 
+use std::fmt;
 use std::sync::atomic::{AtomicU8, Ordering};
 
-/// A problem in a stream's messages.
+/// A problem in a stream's messages. Its first occurrence on a connection is logged with details.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
+#[non_exhaustive]
 pub enum Warning {
     /// Messages that do not consist of topic, sequence number and payload.
     Framing = 1,
@@ -17,12 +19,34 @@ pub enum Warning {
     AnotherRank = 1 << 3,
     /// Batches of several data-parallel ranks, of which only one is followed.
     SeveralRanks = 1 << 4,
-    /// Blocks of a size other than the registered one.
+    /// Blocks of a size other than the [expected one](crate::Subscription::with_block_size).
     BlockSize = 1 << 5,
 }
 
-/// A set of warnings.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+impl Warning {
+    const ALL: [Self; 6] = [
+        Self::Framing,
+        Self::Unreadable,
+        Self::UnknownEvents,
+        Self::AnotherRank,
+        Self::SeveralRanks,
+        Self::BlockSize,
+    ];
+}
+
+/// The set of warnings in a [`StreamStatus`](crate::StreamStatus).
+///
+/// # Examples
+///
+/// ```
+/// use kvindex_ingest::{Warning, Warnings};
+///
+/// let warnings = Warnings::from(Warning::BlockSize);
+/// assert!(warnings.has(Warning::BlockSize));
+/// assert_eq!(warnings.iter().collect::<Vec<_>>(), [Warning::BlockSize]);
+/// assert_eq!(format!("{warnings:?}"), "{BlockSize}");
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Warnings(u8);
 
 impl Warnings {
@@ -33,6 +57,18 @@ impl Warnings {
     #[must_use]
     pub fn has(self, warning: Warning) -> bool {
         self.0 & warning as u8 != 0
+    }
+
+    /// Returns the warnings in the set.
+    pub fn iter(self) -> impl Iterator<Item = Warning> {
+        let all = Warning::ALL.into_iter();
+        all.filter(move |warning| self.has(*warning))
+    }
+}
+
+impl fmt::Debug for Warnings {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.iter()).finish()
     }
 }
 

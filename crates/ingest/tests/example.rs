@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
 use std::process::{Command as Program, Stdio};
 
-use kvindex_core::{BatchSeq, Command, DpRank, KvIndex, Query, StreamId, WorkerId, WorkerSpec};
+use kvindex_core::{BatchSeq, DpRank, KvIndex, Query, StreamId, WorkerId, WorkerSpec};
 use kvindex_demo::recording::{Publisher, PublisherOptions, Recording, Truth};
 use kvindex_ingest::decode::decode;
 use kvindex_testkit::wait;
@@ -33,18 +33,20 @@ fn index_of(recording: &Recording, messages: usize) -> KvIndex {
     let index = KvIndex::default();
     let worker = |number| WorkerId::new(format!("engine-{number}")).unwrap();
     for number in 0..recording.header.engines.len() {
-        index.apply(&Command::register(WorkerSpec::new(worker(number), "model")));
+        index
+            .register(WorkerSpec::new(worker(number), "model"))
+            .unwrap();
     }
     for record in &recording.records[..messages] {
         let stream = StreamId {
             worker: worker(record.engine as usize),
             dp_rank: DpRank(0),
         };
-        index.apply_batch(
-            &stream,
-            BatchSeq(record.seq),
-            &decode(&record.payload).unwrap().batch,
-        );
+        // The example follows each rank of a recording as an engine of its own.
+        let batch = decode(&record.payload).unwrap().batch.with_dp_rank(None);
+        index
+            .apply_batch(&stream, BatchSeq(record.seq), &batch)
+            .unwrap();
     }
     index
 }

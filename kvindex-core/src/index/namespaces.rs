@@ -15,8 +15,8 @@ use crate::containers::seeds::MapState;
 use crate::hash::HashScheme;
 use crate::heap::{allocated, btree_bytes, is_oversized, vec_bytes};
 use crate::limits::{MAX_HASHINGS_PER_WORKER, MAX_NAMESPACES_PER_WORKER};
+use crate::namespace::Namespace;
 use crate::tree::run::NamespaceId;
-use crate::worker::Namespace;
 
 /// Number of a worker's registration in one index. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -2,10 +2,11 @@
 
 use crate::hash::SequenceHash;
 use crate::ids::{BatchSeq, Generation, Group, StreamId, Tier, WorkerId};
-use crate::worker::Namespace;
+use crate::namespace::Namespace;
 
 /// Counts of what one command changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct Outcome {
     /// Batches applied.
     pub batches: u64,

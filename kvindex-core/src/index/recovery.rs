@@ -11,7 +11,7 @@ use super::snapshot::records::StreamRecord;
 use super::workers::report_mode::ReportModeDetector;
 use super::workers::stream::Coverage;
 use crate::command::{Change, Command};
-use crate::ids::Version;
+use crate::version::Version;
 
 /// A command that has panicked, and the version by whose rules it was applied.
 #[derive(Debug, Clone, Copy)]
@@ -64,7 +64,7 @@ fn without_blocks(command: &Command) -> Command {
     let mut command = command.clone();
     if let Command::Events(events) = &mut command {
         for batch in &mut events.batches {
-            batch.changes.retain(|change| {
+            batch.changes.retain_mut(|change| {
                 let Change::Stored(stored) = change else {
                     return false;
                 };

@@ -9,6 +9,7 @@ use crate::heap::allocated;
 
 /// Counts and memory use of an index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct IndexStats {
     /// Registered workers.
     pub workers: usize,
@@ -24,11 +25,11 @@ pub struct IndexStats {
     pub orphans: usize,
     /// Namespaces in use.
     pub namespaces: usize,
-    /// Memory in bytes, accurate to a few per cent; see [`KvIndex::usage`](crate::KvIndex::usage).
+    /// Memory in bytes, accurate to a few per cent; see [`KvIndex::bytes`](crate::KvIndex::bytes).
     pub bytes: usize,
 }
 
-/// Memory use of an index; see [`KvIndex::usage`](crate::KvIndex::usage).
+/// Memory use of an index, by tenant.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Usage {
     /// Total memory in bytes; the same as [`IndexStats::bytes`]. The sum of `overhead` and

@@ -7,7 +7,7 @@
 //!
 //! ```
 //! use kvindex_core::engine::Release;
-//! use kvindex_core::mirror::{HashProfile, MirrorPrompt};
+//! use kvindex_core::internal::mirror::{HashProfile, MirrorPrompt};
 //! let vllm = HashProfile::parse("sha256", None, None, Some(Release::new(0, 33, 0)))?;
 //! let tokens: Vec<u64> = (1000..1020).collect();
 //! let hashes = vllm.block_hashes(&MirrorPrompt::tokens(&tokens), 16)?;
@@ -17,7 +17,7 @@
 //!     "9d9c413731095d0ee811a14814414907cafccd751ce2052f659e8e1f547aeb68"
 //! );
 //! assert_eq!(hashes[0].wire.0, 7322446309363477352);
-//! # Ok::<(), kvindex_core::mirror::MirrorError>(())
+//! # Ok::<(), kvindex_core::internal::mirror::MirrorError>(())
 //! ```
 
 mod cbor;

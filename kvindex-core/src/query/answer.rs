@@ -5,7 +5,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::doubt::Doubts;
-use crate::ids::{DpRank, StreamId, StreamRef, Tier, WorkerId};
+use crate::ids::{DpRank, StreamId, Tier, WorkerId};
 use crate::index::workers::models::StreamIds;
 use crate::index::workers::stream::{STANDARD_TIERS, StreamStamp};
 use crate::tree::owner_set::{FIRST_TIER, LAST_TIER, StreamNumber, Word};
@@ -49,6 +49,7 @@ pub struct WorkerMatch {
 
 /// The part of a match on one tier.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct TierMatch {
     /// Tier that holds the blocks.
     pub tier: Tier,
@@ -56,6 +57,18 @@ pub struct TierMatch {
     pub blocks: usize,
     /// Length of the longest prefix on this tier and all faster ones together, in blocks.
     pub prefix_blocks: usize,
+}
+
+impl TierMatch {
+    /// Creates the part of a match that has `blocks` blocks on `tier`, and `prefix_blocks` with the faster tiers.
+    #[must_use]
+    pub fn new(tier: Tier, blocks: usize, prefix_blocks: usize) -> Self {
+        Self {
+            tier,
+            blocks,
+            prefix_blocks,
+        }
+    }
 }
 
 /// The lengths of all matches. Streams with equal lengths are stored together, so a system prompt that all engines hold
@@ -185,11 +198,8 @@ impl PartialEq for Lengths {
 impl WorkerMatch {
     /// Returns the id of the stream.
     #[must_use]
-    pub fn stream_id(&self) -> StreamRef<'_> {
-        StreamRef {
-            worker: &self.worker.id,
-            dp_rank: self.dp_rank,
-        }
+    pub fn stream_id(&self) -> StreamId {
+        StreamId::new(self.worker.id.clone(), self.dp_rank)
     }
 
     /// Returns the length of the prefix that needs no block on [`Tier::External`], in tokens.

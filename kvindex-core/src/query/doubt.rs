@@ -1,22 +1,13 @@
 //! Doubts: ambiguities in an engine's events that can make a match too long or too short.
 
-use strum::VariantArray;
+use crate::named_values::named_values;
 
 /// A reason why a match may differ from the engine's actual cache although every event was applied.
 #[derive(
-    Debug,
-    Clone,
-    Copy,
-    PartialEq,
-    Eq,
-    PartialOrd,
-    Ord,
-    Hash,
-    strum::Display,
-    strum::IntoStaticStr,
-    strum::VariantArray,
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::Display, strum::IntoStaticStr,
 )]
 #[strum(serialize_all = "snake_case")]
+#[non_exhaustive]
 pub enum Doubt {
     /// Requests to this engine may use features that change block hashes but do not appear in events: SGLang's
     /// `extra_key`, salts and images in old versions, an adapter loaded from another path. Equal tokens may then have
@@ -44,6 +35,17 @@ pub enum Doubt {
     /// be too long.
     ExternalStore,
 }
+
+named_values!(
+    Doubt: HiddenIdentity,
+    RepeatedReports,
+    UnknownGroups,
+    UnplacedBlocks,
+    SilentClear,
+    GuessedChunk,
+    OtherBlockSize,
+    ExternalStore,
+);
 
 impl Doubt {
     /// Returns the name used in APIs, in snake case.
@@ -112,7 +114,7 @@ impl Doubts {
 
     /// Returns the doubts in the order of their definition.
     pub fn iter(self) -> impl Iterator<Item = Doubt> {
-        Doubt::VARIANTS
+        Doubt::ALL
             .iter()
             .copied()
             .filter(move |doubt| self.contains(*doubt))

@@ -5,10 +5,10 @@ use super::hashed::{HashedQuery, namespaces_of};
 use super::prompt::{BlockHashing, Prompt, Query};
 use crate::index::Index;
 use crate::index::workers::stream::Stream;
+use crate::namespace::Namespace;
 use crate::tree::lengths::{AtHole, Candidates, Path};
 use crate::tree::owner_set::OwnerSet;
 use crate::tree::run::NamespaceId;
-use crate::worker::Namespace;
 
 /// Maximum number of other namespaces to search.
 const MAX_OTHER_NAMESPACES: usize = 64;

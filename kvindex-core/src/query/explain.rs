@@ -20,6 +20,7 @@ use crate::index::workers::stream::Stream;
 
 /// Result of [`KvIndex::explain`](crate::KvIndex::explain).
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub struct Explanation {
     /// Number of tokens in the prompt.
     pub prompt_tokens: usize,
@@ -29,6 +30,7 @@ pub struct Explanation {
 
 /// Where and why the match of one stream ends.
 #[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
 pub struct WorkerExplanation {
     /// The stream's match.
     pub matched: WorkerMatch,
@@ -44,6 +46,7 @@ pub struct WorkerExplanation {
 
 /// Why a match ends. Times are in milliseconds since the Unix epoch.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum Reason {
     /// Every whole block is held.
     Complete,

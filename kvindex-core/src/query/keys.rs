@@ -8,8 +8,8 @@ use crate::hash::{EngineBlockHash, HashScheme, SequenceHash};
 
 /// All that a lookup needs of a prompt, without its tokens: eight bytes for each block.
 ///
-/// [`PreparedQuery::into_keys`](crate::sharded::PreparedQuery::into_keys) hashes the prompt, and
-/// [`KvIndex::lengths`](crate::KvIndex::lengths) looks it up, in the same index or in a replica.
+/// [`PreparedQuery::into_keys`](crate::internal::PreparedQuery::into_keys) hashes the prompt, and
+/// [`IndexInternals::lengths`](crate::internal::IndexInternals::lengths) looks it up, in the same index or in a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PromptKeys {
     tokens: usize,
@@ -110,7 +110,7 @@ impl PromptKeys {
         };
         Query::new(model, prompt)
             .with_block_size(self.block_size)
-            .with_top_k(Some(0))
+            .with_top_k(0)
     }
 
     /// Adds the hashes to the result of [`query`](Self::query).

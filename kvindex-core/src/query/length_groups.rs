@@ -74,17 +74,17 @@ impl LengthGroup {
     }
 }
 
-impl Lengths {
-    /// Returns the streams of each shard that have a match, grouped as the tree has measured them. O(streams ÷ 16) if
-    /// their matches are equal. Ignores [`min_blocks`](crate::Query::min_blocks).
-    pub fn grouped(&self) -> impl Iterator<Item = (StreamNumbering, Vec<LengthGroup>)> {
-        let mut start = 0;
-        self.shards.iter().map(move |(end, ids)| {
-            let groups = group(&self.all[start..*end]);
-            start = *end;
-            (StreamNumbering(Arc::clone(ids)), groups)
-        })
-    }
+/// Returns the streams of each shard that have a match, grouped as the tree has measured them. O(streams ÷ 16) if
+/// their matches are equal. Ignores [`min_blocks`](crate::Query::min_blocks).
+pub fn grouped_lengths(
+    lengths: &Lengths,
+) -> impl Iterator<Item = (StreamNumbering, Vec<LengthGroup>)> {
+    let mut start = 0;
+    lengths.shards.iter().map(move |(end, ids)| {
+        let groups = group(&lengths.all[start..*end]);
+        start = *end;
+        (StreamNumbering(Arc::clone(ids)), groups)
+    })
 }
 
 /// Groups the streams of one shard that have a match. `lengths` has every tier of every stream once.

@@ -12,10 +12,10 @@ use crate::tree::owner_set::LAST_TIER;
 const MAX_LISTED_MODELS: usize = 10;
 
 /// Why a query cannot match, whatever the content of its prompt is.
-#[derive(
-    Debug, Clone, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr, strum::VariantNames,
-)]
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 #[strum(serialize_all = "snake_case")]
+#[non_exhaustive]
 pub enum NoMatch {
     /// No worker of the query's tenant serves its model.
     #[error("no worker serves this model; {}", model_list(known, *more))]
@@ -52,6 +52,15 @@ pub enum NoMatch {
 }
 
 impl NoMatch {
+    /// The [names](Self::name) of all reasons, for example to create their metrics in advance.
+    pub const NAMES: &'static [&'static str] = &[
+        "unknown_model",
+        "filtered_out",
+        "short_prompt",
+        "unknown_adapter",
+        "other_block_size",
+    ];
+
     /// Returns the name of the reason, as in the API and in metrics.
     #[must_use]
     pub fn name(&self) -> &'static str {
@@ -148,5 +157,15 @@ impl Preconditions {
         }
         let tokens = query.prompt_tokens();
         (tokens < block_size as usize).then_some(NoMatch::ShortPrompt { tokens, block_size })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::NoMatch;
+
+    #[test]
+    fn every_reason_is_among_the_names() {
+        assert_eq!(NoMatch::NAMES, <NoMatch as strum::VariantNames>::VARIANTS);
     }
 }

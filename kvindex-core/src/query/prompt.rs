@@ -80,6 +80,7 @@ pub struct PromptItem<'a> {
 
 /// A prompt, in one of three forms.
 #[derive(Debug, Clone, Copy)]
+#[non_exhaustive]
 pub enum Prompt<'a> {
     /// Token ids, with everything else that block hashes cover.
     Tokens {
@@ -99,6 +100,7 @@ pub enum Prompt<'a> {
 
 /// Selects the workers to search. An empty field accepts every worker.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Filter<'a> {
     /// Accepted worker ids or addresses.
     pub candidates: &'a [&'a str],
@@ -110,6 +112,16 @@ pub struct Filter<'a> {
     pub labels: &'a [(&'a str, &'a str)],
     /// Count only blocks on this tier, given by [`Tier::name`](crate::Tier::name).
     pub tier: Option<&'a str>,
+}
+
+impl<'a> Filter<'a> {
+    builder_methods! {
+        with_candidates(candidates: &'a [&'a str]),
+        with_role(role: Option<&'a str>),
+        with_pd_group(pd_group: Option<&'a str>),
+        with_labels(labels: &'a [(&'a str, &'a str)]),
+        with_tier(tier: Option<&'a str>),
+    }
 }
 
 /// How a prompt is split into blocks and hashed in a namespace. Does not include the adapter's name, so most namespaces
@@ -184,9 +196,15 @@ impl<'a> Query<'a> {
         with_prompt(prompt: Prompt<'a>),
         with_block_size(block_size: Option<u32>),
         with_filter(filter: Filter<'a>),
-        with_top_k(top_k: Option<usize>),
         with_min_blocks(min_blocks: usize),
         with_stamp_lengths(stamp_lengths: bool),
+    }
+
+    /// Limits the answer's rows to the best `top_k` streams. With 0, the answer has only the lengths.
+    #[must_use]
+    pub fn with_top_k(mut self, top_k: usize) -> Self {
+        self.top_k = Some(top_k);
+        self
     }
 }
 

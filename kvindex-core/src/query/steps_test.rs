@@ -25,10 +25,9 @@ fn chain() -> Vec<SequenceHash> {
 /// Adds an engine of the same model that stores the first blocks of the chain in groups of these kinds.
 fn engine(index: &KvIndex, name: &str, kinds: &[GroupKind]) {
     let worker = WorkerId::new(name).unwrap();
-    index.apply(&Command::register(crate::WorkerSpec::new(
-        worker.clone(),
-        "m",
-    )));
+    index
+        .register(crate::WorkerSpec::new(worker.clone(), "m"))
+        .unwrap();
     let changes = (0..).zip(kinds).map(|(group, kind)| {
         Change::Stored(StoredChain {
             lora: None,
@@ -49,7 +48,7 @@ fn engine(index: &KvIndex, name: &str, kinds: &[GroupKind]) {
         changes: changes.collect(),
     }]
     .into();
-    index.apply(&Command::Events(StreamEvents {
+    _ = index.apply(&Command::Events(StreamEvents {
         stream: StreamId {
             worker,
             dp_rank: DpRank(0),

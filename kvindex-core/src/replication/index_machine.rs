@@ -10,9 +10,10 @@ use super::entry::Entry;
 use super::ids::ShardId;
 use super::machine::{LogPosition, Piece, StateMachine};
 use crate::command::Command;
-use crate::ids::{StreamId, Version, WorkerId};
+use crate::ids::{StreamId, WorkerId};
 use crate::index::snapshot::pieces::StreamRange;
 use crate::sharded::KvIndex;
+use crate::version::Version;
 
 /// The [`StateMachine`] that applies the log to a [`KvIndex`]. The [module's page](super) has an example.
 ///
@@ -44,14 +45,14 @@ impl IndexMachine {
         version: Version,
     ) -> Result<(), String> {
         let worker = command.worker();
-        let own_shard = ShardId(self.index.shard_of(worker));
+        let own_shard = ShardId(self.index.internal().shard_of(worker));
         if own_shard != shard {
             return Err(format!(
                 "worker {worker} belongs to {own_shard} of the index, not to {shard}; propose the command there, and \
                  give the index as many shards as the cluster"
             ));
         }
-        let mut writer = self.index.writer(shard.0);
+        let mut writer = self.index.internal().writer(shard.0);
         let applied = catch_unwind(AssertUnwindSafe(|| writer.apply(command, version, None)));
         let Ok(outcome) = applied else {
             let recovery = writer.recover(command, version);
@@ -77,7 +78,7 @@ impl IndexMachine {
     fn workers_of(&self, shard: ShardId) -> Vec<WorkerId> {
         let all = self.index.workers().into_iter();
         all.map(|known| known.worker.id.clone())
-            .filter(|worker| self.index.shard_of(worker) == shard.0)
+            .filter(|worker| self.index.internal().shard_of(worker) == shard.0)
             .collect()
     }
 }

@@ -128,8 +128,8 @@ mod wire;
 #[cfg(test)]
 mod golden_test;
 
-pub use crate::ids::Version;
 pub use crate::index::snapshot::pieces::StreamRange;
+pub use crate::version::Version;
 pub use cluster_id::ClusterId;
 pub use command::ShardCommand;
 pub use deps::ReplicaDeps;

@@ -3,7 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
-pub(super) use crate::ids::Version;
+pub(super) use crate::version::Version;
 
 /// The versions that a program speaks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

@@ -19,13 +19,13 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-use super::KvIndex;
+use super::IndexInternals;
 use crate::command::Command;
 use crate::ids::WorkerId;
 use crate::index::eviction::{self, EvictionBudget, TenantHolding, TenantHoldings};
 use crate::index::usage::{TenantUsage, Usage};
 
-/// The entries that one shard may keep, from [`KvIndex::shard_limits`]. Replicas of an index hold the same entries in
+/// The entries that one shard may keep, from [`IndexInternals::shard_limits`]. Replicas of an index hold the same entries in
 /// different amounts of memory, so a limit in entries means the same on all of them, however often it is applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ShardLimit {
@@ -35,13 +35,13 @@ pub struct ShardLimit {
     pub tenants: BTreeMap<String, usize>,
 }
 
-impl KvIndex {
+impl IndexInternals<'_> {
     /// Returns how many entries to evict so that the index takes at most `target` bytes. This is an estimate, because
     /// the memory per entry varies: check again after the eviction. `filter` selects the workers whose blocks may be
     /// evicted. Costs about as much as [`usage`](Self::usage).
     #[must_use]
     pub fn eviction_to_bytes(
-        &self,
+        self,
         target: usize,
         filter: impl Fn(&WorkerId) -> bool,
     ) -> EvictionBudget {
@@ -53,12 +53,12 @@ impl KvIndex {
     /// whose blocks may be evicted. Costs about as much as [`usage`](Self::usage).
     #[must_use]
     pub fn eviction_to_entries(
-        &self,
+        self,
         target: usize,
         filter: impl Fn(&WorkerId) -> bool,
     ) -> EvictionBudget {
         let tenants = self.evictable_usage(filter).tenants;
-        let above = self.entry_count().saturating_sub(target);
+        let above = self.index.entry_count().saturating_sub(target);
         let level = level(&tenants, |level| {
             tenants
                 .iter()
@@ -82,17 +82,9 @@ impl KvIndex {
     /// recently stored blocks go first, and no block before those that follow it. Queries do not change the order. The
     /// commands have the same effect on every index that holds the same blocks of these workers. O(index); changes of
     /// one shard at a time wait meanwhile.
-    ///
-    /// ```
-    /// let index = kvindex_core::KvIndex::default();
-    /// let budget = index.eviction_to_entries(1_000_000, |_| true);
-    /// for command in index.plan_eviction(&budget, 0, |_| true) {
-    ///     index.apply(&command);
-    /// }
-    /// ```
     #[must_use]
     pub fn plan_eviction(
-        &self,
+        self,
         budget: &EvictionBudget,
         at_ms: u64,
         filter: impl Fn(&WorkerId) -> bool,
@@ -100,7 +92,7 @@ impl KvIndex {
         let by_shard = self.holdings(&filter);
         let kept = kept_by_shard(&by_shard, budget);
         let mut commands = Vec::new();
-        for ((shard, holdings), kept) in self.shards.iter().zip(&by_shard).zip(&kept) {
+        for ((shard, holdings), kept) in self.index.shards.iter().zip(&by_shard).zip(&kept) {
             let share = budget_for_limits(holdings, kept, usize::MAX);
             if !share.is_empty() {
                 commands.extend(
@@ -119,7 +111,7 @@ impl KvIndex {
     /// No tenant is reduced below its fair share. Empty streams cannot be evicted, so the index stays above `target`
     /// if they take more than the share of their tenant.
     #[must_use]
-    pub fn shard_limits(&self, target: usize) -> BTreeMap<u16, ShardLimit> {
+    pub fn shard_limits(self, target: usize) -> BTreeMap<u16, ShardLimit> {
         // One reading of each shard: with two, an eviction between them would be subtracted twice.
         let mut by_shard = Vec::new();
         let usage = self.usage_and(|index| by_shard.push(eviction::holdings(index, |_| true)));
@@ -152,15 +144,15 @@ impl KvIndex {
     /// Panics if the shard does not exist.
     #[must_use]
     pub fn plan_shard_eviction(
-        &self,
+        self,
         shard: u16,
         limit: &ShardLimit,
         max_entries: usize,
         at_ms: u64,
     ) -> Vec<Command> {
         // The limit may be old, and other shards may have shrunk since.
-        let excess = self.entry_count().saturating_sub(limit.index_entries);
-        self.shards[usize::from(shard)].between_commands(|index| {
+        let excess = self.index.entry_count().saturating_sub(limit.index_entries);
+        self.index.shards[usize::from(shard)].between_commands(|index| {
             let holdings = eviction::holdings(index, |_| true);
             let budget = budget_for_limits(&holdings, &limit.tenants, excess.min(max_entries));
             if budget.is_empty() {
@@ -171,8 +163,8 @@ impl KvIndex {
     }
 
     /// Returns for each shard what the selected workers of each tenant hold.
-    fn holdings(&self, filter: impl Fn(&WorkerId) -> bool) -> Vec<TenantHoldings> {
-        let shards = self.shards.iter();
+    fn holdings(self, filter: impl Fn(&WorkerId) -> bool) -> Vec<TenantHoldings> {
+        let shards = self.index.shards.iter();
         shards
             .map(|shard| shard.between_commands(|index| eviction::holdings(index, &filter)))
             .collect()
@@ -180,7 +172,7 @@ impl KvIndex {
 
     /// Returns the memory use, in which each tenant has the share of its entries and bytes that the selected workers
     /// hold.
-    fn evictable_usage(&self, filter: impl Fn(&WorkerId) -> bool) -> Usage {
+    fn evictable_usage(self, filter: impl Fn(&WorkerId) -> bool) -> Usage {
         let mut by_shard = Vec::new();
         let mut usage = self.usage_and(|index| by_shard.push(eviction::holdings(index, &filter)));
         for tenant in &mut usage.tenants {

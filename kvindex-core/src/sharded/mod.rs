@@ -1,45 +1,75 @@
 //! The public index: one shard or several, each with its own lock and writer. Each worker belongs to one shard.
 
+mod changes;
+mod errors;
 mod eviction;
+mod internals;
 mod pieces;
 pub(crate) mod placement;
 mod prepared;
 mod shard;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::sync::Arc;
 
-use crate::command::{Batch, Command, StreamEvents};
 use crate::containers::Set;
-use crate::event::EventBatch;
-use crate::hash::BlockHasher;
-use crate::ids::{BatchSeq, Generation, Registration, StreamId, Version, WorkerId};
-use crate::index::checksum::RunningSum;
-use crate::index::outcome::{ChangeEvent, Outcome};
+use crate::ids::{StreamId, WorkerId};
 use crate::index::snapshot::Snapshot;
 use crate::index::snapshot::export::export;
-use crate::index::usage::{self, IndexStats, TenantUsage, Usage};
-use crate::index::workers::stream::{Stream, StreamStamp};
-use crate::index::{HeldBlock, Index, WorkerStreams, digest};
+use crate::index::usage::{self, IndexStats};
+use crate::index::workers::stream::StreamStamp;
+use crate::index::{Index, WorkerStreams};
 use crate::limits::IndexLimits;
-use crate::query::{
-    Explanation, Lengths, Matches, PromptKeys, Query, QueryError, StreamNumbering, steps,
-};
-use crate::worker::{Namespace, WorkerSpec};
+use crate::query::{Explanation, Matches, NoMatch, Query, QueryError};
+use crate::worker::WorkerSpec;
 use shard::IndexShard;
 
 pub use crate::index::eviction::EvictionBudget;
 pub use crate::index::snapshot::SnapshotError;
 pub use crate::index::snapshot::pieces::StreamRange;
+pub use errors::{ApplyError, EvictError, RegisterError};
 pub use eviction::ShardLimit;
+pub use internals::IndexInternals;
 pub use pieces::{ExportedPiece, LostBlocks};
 pub use prepared::PreparedQuery;
 pub use shard::{Recovery, ShardWriter};
 
-/// Prefix index: the KV-cache blocks that each worker holds. Any number of threads can query and change it.
+/// An index of the KV-cache blocks that each inference engine holds.
 ///
-/// The [crate documentation](crate) has an example. Methods that state no cost are O(log workers) at most.
+/// Use it if your program receives the engines' events itself. The crate `kvindex-ingest` does that for you, and also
+/// tells whether an engine is still connected, which an index cannot know.
+///
+/// 1. [`register`](Self::register) each engine as a worker.
+/// 2. Pass each batch of its events to [`apply_batch`](Self::apply_batch).
+/// 3. Ask [`find`](Self::find) which workers hold a prefix of a prompt, and [`explain`](Self::explain) why not more.
+/// 4. Call [`evict_to`](Self::evict_to) regularly. The index has no size limit of its own.
+///
+/// # Examples
+/// ```
+/// use kvindex_core::*;
+///
+/// let index = KvIndex::default();
+/// let worker = WorkerId::new("vllm-0")?;
+/// index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+///
+/// // The engine's first batch: it has cached two blocks of four tokens.
+/// let hashes = vec![EngineBlockHash(11), EngineBlockHash(12)];
+/// let stored = BlockStored::new(hashes, vec![1, 2, 3, 4, 5, 6, 7, 8], 4);
+/// let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
+/// index.apply_batch(&StreamId::new(worker, DpRank(0)), BatchSeq(0), &batch)?;
+///
+/// let found = index.find(&Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]))?;
+/// assert_eq!(found.workers[0].matched_tokens, 8);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// # Threads
+/// All methods take `&self`, so threads can share an index in an [`Arc`]. Changes of one [shard](Self::with_shards) run
+/// one after the other. A change lets waiting queries in after about a thousand blocks.
+///
+/// # Costs
+/// An *owner* is one combination of worker, rank, tier and KV-cache group, and an *entry* is one block of one owner.
+/// Methods that state no cost are O(shards + log workers) at most.
 #[derive(Debug)]
 pub struct KvIndex {
     shards: Box<[IndexShard]>,
@@ -52,16 +82,34 @@ impl Default for KvIndex {
     }
 }
 
-/// Changes.
+/// Creation and queries.
 impl KvIndex {
-    /// Creates an empty index with one shard.
+    /// Creates an empty index with one shard. [`KvIndex::default`] does the same with the default limits.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// let index = KvIndex::new(IndexLimits::default().with_journal_removals(1_000_000));
+    /// assert_eq!(index.entry_count(), 0);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn new(limits: IndexLimits) -> Self {
         Self::with_shards(1, limits)
     }
 
-    /// Creates an empty index with `shards` shards, at least one. Shards are changed in parallel, and a snapshot stops
-    /// only one. Each shard adds a fraction of a microsecond to a query, and stores common prefixes once more.
+    /// Creates an empty index with `shards` shards, at least one. Each worker belongs to one shard, chosen by its id.
+    ///
+    /// Use several shards if one thread cannot apply all events: shards are changed in parallel, and a snapshot stops only
+    /// one at a time. In return, a query searches each shard, and each shard stores common prefixes once more.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// let index = KvIndex::with_shards(8, IndexLimits::default());
+    /// assert_eq!(index.shard_count(), 8);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn with_shards(shards: u16, limits: IndexLimits) -> Self {
         let count = shards.max(1);
@@ -82,124 +130,127 @@ impl KvIndex {
         self.shards.len() as u16
     }
 
-    /// Returns the number of a worker's shard. O(shards).
+    /// Returns the methods that only the other crates of kvindex need. They may change in any release.
+    #[doc(hidden)]
     #[must_use]
-    pub fn shard_of(&self, worker: &WorkerId) -> u16 {
-        placement::shard_of(worker, self.shard_count())
+    pub fn internal(&self) -> IndexInternals<'_> {
+        IndexInternals { index: self }
     }
 
     fn shard(&self, worker: &WorkerId) -> &IndexShard {
-        &self.shards[usize::from(self.shard_of(worker))]
+        &self.shards[usize::from(self.internal().shard_of(worker))]
     }
 
-    /// Waits until a shard has no other writer, and returns one. Use it to apply many commands under few locks.
+    /// Returns the longest prefix of the prompt that each stream of the query's tenant and model holds. For hybrid
+    /// models, this is the longest prefix that every KV-cache group can serve.
     ///
-    /// # Panics
-    /// Panics if the shard does not exist.
-    pub fn writer(&self, shard: u16) -> ShardWriter<'_> {
-        self.shards[usize::from(shard)].writer()
-    }
-
-    /// Like [`writer`](Self::writer), but returns `None` instead of waiting.
-    pub fn try_writer(&self, shard: u16) -> Option<ShardWriter<'_>> {
-        self.shards[usize::from(shard)].try_writer()
-    }
-
-    /// Applies a command. Commands cannot fail: invalid ones are ignored and counted in the [`Outcome`]. Queries run
-    /// between the steps of a large command. O(blocks that it lists, drops or places).
+    /// A match is exact as of its stream's last [applied](StreamStamp::applied) batch, if there is one, the coverage is
+    /// [complete](crate::Coverage::Complete), and it has no [doubts](crate::Doubt). A worker appears in the answer also if
+    /// it matches nothing. An unknown model is no error: the answer is empty, and [`no_match`](Self::no_match) says why.
     ///
-    /// The newest rules apply. Replicas that may run different programs use [`ShardWriter::apply`], which takes a
-    /// [`Version`].
-    ///
-    /// # Panics
-    /// Panics only because of a bug. The index has then dropped the worker's blocks, and can be used again.
-    pub fn apply(&self, command: &Command) -> Outcome {
-        apply_or_recover(&mut self.shard(command.worker()).writer(), command, None)
-    }
-
-    /// Like [`apply`](Self::apply), and calls `on_change` for each change, in order. It must not use the index.
-    pub fn apply_observed(
-        &self,
-        command: &Command,
-        on_change: &mut dyn FnMut(ChangeEvent<'_>),
-    ) -> Outcome {
-        apply_or_recover(
-            &mut self.shard(command.worker()).writer(),
-            command,
-            Some(on_change),
-        )
-    }
-
-    /// Hashes and applies a batch that a registered worker has just published with the number `seq`.
-    ///
-    /// If `seq` is not above the last one, the engine has restarted, and the stream's blocks are dropped. If batches
-    /// are missing before it, they are dropped too, and matches are [incomplete](crate::Coverage::Incomplete) from then
-    /// on.
-    ///
-    /// Pass each batch once: a repeated one looks like a restart. A restart is missed if the first batch that you
-    /// receive after it has exactly the next number. For these cases, for replays, and to keep blocks after a gap, use
-    /// [`apply`](Self::apply).
-    pub fn apply_batch(&self, stream: &StreamId, seq: BatchSeq, batch: &EventBatch) -> Outcome {
-        let mut writer = self.shard(&stream.worker).writer();
-        let profile = writer
-            .worker(&stream.worker)
-            .map(|(spec, _)| spec.profile())
-            .unwrap_or_default();
-        let stamp = writer.stream(stream).unwrap_or_default();
-        let has_restarted = stamp.applied.is_some_and(|applied| seq <= applied);
-        let events = StreamEvents {
-            stream: stream.clone(),
-            generation: Generation(stamp.generation.0.saturating_add(has_restarted.into())),
-            at_ms: batch.engine_time_ms,
-            batches: [Batch {
-                seq,
-                changes: batch.hash_tokens(&profile, &mut BlockHasher::new()),
-            }]
-            .into(),
-            payload_digest: None,
-            registration: Registration::default(),
-        };
-        apply_or_recover(&mut writer, &Command::Events(events), None)
-    }
-}
-
-fn apply_or_recover(
-    writer: &mut ShardWriter<'_>,
-    command: &Command,
-    on_change: Option<&mut dyn FnMut(ChangeEvent<'_>)>,
-) -> Outcome {
-    let apply = AssertUnwindSafe(|| writer.apply(command, Version::NEWEST, on_change));
-    catch_unwind(apply).unwrap_or_else(|panic| {
-        writer.recover(command, Version::NEWEST);
-        resume_unwind(panic)
-    })
-}
-
-/// Queries and lookups.
-impl KvIndex {
-    /// Finds the longest prefix of the prompt that each stream of the query's tenant and model holds. For hybrid
-    /// models, this is the longest prefix that every KV-cache group can serve. A match is exact as of its stream's last
-    /// [applied](StreamStamp::applied) batch, if there is one, the coverage is [complete](crate::Coverage::Complete),
-    /// and it has no [doubts](crate::Doubt).
-    ///
-    /// O(tokens + segments along the prompt × streams ÷ 16 + described streams + hybrid streams).
+    /// The cost is O(tokens) for hashing, plus O(streams ÷ 16) for each place along the prompt where the set of streams that
+    /// hold it changes, plus the rows of the answer. In a large fleet, limit the rows with [`Query::with_top_k`].
     ///
     /// # Errors
-    /// Returns an error if the query is invalid, see [`QueryError`].
+    /// Returns a [`QueryError`] if the query is invalid, for example if it has hashes but no block size.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// let query = Query::tokens("llama", &[1, 2, 3, 4, 0, 0, 0, 0]).with_top_k(16);
+    /// let found = index.find(&query)?;
+    /// let best = &found.workers[0];
+    /// assert_eq!(best.worker.id.as_str(), "vllm-0");
+    /// assert_eq!(best.matched_tokens, 4);
+    /// assert_eq!(best.stream.coverage, Coverage::Complete);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn find(&self, query: &Query<'_>) -> Result<Matches, QueryError> {
         Ok(PreparedQuery::new(self, query)?.find(self))
     }
 
-    /// Explains for each stream where its match ends and why. With engine hashes, the reason is not available. Costs a
-    /// match plus a search of the journal and of the model's other namespaces.
+    /// Returns for each stream where its match ends and why. With engine hashes, the reason is not available.
+    ///
+    /// Costs a [`find`](Self::find), plus a search of the recent removals and of the model's other namespaces. Use it to
+    /// diagnose a miss, not for each request.
     ///
     /// # Errors
-    /// Returns an error if the query is invalid, see [`QueryError`].
+    /// Returns a [`QueryError`] if the query is invalid.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// let removed = KvEvent::BlockRemoved(BlockRemoved::new(vec![EngineBlockHash(12)]));
+    /// index.apply_batch(&stream, BatchSeq(1), &EventBatch::new(vec![removed]))?;
+    ///
+    /// let explained = index.explain(&Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8]))?;
+    /// assert_eq!(explained.workers[0].matched.matched_tokens, 4);
+    /// assert!(matches!(explained.workers[0].reason, query::Reason::Removed { .. }));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn explain(&self, query: &Query<'_>) -> Result<Explanation, QueryError> {
         Ok(PreparedQuery::for_explain(self, query)?.explain(self))
     }
 
-    /// Returns the description of a registered worker.
+    /// Returns why a query cannot match whatever its prompt contains, or `None` if it can. Call it after an empty answer,
+    /// to tell a wrong model name or filter from a cache miss. It does not hash the prompt. O(streams + namespaces).
+    ///
+    /// # Errors
+    /// Returns a [`QueryError`] if the query is invalid.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// let misspelled = Query::tokens("lama", &[1, 2, 3, 4]);
+    /// assert!(index.find(&misspelled)?.workers.is_empty());
+    /// assert!(matches!(index.no_match(&misspelled)?, Some(query::NoMatch::UnknownModel { .. })));
+    /// assert_eq!(index.no_match(&Query::tokens("llama", &[9, 9, 9, 9]))?, None);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn no_match(&self, query: &Query<'_>) -> Result<Option<NoMatch>, QueryError> {
+        Ok(PreparedQuery::new(self, query)?.no_match(self))
+    }
+}
+
+/// Workers, streams and sizes.
+impl KvIndex {
+    /// Returns the description of a worker, or `None` if it is not registered.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// assert_eq!(index.worker(&worker).unwrap().model, "llama");
+    /// assert!(index.worker(&WorkerId::new("vllm-1")?).is_none());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn worker(&self, worker: &WorkerId) -> Option<Arc<WorkerSpec>> {
         self.shard(worker)
@@ -209,48 +260,43 @@ impl KvIndex {
             .map(|known| Arc::clone(&known.spec))
     }
 
-    /// Returns the number of a worker's registration, see [`Command::Register`], or `None` if it is not registered.
-    #[must_use]
-    pub fn registration(&self, worker: &WorkerId) -> Option<Registration> {
-        self.shard(worker)
-            .read()
-            .workers
-            .get(worker)
-            .map(|known| known.registration)
-    }
-
-    /// Returns a registered worker with its streams. O(its owners).
+    /// Returns a worker with its streams, or `None` if it is not registered. O(its owners).
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// assert_eq!(index.worker_streams(&worker).unwrap().entries(), 2);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn worker_streams(&self, worker: &WorkerId) -> Option<WorkerStreams> {
         self.shard(worker).read().worker_streams(worker)
     }
 
-    /// Returns the lengths of all streams of a tenant's model, for a prompt that was hashed before. They equal those of
-    /// [`find`](Self::find), unless the workers have begun to use another block size or hash scheme since.
+    /// Returns all registered workers with their streams, ordered by id. O(workers × log workers + owners).
     ///
-    /// # Errors
-    /// Returns an error if the prompt is invalid, see [`QueryError`].
-    pub fn lengths(
-        &self,
-        tenant: &str,
-        model: &str,
-        lora: Option<&str>,
-        prompt: &PromptKeys,
-    ) -> Result<Lengths, QueryError> {
-        let query = prompt.query(model).with_tenant(tenant).with_lora(lora);
-        query.check()?;
-        let shards = self.shards.iter().map(IndexShard::read);
-        let found = steps::find(shards, &mut prompt.hashed(&query));
-        Ok(found.lengths)
-    }
-
-    /// Returns the current numbers of each shard's streams, as in [`Lengths::grouped`].
-    pub fn stream_numberings(&self) -> impl Iterator<Item = StreamNumbering> {
-        let of_shard = |shard: &IndexShard| Arc::clone(shard.read().workers.ids());
-        self.shards.iter().map(of_shard).map(StreamNumbering)
-    }
-
-    /// Returns all registered workers, ordered by id. O(workers × log workers + owners).
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// let workers = index.workers();
+    /// assert_eq!(workers.len(), 1);
+    /// assert_eq!(workers[0].worker.id.as_str(), "vllm-0");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn workers(&self) -> Vec<WorkerStreams> {
         let mut all = Vec::new();
@@ -261,7 +307,24 @@ impl KvIndex {
         all
     }
 
-    /// Returns the state of a stream, or `None` if no command was applied to it.
+    /// Returns the generation, the last applied batch and the coverage of a stream, or `None` if the index does not know
+    /// the stream.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// let stamp = index.stream(&stream).unwrap();
+    /// assert_eq!(stamp.applied, Some(BatchSeq(0)));
+    /// assert_eq!(stamp.coverage, Coverage::Complete);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn stream(&self, stream: &StreamId) -> Option<StreamStamp> {
         self.shard(&stream.worker)
@@ -271,67 +334,7 @@ impl KvIndex {
             .map(|stream| stream.stamp)
     }
 
-    /// Returns the number of a tenant's streams to which a command was applied. O(streams).
-    #[must_use]
-    pub fn tenant_stream_count(&self, tenant: &str) -> usize {
-        let mut count = 0;
-        for shard in &self.shards {
-            let index = shard.read();
-            let streams = index.workers.streams();
-            count += streams
-                .filter(|stream| stream.spec.tenant == tenant)
-                .count();
-        }
-        count
-    }
-
-    /// Returns true if the stream has missed events, and can learn their blocks from requests with vLLM's
-    /// `kv_cache_report_mode: full`. On other streams such requests make matches too long.
-    #[must_use]
-    pub fn accepts_reports(&self, stream: &StreamId) -> bool {
-        self.shard(&stream.worker)
-            .read()
-            .workers
-            .find_stream(stream)
-            .is_some_and(Stream::accepts_reports)
-    }
-
-    /// Returns the namespaces that are in use. O(namespaces × log namespaces).
-    #[must_use]
-    pub fn namespaces(&self) -> BTreeSet<Namespace> {
-        let mut all = BTreeSet::new();
-        for shard in &self.shards {
-            all.extend(
-                shard
-                    .read()
-                    .blocks
-                    .namespaces()
-                    .iter()
-                    .map(|(_, namespace)| namespace.clone()),
-            );
-        }
-        all
-    }
-
-    /// Returns all held blocks, ordered by stream, tier, group and engine hash. Copies one worker's blocks at a time.
-    /// O(index); for dumps and tests.
-    pub fn held_blocks(&self) -> impl Iterator<Item = HeldBlock> {
-        self.workers()
-            .into_iter()
-            .flat_map(|it| self.held_blocks_of(&it.worker.id))
-    }
-
-    /// Returns the blocks of one worker, like [`held_blocks`](Self::held_blocks).
-    #[must_use]
-    pub fn held_blocks_of(&self, worker: &WorkerId) -> Vec<HeldBlock> {
-        self.shard(worker)
-            .between_commands(|index| index.held_blocks(worker))
-    }
-}
-
-/// Sizes, digests and snapshots.
-impl KvIndex {
-    /// Returns the number of (block, owner) entries. O(shards).
+    /// Returns the number of entries. A block that three owners hold counts three times. O(shards).
     #[must_use]
     pub fn entry_count(&self) -> usize {
         self.shards
@@ -340,7 +343,22 @@ impl KvIndex {
             .sum()
     }
 
-    /// Returns counts and memory use. O(workers + owners + namespaces).
+    /// Returns the numbers of workers, streams and entries, and the memory use. O(workers + owners + namespaces).
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// let stats = index.stats();
+    /// assert_eq!((stats.workers, stats.streams, stats.entries), (1, 1, 2));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn stats(&self) -> IndexStats {
         let mut stats = IndexStats::default();
@@ -357,7 +375,8 @@ impl KvIndex {
         }
     }
 
-    /// Returns the memory of the whole index, in bytes. O(workers + owners).
+    /// Returns the memory of the index in bytes, accurate to a few per cent. [`evict_to`](Self::evict_to) limits this
+    /// number. O(workers + owners); waits for the change that each shard is applying.
     #[must_use]
     pub fn bytes(&self) -> usize {
         self.shards
@@ -365,111 +384,91 @@ impl KvIndex {
             .map(|shard| shard.between_commands(usage::bytes))
             .sum()
     }
+}
 
-    /// Returns the memory use by tenant, accurate to a few per cent. O(workers + owners + namespaces).
+/// Snapshots.
+impl KvIndex {
+    /// Returns an [export](Self::export) of all workers, for [`restore`](Self::restore) or [`import`](Self::import).
+    /// O(entries).
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// let restored = KvIndex::restore(&index.snapshot(), IndexLimits::default())?;
+    /// let found = restored.find(&Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8]))?;
+    /// assert_eq!(found.workers[0].matched_tokens, 8);
+    ///
+    /// // The engine's next batch must have the number 1.
+    /// assert_eq!(restored.stream(&stream).unwrap().applied, Some(BatchSeq(0)));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
-    pub fn usage(&self) -> Usage {
-        self.usage_and(|_| {})
+    pub fn snapshot(&self) -> Vec<u8> {
+        self.export(
+            &self
+                .workers()
+                .iter()
+                .map(|known| known.worker.id.clone())
+                .collect::<Vec<_>>(),
+        )
     }
 
-    /// Like [`usage`](Self::usage), and calls `read` with each shard in the state in which it is counted.
-    fn usage_and(&self, mut read: impl FnMut(&Index)) -> Usage {
-        let mut bytes = 0;
-        let mut tenants = BTreeMap::<String, (usize, usize)>::new();
-        for shard in &self.shards {
-            shard.between_commands(|index| {
-                read(index);
-                bytes += usage::bytes(index);
-                for (tenant, (entries, bytes)) in usage::of_tenants(index) {
-                    let sum = tenants.entry(tenant.to_owned()).or_default();
-                    *sum = (sum.0 + entries, sum.1 + bytes);
-                }
-            });
-        }
-        let attributed = tenants.values().map(|(_, bytes)| bytes).sum();
-        let tenants = tenants
-            .into_iter()
-            .map(|(tenant, (entries, bytes))| TenantUsage {
-                tenant,
-                entries,
-                bytes,
-            });
-        Usage {
-            bytes,
-            overhead: bytes.saturating_sub(attributed),
-            tenants: tenants.collect(),
-        }
-    }
-
-    /// Returns a digest of the content: workers, streams, and every held block with its copies. Indexes that applied
-    /// the same commands have equal digests, even if commands of different workers came in another order or the number
-    /// of shards differs. O(workers + owners).
-    #[must_use]
-    pub fn digest(&self) -> u64 {
-        (0..self.shard_count())
-            .map(|shard| self.shard_digest(shard))
-            .collect::<RunningSum>()
-            .0
-    }
-
-    /// Returns the [`digest`](Self::digest) of one shard. Panics if the shard does not exist.
-    #[must_use]
-    pub fn shard_digest(&self, shard: u16) -> u64 {
-        self.shards[usize::from(shard)]
-            .between_commands(|index| digest::of_workers(index, |_| true))
-    }
-
-    /// Returns the [`digest`](Self::digest) of some workers. It does not depend on any other worker.
-    #[must_use]
-    pub fn digest_of(&self, keep: impl Fn(&WorkerId) -> bool) -> u64 {
-        let shards = self.shards.iter();
-        shards
-            .map(|shard| shard.between_commands(|index| digest::of_workers(index, &keep)))
-            .collect::<RunningSum>()
-            .0
-    }
-
-    /// Returns a digest of the division into runs, and of each run's age and ancestors. Indexes that agree in it and in
-    /// their [`digest`](Self::digest) also evict the same blocks. For tests.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn layout_digest(&self) -> u64 {
-        self.shards
-            .iter()
-            .map(|shard| shard.between_commands(digest::of_layout))
-            .collect::<RunningSum>()
-            .0
-    }
-
-    /// Checks that all parts of the index agree. O(index); for tests and simulations.
+    /// Creates an index with one shard from a [snapshot](Self::snapshot), and checks that its parts agree. For several
+    /// shards, create an empty index and [`import`](Self::import) the snapshot. O(entries).
     ///
     /// # Errors
-    /// Returns an error if they do not agree, with a description of the first difference. Also returns one if a
-    /// sequence hash is stored twice, which is a bug unless the test has made hashes collide.
-    pub fn check_invariants(&self) -> Result<(), String> {
-        self.check_structure()?;
-        let check_unique = |index: &Index| index.blocks.tree().check_unique();
-        self.shards
-            .iter()
-            .try_for_each(|shard| shard.between_commands(check_unique))
+    /// Returns a [`SnapshotError`] if the bytes are not a snapshot, have another format version, or are damaged.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// let error = KvIndex::restore(b"these bytes are some other kind of file", IndexLimits::default()).unwrap_err();
+    /// assert_eq!(error, SnapshotError::NotASnapshot);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn restore(bytes: &[u8], limits: IndexLimits) -> Result<Self, SnapshotError> {
+        let index = Self::new(limits);
+        index.import(bytes)?;
+        index
+            .internal()
+            .check_structure()
+            .map_err(SnapshotError::Invalid)?;
+        Ok(index)
     }
 
-    /// Checks the invariants that also hold after collisions.
-    pub(crate) fn check_structure(&self) -> Result<(), String> {
-        self.shards
-            .iter()
-            .try_for_each(|shard| shard.between_commands(Index::check))
-    }
-
-    /// Returns a snapshot of these workers for [`import`](Self::import): their registrations, their streams with
-    /// stamps, and all their blocks. Skips unknown workers. Changes of a shard wait while its workers are read, about
-    /// 40 ns an entry; queries do not.
+    /// Returns a snapshot of these workers for [`import`](Self::import): their descriptions, their streams' positions, and
+    /// all their blocks. Skips unknown workers. Changes of a shard wait while its workers are read, about 40 ns an entry;
+    /// queries do not.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// let other = KvIndex::with_shards(4, IndexLimits::default());
+    /// let imported = other.import(&index.export(std::slice::from_ref(&worker)))?;
+    /// assert_eq!(imported, [worker]);
+    /// assert_eq!(other.entry_count(), 2);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn export(&self, workers: &[WorkerId]) -> Vec<u8> {
         let mut by_shard: BTreeMap<u16, BTreeSet<&WorkerId>> = BTreeMap::new();
         for worker in workers {
             by_shard
-                .entry(self.shard_of(worker))
+                .entry(self.internal().shard_of(worker))
                 .or_default()
                 .insert(worker);
         }
@@ -485,33 +484,21 @@ impl KvIndex {
         all.unwrap_or_else(|| export(&self.shards[0].read(), [], &all_streams))
     }
 
-    /// Returns an [export](Self::export) of all workers. O(entries).
-    #[must_use]
-    pub fn snapshot(&self) -> Vec<u8> {
-        self.export(
-            &self
-                .workers()
-                .iter()
-                .map(|it| it.worker.id.clone())
-                .collect::<Vec<_>>(),
-        )
-    }
-
-    /// Imports an [export](Self::export) of an index with any number of shards. It replaces everything that this index
-    /// holds of the exported workers, and returns them; other workers do not change. Queries continue meanwhile.
+    /// Imports an [export](Self::export) of an index with any number of shards, and returns its workers. It replaces
+    /// everything that this index holds of them; other workers do not change. Queries continue meanwhile.
     ///
-    /// No change events are reported: subscribers that follow these workers must start again. O(entries imported or
-    /// replaced), and one pass over the block hashes of their shards. Many imports can
-    /// [share](Self::prepare_import) this pass.
+    /// O(entries imported or replaced), and one pass over the block hashes of their shards. [`export`](Self::export) has an
+    /// example.
     ///
     /// # Errors
-    /// Returns an error if the bytes are not a snapshot, have another format version, or are damaged or invalid; the
-    /// index is unchanged then. Also returns an error if the blocks cannot be added; some of the workers are missing then.
+    /// Returns a [`SnapshotError`] if the bytes are not a snapshot, have another format version, or are damaged or invalid;
+    /// the index is unchanged then. Also returns one if the blocks cannot be added; some of the workers are missing then.
     pub fn import(&self, bytes: &[u8]) -> Result<Vec<WorkerId>, SnapshotError> {
         let snapshots = Snapshot::read_all(bytes)?;
         for snapshot in &snapshots {
             for shard in self.shards_of(snapshot) {
-                self.writer(shard)
+                self.internal()
+                    .writer(shard)
                     .import(snapshot, &StreamRange::default())?;
             }
         }
@@ -522,33 +509,10 @@ impl KvIndex {
             .collect())
     }
 
-    /// Announces an [import](Self::import). Call it for all pieces of a large snapshot before importing the first: they
-    /// then share one pass over each shard, also if commands are applied between them. It does not change what an
-    /// import does. Takes about 30 bytes for each run until [`ShardWriter::end_imports`]. O(bytes).
-    ///
-    /// # Errors
-    /// Returns an error if the bytes are not a snapshot, have another format version, or have a wrong checksum.
-    pub fn prepare_import(&self, bytes: &[u8]) -> Result<(), SnapshotError> {
-        for snapshot in &Snapshot::decode_all(bytes)? {
-            for shard in self.shards_of(snapshot) {
-                self.writer(shard).prepare_import(snapshot);
-            }
-        }
-        Ok(())
-    }
-
     fn shards_of(&self, snapshot: &Snapshot) -> BTreeSet<u16> {
-        snapshot.worker_ids().map(|id| self.shard_of(id)).collect()
-    }
-
-    /// Creates an index with one shard from a snapshot, and checks its invariants. O(entries).
-    ///
-    /// # Errors
-    /// Returns an error if the bytes are not a snapshot, have another format version, or are damaged.
-    pub fn restore(bytes: &[u8], limits: IndexLimits) -> Result<Self, SnapshotError> {
-        let index = Self::new(limits);
-        index.import(bytes)?;
-        index.check_structure().map_err(SnapshotError::Invalid)?;
-        Ok(index)
+        snapshot
+            .worker_ids()
+            .map(|id| self.internal().shard_of(id))
+            .collect()
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{KvIndex, SnapshotError, StreamRange};
+use super::{IndexInternals, SnapshotError, StreamRange};
 use crate::ids::{StreamId, WorkerId};
 use crate::index::snapshot::Snapshot;
 use crate::index::snapshot::export::export;
@@ -14,7 +14,7 @@ use crate::index::snapshot::pieces::next_piece;
 pub struct ExportedPiece {
     /// The streams that the piece covers. The last piece has no upper bound.
     pub range: StreamRange,
-    /// The content, for [`KvIndex::import_piece`].
+    /// The content, for [`IndexInternals::import_piece`].
     pub bytes: Vec<u8>,
 }
 
@@ -29,7 +29,7 @@ pub struct LostBlocks {
 }
 
 /// Snapshots in pieces.
-impl KvIndex {
+impl IndexInternals<'_> {
     /// Exports the streams of a shard that follow `after`: up to `max_entries`, but at least one stream. Changes of the
     /// shard wait meanwhile, about 40 ns an entry; queries do not.
     ///
@@ -37,12 +37,12 @@ impl KvIndex {
     /// Panics if the shard does not exist.
     #[must_use]
     pub fn export_piece(
-        &self,
+        self,
         shard: u16,
         after: Option<&StreamId>,
         max_entries: usize,
     ) -> ExportedPiece {
-        self.shards[usize::from(shard)].between_commands(|index| {
+        self.index.shards[usize::from(shard)].between_commands(|index| {
             let range = next_piece(index, after, max_entries);
             let workers = index.workers.iter().map(|worker| &worker.spec.id);
             let workers = workers.filter(|worker| range.overlaps(worker));
@@ -64,7 +64,7 @@ impl KvIndex {
     /// # Panics
     /// Panics if the shard does not exist, or if it cannot even keep its workers. The index must not be used then.
     pub fn import_piece(
-        &self,
+        self,
         shard: u16,
         range: &StreamRange,
         bytes: &[u8],

@@ -19,7 +19,7 @@ const STAMPS_PER_ROW: usize = 4;
 /// lookup. [`KvIndex::find`] does the same in one call.
 ///
 /// ```
-/// use kvindex_core::sharded::PreparedQuery;
+/// use kvindex_core::internal::PreparedQuery;
 /// use kvindex_core::{KvIndex, Query};
 /// let index = KvIndex::default();
 /// let query = Query::tokens("llama", &[1, 2, 3]);
@@ -102,7 +102,7 @@ impl<'q> PreparedQuery<'q> {
         steps::held_prefix(index.shards.iter().map(IndexShard::read), &mut self.0)
     }
 
-    /// Hashes the prompt for [`KvIndex::lengths`]. If the model's workers have no block yet, and the query has no block
+    /// Hashes the prompt for [`lengths`](super::IndexInternals::lengths). If the model's workers have no block yet, and the query has no block
     /// size, `usual_block_size` gives the tokens per block, which must not be 0.
     #[must_use]
     pub fn into_keys(self, usual_block_size: impl FnOnce() -> u32) -> PromptKeys {

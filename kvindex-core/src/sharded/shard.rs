@@ -13,7 +13,7 @@ use super::pieces::LostBlocks;
 use super::placement::shard_of;
 use crate::command::Command;
 use crate::hash::SequenceHash;
-use crate::ids::{Registration, StreamId, Version, WorkerId};
+use crate::ids::{Registration, StreamId, WorkerId};
 use crate::index::apply::Progress;
 use crate::index::apply::applier::{OnChange, STEP_BUDGET};
 use crate::index::outcome::{ChangeEvent, Outcome};
@@ -25,6 +25,7 @@ use crate::index::snapshot::{Snapshot, SnapshotError};
 use crate::index::workers::stream::StreamStamp;
 use crate::index::{Index, WorkerStreams};
 use crate::tree::search::BlockSearch;
+use crate::version::Version;
 use crate::visits;
 use crate::worker::WorkerSpec;
 
@@ -257,7 +258,7 @@ impl ShardWriter<'_> {
         self.prepared.first_blocks.extend(snapshot.first_blocks());
     }
 
-    /// Frees what [`KvIndex::prepare_import`](crate::KvIndex::prepare_import) has collected for this shard.
+    /// Frees what [`prepare_import`](super::IndexInternals::prepare_import) has collected for this shard.
     pub fn end_imports(&mut self) {
         *self.prepared = PreparedImports::default();
         self.track(None);

@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::{Duration, Instant};
 
 use kvindex_core::command::Change;
-use kvindex_core::state::ChangeEvent;
+use kvindex_core::internal::ChangeEvent;
 use kvindex_core::{Command, Coverage, EngineBlockHash, IndexLimits, KvIndex, StreamId, Tier};
 
 use crate::naive::fleet::{Fleet, TenantModel};
@@ -55,6 +55,7 @@ impl<'a> NaiveWorld<'a> {
         let followed = &mut self.followed;
         let outcome = self
             .index
+            .internal()
             .apply_observed(command, &mut |notice| follow(followed, &notice));
         hold(outcome == expected, || {
             format!("outcome {outcome:?}, expected {expected:?}")
@@ -89,8 +90,11 @@ impl<'a> NaiveWorld<'a> {
     fn evict(&mut self, entries: usize) -> Result<(), String> {
         let held = self.naive.entries();
         let before = self.naive.tenants();
-        let budget = self.index.eviction_to_entries(held - entries, |_| true);
-        let plan = |index: &KvIndex| index.plan_eviction(&budget, 8, |_| true);
+        let budget = self
+            .index
+            .internal()
+            .eviction_to_entries(held - entries, |_| true);
+        let plan = |index: &KvIndex| index.internal().plan_eviction(&budget, 8, |_| true);
         let commands = plan(&self.index);
         let same = self
             .original
@@ -152,13 +156,14 @@ impl<'a> NaiveWorld<'a> {
 
     /// Compares everything visible of the index with the model.
     fn compare(&self) -> Result<(), String> {
-        self.index.check_invariants()?;
+        self.index.internal().check_invariants()?;
         if let Some(original) = &self.original {
             original
+                .internal()
                 .check_invariants()
                 .map_err(|error| format!("original index: {error}"))?;
-            let now = self.index.digest();
-            let same = original.digest();
+            let now = self.index.internal().digest();
+            let same = original.internal().digest();
             hold(now == same, || {
                 "restored and original index have different digests".into()
             })?;
@@ -193,10 +198,11 @@ impl<'a> NaiveWorld<'a> {
     }
 
     fn compare_sharded(&self, view: &View<'_>) -> Result<(), String> {
-        self.sharded.check_invariants()?;
-        hold(self.sharded.digest() == self.index.digest(), || {
-            "the digest differs".into()
-        })?;
+        self.sharded.internal().check_invariants()?;
+        hold(
+            self.sharded.internal().digest() == self.index.internal().digest(),
+            || "the digest differs".into(),
+        )?;
         compare(&self.sharded, view, self.history)?;
         for TenantModel { tenant, model } in self.history.fleet.models.iter().copied() {
             for path in &self.history.paths {
@@ -220,7 +226,7 @@ impl<'a> NaiveWorld<'a> {
             self.apply(&Command::Unregister {
                 worker: spec.id.clone(),
             })?;
-            self.index.check_invariants()?;
+            self.index.internal().check_invariants()?;
         }
         let left = self.index.stats();
         let all = [
@@ -292,10 +298,7 @@ fn follow(followed: &mut Followed, notice: &ChangeEvent<'_>) {
 }
 
 pub(crate) fn limits(fleet: &Fleet) -> IndexLimits {
-    IndexLimits {
-        max_orphans_per_owner: fleet.max_orphans,
-        ..IndexLimits::default()
-    }
+    IndexLimits::default().with_max_orphans_per_owner(fleet.max_orphans)
 }
 
 fn run(history: &History) -> Result<(), String> {

@@ -2,10 +2,12 @@
 //! a writer locks the index for one step at a time. The test applies random hostile commands next to many runs of other
 //! workers, and counts the runs and owners visited per step.
 
-use kvindex_core::{Command, visits};
+use kvindex_core::Command;
+use kvindex_core::internal::visits;
 
 use crate::history::Dice;
 use crate::hostile::{HOSTILE, crowded, next, spec, stream};
+use crate::rig::Feed;
 
 /// Runs of the other workers.
 const OTHERS: u64 = 200_000;
@@ -16,15 +18,15 @@ const MOST: u64 = 150_000;
 #[test]
 fn cost_of_a_single_step_is_bounded() {
     let index = crowded(OTHERS);
-    let others = index.digest();
+    let others = index.internal().digest();
     let mut worst = 0;
     for seed in kvindex_testkit::seeds(8, 40) {
         let mut dice = Dice::new(seed);
-        index.apply(&Command::register(spec(HOSTILE)));
+        index.feed(&Command::register(spec(HOSTILE)));
         for at in 0..12 {
             let command = next(&index, &mut |below| dice.below(below));
             let _ = visits::take_most_per_lock();
-            index.apply(&command);
+            index.feed(&command);
             let visited = visits::take_most_per_lock();
             assert!(
                 visited <= MOST,
@@ -35,18 +37,18 @@ fn cost_of_a_single_step_is_bounded() {
     }
     println!("at most {worst} runs and owners in one step");
     assert!(worst > 0 || !cfg!(debug_assertions), "nothing was counted");
-    index.check_invariants().unwrap();
+    index.internal().check_invariants().unwrap();
     for command in [
         Command::Unregister {
             worker: stream(HOSTILE).worker,
         },
         Command::register(spec(HOSTILE)),
     ] {
-        index.apply(&command);
+        index.feed(&command);
     }
-    index.check_invariants().unwrap();
+    index.internal().check_invariants().unwrap();
     assert_eq!(
-        index.digest(),
+        index.internal().digest(),
         others,
         "only the hostile worker's blocks are removed"
     );

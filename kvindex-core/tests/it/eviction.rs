@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 
 use kvindex_core::ids::Registration;
+use kvindex_core::internal::{ChangeEvent, TenantUsage};
 use kvindex_core::query::Reason;
-use kvindex_core::state::{ChangeEvent, TenantUsage};
 use kvindex_core::{Command, Coverage, IndexLimits, KvEvent, KvIndex, Outcome, Query};
 
-use crate::rig::{MODEL, Rig, evict, eviction, removed, spec, state, stored, stream, tokens};
+use crate::rig::{Feed, MODEL, Rig, evict, eviction, removed, spec, state, stored, stream, tokens};
 
 /// Returns a rig in which worker `a` serves tenant `a`, and so on.
 fn tenants(names: &[&str]) -> Rig {
     let rig = Rig::new(&[]);
     for name in names {
         let spec = spec(name).with_tenant((*name).into());
-        rig.index.apply(&Command::register(spec));
+        rig.index.feed(&Command::register(spec));
     }
     rig
 }
@@ -29,7 +29,7 @@ fn fill(rig: &mut Rig, worker: &str, blocks: usize) {
 
 fn held(index: &KvIndex) -> BTreeMap<String, usize> {
     let mut held = BTreeMap::new();
-    for block in index.held_blocks() {
+    for block in index.internal().held_blocks() {
         *held.entry(block.stream.worker.to_string()).or_default() += 1;
     }
     held
@@ -41,9 +41,9 @@ fn held(index: &KvIndex) -> BTreeMap<String, usize> {
 /// The shares are equal in bytes, not in entries. A tenant's bytes per entry depend on its size and on the seeds of the
 /// tables, so the check takes them from the index, as the eviction does.
 fn evict_to_common_level(index: &KvIndex, entries: usize) {
-    let before = index.usage().tenants;
+    let before = index.internal().usage().tenants;
     assert_eq!(evict(index, entries).evicted, entries as u64);
-    index.check_invariants().unwrap();
+    index.internal().check_invariants().unwrap();
     let after = held(index);
     let kept = |tenant: &TenantUsage| after.get(&tenant.tenant).copied().unwrap_or(0);
     // Each tenant's loss is rounded up to whole entries, and the last tenants keep the surplus of that rounding.
@@ -80,7 +80,7 @@ fn tenants_with_most_blocks_are_evicted_first() {
     evict_to_common_level(index, 81);
     assert_eq!(evict(index, 1000).evicted, 29);
     assert!(held(index).is_empty());
-    index.check_invariants().unwrap();
+    index.internal().check_invariants().unwrap();
     assert_eq!(evict(index, 5), Outcome::default());
 }
 
@@ -129,9 +129,12 @@ fn block_is_evicted_from_all_workers_of_a_tenant() {
     let mut removals = 0;
     let mut evicted = 0;
     for command in eviction(&rig.index, 4) {
-        let outcome = rig.index.apply_observed(&command, &mut |notice| {
-            removals += usize::from(matches!(notice, ChangeEvent::Removed { .. }));
-        });
+        let outcome = rig
+            .index
+            .internal()
+            .apply_observed(&command, &mut |notice| {
+                removals += usize::from(matches!(notice, ChangeEvent::Removed { .. }));
+            });
         evicted += outcome.evicted;
     }
     assert_eq!(
@@ -162,10 +165,10 @@ fn orphans_are_evicted_first() {
     assert_eq!(rig.store("a", "pqrst", 2).orphaned, 3);
     assert_eq!(evict(&rig.index, 2).evicted, 2);
     assert_eq!((rig.hit("a", "wxyz"), rig.index.stats().orphans), (4, 1));
-    rig.index.check_invariants().unwrap();
+    rig.index.internal().check_invariants().unwrap();
     rig.store("a", "pq", 0);
     assert_eq!(evict(&rig.index, 2).evicted, 2);
-    rig.index.check_invariants().unwrap();
+    rig.index.internal().check_invariants().unwrap();
 }
 
 #[test]
@@ -197,7 +200,7 @@ fn suspect_coverage_remains_after_an_eviction() {
         at_ms: 0,
         registration: Registration::default(),
     };
-    rig.index.apply(&gap);
+    rig.index.feed(&gap);
     evict(&rig.index, 1);
     assert_eq!(
         rig.index.stream(&stream("a")).unwrap().coverage,
@@ -228,7 +231,7 @@ fn restored_index_evicts_the_same_blocks() {
         assert_eq!(evict(&rig.index, 13), evict(&twin, 13));
         assert_eq!(state(&rig.index), state(&twin));
         twin = KvIndex::restore(&twin.snapshot(), IndexLimits::default()).unwrap();
-        rig.index.check_invariants().unwrap();
+        rig.index.internal().check_invariants().unwrap();
     }
 }
 
@@ -243,7 +246,9 @@ fn overlapping_plans_evict_each_block_once() {
     let all = |_: &kvindex_core::WorkerId| true;
     let plan = |index: &KvIndex| {
         let reader = index;
-        reader.plan_eviction(&reader.eviction_to_entries(500, all), 9, all)
+        reader
+            .internal()
+            .plan_eviction(&reader.internal().eviction_to_entries(500, all), 9, all)
     };
     let first = plan(&rig.index);
     let second = plan(&rig.index);
@@ -272,13 +277,13 @@ fn tenants_are_compared_by_bytes() {
     // Eight workers of one tenant hold the same blocks under the same engine hashes: many entries, few bytes.
     for name in ["a", "b", "c", "d", "e", "f", "g", "h"] {
         rig.index
-            .apply(&Command::register(spec(name).with_tenant("alike".into())));
+            .feed(&Command::register(spec(name).with_tenant("alike".into())));
         fill(&mut rig, name, 2000);
     }
     rig.index
-        .apply(&Command::register(spec("x").with_tenant("alone".into())));
+        .feed(&Command::register(spec("x").with_tenant("alone".into())));
     fill(&mut rig, "x", 12_000);
-    let usage = rig.index.usage();
+    let usage = rig.index.internal().usage();
     let [alike, alone] = &usage.tenants[..] else {
         panic!("{usage:?}")
     };
@@ -287,14 +292,14 @@ fn tenants_are_compared_by_bytes() {
         "{usage:?}"
     );
     let target = usage.bytes - (alone.bytes - alike.bytes) / 2;
-    let budget = rig.index.eviction_to_bytes(target, |_| true);
+    let budget = rig.index.internal().eviction_to_bytes(target, |_| true);
     assert_eq!(budget.keys().collect::<Vec<_>>(), ["alone"]);
-    for command in rig.index.plan_eviction(&budget, 9, |_| true) {
-        rig.index.apply(&command);
+    for command in rig.index.internal().plan_eviction(&budget, 9, |_| true) {
+        rig.index.feed(&command);
     }
     // The journal keeps evicted blocks for a while, which in such a small index takes more memory than they did.
     // Entries are exact.
-    let now = rig.index.usage();
+    let now = rig.index.internal().usage();
     let evicted = budget["alone"];
     let entries: BTreeMap<&str, usize> = now
         .tenants
@@ -309,20 +314,17 @@ fn tenants_are_compared_by_bytes() {
         evicted > 0 && now.tenants.iter().all(|tenant| tenant.bytes < alone.bytes),
         "{now:?} after {usage:?}"
     );
-    rig.index.check_invariants().unwrap();
+    rig.index.internal().check_invariants().unwrap();
 }
 
 /// Returns a rig with eight shards, in which worker `wN` of one tenant holds `blocks[N]` blocks.
 fn sharded_fleet(blocks: &[usize]) -> Rig {
     let mut rig = Rig::new(&[]);
-    let limits = IndexLimits {
-        journal_removals: 0,
-        ..IndexLimits::default()
-    };
+    let limits = IndexLimits::default().with_journal_removals(0);
     rig.index = KvIndex::with_shards(8, limits);
     for (number, blocks) in blocks.iter().enumerate() {
         let name = format!("w{number}");
-        rig.index.apply(&Command::register(spec(&name)));
+        rig.index.feed(&Command::register(spec(&name)));
         fill(&mut rig, &name, *blocks);
     }
     rig
@@ -338,11 +340,15 @@ fn shards_that_evict_independently_reach_the_limit_in_sum() {
     for blocks in [&one_huge[..], &fewer_than_shards, &even] {
         let rig = sharded_fleet(blocks);
         let index = &rig.index;
-        let limits = index.shard_limits(index.bytes() / 3 * 2);
-        let plan = |(shard, limit)| index.plan_shard_eviction(shard, &limit, usize::MAX, 9);
+        let limits = index.internal().shard_limits(index.bytes() / 3 * 2);
+        let plan = |(shard, limit)| {
+            index
+                .internal()
+                .plan_shard_eviction(shard, &limit, usize::MAX, 9)
+        };
         let at_once: Vec<Command> = limits.clone().into_iter().flat_map(plan).collect();
         for command in &at_once {
-            index.apply(command);
+            index.feed(command);
         }
         let keep = limits.values().next().unwrap().index_entries;
         let kept = index.entry_count();
@@ -360,8 +366,8 @@ fn shards_that_evict_independently_reach_the_limit_in_sum() {
 fn shards_below_their_share_have_no_limit() {
     kvindex_testkit::print_seed();
     let rig = sharded_fleet(&[20_000, 100, 100, 100, 100, 100, 100, 100, 100]);
-    let limits = rig.index.shard_limits(rig.index.bytes() / 3 * 2);
-    let of_huge_worker = rig.index.shard_of(&stream("w0").worker);
+    let limits = rig.index.internal().shard_limits(rig.index.bytes() / 3 * 2);
+    let of_huge_worker = rig.index.internal().shard_of(&stream("w0").worker);
     assert_eq!(Vec::from_iter(limits.into_keys()), [of_huge_worker]);
 }
 
@@ -371,16 +377,26 @@ fn old_limit_evicts_nothing_from_an_index_that_has_shrunk() {
     kvindex_testkit::print_seed();
     let rig = sharded_fleet(&[1_000; 20]);
     let index = &rig.index;
-    let mut limits = index.shard_limits(index.bytes() / 3 * 2);
+    let mut limits = index.internal().shard_limits(index.bytes() / 3 * 2);
     let (shard, limit) = limits.pop_first().unwrap();
-    assert!(!index.plan_shard_eviction(shard, &limit, 1, 9).is_empty());
+    assert!(
+        !index
+            .internal()
+            .plan_shard_eviction(shard, &limit, 1, 9)
+            .is_empty()
+    );
     for known in index.workers() {
         let worker = known.worker.id.clone();
-        if index.shard_of(&worker) != shard {
-            index.apply(&Command::Unregister { worker });
+        if index.internal().shard_of(&worker) != shard {
+            index.feed(&Command::Unregister { worker });
         }
     }
-    assert_eq!(index.plan_shard_eviction(shard, &limit, usize::MAX, 9), []);
+    assert_eq!(
+        index
+            .internal()
+            .plan_shard_eviction(shard, &limit, usize::MAX, 9),
+        []
+    );
 }
 
 #[test]
@@ -393,16 +409,16 @@ fn empty_streams_of_one_tenant_cost_another_no_blocks() {
     while rig.index.bytes() < 3 * target {
         let name = format!("a{workers}");
         let spec = spec(&name).with_tenant("a".into());
-        rig.index.apply(&Command::register(spec));
+        rig.index.feed(&Command::register(spec));
         rig.store(&name, "x", 0);
         rig.remove(&name, "x");
         workers += 1;
     }
-    assert_eq!(rig.index.tenant_stream_count("a"), workers);
-    assert_eq!(rig.index.shard_limits(target), BTreeMap::new());
+    assert_eq!(rig.index.internal().tenant_stream_count("a"), workers);
+    assert_eq!(rig.index.internal().shard_limits(target), BTreeMap::new());
 
     fill(&mut rig, "a", 100);
-    let limits = rig.index.shard_limits(target);
+    let limits = rig.index.internal().shard_limits(target);
     let mut losers = limits.values().flat_map(|limit| limit.tenants.keys());
     assert!(!limits.is_empty() && losers.all(|tenant| tenant == "a"));
 }

@@ -4,16 +4,18 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use kvindex_core::command::{Batch, Change, StoredChain, StreamEvents};
 use kvindex_core::engine::GroupKind;
-use kvindex_core::hash::{HashScheme, LocalBlockHash};
-use kvindex_core::ids::{Generation, Group, Registration};
-use kvindex_core::sharded::EvictionBudget;
+use kvindex_core::hash::LocalBlockHash;
+use kvindex_core::ids::{Generation, Group};
+use kvindex_core::internal::EvictionBudget;
 use kvindex_core::worker::CopyPolicy;
 use kvindex_core::{
     BatchSeq, Command, EngineBlockHash, KvEvent, KvIndex, Prompt, Query, SequenceHash, Tier,
 };
 
 use crate::history::{Dice, local};
-use crate::rig::{MODEL, Rig, evict, eviction, on_host, placed, removed, spec, stored, stream};
+use crate::rig::{
+    Feed, MODEL, Rig, evict, eviction, on_host, placed, removed, spec, stored, stream,
+};
 
 /// Workers with their tenants.
 const WORKERS: [(&str, &str); 4] = [("a", "one"), ("b", "one"), ("c", "one"), ("d", "two")];
@@ -92,18 +94,18 @@ impl ReplicaPair {
             .stream(&stream)
             .and_then(|stamp| stamp.applied);
         let seq = BatchSeq(applied.map_or(0, |seq| seq.0 + 1));
-        self.apply(&Command::Events(StreamEvents {
-            stream,
-            generation: Generation(0),
-            at_ms: 1,
-            batches: vec![Batch {
-                seq,
-                changes: changes.into(),
-            }]
-            .into(),
-            payload_digest: None,
-            registration: Registration::default(),
-        }));
+        self.apply(&Command::Events(
+            StreamEvents::new(
+                stream,
+                Generation(0),
+                vec![Batch {
+                    seq,
+                    changes: changes.into(),
+                }]
+                .into(),
+            )
+            .with_at_ms(1),
+        ));
     }
 
     /// Returns the entries of the index, each with its number of tiers.
@@ -171,23 +173,25 @@ impl ReplicaPair {
         let chain = chain(&prompt);
         let from = self.reachable(&self.entries(), worker, &chain);
         let tier = self.dice.pick(self.engines.tiers);
-        let run = |group, kind, hashes_per_block: usize| StoredChain {
-            lora: None,
-            block_size: 1,
-            hashes_per_block: hashes_per_block as u32,
-            scheme: HashScheme::default(),
-            tier: tier.clone(),
-            group,
-            kind: Some(kind),
-            sliding_window: (kind == GroupKind::SlidingWindow).then_some(3),
-            parent: chain[..from]
-                .last()
-                .map(|parent| engine_hash(worker, *parent)),
-            engine_hashes: chain[from..]
-                .chunks(hashes_per_block)
-                .map(|it| engine_hash(worker, it[hashes_per_block - 1]))
-                .collect(),
-            local_hashes: prompt[from..].into(),
+        let run = |group, kind, hashes_per_block: usize| {
+            StoredChain::new(
+                1,
+                chain[from..]
+                    .chunks(hashes_per_block)
+                    .map(|it| engine_hash(worker, it[hashes_per_block - 1]))
+                    .collect(),
+                prompt[from..].into(),
+            )
+            .with_hashes_per_block(hashes_per_block as u32)
+            .with_tier(tier.clone())
+            .with_group(group)
+            .with_kind(Some(kind))
+            .with_sliding_window((kind == GroupKind::SlidingWindow).then_some(3))
+            .with_parent(
+                chain[..from]
+                    .last()
+                    .map(|parent| engine_hash(worker, *parent)),
+            )
         };
         let mut runs = vec![run(FULL, GroupKind::Full, self.engines.block)];
         if let Some(kind) = self.engines.second {
@@ -288,7 +292,9 @@ impl ReplicaPair {
         let matched: Vec<usize> = cases()
             .map(|(worker, chain)| self.matched(worker, chain))
             .collect();
-        let plan = self.indexes[self.dice.below(2)].plan_eviction(&budget, 1, |_| true);
+        let plan = self.indexes[self.dice.below(2)]
+            .internal()
+            .plan_eviction(&budget, 1, |_| true);
         plan.iter().for_each(|command| self.apply(command));
         let after = self.entries();
         assert!(held - self.indexes[0].stats().entries >= budget.values().sum());
@@ -320,10 +326,13 @@ impl ReplicaPair {
         for (worker, chain) in &newest {
             assert_eq!(self.matched(*worker, chain), chain.len(), "a newest prompt");
         }
-        assert_eq!(self.indexes[0].digest(), self.indexes[1].digest());
+        assert_eq!(
+            self.indexes[0].internal().digest(),
+            self.indexes[1].internal().digest()
+        );
         self.indexes
             .iter()
-            .for_each(|index| index.check_invariants().unwrap());
+            .for_each(|index| index.internal().check_invariants().unwrap());
     }
 }
 
@@ -418,7 +427,7 @@ fn prefixes_outlive_leaves_in_chains_of_several_runs() {
 fn chunks_outlive_a_leaf_whose_parent_has_left_the_tree() {
     let mut rig = Rig::new(&[]);
     rig.index
-        .apply(&Command::register(spec("a").with_offload_chunk(Some(4))));
+        .feed(&Command::register(spec("a").with_offload_chunk(Some(4))));
     let offload = |rig: &mut Rig, path: &str| {
         let mut last = stored("a", path.as_bytes(), path.len() - 1);
         last.parent = None;
@@ -480,8 +489,8 @@ fn plan_lists_each_block_before_its_prefix() {
 fn planning_visits_each_run_a_few_times_however_deep_the_tree_is() {
     let (rig, _) = nested_runs(3000);
     assert_eq!(rig.index.stats().runs, 3000);
-    let before = kvindex_core::visits::total();
+    let before = kvindex_core::internal::visits::total();
     assert!(!eviction(&rig.index, 5000).is_empty());
-    let visits = kvindex_core::visits::total() - before;
+    let visits = kvindex_core::internal::visits::total() - before;
     assert!(visits <= 8 * 3000, "{visits}");
 }

@@ -4,7 +4,7 @@ use kvindex_core::{Command, IndexLimits, KvEvent, KvIndex, WorkerId};
 use proptest::prelude::*;
 
 use crate::oracle::{Oracle, TIERS};
-use crate::rig::{Rig, ask, compare_lengths, on_host, removed, spec, state, stored, stream};
+use crate::rig::{Feed, Rig, ask, compare_lengths, on_host, removed, spec, state, stored, stream};
 
 const WORKERS: [&str; 3] = ["a", "b", "c"];
 
@@ -64,7 +64,7 @@ struct OracleWorld {
 impl OracleWorld {
     fn event(&mut self, worker: &str, event: KvEvent) {
         let command = self.rig.next_batch(worker, vec![event]);
-        self.rig.index.apply(&command);
+        self.rig.index.feed(&command);
         self.last = Some(command);
     }
 
@@ -106,10 +106,10 @@ impl OracleWorld {
             }
             OracleStep::Leave { worker } => {
                 let id = WorkerId::new(WORKERS[worker]).unwrap();
-                self.rig.index.apply(&Command::Unregister { worker: id });
+                self.rig.index.feed(&Command::Unregister { worker: id });
                 self.rig
                     .index
-                    .apply(&Command::register(spec(WORKERS[worker])));
+                    .feed(&Command::register(spec(WORKERS[worker])));
                 self.oracle.clear(WORKERS[worker], None);
                 self.last = None;
             }
@@ -168,14 +168,14 @@ proptest! {
                 _ => None,
             };
             world.step(step);
-            world.rig.index.check_invariants().unwrap();
+            world.rig.index.internal().check_invariants().unwrap();
             asked.iter().chain(&about).for_each(|path| world.compare(path));
             prop_assert_eq!(world.rig.index.stats().entries, world.oracle.entries());
         }
         for worker in WORKERS {
-            world.rig.index.apply(&Command::Unregister { worker: WorkerId::new(worker).unwrap() });
+            world.rig.index.feed(&Command::Unregister { worker: WorkerId::new(worker).unwrap() });
         }
-        world.rig.index.check_invariants().unwrap();
+        world.rig.index.internal().check_invariants().unwrap();
         let stats = world.rig.index.stats();
         prop_assert_eq!((stats.entries, stats.blocks, stats.runs, stats.orphans), (0, 0, 0, 0));
     }
@@ -189,8 +189,8 @@ proptest! {
                 let event = if *store { KvEvent::BlockStored(stored(worker, path, 0)) } else { KvEvent::BlockRemoved(removed(worker, path)) };
                 rig.send(worker, vec![event]);
             }
-            rig.index.check_invariants().unwrap();
-            rig.index.digest()
+            rig.index.internal().check_invariants().unwrap();
+            rig.index.internal().digest()
         };
         let one: Vec<_> = a.iter().map(|s| ("a", s)).chain(b.iter().map(|s| ("b", s))).collect();
         let mut other = Vec::new();

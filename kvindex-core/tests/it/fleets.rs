@@ -8,7 +8,7 @@ use kvindex_core::{
 };
 
 use crate::rig::{
-    BLOCK, MODEL, Rig, compare_lengths, find_checked, on_host, removed, spec, stored, tokens,
+    BLOCK, Feed, MODEL, Rig, compare_lengths, find_checked, on_host, removed, spec, stored, tokens,
 };
 
 /// Chains that branch at the start, in the middle and near the end.
@@ -62,7 +62,7 @@ fn lengths_are_correct_for_fleets_of_all_sizes() {
             }
         }
         compare_all(&rig);
-        rig.index.check_invariants().unwrap();
+        rig.index.internal().check_invariants().unwrap();
     }
 }
 
@@ -103,7 +103,7 @@ impl Tiered {
             .with_offload_chunk((chunk == 1 && draw(state, 2) == 0).then_some(1))
             .with_role(Some(["prefill", "decode"][draw(state, 2)].into()))
             .with_labels([("zone".into(), ["x", "y", "z"][draw(state, 3)].into())].into());
-        rig.index.apply(&Command::register(spec.clone()));
+        rig.index.feed(&Command::register(spec.clone()));
         let ends = [
             1 + draw(state, chain.len()),
             draw(state, chain.len() / chunk + 1) * chunk,
@@ -196,28 +196,15 @@ fn served(found: &WorkerMatch) -> [usize; 3] {
 fn tiers_and_filters_are_correct_in_a_large_fleet() {
     let filters = [
         Filter::default(),
-        Filter {
-            role: Some("decode"),
-            ..Filter::default()
-        },
-        Filter {
-            role: Some("prefill"),
-            labels: &[("zone", "y")],
-            ..Filter::default()
-        },
-        Filter {
-            candidates: &["w007", "w150", "w299"],
-            ..Filter::default()
-        },
-        Filter {
-            tier: Some(Tier::Device.name()),
-            ..Filter::default()
-        },
-        Filter {
-            tier: Some(Tier::Host.name()),
-            labels: &[("zone", "x")],
-            ..Filter::default()
-        },
+        Filter::default().with_role(Some("decode")),
+        Filter::default()
+            .with_role(Some("prefill"))
+            .with_labels(&[("zone", "y")]),
+        Filter::default().with_candidates(&["w007", "w150", "w299"]),
+        Filter::default().with_tier(Some(Tier::Device.name())),
+        Filter::default()
+            .with_tier(Some(Tier::Host.name()))
+            .with_labels(&[("zone", "x")]),
     ];
     let paths = CHAINS
         .iter()
@@ -230,7 +217,7 @@ fn tiers_and_filters_are_correct_in_a_large_fleet() {
         let fleet: Vec<Tiered> = (0..300)
             .map(|i| Tiered::add(&mut rig, &format!("w{i:03}"), &mut state))
             .collect();
-        rig.index.check_invariants().unwrap();
+        rig.index.internal().check_invariants().unwrap();
         for (path, filter) in paths
             .clone()
             .flat_map(|path| filters.map(|filter| (path, filter)))

@@ -5,7 +5,7 @@ use kvindex_core::command::EvictedBlocks;
 use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::{Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Tier};
 
-use crate::rig::{Rig, ask, removed, state, stored, stream};
+use crate::rig::{Feed, Rig, ask, removed, state, stored, stream};
 
 fn history() -> (Rig, Vec<Command>) {
     let mut rig = Rig::new(&["a", "b"]);
@@ -21,7 +21,7 @@ fn history() -> (Rig, Vec<Command>) {
     ];
     for (worker, event) in events {
         let command = rig.next_batch(worker, vec![event]);
-        rig.index.apply(&command);
+        rig.index.feed(&command);
         commands.push(command);
     }
     (rig, commands)
@@ -69,9 +69,12 @@ fn commands_version_1() {
     assert_eq!(read, commands);
     let again = Rig::new(&["a", "b"]);
     for command in &read {
-        again.index.apply(command);
+        again.index.feed(command);
     }
-    assert_eq!(again.index.digest(), rig.index.digest());
+    assert_eq!(
+        again.index.internal().digest(),
+        rig.index.internal().digest()
+    );
 }
 
 #[test]

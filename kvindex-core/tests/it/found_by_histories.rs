@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use kvindex_core::hash::{BlockHasher, ExtraKey};
-use kvindex_core::state::ChangeEvent;
+use kvindex_core::internal::ChangeEvent;
 use kvindex_core::{
     BlockRemoved, BlockStored, Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex,
     SequenceHash, Tier, WorkerId,
@@ -41,7 +41,7 @@ fn lengths(index: &KvIndex, path: &[u8]) -> Vec<(WorkerId, usize)> {
 }
 
 fn held(index: &KvIndex) -> TierBlocks {
-    index.check_invariants().unwrap();
+    index.internal().check_invariants().unwrap();
     placed(index)
         .map(|block| (block.tier, block.hash))
         .collect()
@@ -124,6 +124,7 @@ fn change_events_report_positions_corrected_by_device_events() {
     for event in events {
         let command = rig.next_batch("a", vec![event]);
         rig.index
+            .internal()
             .apply_observed(&command, &mut |notice| match notice {
                 ChangeEvent::Stored { tier, blocks, .. } => {
                     followed.extend(blocks.iter().map(|block| (tier.clone(), *block)));
@@ -169,7 +170,7 @@ fn only_positions_from_device_events_replace_others() {
     for event in events {
         let command = rig.next_batch("a", vec![event]);
         assert_eq!(rig.index.apply(&command), naive.apply(&command));
-        rig.index.check_invariants().unwrap();
+        rig.index.internal().check_invariants().unwrap();
         let held: Vec<_> = placed(&rig.index).collect();
         let mut entries: Vec<_> = held.iter().map(Entry::of).collect();
         entries.sort_unstable();

@@ -75,10 +75,8 @@ fn adapter_name_is_not_part_of_the_block_hash() {
             .with_carries_extra_keys(true)
             .with_extra_keys(vec![keys]);
         let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
-        match batch
-            .hash_tokens(&EngineProfile::default(), &mut BlockHasher::new())
-            .remove(0)
-        {
+        let changes = batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
+        match changes[0].clone() {
             Change::Stored(run) => (run.lora, run.local_hashes.to_vec()),
             other => panic!("{other:?}"),
         }

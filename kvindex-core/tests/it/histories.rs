@@ -5,22 +5,18 @@ use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use kvindex_core::ids::Group;
-use kvindex_core::state::ChangeEvent;
-use kvindex_core::worker::Namespace;
+use kvindex_core::internal::{ChangeEvent, Namespace};
 use kvindex_core::{
     Command, Doubt, EngineBlockHash, IndexLimits, KvIndex, Outcome, Prompt, Query, SequenceHash,
     StreamId, Tier, WorkerMatch,
 };
 
 use crate::history::{ADAPTER, Plan, Step, WORKERS, history, local, registration};
-use crate::rig::{BLOCK, MODEL, engine_hash, find_checked, placed, state, stream};
+use crate::rig::{BLOCK, Feed, MODEL, engine_hash, find_checked, placed, state, stream};
 
 /// A small number of orphans, so that the limit is reached.
 pub(crate) fn limits() -> IndexLimits {
-    IndexLimits {
-        max_orphans_per_owner: 6,
-        ..IndexLimits::default()
-    }
+    IndexLimits::default().with_max_orphans_per_owner(6)
 }
 
 /// A block as a consumer of change events knows it.
@@ -45,7 +41,7 @@ impl World {
     fn new() -> Self {
         let index = KvIndex::new(limits());
         for worker in WORKERS {
-            index.apply(&registration(worker));
+            index.feed(&registration(worker));
         }
         Self {
             index,
@@ -57,6 +53,7 @@ impl World {
     fn apply(&mut self, command: &Command) -> Outcome {
         let seen = &mut self.followed;
         self.index
+            .internal()
             .apply_observed(command, &mut |notice| match notice {
                 ChangeEvent::Stored {
                     stream,
@@ -115,16 +112,20 @@ impl World {
             return Ok(());
         };
         let outcome = self.apply(&command);
-        self.index.check_invariants()?;
+        self.index.internal().check_invariants()?;
         if let Some(twin) = &mut self.twin {
             let same = twin.apply(&command);
-            twin.check_invariants()
+            twin.internal()
+                .check_invariants()
                 .map_err(|error| format!("twin: {error}"))?;
             hold(
                 same == outcome,
                 &format!("outcomes differ: {outcome:?}, of the twin {same:?}"),
             )?;
-            hold(twin.digest() == self.index.digest(), "digests differ")?;
+            hold(
+                twin.internal().digest() == self.index.internal().digest(),
+                "digests differ",
+            )?;
             hold(
                 state(twin) == state(&self.index),
                 "runs or their ages differ",
@@ -174,11 +175,11 @@ impl World {
 
     fn end(&mut self) -> Result<(), String> {
         for worker in WORKERS {
-            self.index.apply(&Command::Unregister {
+            self.index.feed(&Command::Unregister {
                 worker: stream(worker).worker,
             });
         }
-        self.index.check_invariants()?;
+        self.index.internal().check_invariants()?;
         let left = self.index.stats();
         let nothing = (left.entries, left.blocks, left.runs, left.orphans) == (0, 0, 0, 0);
         hold(nothing, &format!("not empty without workers: {left:?}"))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use kvindex_core::command::{Batch, Change, GapPolicy, StoredChain, StreamEvents};
 use kvindex_core::engine::{GroupKind, GroupSpec};
-use kvindex_core::hash::{HashScheme, LocalBlockHash};
+use kvindex_core::hash::LocalBlockHash;
 use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::worker::CopyPolicy;
 use kvindex_core::{BatchSeq, Command, EngineBlockHash, EngineKind, KvIndex, Tier, WorkerSpec};
@@ -67,14 +67,10 @@ impl Step {
                     seq,
                     changes: changes.clone().into(),
                 }];
-                Command::Events(StreamEvents {
-                    stream: stream(WORKERS[*worker]),
-                    generation,
-                    at_ms: 5,
-                    payload_digest: None,
-                    registration: Registration::default(),
-                    batches: batches.into(),
-                })
+                Command::Events(
+                    StreamEvents::new(stream(WORKERS[*worker]), generation, batches.into())
+                        .with_at_ms(5),
+                )
             }
             Step::Gap { worker, purge } => {
                 let (generation, first) = next(*worker);
@@ -350,22 +346,22 @@ impl Generator {
             (GroupKind::Mamba, None),
         ];
         let kind = self.plan.groups.then(|| kinds[usize::from(group.0)]);
-        StoredChain {
-            lora: (self.plan.adapters && self.dice.chance(30)).then(|| Arc::from(ADAPTER)),
-            block_size: BLOCK * unit as u32,
-            hashes_per_block: (hashes_per_block / unit) as u32,
-            scheme: HashScheme::default(),
-            tier,
-            group,
-            kind: kind.map(|(kind, _)| kind),
-            sliding_window: kind.and_then(|(_, window)| window),
-            parent: (from > 0).then(|| self.name(worker, &path[..from])),
-            engine_hashes: ends
-                .iter()
+        let lora = (self.plan.adapters && self.dice.chance(30)).then(|| Arc::from(ADAPTER));
+        let parent = (from > 0).then(|| self.name(worker, &path[..from]));
+        StoredChain::new(
+            BLOCK * unit as u32,
+            ends.iter()
                 .map(|end| self.name(worker, &path[..*end]))
                 .collect(),
-            local_hashes: local_hashes.into(),
-        }
+            local_hashes.into(),
+        )
+        .with_lora(lora)
+        .with_hashes_per_block((hashes_per_block / unit) as u32)
+        .with_tier(tier)
+        .with_group(group)
+        .with_kind(kind.map(|(kind, _)| kind))
+        .with_sliding_window(kind.and_then(|(_, window)| window))
+        .with_parent(parent)
     }
 
     /// Makes a run contradict itself and others.
@@ -400,19 +396,7 @@ impl Generator {
 
     /// Returns an empty run of an ordinary model in device memory.
     fn plain() -> StoredChain {
-        StoredChain {
-            lora: None,
-            block_size: BLOCK,
-            hashes_per_block: 1,
-            scheme: HashScheme::default(),
-            tier: Tier::Device,
-            group: Group(0),
-            kind: None,
-            sliding_window: None,
-            parent: None,
-            engine_hashes: Vec::new().into(),
-            local_hashes: Vec::new().into(),
-        }
+        StoredChain::new(BLOCK, Vec::new().into(), Vec::new().into())
     }
 
     /// Announces a hit again, followed by the new blocks of the request.
@@ -420,14 +404,16 @@ impl Generator {
         let path = self.dice.path();
         let cut = 1 + self.dice.below(path.len());
         let part = |from: usize, to: usize| {
-            Change::Stored(StoredChain {
-                parent: (from > 0).then(|| engine_hash(WORKERS[worker], &path[..from])),
-                engine_hashes: (from + 1..=to)
-                    .map(|end| engine_hash(WORKERS[worker], &path[..end]))
-                    .collect(),
-                local_hashes: path[from..to].chunks(1).map(local).collect(),
-                ..Self::plain()
-            })
+            Change::Stored(
+                Self::plain()
+                    .with_parent((from > 0).then(|| engine_hash(WORKERS[worker], &path[..from])))
+                    .with_engine_hashes(
+                        (from + 1..=to)
+                            .map(|end| engine_hash(WORKERS[worker], &path[..end]))
+                            .collect(),
+                    )
+                    .with_local_hashes(path[from..to].chunks(1).map(local).collect()),
+            )
         };
         let mut parts = vec![part(0, cut)];
         parts.extend((cut < path.len()).then(|| part(cut, path.len())));

@@ -5,12 +5,14 @@ use std::sync::Arc;
 
 use kvindex_core::command::{Batch, Change, EvictedBlocks, GapPolicy, StoredChain, StreamEvents};
 use kvindex_core::engine::{GroupKind, GroupSpec};
-use kvindex_core::hash::{HashScheme, LocalBlockHash};
+use kvindex_core::hash::LocalBlockHash;
 use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::worker::CopyPolicy;
 use kvindex_core::{
     BatchSeq, Command, DpRank, EngineBlockHash, KvIndex, StreamId, Tier, WorkerId, WorkerSpec,
 };
+
+use crate::rig::Feed;
 
 /// Worker that sends the hostile events.
 pub(crate) const HOSTILE: &str = "hostile";
@@ -37,50 +39,43 @@ fn hash(name: u64) -> EngineBlockHash {
 /// Returns the blocks `from..to` of the chain identified by `seed`.
 fn run(seed: u64, from: usize, to: usize) -> StoredChain {
     let name = |i: usize| hash(seed << 24 | i as u64);
-    StoredChain {
-        lora: None,
-        block_size: 2,
-        hashes_per_block: 1,
-        scheme: HashScheme::default(),
-        tier: Tier::Device,
-        group: Group(0),
-        kind: None,
-        sliding_window: None,
-        parent: from.checked_sub(1).map(name),
-        engine_hashes: (from..to).map(name).collect(),
-        local_hashes: (from..to)
+    StoredChain::new(
+        2,
+        (from..to).map(name).collect(),
+        (from..to)
             .map(|i| LocalBlockHash(seed << 24 | i as u64))
             .collect(),
-    }
+    )
+    .with_parent(from.checked_sub(1).map(name))
 }
 
 fn events(index: &KvIndex, worker: &str, changes: Vec<Change>) -> Command {
     let stamp = index.stream(&stream(worker)).unwrap_or_default();
     let seq = BatchSeq(stamp.applied.map_or(0, |seq| seq.0 + 1));
-    Command::Events(StreamEvents {
-        stream: stream(worker),
-        generation: stamp.generation,
-        at_ms: 5,
-        payload_digest: None,
-        registration: Registration::default(),
-        batches: vec![Batch {
-            seq,
-            changes: changes.into(),
-        }]
-        .into(),
-    })
+    Command::Events(
+        StreamEvents::new(
+            stream(worker),
+            stamp.generation,
+            vec![Batch {
+                seq,
+                changes: changes.into(),
+            }]
+            .into(),
+        )
+        .with_at_ms(5),
+    )
 }
 
 /// Returns an index in which two workers hold many short runs.
 pub(crate) fn crowded(runs: u64) -> KvIndex {
     let index = KvIndex::default();
     for worker in ["a", "b", HOSTILE] {
-        index.apply(&Command::register(spec(worker)));
+        index.feed(&Command::register(spec(worker)));
     }
     for worker in ["a", "b"] {
         let runs = (0..runs).map(|seed| Change::Stored(run(seed, 0, 2)));
         let command = events(&index, worker, runs.collect());
-        index.apply(&command);
+        index.feed(&command);
     }
     index
 }
@@ -169,10 +164,7 @@ fn changes(seed: u64, below: &mut dyn FnMut(usize) -> usize) -> Vec<Change> {
         // Many owners with one block each, then a clear.
         0 => {
             let groups = (0..300).map(|group| {
-                let run = StoredChain {
-                    group: Group(group),
-                    ..run(seed + u64::from(group), 0, 1)
-                };
+                let run = run(seed + u64::from(group), 0, 1).with_group(Group(group));
                 Change::Stored(run)
             });
             let cleared = (below(100) < 50).then_some(Change::Cleared { tier: None });
@@ -181,10 +173,7 @@ fn changes(seed: u64, below: &mut dyn FnMut(usize) -> usize) -> Vec<Change> {
         // Each block waits for the previous one, and the first one is sent last.
         1 => {
             let ends = run(seed, 1, long.min(5000));
-            let mut late = vec![Change::Stored(StoredChain {
-                parent: Some(hash(seed << 24)),
-                ..ends
-            })];
+            let mut late = vec![Change::Stored(ends.with_parent(Some(hash(seed << 24))))];
             if below(100) < 70 {
                 late.push(Change::Stored(run(seed, 0, 1)));
             }
@@ -194,10 +183,7 @@ fn changes(seed: u64, below: &mut dyn FnMut(usize) -> usize) -> Vec<Change> {
         2 => {
             let wait = (1..long.min(5000)).map(|i| {
                 let one = run(seed, i, i + 1);
-                Change::Stored(StoredChain {
-                    parent: Some(hash(seed << 24)),
-                    ..one
-                })
+                Change::Stored(one.with_parent(Some(hash(seed << 24))))
             });
             wait.chain([Change::Stored(run(seed, 0, 1))]).collect()
         }

@@ -106,7 +106,7 @@ fn groups_with_different_block_sizes_match_across_batches() {
             1,
         ))],
     );
-    rig.index.check_invariants().unwrap();
+    rig.index.internal().check_invariants().unwrap();
     assert_eq!(
         only(&rig, b"xy").matched_tokens,
         0,

@@ -158,7 +158,7 @@ impl Request {
 
 fn send(rig: &mut Rig, events: Vec<BlockStored>) {
     rig.send("a", events.into_iter().map(KvEvent::BlockStored).collect());
-    rig.index.check_invariants().unwrap();
+    rig.index.internal().check_invariants().unwrap();
 }
 
 /// Stores the prompt in one step and in two, and checks its matches and those of the same tokens without extra keys.

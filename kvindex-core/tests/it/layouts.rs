@@ -14,7 +14,7 @@ use kvindex_core::{
 use proptest::prelude::*;
 
 use crate::rig::{
-    BLOCK, MODEL, Rig, by_hashes, engine_hash, find_checked, hashes, spec, state, tokens,
+    BLOCK, Feed, MODEL, Rig, by_hashes, engine_hash, find_checked, hashes, spec, state, tokens,
 };
 
 /// A group of the model. `hashes_per_block` is in units of [`BLOCK`] tokens.
@@ -201,7 +201,7 @@ impl LayoutWorld {
             index: KvIndex::default(),
             now_ms: 1000,
         };
-        rig.index.apply(&Command::register(layout.spec()));
+        rig.index.feed(&Command::register(layout.spec()));
         let device = vec![CopiesByPath::new(); layout.groups.len()];
         Self {
             layout,
@@ -479,7 +479,7 @@ proptest! {
                 LayoutStep::Clear | LayoutStep::Snapshot => None,
             };
             world.step(step);
-            world.rig.index.check_invariants().unwrap();
+            world.rig.index.internal().check_invariants().unwrap();
             asked.iter().chain(&about).for_each(|path| world.compare(path));
         }
     }

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use kvindex_core::engine::Release;
 use kvindex_core::engine::parse_version;
-use kvindex_core::mirror::{
+use kvindex_core::internal::mirror::{
     FIXED_SEED, HashProfile, KeyForm, MirrorHash, MirrorItem, MirrorLora, MirrorPrompt,
     ProfileRelease, RepeatedItems, SglangFormat, SglangProfile, VllmAlgorithm, VllmProfile,
 };

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use kvindex_core::internal::PreparedQuery;
 use kvindex_core::limits::MAX_NAMESPACES_PER_WORKER;
-use kvindex_core::sharded::PreparedQuery;
 use kvindex_core::{BlockRemoved, Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Query};
 
-use crate::rig::{MODEL, Rig, evict, publish, spec, stored, tokens};
+use crate::rig::{Feed, MODEL, Rig, evict, publish, spec, stored, tokens};
 
 /// First engine hash in the events of an adapter. Different adapters have different ranges.
 fn first(adapter: usize) -> u64 {
@@ -48,8 +48,11 @@ fn hits(index: &KvIndex, adapter: usize, path: &[u8]) -> Vec<(String, usize)> {
 }
 
 fn namespaces(rig: &Rig) -> usize {
-    rig.index.check_invariants().unwrap();
-    assert_eq!(rig.index.namespaces().len(), rig.index.stats().namespaces);
+    rig.index.internal().check_invariants().unwrap();
+    assert_eq!(
+        rig.index.internal().namespaces().len(),
+        rig.index.stats().namespaces
+    );
     rig.index.stats().namespaces
 }
 
@@ -57,12 +60,9 @@ fn namespaces(rig: &Rig) -> usize {
 fn full() -> Rig {
     let mut rig = Rig::new(&[]);
     // No journal, which would keep removed blocks.
-    rig.index = KvIndex::new(IndexLimits {
-        journal_removals: 0,
-        ..IndexLimits::default()
-    });
+    rig.index = KvIndex::new(IndexLimits::default().with_journal_removals(0));
     for worker in ["a", "b"] {
-        rig.index.apply(&Command::register(spec(worker)));
+        rig.index.feed(&Command::register(spec(worker)));
     }
     for some in (0..MAX_NAMESPACES_PER_WORKER)
         .collect::<Vec<_>>()
@@ -126,14 +126,11 @@ fn removed_adapters_free_their_namespaces() {
         (other, 1)
     );
     // Namespaces restored from a snapshot are removed too.
-    let limits = IndexLimits {
-        journal_removals: 0,
-        ..IndexLimits::default()
-    };
+    let limits = IndexLimits::default().with_journal_removals(0);
     let restored = KvIndex::restore(&rig.index.snapshot(), limits).unwrap();
     for index in [&rig.index, &restored] {
-        index.apply(&unregister("a"));
-        index.check_invariants().unwrap();
+        index.feed(&unregister("a"));
+        index.internal().check_invariants().unwrap();
         let left = index.stats();
         assert_eq!((left.namespaces, left.entries), (0, 0));
         assert!(
@@ -144,7 +141,7 @@ fn removed_adapters_free_their_namespaces() {
     }
     rig.index = restored;
     let model = spec("c").with_model("another".into());
-    rig.index.apply(&Command::register(model));
+    rig.index.feed(&Command::register(model));
     assert_eq!(rig.send("c", vec![store(1, b"x", 0)]).refused, 0);
 }
 
@@ -164,20 +161,17 @@ fn adapters_of_two_workers_give_equal_digests_in_any_order() {
             assert_eq!(rig.send(["a", "b"][worker], half.collect()).refused, 0);
         }
         assert_eq!(namespaces(&rig), 2 * ADAPTERS);
-        rig.index.digest()
+        rig.index.internal().digest()
     });
     assert_eq!(digests, [digests[0]; 4]);
 }
 
 #[test]
 fn refused_blocks_create_no_namespace() {
-    let limits = IndexLimits {
-        max_orphans_per_owner: 1,
-        ..IndexLimits::default()
-    };
+    let limits = IndexLimits::default().with_max_orphans_per_owner(1);
     let mut rig = Rig::new(&[]);
     rig.index = KvIndex::new(limits);
-    rig.index.apply(&Command::register(spec("a")));
+    rig.index.feed(&Command::register(spec("a")));
     rig.send("a", vec![store(0, b"xy", 1)]);
     assert_eq!(
         rig.send(
@@ -222,8 +216,8 @@ fn namespace_exists_while_it_has_orphans() {
     wait(&mut rig);
     let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
     assert_eq!(
-        (restored.stats().namespaces, restored.digest()),
-        (1, rig.index.digest())
+        (restored.stats().namespaces, restored.internal().digest()),
+        (1, rig.index.internal().digest())
     );
     rig.index = restored;
     evict(&rig.index, 9);

@@ -6,7 +6,7 @@ use kvindex_core::ids::Group;
 use kvindex_core::query::Tokens;
 use kvindex_core::*;
 
-use crate::rig::{BLOCK, MODEL, Rig, ask, engine_hash, removed, stored, tokens};
+use crate::rig::{BLOCK, Feed, MODEL, Rig, ask, engine_hash, removed, stored, tokens};
 
 fn blocks(path: &[u8], from: usize) -> BlockStored {
     stored("a", path, from).with_carries_extra_keys(true)
@@ -32,7 +32,7 @@ fn adapter_blocks_are_not_placed_in_the_base_namespace() {
     let mut spec = WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL);
     spec.engine = EngineKind::Sglang;
     spec.hidden_identity = HiddenIdentity::Unused;
-    rig.index.apply(&Command::register(spec));
+    rig.index.feed(&Command::register(spec));
     let profile = EngineProfile::default()
         .with_kind(EngineKind::Sglang)
         .with_version(Some(Release::new(0, 5, 22)));

@@ -1,13 +1,12 @@
 //! Prompts that are hashed without access to the index, and filters with many candidates.
 
-use kvindex_core::ids::Version;
+use kvindex_core::internal::{PreparedQuery, Version};
 use kvindex_core::limits::MAX_HASHINGS_PER_QUERY;
-use kvindex_core::sharded::PreparedQuery;
 use kvindex_core::{
     BlockStored, Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Query, QueryError,
 };
 
-use crate::rig::{MODEL, Rig, spec, stored, tokens};
+use crate::rig::{Feed, MODEL, Rig, spec, stored, tokens};
 
 #[test]
 fn prepared_query_finds_the_same_matches() {
@@ -82,7 +81,7 @@ fn long_candidate_lists_find_the_same_workers() {
     for (i, name) in names.iter().enumerate() {
         let address = (i % 2 == 0).then(|| format!("10.0.0.{i}:80"));
         let spec = spec(name).with_address(address);
-        rig.index.apply(&kvindex_core::Command::register(spec));
+        rig.index.feed(&kvindex_core::Command::register(spec));
     }
     let ids = tokens(b"x");
     let found = |candidates: &[&str]| {
@@ -128,9 +127,8 @@ fn query_is_refused_if_all_workers_together_have_too_many_block_sizes() {
 fn writer_of_another_shard_refuses_a_worker() {
     let index = KvIndex::with_shards(2, IndexLimits::default());
     let worker = spec("a");
-    index.writer(1 - index.shard_of(&worker.id)).apply(
-        &Command::register(worker),
-        Version::NEWEST,
-        None,
-    );
+    index
+        .internal()
+        .writer(1 - index.internal().shard_of(&worker.id))
+        .apply(&Command::register(worker), Version::NEWEST, None);
 }

@@ -5,7 +5,7 @@ use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::query::{Reason, WorkerExplanation};
 use kvindex_core::{BatchSeq, Command, IndexLimits, KvEvent, KvIndex, Query, WorkerId, WorkerSpec};
 
-use crate::rig::{MODEL, Rig, on_host, removed, stored, stream, tokens};
+use crate::rig::{Feed, MODEL, Rig, on_host, removed, stored, stream, tokens};
 
 fn why(rig: &Rig, path: &str) -> WorkerExplanation {
     let tokens = tokens(path.as_bytes());
@@ -120,7 +120,7 @@ fn clears_restarts_and_gaps_are_reported() {
         at_ms: 99,
         registration: Registration::default(),
     };
-    rig.index.apply(&gap);
+    rig.index.feed(&gap);
     let lost = Reason::LostInGap {
         at_ms: 99,
         first: BatchSeq(1),
@@ -153,15 +153,12 @@ fn workers_without_events_are_reported() {
 
 #[test]
 fn full_journal_reports_its_start() {
-    let limits = IndexLimits {
-        journal_removals: 1,
-        ..IndexLimits::default()
-    };
+    let limits = IndexLimits::default().with_journal_removals(1);
     let mut rig = Rig {
         index: KvIndex::new(limits),
         now_ms: 0,
     };
-    rig.index.apply(&Command::register(WorkerSpec::new(
+    rig.index.feed(&Command::register(WorkerSpec::new(
         WorkerId::new("a").unwrap(),
         MODEL,
     )));

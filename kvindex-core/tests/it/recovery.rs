@@ -2,12 +2,12 @@
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use kvindex_core::internal::visits::inject_panics;
 use kvindex_core::limits::MAX_PANICS_PER_GENERATION;
-use kvindex_core::visits::inject_panics;
 use kvindex_core::{Command, Coverage, IndexLimits, KvEvent, KvIndex};
 
 use crate::history::{Plan, WORKERS, history, registration};
-use crate::rig::{Rig, eviction, stored, stream};
+use crate::rig::{Feed, Rig, eviction, stored, stream};
 
 /// Applies a command with a panic at this access. Returns the recovered index, or `None` if there are fewer accesses.
 fn recover(index: KvIndex, command: &Command, access: u64) -> Option<KvIndex> {
@@ -26,20 +26,20 @@ fn check_command(index: &KvIndex, command: &Command) -> usize {
     let recovered: Vec<KvIndex> = (1..)
         .map_while(|access| recover(copy(index), command, access))
         .collect();
-    index.apply(command);
+    index.feed(command);
     let worker = command.worker();
     let expected = index;
     for index in &recovered {
-        index.check_invariants().unwrap();
+        index.internal().check_invariants().unwrap();
         let found = index;
         assert_eq!(
-            found.digest(),
-            recovered[0].digest(),
+            found.internal().digest(),
+            recovered[0].internal().digest(),
             "the point of the panic matters in {command:?}"
         );
         assert_eq!(
-            found.digest_of(|other| other != worker),
-            expected.digest_of(|other| other != worker)
+            found.internal().digest_of(|other| other != worker),
+            expected.internal().digest_of(|other| other != worker)
         );
         assert_eq!(found.worker(worker), expected.worker(worker));
         assert_eq!(
@@ -51,10 +51,7 @@ fn check_command(index: &KvIndex, command: &Command) -> usize {
         let id = stream(worker.as_str());
         let stamp = expected
             .stream(&id)
-            .map(|stamp| kvindex_core::state::StreamStamp {
-                coverage: Coverage::Incomplete,
-                ..stamp
-            });
+            .map(|stamp| stamp.with_coverage(Coverage::Incomplete));
         assert_eq!(found.stream(&id), stamp, "after {command:?}");
     }
     recovered.len()
@@ -82,7 +79,7 @@ fn panic_at_any_point_costs_only_the_blocks_of_one_worker() {
     for (seed, plan) in (1..=histories).zip(plans.into_iter().cycle()) {
         let index = KvIndex::default();
         for worker in WORKERS {
-            index.apply(&registration(worker));
+            index.feed(&registration(worker));
         }
         for step in history(plan, seed).0 {
             let commands = step

@@ -9,31 +9,17 @@ use kvindex_core::{
     Outcome, Tier, WorkerId,
 };
 
-use crate::rig::{Rig, engine_hash, spec, state, stored, stream};
+use crate::rig::{Feed, Rig, engine_hash, spec, state, stored, stream};
 
-const ANOTHER: Outcome = Outcome {
-    other_registration: 1,
-    unsupported_engine: 0,
-    batches: 0,
-    duplicates: 0,
-    jumps: 0,
-    stale: 0,
-    unknown_worker: 0,
-    generations: 0,
-    stored: 0,
-    copies: 0,
-    removed: 0,
-    removed_unknown: 0,
-    orphaned: 0,
-    joined: 0,
-    unjoinable: 0,
-    refused: 0,
-    dropped: 0,
-    evicted: 0,
-};
+/// Returns the outcome of a command for another registration.
+fn another() -> Outcome {
+    let mut outcome = Outcome::default();
+    outcome.other_registration = 1;
+    outcome
+}
 
 fn register(index: &KvIndex, number: u64) {
-    index.apply(&Command::Register(
+    index.feed(&Command::Register(
         Box::new(spec("a")),
         Registration(number),
     ));
@@ -47,18 +33,19 @@ fn batch(seq: u64, registration: u64) -> Command {
     let event = KvEvent::BlockStored(stored("a", b"xy", 0));
     let batch = EventBatch::new(vec![event]);
     let changes = batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
-    Command::Events(StreamEvents {
-        stream: stream("a"),
-        generation: Generation(0),
-        at_ms: 5,
-        batches: vec![Batch {
-            seq: BatchSeq(seq),
-            changes,
-        }]
-        .into(),
-        payload_digest: None,
-        registration: Registration(registration),
-    })
+    Command::Events(
+        StreamEvents::new(
+            stream("a"),
+            Generation(0),
+            vec![Batch {
+                seq: BatchSeq(seq),
+                changes,
+            }]
+            .into(),
+        )
+        .with_at_ms(5)
+        .with_registration(Registration(registration)),
+    )
 }
 
 /// Returns one command of each kind that changes a stream.
@@ -105,11 +92,14 @@ fn late_batch_of_an_earlier_registration_is_ignored() {
     let index = KvIndex::default();
     register(&index, 3);
     assert_eq!(index.apply(&batch(0, 3)).batches, 1);
-    index.apply(&Command::Unregister { worker: worker() });
+    index.feed(&Command::Unregister { worker: worker() });
     register(&index, 8);
-    let before = index.digest();
-    assert_eq!(index.apply(&batch(1, 3)), ANOTHER);
-    assert_eq!((index.digest(), index.stream(&stream("a"))), (before, None));
+    let before = index.internal().digest();
+    assert_eq!(index.apply(&batch(1, 3)), another());
+    assert_eq!(
+        (index.internal().digest(), index.stream(&stream("a"))),
+        (before, None)
+    );
     assert_eq!(index.apply(&batch(0, 8)).batches, 1);
     let stamp = index.stream(&stream("a")).unwrap();
     assert_eq!(
@@ -122,11 +112,11 @@ fn late_batch_of_an_earlier_registration_is_ignored() {
 fn commands_of_other_registrations_do_not_change_a_stream() {
     let index = KvIndex::default();
     register(&index, 8);
-    index.apply(&batch(0, 8));
+    index.feed(&batch(0, 8));
     let before = state(&index);
     for other in [3, 9] {
         for command in of_every_kind(other) {
-            assert_eq!(index.apply(&command), ANOTHER, "{command:?}");
+            assert_eq!(index.apply(&command), another(), "{command:?}");
         }
     }
     assert_eq!(state(&index), before);
@@ -139,9 +129,12 @@ fn commands_of_other_registrations_do_not_change_a_stream() {
 fn reregistered_worker_keeps_its_registration_number() {
     let index = KvIndex::default();
     register(&index, 3);
-    index.apply(&batch(0, 3));
+    index.feed(&batch(0, 3));
     register(&index, 8);
-    assert_eq!(index.registration(&worker()), Some(Registration(3)));
+    assert_eq!(
+        index.internal().registration(&worker()),
+        Some(Registration(3))
+    );
     assert_eq!(index.apply(&batch(1, 3)).batches, 1);
 }
 
@@ -150,14 +143,20 @@ fn snapshots_and_exports_keep_registration_numbers() {
     let index = KvIndex::default();
     register(&index, 3);
     let silent = KvIndex::restore(&index.snapshot(), IndexLimits::default()).unwrap();
-    index.apply(&batch(0, 3));
+    index.feed(&batch(0, 3));
     let restored = KvIndex::restore(&index.snapshot(), IndexLimits::default()).unwrap();
     let shared = KvIndex::default();
     shared.import(&index.export(&[worker()])).unwrap();
-    assert_eq!([restored.digest(), shared.digest()], [index.digest(); 2]);
+    assert_eq!(
+        [restored.internal().digest(), shared.internal().digest()],
+        [index.internal().digest(); 2]
+    );
     for index in [silent, restored, shared] {
-        assert_eq!(index.registration(&worker()), Some(Registration(3)));
-        assert_eq!(index.apply(&batch(1, 2)), ANOTHER);
+        assert_eq!(
+            index.internal().registration(&worker()),
+            Some(Registration(3))
+        );
+        assert_eq!(index.apply(&batch(1, 2)), another());
         assert_eq!(index.apply(&batch(1, 3)).batches, 1);
     }
 }
@@ -167,7 +166,7 @@ fn digest_covers_the_registration_number() {
     let digest = |number| {
         let index = KvIndex::default();
         register(&index, number);
-        index.digest()
+        index.internal().digest()
     };
     assert_eq!(digest(3), digest(3));
     assert_ne!(digest(3), digest(4));
@@ -183,7 +182,7 @@ fn commands_without_registration_number_are_accepted() {
         "logs of older releases have no numbers"
     );
     let mut rig = Rig::new(&["a"]);
-    assert_eq!(rig.index.apply(&batch(0, 3)), ANOTHER);
+    assert_eq!(rig.index.apply(&batch(0, 3)), another());
     assert_eq!(rig.store("a", "xy", 0).batches, 1);
 }
 
@@ -201,6 +200,6 @@ fn worker_with_an_unsupported_engine_is_refused_and_removed() {
     for (version, is_supported) in [("0.5.5", false), ("0.5.6", true), ("0.5.5", false)] {
         let outcome = index.apply(&Command::register(sglang(version)));
         assert_eq!(outcome.unsupported_engine, u64::from(!is_supported));
-        assert_eq!(index.registration(&id).is_some(), is_supported);
+        assert_eq!(index.internal().registration(&id).is_some(), is_supported);
     }
 }

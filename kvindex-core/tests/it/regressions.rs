@@ -4,17 +4,18 @@ use std::collections::BTreeSet;
 
 use kvindex_core::command::{Batch, Change, StoredChain, StreamEvents};
 use kvindex_core::engine::{GroupKind, GroupSpec, HiddenIdentity};
-use kvindex_core::hash::{ExtraKey, HashScheme, LocalBlockHash};
-use kvindex_core::ids::{Generation, Group, Registration};
+use kvindex_core::hash::{ExtraKey, LocalBlockHash};
+use kvindex_core::ids::{Generation, Group};
+use kvindex_core::internal::ChangeEvent;
 use kvindex_core::query::{Reason, Tokens};
-use kvindex_core::state::ChangeEvent;
 use kvindex_core::{
     BatchSeq, BlockStored, Command, Doubt, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Outcome,
     Prompt, Query, Tier, WorkerId, WorkerMatch, WorkerSpec,
 };
 
 use crate::rig::{
-    BLOCK, MODEL, Rig, ask, engine_hash, on_host, placed, removed, state, stored, stream, tokens,
+    BLOCK, Feed, MODEL, Rig, ask, engine_hash, on_host, placed, removed, state, stored, stream,
+    tokens,
 };
 
 fn spec(change: impl FnOnce(&mut WorkerSpec)) -> Command {
@@ -25,7 +26,7 @@ fn spec(change: impl FnOnce(&mut WorkerSpec)) -> Command {
 
 fn worker(change: impl FnOnce(&mut WorkerSpec)) -> Rig {
     let rig = Rig::new(&[]);
-    rig.index.apply(&spec(change));
+    rig.index.feed(&spec(change));
     rig
 }
 
@@ -52,7 +53,7 @@ fn restored(index: &KvIndex) -> KvIndex {
 }
 
 fn by_tokens(index: &KvIndex, path: &[u8]) -> WorkerMatch {
-    index.check_invariants().unwrap();
+    index.internal().check_invariants().unwrap();
     ask(index, path).remove(0)
 }
 
@@ -194,7 +195,7 @@ fn wrong_registered_block_size_does_not_hide_blocks() {
     rig.send("a", vec![KvEvent::BlockStored(event)]);
     assert_eq!(by_tokens(&rig.index, b"xy").matched_tokens, 4);
     let bad = GroupSpec::new(Group(0), GroupKind::Mamba, BLOCK);
-    rig.index.apply(&spec(|spec| spec.groups = vec![bad]));
+    rig.index.feed(&spec(|spec| spec.groups = vec![bad]));
     let found = by_tokens(&rig.index, b"xy");
     assert_eq!((found.matched_tokens, doubts(&found)), (4, vec![]));
     assert_eq!(by_engine(&rig.index, b"xy"), 2);
@@ -361,32 +362,21 @@ fn no_silent_clear_doubt_if_the_device_holds_the_match() {
 /// Sends one run of a one-unit chain for each (group, units per block).
 fn send_runs(rig: &mut Rig, strides: &[u32]) -> Outcome {
     let run = |(group, hashes_per_block): (u16, &u32)| {
-        Change::Stored(StoredChain {
-            lora: None,
-            block_size: 1,
-            hashes_per_block: *hashes_per_block,
-            scheme: HashScheme::default(),
-            tier: Tier::Device,
-            group: Group(group),
-            kind: None,
-            sliding_window: None,
-            parent: None,
-            engine_hashes: vec![EngineBlockHash(1)].into(),
-            local_hashes: vec![LocalBlockHash(1)].into(),
-        })
+        Change::Stored(
+            StoredChain::new(
+                1,
+                vec![EngineBlockHash(1)].into(),
+                vec![LocalBlockHash(1)].into(),
+            )
+            .with_hashes_per_block(*hashes_per_block)
+            .with_group(Group(group)),
+        )
     };
     let batch = Batch {
         seq: BatchSeq(0),
         changes: (0..).zip(strides).map(run).collect(),
     };
-    let events = StreamEvents {
-        stream: stream("a"),
-        generation: Generation(0),
-        at_ms: 1,
-        payload_digest: None,
-        registration: Registration::default(),
-        batches: vec![batch].into(),
-    };
+    let events = StreamEvents::new(stream("a"), Generation(0), vec![batch].into()).with_at_ms(1);
     rig.index.apply(&Command::Events(events))
 }
 
@@ -473,6 +463,7 @@ fn change_events_report_one_position_per_engine_hash() {
     let command = rig.next_batch("a", vec![KvEvent::BlockStored(twice)]);
     let mut seen = BTreeSet::new();
     rig.index
+        .internal()
         .apply_observed(&command, &mut |notice| match notice {
             ChangeEvent::Stored { blocks, .. } => seen.extend(blocks.iter().map(|block| block.0)),
             ChangeEvent::Removed { block, .. } => assert!(seen.remove(&block.0)),
@@ -497,7 +488,10 @@ fn engine_hash_in_two_namespaces_keeps_its_position() {
             let mut rig = worker(|_| {});
             rig.send("a", order.to_vec());
             assert_eq!(by_tokens(&rig.index, b"xyz").matched_blocks, held);
-            assert_eq!(restored(&rig.index).digest(), rig.index.digest());
+            assert_eq!(
+                restored(&rig.index).internal().digest(),
+                rig.index.internal().digest()
+            );
         }
     }
 }

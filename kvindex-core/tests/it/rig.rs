@@ -7,9 +7,7 @@ use kvindex_core::command::{Batch, StreamEvents};
 use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Group, Registration};
-use kvindex_core::query::TierLengths;
-use kvindex_core::sharded::PreparedQuery;
-use kvindex_core::worker::Namespace;
+use kvindex_core::internal::{Namespace, PreparedQuery, TierLengths, grouped_lengths};
 use kvindex_core::{
     BatchSeq, BlockRemoved, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, Filter,
     KvEvent, KvIndex, Matches, Outcome, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId,
@@ -63,7 +61,20 @@ pub(crate) fn spec(worker: &str) -> WorkerSpec {
 
 /// Applies a batch with this number, as an embedding program does.
 pub(crate) fn publish(index: &KvIndex, worker: &str, seq: u64, events: Vec<KvEvent>) -> Outcome {
-    index.apply_batch(&stream(worker), BatchSeq(seq), &EventBatch::new(events))
+    index
+        .apply_batch(&stream(worker), BatchSeq(seq), &EventBatch::new(events))
+        .unwrap()
+}
+
+/// Applies commands in tests that check their effect by queries, and not by their outcome.
+pub(crate) trait Feed {
+    fn feed(&self, command: &Command);
+}
+
+impl Feed for KvIndex {
+    fn feed(&self, command: &Command) {
+        _ = self.apply(command);
+    }
 }
 
 /// An index to which batches are applied one at a time.
@@ -76,7 +87,7 @@ impl Rig {
     pub(crate) fn new(workers: &[&str]) -> Self {
         let index = KvIndex::default();
         for worker in workers {
-            index.apply(&Command::register(spec(worker)));
+            index.register(spec(worker)).unwrap();
         }
         Self {
             index,
@@ -111,14 +122,14 @@ impl Rig {
         let seq = BatchSeq(stamp.applied.map_or(0, |seq| seq.0 + 1));
         let batch = EventBatch::new(events);
         let changes = batch.hash_tokens(profile, &mut BlockHasher::new());
-        Command::Events(StreamEvents {
-            stream: stream(worker),
-            generation: stamp.generation,
-            at_ms: self.now_ms,
-            payload_digest: None,
-            registration: Registration::default(),
-            batches: vec![Batch { seq, changes }].into(),
-        })
+        Command::Events(
+            StreamEvents::new(
+                stream(worker),
+                stamp.generation,
+                vec![Batch { seq, changes }].into(),
+            )
+            .with_at_ms(self.now_ms),
+        )
     }
 
     pub(crate) fn store(&mut self, worker: &str, path: &str, from: usize) -> Outcome {
@@ -163,7 +174,7 @@ impl Rig {
 
 /// Returns digests of everything that affects queries, later commands and evictions.
 pub(crate) fn state(index: &KvIndex) -> [u64; 2] {
-    [index.digest(), index.layout_digest()]
+    [index.internal().digest(), index.internal().layout_digest()]
 }
 
 pub(crate) fn ask(index: &KvIndex, path: &[u8]) -> Vec<WorkerMatch> {
@@ -211,7 +222,7 @@ pub(crate) struct PlacedBlock {
 
 /// Returns the held blocks with known position.
 pub(crate) fn placed(index: &KvIndex) -> impl Iterator<Item = PlacedBlock> {
-    index.held_blocks().filter_map(|held| {
+    index.internal().held_blocks().filter_map(|held| {
         let (namespace, hash) = held.position?;
         Some(PlacedBlock {
             stream: held.stream,
@@ -260,7 +271,7 @@ fn check_lengths(found: &Matches) {
 /// Checks that the short form of each match agrees with its row.
 fn check_stamped_lengths(index: &KvIndex, query: &Query<'_>, all: &Matches) {
     let short = index
-        .find(&query.clone().with_top_k(Some(0)).with_stamp_lengths(true))
+        .find(&query.clone().with_top_k(0).with_stamp_lengths(true))
         .unwrap();
     let mut found: Vec<_> = short.lengths.stamped().unwrap().collect();
     found.sort_by_key(|it| (Reverse(it.tokens), it.id));
@@ -295,12 +306,13 @@ fn check_grouped_lengths(index: &KvIndex, query: &Query<'_>, all: &Matches) {
         .unwrap()
         .into_keys(|| BLOCK);
     let lengths = index
+        .internal()
         .lengths(query.tenant, query.model, query.lora, &keys)
         .unwrap();
     assert_eq!(lengths, all.lengths);
 
     let mut grouped = Vec::new();
-    for (numbering, groups) in lengths.grouped() {
+    for (numbering, groups) in grouped_lengths(&lengths) {
         for group in groups {
             let TierLengths {
                 device,
@@ -341,7 +353,7 @@ pub(crate) fn find_checked(index: &KvIndex, query: &Query<'_>) -> Matches {
         .into_iter()
         .filter(|top_k| *top_k <= all.workers.len())
     {
-        let few = index.find(&query.clone().with_top_k(Some(top_k))).unwrap();
+        let few = index.find(&query.clone().with_top_k(top_k)).unwrap();
         assert_eq!(few.workers, all.workers[..top_k]);
         assert_eq!(few.lengths, all.lengths);
     }
@@ -351,10 +363,7 @@ pub(crate) fn find_checked(index: &KvIndex, query: &Query<'_>) -> Matches {
         .map(|it| it.worker.id.as_str())
         .step_by(2)
         .collect();
-    let filter = Filter {
-        candidates: &candidates,
-        ..query.filter
-    };
+    let filter = query.filter.with_candidates(&candidates);
     let chosen = index.find(&query.clone().with_filter(filter)).unwrap();
     check_lengths(&chosen);
     let wanted = all
@@ -386,5 +395,9 @@ pub(crate) fn evict(index: &KvIndex, entries: usize) -> Outcome {
 /// Returns commands that evict at least `entries` entries.
 pub(crate) fn eviction(index: &KvIndex, entries: usize) -> Vec<Command> {
     let keep = index.entry_count().saturating_sub(entries);
-    index.plan_eviction(&index.eviction_to_entries(keep, |_| true), 77, |_| true)
+    index.internal().plan_eviction(
+        &index.internal().eviction_to_entries(keep, |_| true),
+        77,
+        |_| true,
+    )
 }

@@ -9,7 +9,7 @@ use kvindex_core::{
     QueryError, SequenceHash, WorkerId, WorkerSpec,
 };
 
-use crate::rig::{MODEL, Rig, engine_hash, stored, stream, tokens};
+use crate::rig::{Feed, MODEL, Rig, engine_hash, stored, stream, tokens};
 
 #[test]
 fn physical_copies_are_counted() {
@@ -73,7 +73,7 @@ fn a_removed_orphan_is_not_joined() {
     rig.remove("a", "xyz");
     rig.store("a", "xy", 0);
     assert_eq!(rig.hit("a", "xyz"), 2);
-    rig.index.check_invariants().unwrap();
+    rig.index.internal().check_invariants().unwrap();
 }
 
 #[test]
@@ -92,7 +92,7 @@ fn block_is_held_until_all_its_hashes_are_removed() {
     let gone = kvindex_core::BlockRemoved::new(vec![EngineBlockHash(1)]);
     rig.send("a", vec![KvEvent::BlockRemoved(gone)]);
     assert_eq!(rig.hit("a", "xy"), 0);
-    rig.index.check_invariants().unwrap();
+    rig.index.internal().check_invariants().unwrap();
 }
 
 #[test]
@@ -142,7 +142,7 @@ fn clearing_all_tiers_after_a_gap_restores_complete_coverage() {
             at_ms: 5,
             registration: Registration::default(),
         };
-        rig.index.apply(&gap);
+        rig.index.feed(&gap);
         assert_eq!(rig.hit("a", "xy"), left);
         assert_eq!(rig.ask("xy")[0].stream.coverage, coverage);
         assert_eq!(
@@ -173,7 +173,7 @@ fn clearing_all_tiers_after_a_gap_restores_complete_coverage() {
 fn device_clear_after_a_gap_leaves_coverage_incomplete() {
     let mut rig = Rig::new(&["a"]);
     rig.store("a", "x", 0);
-    rig.index.apply(&Command::Gap {
+    rig.index.feed(&Command::Gap {
         stream: stream("a"),
         generation: Generation(0),
         first: kvindex_core::BatchSeq(1),
@@ -207,15 +207,12 @@ fn device_clear_after_a_gap_leaves_coverage_incomplete() {
 
 #[test]
 fn excess_orphans_are_stored_but_not_joined() {
-    let limits = IndexLimits {
-        max_orphans_per_owner: 2,
-        ..IndexLimits::default()
-    };
+    let limits = IndexLimits::default().with_max_orphans_per_owner(2);
     let mut rig = Rig {
         index: KvIndex::new(limits),
         now_ms: 0,
     };
-    rig.index.apply(&Command::register(WorkerSpec::new(
+    rig.index.feed(&Command::register(WorkerSpec::new(
         WorkerId::new("a").unwrap(),
         MODEL,
     )));
@@ -223,7 +220,7 @@ fn excess_orphans_are_stored_but_not_joined() {
     assert_eq!((outcome.orphaned, outcome.unjoinable), (2, 2));
     rig.store("a", "v", 0);
     assert_eq!(rig.hit("a", "vwxyz"), 3);
-    rig.index.check_invariants().unwrap();
+    rig.index.internal().check_invariants().unwrap();
 }
 
 #[test]
@@ -342,7 +339,7 @@ fn chains_longer_than_a_run_match_completely() {
     assert_eq!(rig.hit("a", &long), 4095);
     rig.store("a", &long[..4096], 4095);
     assert_eq!(rig.hit("a", &long), 10_000);
-    rig.index.check_invariants().unwrap();
+    rig.index.internal().check_invariants().unwrap();
 }
 
 /// Found by random histories: an offloaded block arrived before its parent, which was then stored on the device.
@@ -381,13 +378,13 @@ fn repeated_engine_hash_in_one_event_can_be_removed() {
         EngineBlockHash(9),
     ]);
     rig.send("a", vec![KvEvent::BlockStored(twice)]);
-    rig.index.check_invariants().unwrap();
+    rig.index.internal().check_invariants().unwrap();
     let hashes = vec![EngineBlockHash(7), EngineBlockHash(7), EngineBlockHash(9)];
     let gone = kvindex_core::BlockRemoved::new(hashes);
     rig.send("a", vec![KvEvent::BlockRemoved(gone)]);
     let stats = rig.index.stats();
     assert_eq!((stats.entries, stats.blocks), (0, 0));
-    rig.index.apply(&Command::Unregister {
+    rig.index.feed(&Command::Unregister {
         worker: WorkerId::new("a").unwrap(),
     });
     rig.store("b", "x", 0);
@@ -401,7 +398,7 @@ fn orphan_stored_again_with_known_position_is_joined() {
     let orphan = stored("a", b"x", 0).with_parent(Some(EngineBlockHash(99)));
     rig.send("a", vec![KvEvent::BlockStored(orphan)]);
     rig.store("a", "x", 0);
-    rig.index.check_invariants().unwrap();
+    rig.index.internal().check_invariants().unwrap();
     assert_eq!((rig.hit("a", "x"), rig.index.stats().orphans), (1, 0));
     KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
 }
@@ -414,7 +411,7 @@ fn parent_in_another_namespace_is_ignored() {
     let child = one(b"xy").with_lora_name(Some("l".into()));
     rig.send("a", vec![KvEvent::BlockStored(child)]);
     assert_eq!(rig.hit("a", "xy"), 1);
-    rig.index.check_invariants().unwrap();
+    rig.index.internal().check_invariants().unwrap();
 }
 
 #[test]
@@ -427,7 +424,7 @@ fn an_unreadable_event_makes_the_stream_suspect_until_a_clear() {
             .changes
             .push(kvindex_core::command::Change::Unreadable);
     }
-    rig.index.apply(&command);
+    rig.index.feed(&command);
     assert_eq!(
         (rig.hit("a", "x"), rig.ask("x")[0].stream.coverage),
         (1, Coverage::Suspect)
@@ -459,7 +456,7 @@ fn device_clear_keeps_other_tiers_incomplete() {
         at_ms: 5,
         registration: Registration::default(),
     };
-    rig.index.apply(&gap);
+    rig.index.feed(&gap);
     // A restored index must report the same coverage as the original.
     let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
     let mut restored = Rig {
@@ -498,5 +495,5 @@ fn chain_continues_at_the_position_of_a_repeated_hash() {
     repeats.block_hashes[1] = engine_hash("a", b"xy");
     rig.send("a", vec![KvEvent::BlockStored(repeats)]);
     assert_eq!((rig.hit("a", "xzw"), rig.hit("a", "xyw")), (1, 3));
-    rig.index.check_invariants().unwrap();
+    rig.index.internal().check_invariants().unwrap();
 }

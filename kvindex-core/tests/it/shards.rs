@@ -12,6 +12,7 @@ use crate::histories::{self, Answers};
 use crate::history::{self, ADAPTER, Dice, Plan, WORKERS, registration};
 use crate::naive::history::FleetStep;
 use crate::naive::{self, Naive, View, compare, hold};
+use crate::rig::Feed;
 
 /// The complete commands of a history, by shard.
 struct Logs {
@@ -40,15 +41,7 @@ impl Logs {
 
     /// Applies the next command and appends it to the log of its worker's shard.
     fn write(&mut self, index: &KvIndex, command: Command) {
-        let worker = match &command {
-            Command::Register(spec, _) => &spec.id,
-            Command::Unregister { worker } => worker,
-            Command::Events(events) => &events.stream.worker,
-            Command::NewGeneration { stream, .. }
-            | Command::Gap { stream, .. }
-            | Command::Clear { stream, .. } => &stream.worker,
-            Command::Evict(blocks) => &blocks.stream.worker,
-        };
+        let worker = command.worker();
         let shard = self
             .workers
             .iter()
@@ -66,8 +59,18 @@ impl Logs {
         // Limit the number of entries, or the size in bytes.
         let keep = reader.entry_count().saturating_sub(entries);
         let plan = match dice.below(2) {
-            0 => reader.plan_eviction(&reader.eviction_to_entries(keep, of), 8, of),
-            _ => reader.plan_eviction(&reader.eviction_to_bytes(reader.bytes() / 8 * 7, of), 8, of),
+            0 => reader.internal().plan_eviction(
+                &reader.internal().eviction_to_entries(keep, of),
+                8,
+                of,
+            ),
+            _ => reader.internal().plan_eviction(
+                &reader
+                    .internal()
+                    .eviction_to_bytes(reader.bytes() / 8 * 7, of),
+                8,
+                of,
+            ),
         };
         plan.iter()
             .for_each(|command| self.write(index, command.clone()));
@@ -75,7 +78,9 @@ impl Logs {
     }
 
     fn digest_of(&self, index: &KvIndex, shard: usize) -> u64 {
-        index.digest_of(|worker| self.workers[shard].contains(worker))
+        index
+            .internal()
+            .digest_of(|worker| self.workers[shard].contains(worker))
     }
 }
 
@@ -114,7 +119,7 @@ impl<'a> Replica<'a> {
             let behind = (0..lengths.len()).filter(|shard| self.applied[*shard] < lengths[*shard]);
             let behind: Vec<usize> = behind.collect();
             if behind.is_empty() {
-                return self.index.check_invariants();
+                return self.index.internal().check_invariants();
             }
             self.advance(dice.pick(&behind))?;
         }
@@ -135,6 +140,7 @@ impl<'a> Replica<'a> {
             for worker in workers {
                 let share = source.index.export(std::slice::from_ref(worker));
                 self.index
+                    .internal()
                     .prepare_import(&share)
                     .map_err(|error| error.to_string())?;
             }
@@ -153,9 +159,9 @@ impl<'a> Replica<'a> {
             hold(imported.iter().eq(known), || {
                 format!("imported {imported:?}")
             })?;
-            self.index.check_invariants()?;
+            self.index.internal().check_invariants()?;
             for gone in piece.iter().filter(|worker| !imported.contains(worker)) {
-                self.index.apply(&Command::Unregister {
+                self.index.feed(&Command::Unregister {
                     worker: gone.clone(),
                 });
             }
@@ -192,7 +198,7 @@ fn check_replicas(
 ) -> Result<(), String> {
     let ends: Vec<usize> = logs.logs.iter().map(Vec::len).collect();
     let mut finished = |replica: &Replica<'_>, how: &str| {
-        let same = replica.index.digest() == digest;
+        let same = replica.index.internal().digest() == digest;
         hold(same, || format!("another digest {how}"))?;
         agrees(&replica.index).map_err(|error| format!("{error}, {how}"))
     };
@@ -263,7 +269,7 @@ fn ordinary(seed: u64) -> Result<(), String> {
     let view = View::of(&model);
     let agrees = |index: &KvIndex| compare(index, &view, &history);
     agrees(&index)?;
-    check_replicas(&logs, index.digest(), &mut dice, agrees)
+    check_replicas(&logs, index.internal().digest(), &mut dice, agrees)
 }
 
 /// Hybrid models and all other features, checked against the index that wrote the logs.
@@ -289,7 +295,7 @@ fn any_model(seed: u64, plan: Plan) -> Result<(), String> {
         paths.iter().flat_map(of).collect()
     };
     let expected = answers(&index);
-    check_replicas(&logs, index.digest(), &mut dice, |index| {
+    check_replicas(&logs, index.internal().digest(), &mut dice, |index| {
         same(&answers(index), &expected)
     })
 }

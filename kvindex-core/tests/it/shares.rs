@@ -3,16 +3,16 @@
 use std::cmp::Reverse;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use kvindex_core::SnapshotError;
 use kvindex_core::command::GapPolicy;
 use kvindex_core::ids::{Generation, Group, Registration};
-use kvindex_core::sharded::SnapshotError;
 use kvindex_core::{
     BatchSeq, Command, Coverage, DpRank, KvEvent, KvIndex, StreamId, Tier, WorkerId,
 };
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::history::Dice;
-use crate::rig::{BLOCK, Rig, by_hashes, hashes, spec, stored, stream};
+use crate::rig::{BLOCK, Feed, Rig, by_hashes, hashes, spec, stored, stream};
 
 fn id(worker: &str) -> WorkerId {
     WorkerId::new(worker).unwrap()
@@ -45,7 +45,7 @@ fn other() -> Rig {
 }
 
 fn digest_of(index: &KvIndex, worker: &str) -> u64 {
-    index.digest_of(|id| id.as_str() == worker)
+    index.internal().digest_of(|id| id.as_str() == worker)
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn import_works_with_differently_split_runs() {
         .index
         .export(&[id("b"), id("nobody"), id("a"), id("b")]);
     assert_eq!(target.index.import(&share).unwrap(), [id("a"), id("b")]);
-    target.index.check_invariants().unwrap();
+    target.index.internal().check_invariants().unwrap();
     assert_eq!(["a", "b"].map(|worker| target.hit(worker, "abcd")), [3, 4]);
     assert_eq!(["a", "b"].map(|worker| target.hit(worker, "uvwz")), [4, 3]);
     assert_eq!((target.hit("c", "abcdef"), target.hit("d", "uvwx")), (6, 4));
@@ -81,7 +81,7 @@ fn import_works_with_differently_split_runs() {
 #[test]
 fn prepared_imports_see_changes_between_them() {
     let mut source = rig();
-    source.index.apply(&Command::register(spec("first")));
+    source.index.feed(&Command::register(spec("first")));
     source.store("first", "k", 0);
     let pieces = ["first", "a"].map(|worker| source.index.export(&[id(worker)]));
     for before in ["m", "ab", "abxz"] {
@@ -95,7 +95,7 @@ fn prepared_imports_see_changes_between_them() {
             target.store("c", before, 0);
             pieces
                 .iter()
-                .for_each(|piece| target.index.prepare_import(piece).unwrap());
+                .for_each(|piece| target.index.internal().prepare_import(piece).unwrap());
             target.index.import(&pieces[0]).unwrap();
             if clears {
                 target.send("c", vec![KvEvent::AllBlocksCleared]);
@@ -103,7 +103,7 @@ fn prepared_imports_see_changes_between_them() {
             target.store("c", between, 0);
             target.index.import(&pieces[1]).unwrap();
             assert_eq!(
-                target.index.check_invariants(),
+                target.index.internal().check_invariants(),
                 Ok(()),
                 "{before}, {between}"
             );
@@ -119,14 +119,14 @@ fn prepared_imports_see_changes_between_them() {
 fn import_replaces_existing_blocks() {
     let source = rig();
     let mut target = other();
-    target.index.apply(&Command::register(spec("a")));
+    target.index.feed(&Command::register(spec("a")));
     target.store("a", "ghij", 0);
     target.store("a", "abcdef", 0);
     target
         .index
         .import(&source.index.export(&[id("a")]))
         .unwrap();
-    target.index.check_invariants().unwrap();
+    target.index.internal().check_invariants().unwrap();
     assert_eq!((target.hit("a", "ghij"), target.hit("a", "abcdef")), (0, 3));
     assert_eq!(digest_of(&target.index, "a"), digest_of(&source.index, "a"));
     assert_eq!(target.index.stats().orphans, 2);
@@ -207,7 +207,7 @@ fn digest_covers_only_the_selected_workers() {
         Command::Unregister { worker: id("a") },
     ];
     for command in events {
-        rig.index.apply(&command);
+        rig.index.feed(&command);
         let now = digest_of(&rig.index, "a");
         assert!(!seen.contains(&now), "{command:?}");
         seen.push(now);
@@ -219,14 +219,14 @@ fn damaged_exports_are_refused_without_changes() {
     let source = rig();
     let target = other();
     let share = source.index.export(&[id("a"), id("b")]);
-    let before = target.index.digest();
+    let before = target.index.internal().digest();
     for at in 0..share.len() {
         let mut damaged = share.clone();
         damaged[at] ^= 0x20;
         assert!(target.index.import(&damaged).is_err(), "byte {at}");
         assert!(target.index.import(&share[..at]).is_err(), "cut at {at}");
     }
-    assert_eq!(target.index.digest(), before);
+    assert_eq!(target.index.internal().digest(), before);
     assert_eq!(
         target.index.import(b"something else altogether"),
         Err(SnapshotError::NotASnapshot)
@@ -255,7 +255,7 @@ fn forged_exports_keep_the_invariants() {
         forged[end..].copy_from_slice(&digest);
         let workers = target.index.import(&forged).unwrap_or_default();
         taken += usize::from(!workers.is_empty());
-        let checked = target.index.check_invariants();
+        let checked = target.index.internal().check_invariants();
         assert!(
             checked
                 .as_ref()
@@ -281,13 +281,16 @@ fn eviction_plan_affects_only_its_workers_and_generation() {
     let b = digest_of(&rig.index, "b");
     let reader = &rig.index;
     let of_a = |worker: &WorkerId| worker.as_str() == "a";
-    let plan = reader.plan_eviction(&reader.eviction_to_entries(0, of_a), 9, of_a);
+    let plan =
+        reader
+            .internal()
+            .plan_eviction(&reader.internal().eviction_to_entries(0, of_a), 9, of_a);
     for command in &plan {
         assert!(
             matches!(command, Command::Evict(blocks) if blocks.stream == stream("a")
             && blocks.tier == Tier::Device && blocks.group == Group(0))
         );
-        rig.index.apply(command);
+        rig.index.feed(command);
     }
     assert_eq!(digest_of(&rig.index, "b"), b);
     assert_ne!(digest_of(&rig.index, "a"), a);
@@ -296,7 +299,7 @@ fn eviction_plan_affects_only_its_workers_and_generation() {
         rig.index.stream(&stream("a")).unwrap().coverage,
         Coverage::Incomplete
     );
-    rig.index.check_invariants().unwrap();
+    rig.index.internal().check_invariants().unwrap();
     // After a restart, the same engine hashes identify other blocks.
     rig.restart("a", 1);
     rig.store("a", "abxy", 0);

@@ -7,13 +7,13 @@ use kvindex_core::{
     WorkerId, WorkerMatch, WorkerSpec,
 };
 
-use crate::rig::{MODEL, Rig, ask, engine_hash, on_host, removed, stored, tokens};
+use crate::rig::{Feed, MODEL, Rig, ask, engine_hash, on_host, removed, stored, tokens};
 
 fn worker(change: impl FnOnce(&mut WorkerSpec)) -> Rig {
     let rig = Rig::new(&[]);
     let mut spec = WorkerSpec::new(WorkerId::new("a").unwrap(), MODEL);
     change(&mut spec);
-    rig.index.apply(&Command::register(spec));
+    rig.index.feed(&Command::register(spec));
     rig
 }
 
@@ -33,10 +33,7 @@ fn placeholder(path: &[u8]) -> KvEvent {
 
 fn on_tier(rig: &Rig, path: &[u8], tier: &str) -> WorkerMatch {
     let tokens = tokens(path);
-    let filter = Filter {
-        tier: Some(tier),
-        ..Filter::default()
-    };
+    let filter = Filter::default().with_tier(Some(tier));
     let query = Query::tokens(MODEL, &tokens).with_filter(filter);
     rig.index.find(&query).unwrap().workers.remove(0)
 }
@@ -61,7 +58,7 @@ fn placeholder_gets_the_position_of_its_device_copy() {
             );
         }
         rig.send("a", events.remove(0));
-        rig.index.check_invariants().unwrap();
+        rig.index.internal().check_invariants().unwrap();
         let found = on_tier(&rig, b"xyz", "host");
         assert_eq!((found.matched_blocks, found.doubts.is_empty()), (2, true));
         // The host copy stays when the device copy is removed.
@@ -194,7 +191,7 @@ fn repeated_hits_are_not_counted_as_copies() {
             .contains(Doubt::RepeatedReports)
     );
     let restored = KvIndex::restore(&rig.index.snapshot(), IndexLimits::default()).unwrap();
-    assert_eq!(restored.digest(), rig.index.digest());
+    assert_eq!(restored.internal().digest(), rig.index.internal().digest());
     // Each block has one copy, so one removal is enough, also for copies counted before the mode was detected.
     for path in [&b"xywv"[..], b"xyw", b"xyu", b"xyz", b"xy"] {
         rig.send("a", vec![KvEvent::BlockRemoved(removed("a", path))]);

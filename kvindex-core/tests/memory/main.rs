@@ -5,8 +5,8 @@ mod allocator;
 
 use allocator::{live, take_traffic};
 use kvindex_core::command::{Batch, Change, Column, StoredChain, StreamEvents};
-use kvindex_core::hash::{HashScheme, LocalBlockHash};
-use kvindex_core::ids::{Generation, Group, Registration};
+use kvindex_core::hash::LocalBlockHash;
+use kvindex_core::ids::{Generation, Group};
 use kvindex_core::{
     BatchSeq, Command, DpRank, EngineBlockHash, EngineKind, IndexLimits, KvIndex, StreamId, Tier,
     WorkerId, WorkerSpec,
@@ -38,7 +38,7 @@ impl Load {
         for number in 0..workers {
             let tenant = if number % 2 == 0 { "even" } else { "odd" };
             let spec = WorkerSpec::new(worker(number), "model").with_tenant(tenant.into());
-            index.apply(&Command::register(spec));
+            index.register(spec).unwrap();
         }
         Self {
             before,
@@ -65,35 +65,21 @@ impl Load {
             changes: vec![change].into(),
         }]
         .into();
-        let events = StreamEvents {
-            stream,
-            generation: Generation(0),
-            at_ms: 1,
-            payload_digest: None,
-            registration: Registration::default(),
-            batches,
-        };
-        self.index.apply(&Command::Events(events));
+        let events = StreamEvents::new(stream, Generation(0), batches).with_at_ms(1);
+        _ = self.index.apply(&Command::Events(events));
     }
 
     /// Stores the blocks `content` below `parent`, with engine hashes that depend on `salt`.
     fn store(&mut self, number: usize, parent: Option<u64>, content: &[u64], salt: u64) {
-        let run = StoredChain {
-            lora: None,
-            block_size: 16,
-            hashes_per_block: 1,
-            scheme: HashScheme::default(),
-            tier: Tier::Device,
-            group: Group(0),
-            kind: None,
-            sliding_window: None,
-            parent: parent.map(|parent| name(parent, salt)),
-            engine_hashes: content.iter().map(|block| name(*block, salt)).collect(),
-            local_hashes: content
+        let run = StoredChain::new(
+            16,
+            content.iter().map(|block| name(*block, salt)).collect(),
+            content
                 .iter()
                 .map(|block| LocalBlockHash(mix(*block)))
                 .collect(),
-        };
+        )
+        .with_parent(parent.map(|parent| name(parent, salt)));
         self.send(number, Change::Stored(run));
     }
 
@@ -116,7 +102,7 @@ impl Load {
     /// Compares the index's own memory count with the allocated memory.
     fn check(&self, of: &str) {
         let stats = self.index.stats();
-        let usage = self.index.usage();
+        let usage = self.index.internal().usage();
         let live = self.bytes();
         let off = (stats.bytes as f64 - live as f64) / live as f64;
         println!(
@@ -226,7 +212,7 @@ fn memory_is_attributed_to_the_right_tenant() {
     for number in 0..30_000 {
         load.store(usize::from(number % 10 == 0), None, &chain(number, 8), 0);
     }
-    let usage = load.index.usage();
+    let usage = load.index.internal().usage();
     let [even, odd] = &usage.tenants[..] else {
         panic!("{usage:?}")
     };
@@ -273,7 +259,7 @@ fn removing_all_blocks_frees_their_memory() {
         (load.index.stats().entries, load.index.stats().runs),
         (0, 0)
     );
-    load.index.check_invariants().unwrap();
+    load.index.internal().check_invariants().unwrap();
     let left = load.bytes();
     println!(
         "{full} bytes live, {left} left, {:.1} %",
@@ -292,10 +278,12 @@ fn evicting_all_blocks_frees_their_memory() {
     while load.index.stats().entries > 0 {
         let reader = &load.index;
         let keep = reader.entry_count().saturating_sub(800_000);
-        for command in
-            reader.plan_eviction(&reader.eviction_to_entries(keep, |_| true), 1, |_| true)
-        {
-            load.index.apply(&command);
+        for command in reader.internal().plan_eviction(
+            &reader.internal().eviction_to_entries(keep, |_| true),
+            1,
+            |_| true,
+        ) {
+            _ = load.index.apply(&command);
         }
     }
     let left = load.bytes();
@@ -311,7 +299,7 @@ fn removing_all_workers_frees_their_memory() {
     let load = mixture();
     let full = load.bytes();
     for number in 0..8 {
-        load.index.apply(&Command::Unregister {
+        _ = load.index.apply(&Command::Unregister {
             worker: worker(number),
         });
     }
@@ -348,13 +336,10 @@ impl Peaks {
 fn grow_and_shrink(runs: u64) -> Peaks {
     let mut load = Load::new(4);
     // Exclude memory with a fixed limit: the journal, and vLLM's repeated hits, which are remembered for a while.
-    load.index = KvIndex::new(IndexLimits {
-        journal_removals: 0,
-        ..IndexLimits::default()
-    });
+    load.index = KvIndex::new(IndexLimits::default().with_journal_removals(0));
     for number in 0..4 {
         let spec = WorkerSpec::new(worker(number), "model").with_engine(EngineKind::Sglang);
-        load.index.apply(&Command::register(spec));
+        load.index.register(spec).unwrap();
     }
     let salt = |number: u64| number % 4;
     let mut peaks = Peaks::default();
@@ -387,7 +372,7 @@ fn grow_and_shrink(runs: u64) -> Peaks {
         }
     }
     assert_eq!(load.index.stats().runs, 0);
-    load.index.check_invariants().unwrap();
+    load.index.internal().check_invariants().unwrap();
     peaks
 }
 

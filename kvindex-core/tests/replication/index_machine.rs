@@ -86,7 +86,7 @@ async fn restart_restores_the_index_from_snapshots_and_log() {
     let restored = empty_index();
     let replica = start(directory.path(), &restored).await;
     assert_eq!(restored.workers().len(), 16);
-    assert_eq!(restored.digest(), index.digest());
+    assert_eq!(restored.internal().digest(), index.internal().digest());
     replica.shutdown().await;
 }
 
@@ -122,11 +122,11 @@ fn import_replaces_the_workers_of_its_shard_and_no_others() {
     let exporter = IndexMachine::new(Arc::clone(&source));
     let importer = IndexMachine::new(Arc::clone(&target));
     for shard in SHARDS {
-        assert_ne!(target.digest(), source.digest());
+        assert_ne!(target.internal().digest(), source.internal().digest());
         let piece = exporter.export(shard, None, 1);
         importer
             .import(shard, &StreamRange::default(), &piece.bytes)
             .unwrap();
     }
-    assert_eq!(target.digest(), source.digest());
+    assert_eq!(target.internal().digest(), source.internal().digest());
 }

@@ -27,7 +27,7 @@ impl StateMachine for Counting {
         for command in entry.commands {
             match command {
                 ShardCommand::Index(command) => {
-                    self.index.lock().apply(&command);
+                    _ = self.index.lock().apply(&command);
                 }
                 ShardCommand::Host(word) => {
                     let mut words = self.words.lock();

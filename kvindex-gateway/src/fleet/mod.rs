@@ -273,11 +273,9 @@ impl Fleet {
         let (block_size, lookahead) = first;
         // A prompt without a salt has the same hashes, whether they would cover a salt or not.
         let salt = hashings.iter().all(|hashing| hashing.salt);
-        let scheme = HashScheme {
-            salt,
-            lookahead: lookahead.try_into().ok()?,
-            ..HashScheme::default()
-        };
+        let scheme = HashScheme::default()
+            .with_salt(salt)
+            .with_lookahead(lookahead.try_into().ok()?);
         hashings
             .iter()
             .all(|hashing| shape(hashing) == first)

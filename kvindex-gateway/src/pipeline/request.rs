@@ -282,6 +282,7 @@ impl ClientRequest {
     }
 
     /// Returns true if a prefill engine of this kind may compute the prompt for a decode engine.
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn can_be_split(&self, kind: EngineKind) -> bool {
         let has_transfer_for_each_sequence = match kind {
             // It returns the transfer of one sequence, and applies it to all. The blocks of the others stay pinned.
@@ -291,6 +292,8 @@ impl ClientRequest {
             }
             // It derives a `bootstrap_room` for each sequence.
             EngineKind::Sglang => true,
+            // Without knowing the transfers of an engine, it is safe not to split.
+            _ => false,
         };
         let is_left_to_proxy = self.transfer_owner == TransferOwner::Proxy;
         self.api.is_ok() && (is_left_to_proxy || has_transfer_for_each_sequence)

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use futures_util::future::join_all;
 use kvindex_core::WorkerId;
-use kvindex_core::sharded::PreparedQuery;
+use kvindex_core::internal::PreparedQuery;
 use kvindex_proto::internal::Encoded;
 use kvindex_proto::v1;
 use tokio::task::JoinError;

@@ -4,7 +4,7 @@
 //! Work is measured in bytes to hash. Other kinds of work are converted at the rates below.
 
 use kvindex_core::WorkerSpec;
-use kvindex_core::query::QueryCost;
+use kvindex_core::internal::QueryCost;
 use kvindex_proto::v1;
 
 use super::Api;

@@ -3,7 +3,7 @@
 
 use futures_util::future::join_all;
 use kvindex_core::Prompt;
-use kvindex_core::sharded::PreparedQuery;
+use kvindex_core::internal::PreparedQuery;
 use kvindex_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -300,7 +300,7 @@ impl ScheduleCall<'_> {
             .is_some_and(|query| matches!(query.prompt, Prompt::Tokens { .. }));
         let uses_pool = has_tokens && api.pools.has_pool(&key.tenant, &key.model);
         let rows = if uses_pool { POOL_ROWS } else { 0 };
-        let query = query.map(|query| query.with_top_k(Some(rows)));
+        let query = query.map(|query| query.with_top_k(rows));
 
         let in_index = query
             .as_ref()

@@ -11,6 +11,7 @@ use tokio::runtime::Runtime;
 
 use kvindex_core::KvIndex;
 use kvindex_core::replication::{NodeAddress, RaftSettings, Transport};
+use kvindex_ingest::internal::ingest_on_runtime;
 use kvindex_ingest::{Ingest, IngestError};
 
 use super::{StartError, StopError, listeners};
@@ -54,7 +55,7 @@ impl IngestRuntime {
             .build()?;
         let handle = runtime.handle().clone();
         let runtime = Self(Some(runtime));
-        let ingest = Ingest::on_runtime(
+        let ingest = ingest_on_runtime(
             config.ingest.into(),
             handle,
             Arc::clone(node.stream_statuses()),

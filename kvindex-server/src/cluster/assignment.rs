@@ -21,7 +21,8 @@ use super::proposer::Proposer;
 use super::streams::{DesiredStream, Streams};
 use super::{Cluster, MemberState};
 use crate::node::Node;
-use kvindex_ingest::{CommandSink, Resume};
+use kvindex_ingest::CommandSink;
+use kvindex_ingest::internal::has_hash_profile;
 
 /// Interval of the comparison if there is no notification.
 const PERIOD: Duration = Duration::from_secs(1);
@@ -358,7 +359,7 @@ impl StreamAssignment {
             assignments.subscriptions.remove(&stream);
             let has_profile = wanted
                 .get(&stream)
-                .is_some_and(|wanted| wanted.source.hash_profile.is_some());
+                .is_some_and(|wanted| has_hash_profile(&wanted.source));
             if has_profile && ready.contains_key(&replica.shard_of(&stream.worker)) {
                 assignments.to_reread.insert(stream);
             }
@@ -409,10 +410,10 @@ impl StreamAssignment {
                 Some(_) => {
                     // Without the digest there is no evidence of the engine's generation, so the stream starts again.
                     let rereads = assignments.to_reread.remove(&stream);
-                    let resume = proposer.position(&stream).map(|at| Resume {
-                        payload_digest: at.payload_digest.filter(|_| !rereads),
-                        ..at
-                    });
+                    let mut resume = proposer.position(&stream);
+                    if rereads && let Some(resume) = &mut resume {
+                        resume.payload_digest = None;
+                    }
                     self.streams.lead(&stream, resume);
                 }
                 None => self.streams.stand_by(&stream).await,
@@ -442,11 +443,8 @@ mod tests {
     use super::*;
     use futures_util::FutureExt;
     use futures_util::future::{BoxFuture, pending};
-    use kvindex_core::DpRank;
-    use kvindex_core::command::GapPolicy;
-    use kvindex_core::engine::EngineProfile;
-    use kvindex_core::ids::Registration;
-    use kvindex_ingest::{IngestError, Subscription};
+    use kvindex_core::{DpRank, WorkerSpec};
+    use kvindex_ingest::{IngestError, Resume, Subscription};
 
     fn stream(shard: u16) -> StreamId {
         StreamId {
@@ -456,18 +454,8 @@ mod tests {
     }
 
     fn followed(stream: &StreamId, led: Option<u64>) -> OpenSubscription {
-        let source = Subscription {
-            stream: stream.clone(),
-            tenant: String::new(),
-            registration: Registration(1),
-            profile: EngineProfile::default(),
-            endpoint: "tcp://127.0.0.1:1".into(),
-            replay_endpoint: None,
-            topic: String::new(),
-            gap_policy: GapPolicy::Purge,
-            hash_profile: None,
-            block_size: None,
-        };
+        let worker = WorkerSpec::new(stream.worker.clone(), "model");
+        let source = Subscription::new(&worker, "tcp://127.0.0.1:1").with_rank(stream.dp_rank);
         OpenSubscription {
             desired: DesiredStream {
                 worker: stream.worker.clone(),
@@ -490,7 +478,7 @@ mod tests {
             pending().boxed()
         }
         fn lead(&self, _: &StreamId, _: Option<Resume>) {}
-        fn reception(&self, _: &StreamId) -> Option<kvindex_ingest::Reception> {
+        fn reception(&self, _: &StreamId) -> Option<kvindex_ingest::internal::Reception> {
             None
         }
         fn stand_by<'a>(&'a self, _: &'a StreamId) -> BoxFuture<'a, ()> {

@@ -11,7 +11,8 @@ use kvindex_core::internal::replication::log_store::{
 };
 use kvindex_core::internal::replication::{ReceivedRequest, SnapshotStore, Versions};
 use kvindex_core::replication::{NodeAddress, RaftSettings, Role, TransportError};
-use kvindex_ingest::{CommandSink, IngestError, Reception, Resume, Subscription};
+use kvindex_ingest::internal::Reception;
+use kvindex_ingest::{CommandSink, IngestError, Resume, Subscription};
 use parking_lot::Mutex;
 use tokio::time::sleep;
 

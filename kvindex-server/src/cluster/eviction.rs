@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
+use kvindex_core::internal::ShardLimit;
 use kvindex_core::replication::{NodeId, ReadLevel, Replica, Role, ShardCommand, ShardId};
-use kvindex_core::sharded::ShardLimit;
 use kvindex_core::{Command, KvIndex};
 use serde::{Deserialize, Serialize};
 
@@ -104,12 +104,12 @@ fn limits_for_cap(index: &KvIndex, cap: usize) -> Option<BTreeMap<u16, ShardLimi
         return None;
     }
     // 5 % below the cap, so that evictions are not needed constantly.
-    Some(index.shard_limits(cap / 20 * 19))
+    Some(index.internal().shard_limits(cap / 20 * 19))
 }
 
 /// Logs that no eviction brings the index below its cap, with the largest tenant.
 fn warn_of_empty_streams(index: &KvIndex, cap: usize) {
-    let usage = index.usage();
+    let usage = index.internal().usage();
     if usage.bytes > cap
         && let Some(largest) = usage.tenants.iter().max_by_key(|tenant| tenant.bytes)
     {
@@ -176,7 +176,12 @@ async fn evict(
     barrier.await.map_err(|error| error.to_string())?;
     let commands = in_place(|| {
         let index = cluster.node.index();
-        index.plan_shard_eviction(shard.0, limit, MAX_BLOCKS_PER_ROUND, (cluster.clock)())
+        index.internal().plan_shard_eviction(
+            shard.0,
+            limit,
+            MAX_BLOCKS_PER_ROUND,
+            (cluster.clock)(),
+        )
     });
     if !commands.is_empty() && cluster.evictions.should_log(*node) {
         let keep = limit.index_entries;

@@ -49,21 +49,23 @@ fn worker_changes() -> Vec<WorkerChange> {
     let stored = KvEvent::BlockStored(BlockStored::new(vec![EngineBlockHash(9)], vec![7; 16], 16));
     let changes = EventBatch::new(vec![stored])
         .hash_tokens(&definition.spec.profile(), &mut BlockHasher::new());
-    let events = Box::new(StreamEvents {
-        stream: StreamId {
-            worker: worker.clone(),
-            dp_rank: DpRank(1),
-        },
-        generation: Generation(1),
-        at_ms: 5,
-        batches: [Batch {
-            seq: BatchSeq(0),
-            changes,
-        }]
-        .into(),
-        payload_digest: Some(6),
-        registration: Registration(1),
-    });
+    let events = Box::new(
+        StreamEvents::new(
+            StreamId {
+                worker: worker.clone(),
+                dp_rank: DpRank(1),
+            },
+            Generation(1),
+            [Batch {
+                seq: BatchSeq(0),
+                changes,
+            }]
+            .into(),
+        )
+        .with_at_ms(5)
+        .with_payload_digest(Some(6))
+        .with_registration(Registration(1)),
+    );
     vec![
         WorkerChange::Unregister {
             worker: worker.clone(),
@@ -197,7 +199,7 @@ fn requests() -> Vec<Bytes> {
         member(MemberRequest::Evict(eviction::EvictionRequest {
             node: NodeId(2),
             shard: ShardId(1),
-            limit: kvindex_core::sharded::ShardLimit {
+            limit: kvindex_core::internal::ShardLimit {
                 index_entries: 1 << 30,
                 tenants: [("t".to_owned(), 1 << 20)].into(),
             },

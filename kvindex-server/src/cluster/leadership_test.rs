@@ -4,7 +4,8 @@
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use kvindex_core::{StreamId, WorkerId};
-use kvindex_ingest::{CommandSink, IngestError, Reception, Resume, Subscription};
+use kvindex_ingest::internal::Reception;
+use kvindex_ingest::{CommandSink, IngestError, Resume, Subscription};
 
 use super::super::Streams;
 use super::super::delays_test::{Rig, SlowDisk, register_worker};

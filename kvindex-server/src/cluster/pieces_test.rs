@@ -2,9 +2,10 @@
 #![allow(clippy::unwrap_used)]
 
 use kvindex_core::command::GapPolicy;
+use kvindex_core::internal::visits;
 use kvindex_core::limits::MAX_HASHINGS_PER_WORKER;
 use kvindex_core::{
-    BatchSeq, BlockStored, Command, Coverage, DpRank, EngineBlockHash, EventBatch, KvEvent, visits,
+    BatchSeq, BlockStored, Command, Coverage, DpRank, EngineBlockHash, EventBatch, KvEvent,
 };
 use kvindex_engines::workers::RawWorker;
 use xxhash_rust::xxh3::xxh3_64;
@@ -149,7 +150,7 @@ impl Source {
             }
         }
         let source = &self.machine.node;
-        target.node.index().check_invariants().unwrap();
+        target.node.index().internal().check_invariants().unwrap();
         assert_eq!(
             target.node.registered_workers(),
             source.registered_workers()
@@ -275,7 +276,7 @@ fn assert_imports_without_blocks(target: &NodeStateMachine, piece: Vec<u8>) {
     let stream = stream("a", 0);
     let registration = node.registered_worker(&stream.worker).unwrap().registration;
     assert_eq!(
-        node.index().registration(&stream.worker),
+        node.index().internal().registration(&stream.worker),
         Some(registration)
     );
     assert_eq!(node.entry_count(), 0);

@@ -289,7 +289,7 @@ mod tests {
 
     use super::*;
     use crate::node::CUT_OFF_AFTER;
-    use kvindex_ingest::SETTLED_MS;
+    use kvindex_ingest::internal::SETTLED_MS;
 
     /// Returns one batch of a stream with `removals` removals of `blocks` blocks each, every one on a tier with its own
     /// name.
@@ -309,14 +309,12 @@ mod tests {
             seq: BatchSeq(seq),
             changes: (0..removals).map(removed).collect(),
         };
-        Command::Events(StreamEvents {
-            stream,
-            generation: Generation(1),
-            at_ms: seq,
-            batches: [batch].into_iter().collect(),
-            payload_digest: Some(seq),
-            registration: Registration(1),
-        })
+        Command::Events(
+            StreamEvents::new(stream, Generation(1), [batch].into_iter().collect())
+                .with_at_ms(seq)
+                .with_payload_digest(Some(seq))
+                .with_registration(Registration(1)),
+        )
     }
 
     /// Numbers of removals and blocks, from none to more than an entry holds.

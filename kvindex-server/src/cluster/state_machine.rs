@@ -7,11 +7,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering::Relaxed};
 use tokio::sync::watch;
 
+use kvindex_core::internal::ExportedPiece;
 use kvindex_core::internal::replication::{Versions, shard_of};
 use kvindex_core::replication::{
     Entry, LogPosition, Piece, ShardCommand, ShardId, StateMachine, StreamRange, Version,
 };
-use kvindex_core::sharded::ExportedPiece;
 use kvindex_core::{StreamId, WorkerId};
 
 use super::checkpoints::{Checkpoint, Checkpoints};
@@ -230,8 +230,12 @@ impl StateMachine for NodeStateMachine {
                 bytes: Bytes::new(),
             };
         }
-        let ExportedPiece { range, bytes, .. } =
-            in_place(|| self.node.index().export_piece(shard.0, after, max_entries));
+        let ExportedPiece { range, bytes, .. } = in_place(|| {
+            self.node
+                .index()
+                .internal()
+                .export_piece(shard.0, after, max_entries)
+        });
         let ids = self.workers_in(shard, &range);
         let index = if ids.is_empty() { Vec::new() } else { bytes };
         let last = range.last;
@@ -255,7 +259,7 @@ impl StateMachine for NodeStateMachine {
     fn prepare_import(&self, piece: &Bytes) {
         if let Some((_, index)) = split_piece(piece) {
             // The import reports the error. A piece without workers has no export.
-            _ = self.node.index().prepare_import(index);
+            _ = self.node.index().internal().prepare_import(index);
         }
     }
 
@@ -314,7 +318,7 @@ impl StateMachine for NodeStateMachine {
     }
 
     fn imported(&self, shard: ShardId, _: LogPosition) {
-        self.node.index().writer(shard.0).end_imports();
+        self.node.index().internal().writer(shard.0).end_imports();
         self.update_checkpoints(shard, Checkpoints::forget);
         self.changed.send_modify(|version| *version += 1);
     }

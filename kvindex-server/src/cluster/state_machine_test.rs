@@ -4,9 +4,9 @@
 use futures_util::FutureExt;
 use kvindex_core::command::GapPolicy;
 use kvindex_core::ids::Generation;
+use kvindex_core::internal::visits::{self, inject_panics};
 use kvindex_core::{
     BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId,
-    visits::{self, inject_panics},
 };
 
 use super::*;
@@ -142,7 +142,7 @@ fn replicas_are_equal_after_a_panic_at_any_point_of_an_entry() {
             "later batches count"
         );
         assert_eq!(replica.node.digest(), restored.node.digest());
-        replica.node.index().check_invariants().unwrap();
+        replica.node.index().internal().check_invariants().unwrap();
     }
 }
 
@@ -178,7 +178,7 @@ fn second_panic_while_blocks_are_copied_costs_all_blocks_but_no_worker() {
             Version::NEWEST,
         );
         inject_panics(0, 0);
-        node.index().check_invariants().unwrap();
+        node.index().internal().check_invariants().unwrap();
         (node.entry_count() == 0).then_some(node)
     };
     // The first two accesses of the recovery count the workers' entries. A panic there aborts the process.

@@ -8,16 +8,15 @@ use std::sync::Arc;
 
 use kvindex_core::{StreamId, WorkerId};
 
-use kvindex_ingest::{
-    CommandSink, Ingest, IngestError, Reception, Resume, StartMode, Subscription,
-};
+use kvindex_ingest::internal::{Reception, StartMode};
+use kvindex_ingest::{CommandSink, Ingest, IngestError, Resume, Subscription};
 
 /// Controls the subscriptions to the engines' event streams.
 pub trait Streams: Debug + Send + Sync + 'static {
     /// Subscribes on standby: events are only buffered.
     ///
     /// # Errors
-    /// See [`Ingest::subscribe`].
+    /// See [`Ingest::follow`].
     fn subscribe(
         &self,
         source: Subscription,
@@ -43,23 +42,24 @@ impl Streams for Ingest {
         source: Subscription,
         sink: Arc<dyn CommandSink>,
     ) -> Result<(), IngestError> {
-        self.subscribe(source, StartMode::OnStandby, sink)
+        self.internal()
+            .subscribe(source, StartMode::OnStandby, sink)
     }
 
     fn unsubscribe<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
-        self.unsubscribe(stream).map(drop).boxed()
+        self.unfollow(stream).map(drop).boxed()
     }
 
     fn lead(&self, stream: &StreamId, resume: Option<Resume>) {
-        self.lead(stream, resume);
+        self.internal().lead(stream, resume);
     }
 
     fn stand_by<'a>(&'a self, stream: &'a StreamId) -> BoxFuture<'a, ()> {
-        self.stand_by(stream).map(drop).boxed()
+        self.internal().stand_by(stream).map(drop).boxed()
     }
 
     fn reception(&self, stream: &StreamId) -> Option<Reception> {
-        self.statuses().reception(stream)
+        self.internal().statuses().reception(stream)
     }
 }
 

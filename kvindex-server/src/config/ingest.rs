@@ -2,7 +2,6 @@
 
 use kvindex_core::command::GapPolicy;
 use std::time::Duration;
-use strum::VariantArray;
 
 use super::ConfigError;
 use super::cluster::DEFAULT_SHARDS;
@@ -22,7 +21,7 @@ section! {
         pub threads: usize => cores().div_ceil(4).min(DEFAULT_SHARDS.into());
         /// What to do with a worker's blocks when lost events cannot be recovered: purge or keep_as_suspect. A worker's
         /// own definition takes precedence.
-        pub gap_policy: GapPolicy = "ingest.gap_policy", "purge", OneOf(GapPolicy::VARIANTS);
+        pub gap_policy: GapPolicy = "ingest.gap_policy", "purge", OneOf(GapPolicy::ALL);
         /// Time without events after which an engine's last batch is requested again.
         pub idle_poll: Duration => kvindex_ingest::IngestConfig::default().idle_poll;
         /// Timeout for the first and for each further batch of a replay; ten times that in total.
@@ -36,11 +35,10 @@ section! {
 
 impl From<IngestConfig> for kvindex_ingest::IngestConfig {
     fn from(config: IngestConfig) -> Self {
-        Self {
-            idle_poll: config.idle_poll,
-            replay_timeout: config.replay_timeout,
-            budget: config.backlog_bytes,
-        }
+        Self::default()
+            .with_idle_poll(config.idle_poll)
+            .with_replay_timeout(config.replay_timeout)
+            .with_budget(config.backlog_bytes)
     }
 }
 

@@ -2,8 +2,8 @@
 //! describes the fields.
 
 use kvindex_core::engine::parse_version;
+use kvindex_core::internal::mirror::HashProfile;
 use kvindex_core::limits::MAX_BLOCK_SIZE;
-use kvindex_core::mirror::HashProfile;
 use kvindex_core::worker::DEFAULT_TENANT;
 use kvindex_scheduler::Role;
 use serde::Deserialize;

@@ -7,8 +7,8 @@
 
 use foldhash::HashMap;
 use kvindex_core::hash::HashScheme;
-use kvindex_core::ids::{Group, StreamRef};
-use kvindex_core::state::ChangeEvent;
+use kvindex_core::ids::Group;
+use kvindex_core::internal::{ChangeEvent, StreamRef};
 use kvindex_core::{DpRank, SequenceHash, Tier, WorkerId, WorkerSpec};
 use kvindex_scheduler::Role;
 use smallvec::SmallVec;

@@ -2,9 +2,8 @@
 #![allow(clippy::unwrap_used)]
 
 use kvindex_core::hash::HashScheme;
-use kvindex_core::ids::{Group, StreamRef};
-use kvindex_core::state::ChangeEvent;
-use kvindex_core::worker::Namespace;
+use kvindex_core::ids::Group;
+use kvindex_core::internal::{ChangeEvent, Namespace, StreamRef};
 use kvindex_core::{
     BatchSeq, DpRank, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId, WorkerSpec,
 };

@@ -1,7 +1,7 @@
 //! The matches of a sampled query at all streams of its model.
 
 use foldhash::HashSet;
-use kvindex_core::ids::StreamRef;
+use kvindex_core::internal::StreamRef;
 use kvindex_core::{Filter, KvIndex, Query, QueryError, StreamId};
 use kvindex_scheduler::Role;
 
@@ -35,13 +35,10 @@ impl FleetMatches {
                 dp_rank: id.dp_rank,
             })
         };
-        let only_decoders = Filter {
-            role: Some(Role::Decode.name()),
-            ..Filter::default()
-        };
+        let only_decoders = Filter::default().with_role(Some(Role::Decode.name()));
         let no_prompt = Query::tokens(query.model, &[])
             .with_tenant(query.tenant)
-            .with_top_k(Some(0));
+            .with_top_k(0);
         let decoders = index.find(&no_prompt.with_filter(only_decoders))?.lengths;
         let decoders: HashSet<StreamKey> = decoders.iter().map(|(id, _)| key(id)).collect();
 
@@ -50,7 +47,7 @@ impl FleetMatches {
             .with_filter(Filter::default())
             .with_min_blocks(0);
         let lengths = index
-            .find(&unfiltered.with_top_k(Some(0)).with_stamp_lengths(true))?
+            .find(&unfiltered.with_top_k(0).with_stamp_lengths(true))?
             .lengths;
         let mut matches = Self::default();
         for length in lengths.stamped().into_iter().flatten() {

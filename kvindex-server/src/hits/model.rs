@@ -3,8 +3,7 @@
 
 use foldhash::HashMap;
 use kvindex_core::hash::HashScheme;
-use kvindex_core::ids::StreamRef;
-use kvindex_core::query::HeldPrefix;
+use kvindex_core::internal::{HeldPrefix, StreamRef};
 use kvindex_core::{DpRank, Filter, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
 use kvindex_engines::PromptCounters;
 use kvindex_scheduler::Role;
@@ -532,10 +531,7 @@ impl ModelHits {
             .with_tenant(&self.tenant)
             .with_lora(sample.lora.as_deref())
             .with_block_size(Some(block_size))
-            .with_filter(Filter {
-                candidates: &worker,
-                ..Filter::default()
-            });
+            .with_filter(Filter::default().with_candidates(&worker));
         let stored = find(&query, route.report.dp_rank)?;
         let mut result = HitCounts {
             checks: 1.0,

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvindex_core::SequenceHash;
-use kvindex_core::query::HeldPrefix;
+use kvindex_core::internal::HeldPrefix;
 
 /// Number of counters per model. Every prefix with more than 1/256 of the queries has one.
 const COUNTERS: usize = 256;

@@ -7,8 +7,8 @@ use std::time::Duration;
 use kvindex_core::command::{Batch, StreamEvents};
 use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
-use kvindex_core::ids::{Generation, Registration};
-use kvindex_core::sharded::PreparedQuery;
+use kvindex_core::ids::Generation;
+use kvindex_core::internal::PreparedQuery;
 use kvindex_core::{
     BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent, KvIndex, Query,
     StreamId, WorkerId, WorkerSpec,
@@ -41,7 +41,9 @@ impl Rig {
     fn new(workers: usize) -> Self {
         let index = KvIndex::default();
         for number in 0..workers {
-            index.apply(&Command::register(WorkerSpec::new(worker(number), "llama")));
+            index
+                .register(WorkerSpec::new(worker(number), "llama"))
+                .unwrap();
         }
         Self {
             index,
@@ -66,21 +68,18 @@ impl Rig {
         let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
         let seq = BatchSeq(self.seqs[number]);
         self.seqs[number] += 1;
-        self.index.apply(&Command::Events(StreamEvents {
-            stream: StreamId {
+        _ = self.index.apply(&Command::Events(StreamEvents::new(
+            StreamId {
                 worker: worker(number),
                 dp_rank: DpRank(0),
             },
-            generation: Generation(0),
-            at_ms: 0,
-            payload_digest: None,
-            registration: Registration::default(),
-            batches: vec![Batch {
+            Generation(0),
+            vec![Batch {
                 seq,
                 changes: batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new()),
             }]
             .into(),
-        }));
+        )));
     }
 
     fn query(&mut self, seconds: u64, tokens: &[u32]) {

@@ -5,9 +5,8 @@
 
 use std::sync::Arc;
 
-use kvindex_core::ids::Version;
-use kvindex_core::sharded::{Recovery, ShardWriter};
-use kvindex_core::state::{ChangeEvent, WorkerStreams};
+use kvindex_core::internal::{ChangeEvent, Recovery, ShardWriter, Version};
+use kvindex_core::state::WorkerStreams;
 use kvindex_core::{Command, KvIndex, Outcome, StreamId};
 use kvindex_net::catch_panic;
 
@@ -31,8 +30,9 @@ impl<'a> NodeWriter<'a> {
     /// Waits until the shard has no other writer.
     pub(super) fn new(node: &'a Node, index: &'a KvIndex, shard: u16) -> Self {
         let shard = index
+            .internal()
             .try_writer(shard)
-            .unwrap_or_else(|| in_place(|| index.writer(shard)));
+            .unwrap_or_else(|| in_place(|| index.internal().writer(shard)));
         Self {
             node,
             shard,
@@ -130,10 +130,8 @@ impl<'a> NodeWriter<'a> {
         self.pass_on();
         lost.iter().for_each(|lost| self.report_lost_blocks(lost));
         let dropped = lost.iter().map(WorkerStreams::entries).sum::<usize>() as u64;
-        let outcome = Outcome {
-            dropped,
-            ..Outcome::default()
-        };
+        let mut outcome = Outcome::default();
+        outcome.dropped = dropped;
         self.node.metrics.record_outcome(&outcome);
         outcome
     }

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 use kvindex_core::command::{Batch, StreamEvents};
-use kvindex_core::ids::{Generation, Registration, Version};
+use kvindex_core::ids::{Generation, Registration};
+use kvindex_core::internal::Version;
 use kvindex_core::{BatchSeq, Command, StreamId, WorkerId};
 
 use super::Node;
@@ -224,7 +225,7 @@ impl Node {
             },
             WorkerChange::Drain { worker, drained } => {
                 // In the test of upgrades, a drained worker loses its blocks.
-                if drained && version.has_test_rules() {
+                if drained && kvindex_core::internal::has_test_rules(version) {
                     self.apply_clear(&worker, 0, version);
                 }
                 self.set_drained(&worker, drained)
@@ -301,7 +302,11 @@ impl Node {
     /// Applies a pushed batch if it is the next one of its stream.
     fn apply_published(&self, events: StreamEvents, version: Version) -> ChangeAnswer {
         let index = self.index.load();
-        let mut writer = NodeWriter::new(self, &index, index.shard_of(&events.stream.worker));
+        let mut writer = NodeWriter::new(
+            self,
+            &index,
+            index.internal().shard_of(&events.stream.worker),
+        );
         let registration = writer
             .shard
             .worker(&events.stream.worker)
@@ -419,6 +424,7 @@ impl Node {
         self.apply(&[register], at.version);
         self.index
             .load()
+            .internal()
             .registration(&definition.spec.id)
             .unwrap_or(number)
     }
@@ -507,7 +513,7 @@ mod tests {
             ChangeAnswer::Registered(_)
         ));
         let known = node.registered_worker(&worker()).unwrap().registration;
-        assert_eq!(node.index().registration(&worker()), Some(known));
+        assert_eq!(node.index().internal().registration(&worker()), Some(known));
         known
     }
 

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use arc_swap::ArcSwap;
-use kvindex_core::ids::{Generation, StreamRef};
+use kvindex_core::ids::Generation;
+use kvindex_core::internal::StreamRef;
 use kvindex_core::internal::replication::shard_of;
 use kvindex_core::replication::ShardId;
 use kvindex_core::state::StreamStamp;

@@ -1,9 +1,8 @@
 //! The subscriptions that registered workers need, and the state of each stream for its trust stamp.
 
-use kvindex_core::StreamId;
 use kvindex_core::replication::ShardLag;
-use kvindex_ingest::sequencer::SyncPhase;
-use kvindex_ingest::{StreamStatus, Subscription};
+use kvindex_ingest::internal::{hash_check_of, with_hash_profile, with_registration};
+use kvindex_ingest::{StreamStatus, Subscription, SyncPhase};
 use std::time::Duration;
 
 use super::delays::{Delay, MAX_DELAY};
@@ -19,18 +18,18 @@ pub(crate) fn is_cut_off(lag: ShardLag) -> bool {
 }
 
 pub(super) fn health_of(status: StreamStatus) -> StreamHealth {
-    let lag = Duration::from_millis(status.behind_ms.unwrap_or(0));
+    let lag = status.behind.unwrap_or_default();
     StreamHealth {
         connected: status.connected,
         generation_confirmed: status.phase != SyncPhase::Unverified,
-        behind: status.phase == SyncPhase::CatchingUp || status.behind_ms.is_some(),
-        lag_ms: status.behind_ms.unwrap_or(0),
+        behind: status.phase == SyncPhase::CatchingUp || status.behind.is_some(),
+        lag_ms: lag.as_millis() as u64,
         delay: (lag > MAX_DELAY).then_some(Delay::Ingest),
         push_gap: None,
         binds: status.binds,
         multiple_publishers: status.publishers > 1,
         warnings: status.warnings,
-        hash_check: status.hash_check,
+        hash_check: hash_check_of(&status),
         halted: status.halted,
         cut_off: false,
         diverged: false,
@@ -42,23 +41,19 @@ pub(super) fn health_of(status: StreamStatus) -> StreamHealth {
 
 pub(super) fn subscriptions(known: &RegisteredWorker) -> impl Iterator<Item = Subscription> + '_ {
     let definition = &known.definition;
-    definition.streams.iter().map(|source| Subscription {
-        stream: StreamId {
-            worker: definition.spec.id.clone(),
-            dp_rank: source.dp_rank,
-        },
-        tenant: definition.spec.tenant.clone(),
-        registration: known.registration,
-        profile: definition.spec.profile(),
-        endpoint: source.endpoint.clone(),
-        replay_endpoint: source.replay_endpoint.clone(),
-        topic: source.topic.clone(),
-        gap_policy: definition.gap_policy,
+    definition.streams.iter().map(|source| {
+        let mut subscription = Subscription::new(&definition.spec, &source.endpoint)
+            .with_rank(source.dp_rank)
+            .with_topic(&source.topic)
+            .with_gap_policy(definition.gap_policy);
+        subscription.replay_endpoint = source.replay_endpoint.clone();
+        subscription.block_size = definition.labelled_block_size();
         // Always valid here: checked when the worker was defined.
-        hash_profile: definition
+        let hash_profile = definition
             .hash_profile
             .as_ref()
-            .and_then(|profile| profile.resolve(&definition.spec).ok()),
-        block_size: definition.labelled_block_size(),
+            .and_then(|profile| profile.resolve(&definition.spec).ok());
+        let subscription = with_hash_profile(subscription, hash_profile);
+        with_registration(subscription, known.registration)
     })
 }

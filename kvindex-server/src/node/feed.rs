@@ -5,8 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 use kvindex_core::ids::{Generation, Group};
-use kvindex_core::sharded::ShardWriter;
-use kvindex_core::state::ChangeEvent;
+use kvindex_core::internal::{ChangeEvent, ShardWriter};
 use kvindex_core::{BatchSeq, Command, DpRank, SequenceHash, StreamId, Tier, WorkerId};
 use parking_lot::RwLock;
 use tokio::sync::broadcast;
@@ -134,6 +133,7 @@ impl Feed {
     }
 
     /// Prepares the collection of the events of `command`. Call it before the command is applied.
+    #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn collector(&self, shard: &ShardWriter<'_>, command: &Command) -> FeedCollector {
         let (worker, generation, at_ms) = match command {
             Command::Register(spec, _) => (&spec.id, Generation::default(), unix_ms()),
@@ -157,11 +157,13 @@ impl Feed {
                 at_ms,
                 ..
             } => (&stream.worker, *generation, *at_ms),
+            _ => (command.worker(), Generation::default(), unix_ms()),
         };
         let known = shard.worker(worker).map(|(spec, _)| spec);
-        let spec = match command {
-            Command::Register(spec, _) => Some(&**spec),
-            _ => known.as_deref(),
+        let spec = if let Command::Register(spec, _) = command {
+            Some(&**spec)
+        } else {
+            known.as_deref()
         };
         let (model, tenant) = spec
             .map(|spec| (spec.model.as_str().into(), spec.tenant.as_str().into()))

@@ -1,6 +1,6 @@
 //! Connects the hit statistics to the node's index, workers and metrics.
 
-use kvindex_core::sharded::PreparedQuery;
+use kvindex_core::internal::{PreparedQuery, StreamRef};
 use kvindex_core::{Query, WorkerId, WorkerSpec};
 use kvindex_engines::PromptCounters;
 use kvindex_scheduler::Role;
@@ -252,8 +252,11 @@ impl NodeHits<'_> {
                 .workers
                 .into_iter()
                 .find(|found| found.dp_rank == dp_rank)?;
-            let state =
-                Trust::evaluate(&found.stream, self.node.health_lookup()(found.stream_id())).state;
+            let state = Trust::evaluate(
+                &found.stream,
+                self.node.health_lookup()(StreamRef::from(&found)),
+            )
+            .state;
             (state != TrustState::Rebuilding).then_some(StoredPrefix {
                 tokens: found.matched_tokens,
                 is_live: state == TrustState::Live,

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use kvindex_core::ids::StreamRef;
+use kvindex_core::internal::StreamRef;
 use kvindex_core::query::StampedLength;
 use kvindex_proto::v1;
 

@@ -1,8 +1,8 @@
 //! What scheduling needs of the index: a hashed prompt, and the condition of a model's streams.
 
-use kvindex_core::ids::{Generation, StreamRef};
-use kvindex_core::query::{NoMatch, PromptKeys};
-use kvindex_core::sharded::PreparedQuery;
+use kvindex_core::ids::Generation;
+use kvindex_core::internal::{PreparedQuery, PromptKeys, StreamRef};
+use kvindex_core::query::NoMatch;
 use kvindex_core::state::StreamStamp;
 use kvindex_core::{Query, QueryError, StreamId, WorkerMatch};
 use kvindex_proto::v1;
@@ -74,7 +74,7 @@ impl Node {
         let mut stamps = vec![(StreamStamp::default(), 0); streams.len()];
         let no_prompt = Query::tokens(model, &[])
             .with_tenant(tenant)
-            .with_top_k(Some(0))
+            .with_top_k(0)
             .with_stamp_lengths(true);
         // An empty prompt is always valid.
         if let Ok(found) = self.index.load().find(&no_prompt) {

@@ -31,11 +31,12 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Notify;
 
-use kvindex_core::ids::Version;
 use kvindex_core::internal::replication::ShardLags;
-use kvindex_core::state::{IndexStats, StreamStamp, Usage};
+use kvindex_core::internal::{Usage, Version};
+use kvindex_core::state::{IndexStats, StreamStamp};
 use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, StreamId, WorkerId};
-use kvindex_ingest::{StreamStatuses, Subscription};
+use kvindex_ingest::Subscription;
+use kvindex_ingest::internal::StreamStatuses;
 
 use crate::config::{Config, DEFAULT_SHARDS, DescriptorBudget};
 use crate::hits::HitTracker;
@@ -130,7 +131,7 @@ impl Node {
         let mut total = Outcome::default();
         let mut by_shard: Vec<_> = commands
             .iter()
-            .map(|command| (index.shard_of(command.worker()), command))
+            .map(|command| (index.internal().shard_of(command.worker()), command))
             .collect();
         by_shard.sort_by_key(|(shard, _)| *shard);
         for commands in by_shard.chunk_by(|one, next| one.0 == next.0) {
@@ -187,13 +188,13 @@ impl Node {
     /// Returns the memory use of the index, by tenant.
     #[must_use]
     pub fn usage(&self) -> Usage {
-        in_place(|| self.index.load().usage())
+        in_place(|| self.index.load().internal().usage())
     }
 
     /// Returns a digest of the index's content.
     #[must_use]
     pub fn digest(&self) -> u64 {
-        in_place(|| self.index.load().digest())
+        in_place(|| self.index.load().internal().digest())
     }
 
     /// Returns a digest of one shard's index and registered workers. Equal on nodes that applied the same entries
@@ -202,11 +203,11 @@ impl Node {
     pub fn shard_digest(&self, shard: u16) -> u64 {
         in_place(|| {
             let index = self.index.load();
-            let of_index = index.shard_digest(shard);
+            let of_index = index.internal().shard_digest(shard);
             let registry = self.registry.read();
             let workers = registry
                 .all()
-                .filter(|known| index.shard_of(&known.definition.spec.id) == shard);
+                .filter(|known| index.internal().shard_of(&known.definition.spec.id) == shard);
             workers.fold(of_index, |digest, known| known.add_to_digest(digest))
         })
     }

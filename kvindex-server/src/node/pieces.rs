@@ -5,9 +5,10 @@
 
 use std::collections::BTreeSet;
 
+use kvindex_core::SnapshotError;
 use kvindex_core::command::GapPolicy;
-use kvindex_core::ids::{Generation, Version};
-use kvindex_core::sharded::{LostBlocks, SnapshotError, StreamRange};
+use kvindex_core::ids::Generation;
+use kvindex_core::internal::{LostBlocks, StreamRange, Version};
 use kvindex_core::{BatchSeq, Command, DpRank, StreamId, WorkerId};
 use kvindex_net::catch_panic;
 
@@ -35,8 +36,12 @@ impl ImportedPiece<'_> {
             return Ok(());
         }
         let index = node.index();
-        let imported = catch_panic(|| index.import_piece(self.shard, self.streams, self.export))
-            .map_err(|panic| format!("restoring workers and stream positions panicked: {panic}"))?;
+        let imported = catch_panic(|| {
+            index
+                .internal()
+                .import_piece(self.shard, self.streams, self.export)
+        })
+        .map_err(|panic| format!("restoring workers and stream positions panicked: {panic}"))?;
         match imported {
             Ok(None) => {}
             Ok(Some(LostBlocks {

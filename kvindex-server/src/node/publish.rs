@@ -119,17 +119,12 @@ impl PushedBatch {
                 let decoded = decode(&payload);
                 let decoded =
                     decoded.map_err(|error| PublishError::Undecodable(error.to_string()))?;
-                decoded.hash_tokens(&profile, &mut hasher)
+                decoded.batch.hash_tokens(&profile, &mut hasher)
             }
         };
         let batches = vec![Batch { seq, changes }].into();
-        Ok(StreamEvents {
-            stream,
-            generation,
-            at_ms: unix_ms(),
-            batches,
-            payload_digest: None,
-            registration,
-        })
+        Ok(StreamEvents::new(stream, generation, batches)
+            .with_at_ms(unix_ms())
+            .with_registration(registration))
     }
 }

@@ -29,7 +29,7 @@ pub(crate) fn check_pushed_stream(node: &Node, stream: &StreamId) -> Result<(), 
             .max(MIN_DEFAULT_STREAMS)
             .max(node.max_workers),
     };
-    let streams = index.tenant_stream_count(&tenant) + 1;
+    let streams = index.internal().tenant_stream_count(&tenant) + 1;
     if streams <= limit {
         return Ok(());
     }

@@ -6,12 +6,10 @@ use std::time::Instant;
 
 use prometheus_client::registry::Registry;
 
-use kvindex_core::ids::StreamRef;
-use kvindex_core::query::{NoMatch, QueryCost, WorkerExplanation};
+use kvindex_core::internal::{Namespace, PreparedQuery, QueryCost, StreamRef};
+use kvindex_core::query::{NoMatch, WorkerExplanation};
 use kvindex_core::replication::ShardId;
-use kvindex_core::sharded::PreparedQuery;
 use kvindex_core::state::StreamStamp;
-use kvindex_core::worker::Namespace;
 use kvindex_core::{DpRank, KvIndex, Query, QueryError, StreamId, WorkerMatch};
 
 use kvindex_proto::v1;
@@ -27,7 +25,7 @@ use super::stream_budget::RAISE_OPEN_FILES;
 use super::trust::{StreamHealth, Trust, TrustState};
 use crate::hits::QueryContext;
 use kvindex_engines::workers::{StreamSource, WorkerDefinition};
-use kvindex_ingest::HashCheck;
+use kvindex_ingest::internal::HashCheck;
 
 /// A match with its trust stamp.
 #[derive(Debug, Clone, PartialEq)]
@@ -126,7 +124,7 @@ pub struct ListedStream {
     pub blocks: usize,
     /// Whether the engine's block hashes match the worker's hash profile.
     pub hash_check: HashCheck,
-    /// See [`KvIndex::accepts_reports`].
+    /// See [`accepts_reports`](kvindex_core::internal::IndexInternals::accepts_reports).
     pub accepts_reports: bool,
 }
 
@@ -163,7 +161,7 @@ impl Node {
             counted.and_then(|context| self.hits().count_query(query, &mut prepared, context));
         let health = self.health_lookup();
         let trusted = |matched: WorkerMatch| {
-            let trust = Trust::evaluate(&matched.stream, health(matched.stream_id()));
+            let trust = Trust::evaluate(&matched.stream, health(StreamRef::from(&matched)));
             TrustedMatch { matched, trust }
         };
         let mut workers: Vec<TrustedMatch> = matches.workers.into_iter().map(trusted).collect();
@@ -229,7 +227,10 @@ impl Node {
         let no_match = prepared.no_match(&index);
         let health = self.health_lookup();
         let trusted = |worker: WorkerExplanation| {
-            let trust = Trust::evaluate(&worker.matched.stream, health(worker.matched.stream_id()));
+            let trust = Trust::evaluate(
+                &worker.matched.stream,
+                health(StreamRef::from(&worker.matched)),
+            );
             (worker, trust)
         };
         Ok(ExplainResult {
@@ -351,7 +352,12 @@ impl Node {
                     .and_then(|at| indexed.get(at))
                     .map_or(&[][..], |w| w.streams.as_slice());
                 let report = self.listed_report(&known.definition);
-                let shard = ShardId(self.index.load().shard_of(&known.definition.spec.id));
+                let shard = ShardId(
+                    self.index
+                        .load()
+                        .internal()
+                        .shard_of(&known.definition.spec.id),
+                );
                 // A new lookup for each worker, so that queries do not wait for the whole list.
                 let mut listed =
                     listed_worker(known, shard, report, indexed, &self.health_lookup());
@@ -364,7 +370,7 @@ impl Node {
                         worker: listed.definition.spec.id.clone(),
                         dp_rank: stream.dp_rank,
                     };
-                    stream.accepts_reports = self.index.load().accepts_reports(&id);
+                    stream.accepts_reports = self.index.load().internal().accepts_reports(&id);
                 }
                 listed
             })
@@ -379,6 +385,7 @@ impl Node {
         };
         self.index
             .load()
+            .internal()
             .namespaces()
             .into_iter()
             .map(without_adapter)
@@ -411,8 +418,9 @@ impl Node {
 }
 
 /// Returns the query that the index gets for a rollup, which selects the best workers of each group from all streams.
-pub(crate) fn query_for_rollup(query: Query<'_>) -> Query<'_> {
-    query.with_top_k(None).with_min_blocks(0)
+pub(crate) fn query_for_rollup(mut query: Query<'_>) -> Query<'_> {
+    query.top_k = None;
+    query.with_min_blocks(0)
 }
 
 /// Hashes the prompt of a query. Returns the microseconds that it took.

@@ -3,7 +3,8 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-use kvindex_core::ids::{Registration, StreamRef};
+use kvindex_core::ids::Registration;
+use kvindex_core::internal::StreamRef;
 use kvindex_core::{StreamId, WorkerId};
 
 use super::block_sizes::BlockSizes;

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::HashMap;
 
 use kvindex_engines::workers::{StreamSource, WorkerDefinition};
-use kvindex_ingest::limits::{DESCRIPTORS_PER_SOCKET, MAX_PEERS_OF_BOUND_SOCKET};
+use kvindex_ingest::internal::{DESCRIPTORS_PER_SOCKET, MAX_PEERS_OF_BOUND_SOCKET};
 use kvindex_net::Endpoint;
 
 /// Descriptors of a stream with a replay endpoint.

@@ -3,7 +3,7 @@
 //! | scale | known to | question |
 //! |---|---|---|
 //! | [`Coverage`] | the index | Did it lose batches or blocks *before* its last applied batch? |
-//! | [`SyncPhase`](kvindex_ingest::sequencer::SyncPhase) | ingest | Are there batches *after* that one, or may the engine have restarted? |
+//! | [`SyncPhase`](kvindex_ingest::SyncPhase) | ingest | Are there batches *after* that one, or may the engine have restarted? |
 //! | [`TrustState`] | the node | In which direction may a match be wrong? |
 //!
 //! The trust state follows from the other two and from the connection. The first row that applies decides:
@@ -30,7 +30,8 @@ use kvindex_core::state::StreamStamp;
 use kvindex_core::{BatchSeq, Coverage};
 use kvindex_proto::v1;
 
-use kvindex_ingest::{HashCheck, Warning, Warnings};
+use kvindex_ingest::internal::HashCheck;
+use kvindex_ingest::{Warning, Warnings};
 
 use super::delays::{Delay, PushGap};
 
@@ -347,11 +348,9 @@ mod tests {
             (Some(3), Incomplete, false, true, TrustState::Suspect),
             (Some(3), Suspect, true, false, TrustState::Suspect),
         ] {
-            let stamp = StreamStamp {
-                applied: applied.map(BatchSeq),
-                coverage,
-                ..StreamStamp::default()
-            };
+            let stamp = StreamStamp::default()
+                .with_applied(applied.map(BatchSeq))
+                .with_coverage(coverage);
             let health = StreamHealth {
                 connected,
                 behind,
@@ -364,11 +363,9 @@ mod tests {
 
     #[test]
     fn reason_tells_a_stream_that_is_behind_from_an_incomplete_one() {
-        let incomplete = StreamStamp {
-            applied: Some(BatchSeq(3)),
-            coverage: Coverage::Incomplete,
-            ..StreamStamp::default()
-        };
+        let incomplete = StreamStamp::default()
+            .with_applied(Some(BatchSeq(3)))
+            .with_coverage(Coverage::Incomplete);
         let behind = StreamHealth {
             behind: true,
             ..StreamHealth::PUSHED
@@ -382,11 +379,9 @@ mod tests {
     fn stream_with_delayed_batches_is_suspect_at_any_coverage() {
         for delay in [Delay::Ingest, Delay::Log, Delay::OtherNodes] {
             for coverage in [Coverage::Complete, Coverage::Incomplete] {
-                let stamp = StreamStamp {
-                    applied: Some(BatchSeq(3)),
-                    coverage,
-                    ..StreamStamp::default()
-                };
+                let stamp = StreamStamp::default()
+                    .with_applied(Some(BatchSeq(3)))
+                    .with_coverage(coverage);
                 let health = StreamHealth {
                     behind: delay == Delay::Ingest,
                     delay: Some(delay),
@@ -399,10 +394,7 @@ mod tests {
 
     #[test]
     fn restored_stream_is_suspect_until_the_engine_sends_events() {
-        let restored = StreamStamp {
-            applied: Some(BatchSeq(3)),
-            ..StreamStamp::default()
-        };
+        let restored = StreamStamp::default().with_applied(Some(BatchSeq(3)));
         let link = StreamHealth {
             connected: true,
             ..StreamHealth::default()
@@ -412,10 +404,7 @@ mod tests {
 
     #[test]
     fn stream_whose_task_does_not_run_is_suspect() {
-        let live = StreamStamp {
-            applied: Some(BatchSeq(3)),
-            ..StreamStamp::default()
-        };
+        let live = StreamStamp::default().with_applied(Some(BatchSeq(3)));
         let halted = StreamHealth {
             halted: true,
             ..StreamHealth::PUSHED
@@ -425,10 +414,7 @@ mod tests {
 
     #[test]
     fn endpoint_and_rank_mistakes_are_reported() {
-        let live = StreamStamp {
-            applied: Some(BatchSeq(0)),
-            ..StreamStamp::default()
-        };
+        let live = StreamStamp::default().with_applied(Some(BatchSeq(0)));
         let crowded = Trust::evaluate(
             &live,
             StreamHealth {
@@ -455,11 +441,9 @@ mod tests {
     #[test]
     fn unreadable_messages_are_reported_as_the_reason() {
         let state = |applied: Option<u64>, coverage, warning: Warning| {
-            let stamp = StreamStamp {
-                applied: applied.map(BatchSeq),
-                coverage,
-                ..StreamStamp::default()
-            };
+            let stamp = StreamStamp::default()
+                .with_applied(applied.map(BatchSeq))
+                .with_coverage(coverage);
             let trust = Trust::evaluate(
                 &stamp,
                 StreamHealth {
@@ -502,11 +486,9 @@ mod tests {
             (Coverage::Complete, TrustState::Live),
             (Coverage::Incomplete, TrustState::Rebuilding),
         ] {
-            let stamp = StreamStamp {
-                applied: Some(BatchSeq(0)),
-                coverage,
-                ..StreamStamp::default()
-            };
+            let stamp = StreamStamp::default()
+                .with_applied(Some(BatchSeq(0)))
+                .with_coverage(coverage);
             let trust = Trust::evaluate(&stamp, link);
             assert_eq!(
                 (trust.state, trust.reason.contains("hash_profile")),
@@ -526,10 +508,7 @@ mod tests {
 
     #[test]
     fn only_the_live_state_has_no_reason() {
-        let live = StreamStamp {
-            applied: Some(BatchSeq(0)),
-            ..StreamStamp::default()
-        };
+        let live = StreamStamp::default().with_applied(Some(BatchSeq(0)));
         assert_eq!(Trust::evaluate(&live, StreamHealth::PUSHED).reason, "");
         assert_ne!(
             Trust::evaluate(&StreamStamp::default(), StreamHealth::PUSHED).reason,

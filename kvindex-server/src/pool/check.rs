@@ -4,7 +4,7 @@
 //! that occurs shows algorithm, seed and block size. The text around it shows the key form.
 
 use kvindex_core::Query;
-use kvindex_core::mirror::{Digest, HashProfile};
+use kvindex_core::internal::mirror::{Digest, HashProfile};
 use kvindex_net::ConnectionBudget;
 use serde::Serialize;
 use serde_json::{Value, json};

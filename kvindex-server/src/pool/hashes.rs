@@ -1,7 +1,9 @@
 //! The engine's hashes of a prompt, computed only as far as a lookup asks for them. Most prompts miss in their first
 //! blocks, and hashing a long prompt costs more than its lookup.
 
-use kvindex_core::mirror::{Digest, HashProfile, MirrorHash, MirrorItem, MirrorLora, MirrorPrompt};
+use kvindex_core::internal::mirror::{
+    Digest, HashProfile, MirrorHash, MirrorItem, MirrorLora, MirrorPrompt,
+};
 use kvindex_core::{Prompt, Query};
 use std::ops::Range;
 

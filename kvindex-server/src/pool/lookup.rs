@@ -1,6 +1,6 @@
 //! Finds the part of a prompt that a pool holds, and what each worker can reach with it.
 
-use kvindex_core::mirror::{Digest, HashProfile};
+use kvindex_core::internal::mirror::{Digest, HashProfile};
 use kvindex_core::{Query, WorkerMatch};
 use kvindex_scheduler::Role;
 use serde::{Deserialize, Serialize};

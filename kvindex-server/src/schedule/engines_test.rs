@@ -89,7 +89,7 @@ impl EnginesRig {
     }
 
     fn prepare(&self, candidates: CandidateSource) -> PreparedRequest {
-        let query = Query::tokens("m", &PROMPT).with_top_k(Some(0));
+        let query = Query::tokens("m", &PROMPT).with_top_k(0);
         let hashed = self.engines.node.hash_prompt(&query, || 4, None).unwrap();
         let submission = Submission {
             id: RequestId(1),

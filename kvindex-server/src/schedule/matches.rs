@@ -1,7 +1,8 @@
 //! The matches of one prompt, as sets of engines with equal lengths.
 
 use hashbrown::HashMap;
-use kvindex_core::query::{Lengths, TierLengths};
+use kvindex_core::internal::{TierLengths, grouped_lengths};
+use kvindex_core::query::Lengths;
 use kvindex_scheduler::{Cached, EngineId, EngineSet, Matches, Role};
 
 use super::candidates::ResolvedSet;
@@ -32,7 +33,7 @@ impl PromptMatches {
     ) -> Self {
         let mut groups = Vec::<(TierLengths, EngineSet)>::new();
         let mut positions = HashMap::<TierLengths, usize>::new();
-        for (numbering, of_shard) in lengths.grouped() {
+        for (numbering, of_shard) in grouped_lengths(lengths) {
             let engines = fleet.roster.engines_by_number(&numbering);
             let engines: &[Option<EngineId>] = &engines;
             for equal in of_shard.chunk_by(|one, next| one.lengths == next.lengths) {

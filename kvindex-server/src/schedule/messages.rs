@@ -1,6 +1,6 @@
 //! Calls to a model's scheduler. They may travel between nodes, so they name engines and never have their numbers.
 
-use kvindex_core::query::PromptKeys;
+use kvindex_core::internal::PromptKeys;
 use kvindex_proto::v1;
 use kvindex_scheduler::{Ending, Policy, Precedence, RequestId};
 use serde::{Deserialize, Serialize};

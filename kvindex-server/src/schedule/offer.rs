@@ -114,6 +114,7 @@ fn look_up(
     // The node that has hashed the prompt has also checked it.
     let lengths = node
         .index()
+        .internal()
         .lengths(&key.tenant, &key.model, adapter, &prompt.keys);
     let matches = PromptMatches::new(
         fleet,

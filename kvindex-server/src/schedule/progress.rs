@@ -87,11 +87,8 @@ impl FollowedPrompt {
             .with_tenant(&key.tenant)
             .with_lora(self.lora.as_deref())
             .with_block_size(Some(self.block_size))
-            .with_filter(Filter {
-                candidates: &candidates,
-                ..Filter::default()
-            })
-            .with_top_k(Some(0));
+            .with_filter(Filter::default().with_candidates(&candidates))
+            .with_top_k(0);
         let Ok(found) = index.find(&query) else {
             return 0;
         };

@@ -2,7 +2,7 @@
 
 use hashbrown::HashMap;
 use kvindex_core::ids::Registration;
-use kvindex_core::query::StreamNumbering;
+use kvindex_core::internal::StreamNumbering;
 use kvindex_core::{DpRank, EngineKind, StreamId};
 use kvindex_scheduler::{Candidate, EngineId, Role};
 use std::borrow::Cow;
@@ -76,7 +76,7 @@ impl Roster {
     ) -> Self {
         // Read first, so that a change during the reading leads to another one.
         let registry_version = Some(node.registry_version());
-        let numberings = Vec::from_iter(node.index().stream_numberings());
+        let numberings = Vec::from_iter(node.index().internal().stream_numberings());
 
         let mut next = Self {
             registry_version,
@@ -143,7 +143,7 @@ impl Roster {
         }
         let index = node.index();
         let known = self.tables.iter().map(|table| table.numbering.clone());
-        known.eq(index.stream_numberings())
+        known.eq(index.internal().stream_numberings())
     }
 
     /// Returns the memory of a set of these engines: a bit for each number, in a buffer that doubles as it grows.

@@ -276,7 +276,9 @@ pub(crate) fn snapshots() -> Vec<Vec<u8>> {
         let recording = Recording::open(&Path::new(CASES).join(case)).unwrap();
         let index = KvIndex::default();
         let worker = WorkerId::new("w").unwrap();
-        index.apply(&Command::register(WorkerSpec::new(worker.clone(), "m")));
+        index
+            .register(WorkerSpec::new(worker.clone(), "m"))
+            .unwrap();
         for record in recording
             .records
             .iter()
@@ -285,23 +287,23 @@ pub(crate) fn snapshots() -> Vec<Vec<u8>> {
         {
             let changes = decode(&record.payload)
                 .unwrap()
+                .batch
                 .hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
-            let events = StreamEvents {
-                stream: StreamId {
+            let events = StreamEvents::new(
+                StreamId {
                     worker: worker.clone(),
                     dp_rank: DpRank(0),
                 },
-                generation: Generation(1),
-                at_ms: 1,
-                batches: vec![Batch {
+                Generation(1),
+                vec![Batch {
                     seq: BatchSeq(record.seq),
                     changes,
                 }]
                 .into(),
-                payload_digest: None,
-                registration: index.registration(&worker).unwrap_or_default(),
-            };
-            index.apply(&Command::Events(events));
+            )
+            .with_at_ms(1)
+            .with_registration(index.internal().registration(&worker).unwrap_or_default());
+            _ = index.apply(&Command::Events(events));
         }
         index.snapshot()
     };

@@ -4,7 +4,9 @@
 use std::path::{Path, PathBuf};
 
 use kvindex_core::engine::Release;
-use kvindex_core::mirror::{HashProfile, MirrorItem, MirrorLora, MirrorPrompt, VllmProfile};
+use kvindex_core::internal::mirror::{
+    HashProfile, MirrorItem, MirrorLora, MirrorPrompt, VllmProfile,
+};
 use kvindex_demo::recording::{EngineHeader, EngineKind, Header, Query, Recording, Truth};
 
 fn cases() -> PathBuf {

@@ -5,7 +5,7 @@ use std::net::TcpStream;
 use std::time::Duration;
 
 use kvindex_demo::recording::{Publisher, PublisherOptions};
-use kvindex_ingest::sequencer::SyncPhase;
+use kvindex_ingest::SyncPhase;
 use kvindex_proto::v1;
 use kvindex_server::node::TrustState;
 use kvindex_testkit::engine::EventSocket;

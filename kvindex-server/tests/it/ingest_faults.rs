@@ -4,8 +4,8 @@
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 use kvindex_demo::recording::{Faults, Publisher, PublisherOptions, ReplayFault, SeqRange};
-use kvindex_ingest::sequencer::SyncPhase;
-use kvindex_ingest::{Resume, StartMode};
+use kvindex_ingest::internal::StartMode;
+use kvindex_ingest::{Resume, SyncPhase};
 use kvindex_testkit::engine::EventSocket;
 use kvindex_testkit::{ReservedPort, wait};
 use xxhash_rust::xxh3::xxh3_64;
@@ -182,11 +182,7 @@ fn a_restored_stream_is_rebuilt_from_the_replay() {
     let later = Rig::start(quick());
     let engine = &publisher.endpoints()[0];
     // Nothing proves that the engine is still in the index's generation.
-    let resume = Resume {
-        generation: Generation(0),
-        applied: Some(BatchSeq(3)),
-        payload_digest: None,
-    };
+    let resume = Resume::new(Generation(0)).with_applied(BatchSeq(3));
     let source = subscription(0, &engine.publish, Some(&engine.replay));
     later
         .ingest
@@ -207,11 +203,9 @@ fn restored(view: View, publisher: &Publisher, replay: Replay) -> Rig {
         .take(publisher.position())
         .rfind(|r| r.engine == 0)
         .unwrap();
-    let resume = Resume {
-        generation: Generation(view.generation),
-        applied: Some(BatchSeq(last.seq)),
-        payload_digest: Some(xxh3_64(&last.payload)),
-    };
+    let resume = Resume::new(Generation(view.generation))
+        .with_applied(BatchSeq(last.seq))
+        .with_payload_digest(xxh3_64(&last.payload));
     let later = Rig::start(quick());
     later.restore(0, view);
     let source = replay.subscription(&publisher.endpoints()[0]);

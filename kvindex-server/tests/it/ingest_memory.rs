@@ -9,8 +9,8 @@ use std::os::unix::net::UnixListener;
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
-use kvindex_ingest::sequencer::SyncPhase;
-use kvindex_ingest::{IngestConfig, StartMode};
+use kvindex_ingest::internal::StartMode;
+use kvindex_ingest::{IngestConfig, SyncPhase};
 use kvindex_testkit::{ReservedPort, wait};
 use socket2::Socket;
 
@@ -29,10 +29,7 @@ fn exclusive() -> File {
 }
 
 fn small_budget() -> IngestConfig {
-    IngestConfig {
-        budget: 16 * MIB,
-        ..quick()
-    }
+    quick().with_budget(16 * MIB)
 }
 
 /// Returns a frame that is followed by another frame of its message.
@@ -212,11 +209,10 @@ fn only_the_offending_peer_of_a_bound_endpoint_is_closed() {
 fn closed_replay_is_requested_again() {
     let _exclusive = exclusive();
     // No timer may close the replay or request the next one.
-    let rig = Rig::start(IngestConfig {
-        replay_timeout: NEVER,
-        idle_poll: NEVER,
-        ..small_budget()
-    });
+    let config = small_budget()
+        .with_replay_timeout(NEVER)
+        .with_idle_poll(NEVER);
+    let rig = Rig::start(config);
     let (events, endpoint) = listen();
     let (replays, replay_endpoint) = listen();
     rig.ingest

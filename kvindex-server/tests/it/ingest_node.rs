@@ -205,10 +205,9 @@ impl IngestNode {
     fn matched(&self, engine: usize, query: &Query<'_>) -> usize {
         let stream = &self.streams[engine];
         let id = [stream.worker.as_str()];
-        let query = query.clone().with_filter(Filter {
-            candidates: &id,
-            ..Filter::default()
-        });
+        let query = query
+            .clone()
+            .with_filter(Filter::default().with_candidates(&id));
         let found = self.node.find(&query, Default::default()).unwrap();
         let matches = found.workers.iter().map(|worker| &worker.matched);
         matches

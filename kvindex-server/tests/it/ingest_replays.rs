@@ -2,7 +2,7 @@
 //! missing ones. The time limits of a replay are tested with a paused clock, in `kvindex-ingest`.
 
 use kvindex_ingest::IngestConfig;
-use kvindex_ingest::sequencer::SyncPhase;
+use kvindex_ingest::SyncPhase;
 use kvindex_testkit::engine::{EventSocket, ReplaySocket};
 use kvindex_testkit::wait;
 
@@ -18,7 +18,7 @@ fn follow(events: &EventSocket, replay: &ReplaySocket, config: IngestConfig) -> 
 
 fn is_live_at(rig: &Rig, next: u64) -> bool {
     let status = rig.status(0);
-    status.next.0 == next && status.phase == SyncPhase::CaughtUp && status.behind_ms.is_none()
+    status.next.0 == next && status.phase == SyncPhase::CaughtUp && status.behind.is_none()
 }
 
 #[test]

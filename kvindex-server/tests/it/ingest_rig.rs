@@ -7,15 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use kvindex_core::command::{Changes, GapPolicy};
+use kvindex_core::command::Changes;
 use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::Registration;
-use kvindex_core::{Command, DpRank, StreamId, WorkerId};
+use kvindex_core::{Command, DpRank, StreamId, WorkerId, WorkerSpec};
 use kvindex_demo::recording::{EngineEndpoints, Publisher, PublisherOptions, Recording};
+use kvindex_ingest::internal::{IngestCounters, StartMode, with_registration};
 use kvindex_ingest::{
-    CommandSink, Ingest, IngestConfig, IngestCounters, IngestError, Rejected, Resume, StartMode,
-    StreamStatus, Subscription, decode, sequencer,
+    CommandSink, Ingest, IngestConfig, IngestError, Rejected, Resume, StreamStatus, Subscription,
+    SyncPhase, decode,
 };
 use kvindex_testkit::engine::{Batch, Event};
 use kvindex_testkit::wait;
@@ -57,28 +58,21 @@ impl Replay {
 
 /// Returns a configuration with a short idle poll, so that tests with idle sockets are fast.
 pub(crate) fn quick() -> IngestConfig {
-    IngestConfig {
-        idle_poll: Duration::from_millis(300),
-        replay_timeout: REPLAY_TIMEOUT,
-        ..IngestConfig::default()
-    }
+    IngestConfig::default()
+        .with_idle_poll(Duration::from_millis(300))
+        .with_replay_timeout(REPLAY_TIMEOUT)
 }
 
 /// Like [`quick`], with a short replay timeout for faulty replay sockets.
 pub(crate) fn impatient() -> IngestConfig {
-    IngestConfig {
-        replay_timeout: SHORT_REPLAY_TIMEOUT,
-        ..quick()
-    }
+    quick().with_replay_timeout(SHORT_REPLAY_TIMEOUT)
 }
 
 /// Returns a configuration with which no timer requests or ends a replay.
 pub(crate) fn without_replay_timers() -> IngestConfig {
-    IngestConfig {
-        idle_poll: NEVER,
-        replay_timeout: NEVER,
-        ..IngestConfig::default()
-    }
+    IngestConfig::default()
+        .with_idle_poll(NEVER)
+        .with_replay_timeout(NEVER)
 }
 
 /// Returns the payload of a batch that removes one block.
@@ -94,18 +88,10 @@ pub(crate) fn stream_id(number: u32) -> StreamId {
 }
 
 pub(crate) fn subscription(number: u32, endpoint: &str, replay: Option<&str>) -> Subscription {
-    Subscription {
-        stream: stream_id(number),
-        tenant: String::new(),
-        registration: REGISTRATION,
-        profile: EngineProfile::default(),
-        endpoint: endpoint.into(),
-        replay_endpoint: replay.map(String::from),
-        topic: String::new(),
-        gap_policy: GapPolicy::Purge,
-        hash_profile: None,
-        block_size: None,
-    }
+    let worker = WorkerSpec::new(stream_id(number).worker, "model");
+    let mut source = Subscription::new(&worker, endpoint);
+    source.replay_endpoint = replay.map(String::from);
+    with_registration(source, REGISTRATION)
 }
 
 /// Index state of one stream: each number of the current generation is either applied with its changes or declared
@@ -188,7 +174,7 @@ impl Handle {
             .build()
             .unwrap();
         Self {
-            ingest: Ingest::on_runtime(config, runtime.handle().clone(), Arc::default()).unwrap(),
+            ingest: Ingest::on_runtime(config, runtime.handle().clone()).unwrap(),
             sink,
             runtime,
         }
@@ -199,19 +185,22 @@ impl Handle {
         source: Subscription,
         mode: StartMode,
     ) -> Result<(), IngestError> {
-        self.ingest.subscribe(source, mode, Arc::clone(&self.sink))
+        self.ingest
+            .internal()
+            .subscribe(source, mode, Arc::clone(&self.sink))
     }
 
     pub(crate) fn lead(&self, stream: &StreamId, resume: Option<Resume>) -> bool {
-        self.ingest.lead(stream, resume)
+        self.ingest.internal().lead(stream, resume)
     }
 
     pub(crate) fn stand_by(&self, stream: &StreamId) -> bool {
-        self.runtime.block_on(self.ingest.stand_by(stream))
+        self.runtime
+            .block_on(self.ingest.internal().stand_by(stream))
     }
 
     pub(crate) fn unsubscribe(&self, stream: &StreamId) -> bool {
-        self.runtime.block_on(self.ingest.unsubscribe(stream))
+        self.runtime.block_on(self.ingest.unfollow(stream))
     }
 
     pub(crate) fn shutdown(&self) {
@@ -219,15 +208,15 @@ impl Handle {
     }
 
     pub(crate) fn status(&self, stream: &StreamId) -> Option<StreamStatus> {
-        self.ingest.statuses().get(stream)
+        self.ingest.status(stream)
     }
 
     pub(crate) fn statuses(&self) -> Vec<(StreamId, StreamStatus)> {
-        self.ingest.statuses().all()
+        self.ingest.statuses()
     }
 
     pub(crate) fn counters(&self) -> &IngestCounters {
-        self.ingest.statuses().counters()
+        self.ingest.internal().statuses().counters()
     }
 
     /// Returns true if the thread sleeps because no task has work.
@@ -317,8 +306,8 @@ impl Rig {
         wait::until_blocking(format!("engine {number} is live at {next}"), || {
             wait::satisfies(self.status(number), |status| {
                 status.next.0 == next
-                    && status.phase == sequencer::SyncPhase::CaughtUp
-                    && status.behind_ms.is_none()
+                    && status.phase == SyncPhase::CaughtUp
+                    && status.behind.is_none()
             })
         });
     }

@@ -4,12 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kvindex_core::{Command, KvIndex, StreamId, WorkerSpec};
 use kvindex_demo::recording::{Pace, Publisher, PublisherOptions};
-use kvindex_ingest::sequencer::SyncPhase;
-use kvindex_ingest::{CommandSink, Rejected, Resume, StartMode, StreamStatus};
+use kvindex_ingest::internal::StartMode;
+use kvindex_ingest::{CommandSink, Rejected, Resume, StreamStatus, SyncPhase};
 use kvindex_testkit::wait;
 use parking_lot::Mutex;
 
@@ -85,14 +86,10 @@ impl SharedIndex {
 
     fn resume(&self, stream: &StreamId) -> Option<Resume> {
         let stamp = self.index.lock().0.stream(stream)?;
-        let generation = stamp.generation;
-        let applied = stamp.applied;
-        let payload_digest = stamp.payload_digest;
-        Some(Resume {
-            generation,
-            applied,
-            payload_digest,
-        })
+        let mut resume = Resume::new(stamp.generation);
+        resume.applied = stamp.applied;
+        resume.payload_digest = stamp.payload_digest;
+        Some(resume)
     }
 
     fn view(&self, number: u32) -> View {
@@ -123,7 +120,7 @@ impl Fleet {
         for engine in publisher.endpoints() {
             let spec = WorkerSpec::new(stream_id(engine.engine).worker, "m");
             let index = &mut shared.index.lock().0;
-            index.apply(&Command::Register(Box::new(spec), REGISTRATION));
+            _ = index.apply(&Command::Register(Box::new(spec), REGISTRATION));
         }
         let services = (0..services)
             .map(|_| Self::service(&publisher, &shared, replay))
@@ -224,7 +221,7 @@ impl Fleet {
                 fleet.lead_again(leader);
                 let status = fleet.status(leader, number);
                 // The stream may need another message to verify the generation, but then it has nothing to catch up.
-                let still = status.phase != SyncPhase::CatchingUp && status.behind_ms.is_none();
+                let still = status.phase != SyncPhase::CatchingUp && status.behind.is_none();
                 status.led && still && status.next.0 == truth.len() as u64
             });
             let view = self.shared.view(number);
@@ -377,7 +374,7 @@ fn standby_reports_how_far_the_index_is_behind() {
         "nothing received"
     );
     fleet.publisher.play_until(40).unwrap();
-    let behind = |fleet: &Fleet| fleet.status(1, 0).behind_ms.is_some_and(|ms| ms > 300);
+    let behind = |fleet: &Fleet| fleet.status(1, 0).behind > Some(Duration::from_millis(300));
     fleet.wait("no leader, so the index is behind", behind);
     fleet.wait("the phase follows", |fleet| {
         fleet.status(1, 0).phase == SyncPhase::CatchingUp
@@ -388,7 +385,7 @@ fn standby_reports_how_far_the_index_is_behind() {
         "the other service leads, so the index is up to date",
         |fleet| {
             let status = fleet.status(1, 0);
-            (status.phase, status.behind_ms) == (SyncPhase::CaughtUp, None)
+            (status.phase, status.behind) == (SyncPhase::CaughtUp, None)
         },
     );
     let next = truth(fleet.publisher.recording(), 0, 40).len() as u64;

@@ -3,7 +3,7 @@
 
 use kvindex_core::{BatchSeq, EventBatch, StreamId};
 use kvindex_ingest::decode::decode;
-use kvindex_ingest::link::{LinkEvent, Payload};
+use kvindex_ingest::internal::{LinkEvent, Payload};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::Pin;

@@ -4,12 +4,12 @@
 use futures_util::future::BoxFuture;
 use kvindex_core::ids::Registration;
 use kvindex_core::{BatchSeq, Command, StreamId};
-use kvindex_ingest::link::{
-    EarlierMessages, EngineLink, Environment, Interest, LinkEvent, LiveMessage, ReplayMessage,
+use kvindex_ingest::internal::{
+    EarlierMessages, EngineLink, Environment, Interest, LinkEvent, LiveMessage, Reception,
+    ReplayMessage, ingest_in_environment, with_registration,
 };
 use kvindex_ingest::{
-    CommandSink, Ingest, IngestConfig, IngestError, Reception, Rejected, Resume,
-    Subscription as Source,
+    CommandSink, Ingest, IngestConfig, IngestError, Rejected, Resume, Subscription as Source,
 };
 use kvindex_server::cluster;
 use kvindex_server::node::Node as Server;
@@ -190,12 +190,9 @@ impl Streams {
             node: Arc::downgrade(node),
             process: Arc::clone(process),
         };
-        let config = IngestConfig {
-            idle_poll: IDLE,
-            ..IngestConfig::default()
-        };
+        let config = IngestConfig::default().with_idle_poll(IDLE);
         let ingest =
-            Ingest::in_environment(config, host.clone(), Arc::clone(server.stream_statuses()));
+            ingest_in_environment(config, host.clone(), Arc::clone(server.stream_statuses()));
         let seed = format!("ingest on node {} in run {}", node.number, process.number);
         Self {
             host,
@@ -209,7 +206,7 @@ impl cluster::Streams for Streams {
     fn subscribe(&self, mut source: Source, sink: Arc<dyn CommandSink>) -> Result<(), IngestError> {
         self.host.log("follows", source.stream.to_string());
         if self.host.has_mutation(Mutation::ForgetRegistration) {
-            source.registration = Registration(0);
+            source = with_registration(source, Registration(0));
         }
         let observed = ObservedSink {
             host: self.host.clone(),
@@ -226,7 +223,7 @@ impl cluster::Streams for Streams {
 
     fn lead(&self, stream: &StreamId, resume: Option<Resume>) {
         self.host.log("leads", format!("{stream} from {resume:?}"));
-        self.ingest.lead(
+        self.ingest.internal().lead(
             stream,
             resume.filter(|_| !self.host.has_mutation(Mutation::ForgetStamp)),
         );

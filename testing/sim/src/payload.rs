@@ -1,7 +1,7 @@
 //! Encodes a simulated engine's events as vLLM does: `[time, [event, ...]]` in msgpack, each event a map.
 
 use kvindex_core::{EngineBlockHash, KvEvent, Tier};
-use kvindex_ingest::link::Payload;
+use kvindex_ingest::internal::Payload;
 use serde_json::json;
 
 /// Returns the payload of a batch with this time stamp, in seconds.

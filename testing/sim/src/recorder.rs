@@ -134,7 +134,7 @@ pub(crate) struct RecorderAdapter(pub Arc<Recorder>);
 fn apply_repeated_batches(node: &Node) {
     let index = node.index();
     for shard in 0..index.shard_count() {
-        index.writer(shard).apply_again();
+        index.internal().writer(shard).apply_again();
     }
 }
 

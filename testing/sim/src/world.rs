@@ -373,7 +373,7 @@ impl World {
     fn finish(&self) {
         if self.checker.violation().is_none() {
             for running in self.members() {
-                if let Err(reason) = running.server.index().check_invariants() {
+                if let Err(reason) = running.server.index().internal().check_invariants() {
                     self.checker.fail("consistent index", reason);
                 }
                 running

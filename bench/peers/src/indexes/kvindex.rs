@@ -65,10 +65,12 @@ impl Kvindex {
         for stream in (streams.len() as u32..=worker).map(stream) {
             let mut spec = WorkerSpec::new(stream.worker.clone(), MODEL);
             spec.hidden_identity = HiddenIdentity::Unused;
-            self.index.apply(&Command::register(spec));
+            self.index
+                .register(spec)
+                .expect("the worker is valid and new");
             let generation = Generation(0);
             let registration = Registration::default();
-            self.index.apply(&Command::NewGeneration {
+            _ = self.index.apply(&Command::NewGeneration {
                 stream: stream.clone(),
                 generation,
                 at_ms: 0,
@@ -103,18 +105,18 @@ pub(crate) fn stream(worker: u32) -> StreamId {
 }
 
 pub(crate) fn command(stream: &StreamId, seq: u64, change: Change) -> Command {
-    Command::Events(StreamEvents {
-        stream: stream.clone(),
-        generation: Generation(0),
-        at_ms: 1,
-        payload_digest: None,
-        registration: Registration::default(),
-        batches: [Batch {
-            seq: BatchSeq(seq),
-            changes: [change].into(),
-        }]
-        .into(),
-    })
+    Command::Events(
+        StreamEvents::new(
+            stream.clone(),
+            Generation(0),
+            [Batch {
+                seq: BatchSeq(seq),
+                changes: [change].into(),
+            }]
+            .into(),
+        )
+        .with_at_ms(1),
+    )
 }
 
 pub(crate) fn stored(
@@ -123,28 +125,22 @@ pub(crate) fn stored(
     blocks: &[Block],
     engine_hash: impl Fn(u64) -> u64,
 ) -> Change {
-    Change::Stored(StoredChain {
-        lora: None,
-        block_size: BLOCK_SIZE,
-        hashes_per_block: 1,
-        scheme: HashScheme {
-            salt: true,
-            ..HashScheme::default()
-        },
-        tier,
-        group: Group(0),
-        kind: None,
-        sliding_window: None,
-        parent: parent.map(|hash| EngineBlockHash(engine_hash(hash))),
-        engine_hashes: blocks
-            .iter()
-            .map(|block| EngineBlockHash(engine_hash(block.engine)))
-            .collect(),
-        local_hashes: blocks
-            .iter()
-            .map(|block| LocalBlockHash(block.local))
-            .collect(),
-    })
+    Change::Stored(
+        StoredChain::new(
+            BLOCK_SIZE,
+            blocks
+                .iter()
+                .map(|block| EngineBlockHash(engine_hash(block.engine)))
+                .collect(),
+            blocks
+                .iter()
+                .map(|block| LocalBlockHash(block.local))
+                .collect(),
+        )
+        .with_scheme(HashScheme::default().with_salt(true))
+        .with_tier(tier)
+        .with_parent(parent.map(|hash| EngineBlockHash(engine_hash(hash)))),
+    )
 }
 
 pub(crate) fn removed(hashes: impl Iterator<Item = u64>) -> Change {

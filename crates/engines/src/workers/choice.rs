@@ -1,10 +1,15 @@
 //! Fields of a worker definition that have one of several values, such as `engine`.
 
+use kvindex_core::EngineKind;
+use kvindex_core::command::GapPolicy;
+use kvindex_core::engine::{ClearPolicy, HiddenIdentity};
+use kvindex_core::worker::CopyPolicy;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::str::FromStr;
 use strum::VariantArray;
 
 use super::FieldError;
+use super::kv_groups::RawGroupKind;
 
 /// A value of the enum `T` as written. An unknown value is kept, so that the check can name its field.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -18,9 +23,36 @@ pub enum Choice<T> {
     Unknown(String),
 }
 
-impl<T: Copy + VariantArray + Into<&'static str>> Choice<T> {
+/// An enum whose values an error can list.
+pub(super) trait Listed: Copy + Into<&'static str> + 'static {
+    const VALUES: &'static [Self];
+}
+
+macro_rules! listed {
+    ($($name:ty),*) => {
+        $(impl Listed for $name {
+            const VALUES: &'static [Self] = Self::ALL;
+        })*
+    };
+}
+listed!(
+    EngineKind,
+    CopyPolicy,
+    GapPolicy,
+    ClearPolicy,
+    HiddenIdentity
+);
+
+impl Listed for RawGroupKind {
+    const VALUES: &'static [Self] = Self::VARIANTS;
+}
+
+impl<T> Choice<T> {
     /// Returns the value, or `None` if it is unset.
-    pub(super) fn optional(&self, field: &str) -> Result<Option<T>, FieldError> {
+    pub(super) fn optional(&self, field: &str) -> Result<Option<T>, FieldError>
+    where
+        T: Listed,
+    {
         match self {
             Self::Unset => Ok(None),
             Self::Known(_) | Self::Unknown(_) => self.required(field).map(Some),
@@ -28,13 +60,16 @@ impl<T: Copy + VariantArray + Into<&'static str>> Choice<T> {
     }
 
     /// Returns the value, or an error for `field` that lists the accepted words.
-    pub(super) fn required(&self, field: &str) -> Result<T, FieldError> {
+    pub(super) fn required(&self, field: &str) -> Result<T, FieldError>
+    where
+        T: Listed,
+    {
         let text = match self {
             Self::Known(value) => return Ok(*value),
             Self::Unset => "",
             Self::Unknown(text) => text.as_str(),
         };
-        let known: Vec<&str> = T::VARIANTS.iter().map(|&value| value.into()).collect();
+        let known: Vec<&str> = T::VALUES.iter().map(|&value| value.into()).collect();
         let message = format!("is {text:?}, must be one of {}", known.join(", "));
         Err(FieldError::new(field, message))
     }

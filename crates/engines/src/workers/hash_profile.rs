@@ -4,7 +4,7 @@
 use serde::{Deserialize, Serialize};
 
 use kvindex_core::engine::Release;
-use kvindex_core::mirror::{HashProfile, MirrorError};
+use kvindex_core::internal::mirror::{HashProfile, MirrorError};
 use kvindex_core::{EngineKind, WorkerSpec};
 
 use super::FieldError;

@@ -273,6 +273,7 @@ fn check_spec(spec: &WorkerSpec, from_engine: &BTreeSet<EngineField>) -> Result<
     spec.validate().map_err(|error| match &error {
         InvalidWorker::Name(name) => FieldError::new(name_field(name), error.to_string()),
         InvalidWorker::Engine(_) => FieldError::new("engine_version", error.to_string()),
+        _ => FieldError::new("worker", error.to_string()),
     })?;
     spec.address.as_deref().map(parse_address).transpose()?;
     Ok(())
@@ -379,6 +380,7 @@ fn offload_chunk(blocks: u32) -> Result<Option<u32>, FieldError> {
     Ok(Some(blocks).filter(|blocks| *blocks > 0))
 }
 
+#[deny(clippy::wildcard_enum_match_arm)]
 fn name_field(error: &kvindex_core::ids::NameError) -> &'static str {
     use kvindex_core::ids::NameError::{ControlCharacter, Empty, TooLong};
     match error {
@@ -386,6 +388,7 @@ fn name_field(error: &kvindex_core::ids::NameError) -> &'static str {
             "label key" | "label value" => "labels",
             field => field,
         },
+        _ => "worker",
     }
 }
 

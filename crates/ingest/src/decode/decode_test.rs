@@ -518,7 +518,7 @@ proptest! {
     #[test]
     fn mutated_real_payloads_never_panic(bytes in mutated()) {
         if let Ok(decoded) = decode(&bytes) {
-            prop_assert!(super::blocks_of(&decoded.batch) <= bytes.len());
+            prop_assert!(crate::internal::blocks_of(&decoded.batch) <= bytes.len());
         }
     }
 }

@@ -1,18 +1,20 @@
 //! Decoding errors. Each names the field and, if there is one, the limit.
 
-/// Why a payload, or one event in it, cannot be read.
-#[derive(
-    Debug,
-    Clone,
-    PartialEq,
-    Eq,
-    thiserror::Error,
-    strum::EnumDiscriminants,
-    strum::IntoStaticStr,
-    strum::VariantNames,
-)]
-#[strum(serialize_all = "snake_case")]
+/// Why a payload, or one event in it, cannot be read. The text names the field and, if there is one, the limit.
+///
+/// # Examples
+///
+/// ```
+/// use kvindex_ingest::decode::{DecodeError, decode};
+///
+/// // The empty batch `[0, []]`, and one more byte.
+/// let error = decode(b"\x92\x00\x90\x00").unwrap_err();
+/// assert_eq!(error, DecodeError::TrailingBytes { len: 1 });
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, strum::EnumDiscriminants)]
 #[strum_discriminants(name(DecodeErrorKind), vis(pub(crate)))]
+#[strum_discriminants(derive(strum::VariantNames), strum(serialize_all = "snake_case"))]
+#[non_exhaustive]
 pub enum DecodeError {
     /// The payload exceeds the size limit.
     #[error("payload has {len} bytes, the limit is {limit}")]
@@ -80,7 +82,7 @@ pub enum DecodeError {
     },
     /// An array has too few elements.
     #[error("{field}: has {len} elements, at least {least} are needed")]
-    #[strum(serialize = "too_few_elements")]
+    #[strum_discriminants(strum(serialize = "too_few_elements"))]
     TooFew {
         /// Name of the field.
         field: &'static str,
@@ -114,31 +116,20 @@ pub enum DecodeError {
 }
 
 /// Why one event of a batch was skipped.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-pub enum SkipReason {
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SkipReason {
     /// A block hash of unknown width.
     HashWidth,
     /// A block size over the limit.
     BlockSize,
     /// A field of a wrong kind or range.
-    #[strum(serialize = "malformed_event")]
     Malformed,
-}
-
-impl SkipReason {
-    /// Returns the reason's name in metrics.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        self.into()
-    }
 }
 
 impl DecodeError {
     /// Returns the reason for skipping the event if decoding can continue after it, or `None` if the payload as a whole
     /// is unusable.
-    #[must_use]
-    pub fn skip_reason(&self) -> Option<SkipReason> {
+    pub(super) fn skip_reason(&self) -> Option<SkipReason> {
         match self {
             Self::HashWidth { .. } => Some(SkipReason::HashWidth),
             Self::OutOfRange {
@@ -158,13 +149,7 @@ impl DecodeError {
         }
     }
 
-    /// Returns the error's name in metrics.
-    #[must_use]
-    pub fn name(&self) -> &'static str {
-        self.into()
-    }
-
-    /// Returns the position of this error's name in `DecodeError::VARIANTS`.
+    /// Returns the position of this error's name in `DecodeErrorKind::VARIANTS`.
     pub(crate) fn position(&self) -> usize {
         DecodeErrorKind::from(self) as usize
     }

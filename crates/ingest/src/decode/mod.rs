@@ -1,6 +1,18 @@
-//! Decodes event batches. One tolerant decoder handles every schema that vLLM and SGLang have published, and the
-//! variant of Mooncake's store. It makes a single pass over the bytes, because decoding tokens is the busiest loop of
-//! ingest. Unusable events are skipped and counted; unknown fields are ignored.
+//! Decodes the event batches of engines, for programs that receive the messages themselves.
+//!
+//! An engine publishes each batch as a ZeroMQ message of three frames: a topic, the batch's number as 8 bytes in
+//! big-endian order, and a payload. Pass the payload to [`decode()`], and the result with the number to
+//! [`KvIndex::apply_batch`](kvindex_core::KvIndex::apply_batch). An [`Ingest`](crate::Ingest) does all this itself.
+//!
+//! # Format
+//!
+//! The payload is [MessagePack](https://msgpack.org): the array `[time, events, data_parallel_rank]`. Each event is a
+//! `BlockStored`, `BlockRemoved` or `AllBlocksCleared`. Depending on the release, it is an array that begins with that
+//! name, or a map that has it under `type`.
+//!
+//! The engines' code is the only specification: `vllm/distributed/kv_events.py` in vLLM, and
+//! `sglang/srt/disaggregation/kv_events.py` in SGLang. One decoder reads the schemas of all their supported releases,
+//! and the variant of Mooncake's store. It ignores fields that it does not know.
 
 mod error;
 mod event;
@@ -15,37 +27,39 @@ mod mooncake_test;
 #[cfg(test)]
 mod vectors_test;
 
-use kvindex_core::command::{Change, Changes};
-use kvindex_core::engine::EngineProfile;
-use kvindex_core::hash::BlockHasher;
-use kvindex_core::{DpRank, EventBatch, KvEvent};
+use kvindex_core::{DpRank, EventBatch};
 
-pub use error::{DecodeError, SkipReason};
+pub use error::DecodeError;
+pub(crate) use error::DecodeErrorKind;
+use error::SkipReason;
 use event::DecodedEvent;
 use reader::MsgpackReader;
 
 use super::limits::MAX_PAYLOAD_BYTES;
 
-/// A decoded batch, with counts of skipped events.
+/// The result of [`decode()`]: a batch for the index, and counts of the events that are not in it.
 #[derive(Debug, Clone, PartialEq, Default)]
+#[non_exhaustive]
 pub struct DecodedBatch {
     /// The decoded events, in order.
     pub batch: EventBatch,
-    /// Events of a type that is unknown, or not about KV blocks.
+    /// Number of events of a type that is unknown, or not about KV blocks. They are left out.
     pub unknown_events: u32,
-    /// Type of the first of them; empty if it has none.
+    /// Type of the first unknown event; empty if it has none.
     pub unknown_type: Option<String>,
-    /// Skipped events of known types.
+    /// Events of known types that could not be read. If there are any, [`EventBatch::has_unreadable_events`] is set, so
+    /// that the index marks the stream as suspect.
     pub skipped: SkippedEvents,
-    /// Error in the first of them.
+    /// The error in the first skipped event.
     pub skip_error: Option<DecodeError>,
-    /// `BlockStored` events kept with their engine hashes only, because their tokens or extra keys have an unsupported
-    /// form (negative IDs, unknown extra keys).
+    /// Number of `BlockStored` events that are kept with their engine hashes only, because their tokens or extra keys
+    /// have an unsupported form (negative IDs, unknown extra keys).
     pub events_without_tokens: u32,
 }
 
 /// Number of skipped events, by reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct SkippedEvents {
     /// A block hash of unknown width.
     pub hash_width: u32,
@@ -53,19 +67,6 @@ pub struct SkippedEvents {
     pub block_size: u32,
     /// A field of a wrong kind or range.
     pub malformed: u32,
-}
-
-impl DecodedBatch {
-    /// Hashes the batch's blocks and returns the changes for the index. Adds [`Change::Unreadable`] if an event was
-    /// skipped, because its effect is unknown and answers must be marked as uncertain.
-    #[must_use]
-    pub fn hash_tokens(&self, engine: &EngineProfile, hasher: &mut BlockHasher) -> Changes {
-        let mut changes = self.batch.hash_tokens(engine, hasher);
-        if self.skipped.total() > 0 {
-            changes.push(Change::Unreadable);
-        }
-        changes
-    }
 }
 
 impl SkippedEvents {
@@ -84,11 +85,44 @@ impl SkippedEvents {
     }
 }
 
-/// Decodes the payload of one event batch.
+/// Decodes the payload of one event batch, in the [format](self#format) of vLLM or SGLang.
+///
+/// An event that cannot be read does not fail the batch: it is [skipped and counted](DecodedBatch::skipped).
+///
+/// Time and memory are O(payload), whatever lengths the payload claims. No input causes a panic.
 ///
 /// # Errors
-/// If the payload as a whole is unusable: too large, truncated, not a batch, with a length beyond its end, or with an
-/// event of more than `MAX_BLOCKS_PER_EVENT` blocks. Does not panic on any input.
+///
+/// Returns an error if the payload as a whole is unusable: it is larger than 64 MiB, is truncated, is not a batch, has
+/// bytes after the batch, or has an event with more blocks than the [limit](kvindex_core::limits::MAX_BLOCKS_PER_EVENT).
+/// Apply nothing in its place. The index then sees a gap at the next batch's number.
+///
+/// # Examples
+///
+/// ```
+/// use kvindex_core::{BatchSeq, DpRank, KvIndex, Query, StreamId, WorkerId, WorkerSpec};
+/// use kvindex_ingest::decode::decode;
+///
+/// // The engine cached the tokens 1 to 8 in two blocks of 4, and calls these blocks 11 and 12:
+/// // [0, [["BlockStored", [11, 12], null, [1, 2, 3, 4, 5, 6, 7, 8], 4, null]], 0]
+/// let payload = b"\x93\x00\x91\x96\xabBlockStored\x92\x0b\x0c\xc0\x98\x01\x02\x03\x04\x05\x06\x07\x08\x04\xc0\x00";
+/// let decoded = decode(payload)?;
+/// assert_eq!(decoded.batch.events.len(), 1);
+/// assert_eq!(decoded.skipped.total(), 0);
+///
+/// let index = KvIndex::default();
+/// let worker = WorkerId::new("vllm-0")?;
+/// index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+/// let stream = StreamId { worker, dp_rank: DpRank(0) };
+/// index.apply_batch(&stream, BatchSeq(0), &decoded.batch)?;
+///
+/// let found = index.find(&Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8, 9]))?;
+/// assert_eq!(found.workers[0].matched_tokens, 8);
+///
+/// // A truncated payload is an error.
+/// assert!(decode(&payload[..20]).is_err());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 pub fn decode(payload: &[u8]) -> Result<DecodedBatch, DecodeError> {
     if payload.len() > MAX_PAYLOAD_BYTES {
         return Err(DecodeError::PayloadTooLarge {
@@ -196,24 +230,11 @@ fn read_events(
                 };
                 *reader = start;
                 reader.skip("event")?;
+                decoded.batch.has_unreadable_events = true;
                 decoded.skipped.count(reason);
                 decoded.skip_error.get_or_insert(error);
             }
         }
     }
     Ok(())
-}
-
-/// Returns the number of blocks that a batch changes.
-#[must_use]
-pub fn blocks_of(batch: &EventBatch) -> usize {
-    batch
-        .events
-        .iter()
-        .map(|event| match event {
-            KvEvent::BlockStored(stored) => stored.block_hashes.len(),
-            KvEvent::BlockRemoved(removed) => removed.block_hashes.len(),
-            _ => 1,
-        })
-        .sum()
 }

@@ -52,7 +52,7 @@ impl Connection {
 
 /// The connection on which live batches arrived. Only the caller knows it, because it reads the socket.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BatchOrigin {
+pub(crate) enum BatchOrigin {
     /// The connection that was reported last.
     LastConnection,
     /// That connection or an earlier one, so the batches may belong to an earlier generation.

@@ -5,19 +5,38 @@ use kvindex_core::ids::Generation;
 
 /// One received batch.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Arrival<B> {
+pub(crate) struct Arrival<B> {
     /// Sequence number on the wire.
-    pub seq: u64,
+    pub(crate) seq: u64,
     /// XXH3-64 of its payload.
-    pub digest: u64,
+    pub(crate) digest: u64,
     /// Length of its payload in bytes, for the byte budget.
-    pub bytes: usize,
+    pub(crate) bytes: usize,
     /// Its content.
-    pub batch: B,
+    pub(crate) batch: B,
 }
 
-/// The index's position in a stream.
+/// The position of an index in a stream, from which the stream continues.
+///
+/// A [`CommandSink`](crate::CommandSink) returns it. The stream then requests the last applied batch from the engine
+/// again. If its digest is the same, the stream continues after it. Otherwise the engine has restarted, and a new
+/// generation begins.
+///
+/// # Examples
+///
+/// ```
+/// use kvindex_core::BatchSeq;
+/// use kvindex_core::ids::Generation;
+/// use kvindex_ingest::Resume;
+///
+/// // The sink has kept these values of the last `Command::Events` that it applied.
+/// let position = Resume::new(Generation(2))
+///     .with_applied(BatchSeq(41))
+///     .with_payload_digest(0x5eed);
+/// assert_eq!(position.applied, Some(BatchSeq(41)));
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct Resume {
     /// The stream's generation.
     pub generation: Generation,
@@ -28,6 +47,30 @@ pub struct Resume {
 }
 
 impl Resume {
+    /// Creates the position before the first batch of a generation.
+    #[must_use]
+    pub fn new(generation: Generation) -> Self {
+        Self {
+            generation,
+            applied: None,
+            payload_digest: None,
+        }
+    }
+
+    /// Sets the number of the last applied batch.
+    #[must_use]
+    pub fn with_applied(mut self, applied: BatchSeq) -> Self {
+        self.applied = Some(applied);
+        self
+    }
+
+    /// Sets the digest of the last applied batch, which is the `payload_digest` of the command that ended with it.
+    #[must_use]
+    pub fn with_payload_digest(mut self, payload_digest: u64) -> Self {
+        self.payload_digest = Some(payload_digest);
+        self
+    }
+
     /// Returns number and digest of the last applied batch, if both are known.
     pub(crate) fn last(&self) -> Option<(u64, u64)> {
         Some((self.applied?.0, self.payload_digest?))
@@ -36,7 +79,7 @@ impl Resume {
 
 /// An event on a stream.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Input<B> {
+pub(crate) enum Input<B> {
     /// A live batch from the publisher.
     Live(Arrival<B>),
     /// A batch of the replay that was requested last.
@@ -58,7 +101,7 @@ pub enum Input<B> {
 
 /// An action for the caller.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Action<B> {
+pub(crate) enum Action<B> {
     /// Apply this batch.
     Apply {
         /// The stream's generation.
@@ -94,6 +137,7 @@ pub enum Action<B> {
 /// Whether the index has caught up with the batches that the engine has published. Batches that were declared lost
 /// count as done; [`Coverage`](kvindex_core::Coverage) tells whether there are any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum SyncPhase {
     /// Nothing was received from the engine yet, or nothing since a connection was lost, so it may have restarted.
     Unverified,
@@ -105,11 +149,11 @@ pub enum SyncPhase {
 
 /// Settings of a sequencer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct SequencerConfig {
+pub(crate) struct SequencerConfig {
     /// Whether the engine has a replay socket.
-    pub has_replay: bool,
+    pub(crate) has_replay: bool,
     /// Idle time in milliseconds after which the last batch is requested again, to detect lost batches or a restart.
-    pub idle_poll_ms: u64,
+    pub(crate) idle_poll_ms: u64,
 }
 
 impl Default for SequencerConfig {

@@ -91,19 +91,20 @@ mod simulation_test;
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
 
-pub use connection::BatchOrigin;
+pub(crate) use connection::BatchOrigin;
 use connection::Connection;
-pub use contract::{Action, Arrival, Input, Resume, SequencerConfig, SyncPhase};
+pub(crate) use contract::{Action, Arrival, Input, SequencerConfig};
+pub use contract::{Resume, SyncPhase};
 use digests::Digests;
 use holdback::Holdback;
 pub(crate) use replaying::ReplayOutcome;
 use resume::DuplicatesUntil;
-pub use resume::VerifiedPosition;
+pub(crate) use resume::VerifiedPosition;
 use verification::{UnverifiedResume, Verification};
 
 /// The state machine of one stream.
 #[derive(Debug)]
-pub struct Sequencer<B> {
+pub(crate) struct Sequencer<B> {
     config: SequencerConfig,
     generation: Generation,
     connection: Connection,
@@ -198,7 +199,7 @@ const MIN_STEP_MS: u64 = 1;
 impl<B> Sequencer<B> {
     /// Creates a sequencer for a new stream or, with `resume`, for one that the index already has blocks of.
     #[must_use]
-    pub fn new(config: SequencerConfig, resume: Option<Resume>) -> Self {
+    pub(crate) fn new(config: SequencerConfig, resume: Option<Resume>) -> Self {
         let last = resume.and_then(|resume| resume.last());
         let mut applied = Digests::default();
         last.iter()
@@ -233,7 +234,7 @@ impl<B> Sequencer<B> {
     }
 
     /// Processes one input and appends the resulting actions to `out`. `now_ms` must be monotonic.
-    pub fn step(&mut self, input: Input<B>, now_ms: u64, out: &mut Vec<Action<B>>) {
+    pub(crate) fn step(&mut self, input: Input<B>, now_ms: u64, out: &mut Vec<Action<B>>) {
         self.now_ms = now_ms;
         match input {
             Input::Live(arrival) => {
@@ -268,7 +269,7 @@ impl<B> Sequencer<B> {
 
     /// Returns whether the index is up to date with the stream.
     #[must_use]
-    pub fn phase(&self) -> SyncPhase {
+    pub(crate) fn phase(&self) -> SyncPhase {
         let replaying = self.verification.must_repeat_replay()
             || self
                 .replay
@@ -286,19 +287,19 @@ impl<B> Sequencer<B> {
 
     /// Returns when the oldest unapplied batch became known, or `None` if there is none.
     #[must_use]
-    pub fn behind_since_ms(&self) -> Option<u64> {
+    pub(crate) fn behind_since_ms(&self) -> Option<u64> {
         self.behind_since_ms
     }
 
     /// Returns the stream's generation.
     #[must_use]
-    pub fn generation(&self) -> Generation {
+    pub(crate) fn generation(&self) -> Generation {
         self.generation
     }
 
     /// Returns the number of the next batch to apply.
     #[must_use]
-    pub fn next_seq(&self) -> BatchSeq {
+    pub(crate) fn next_seq(&self) -> BatchSeq {
         BatchSeq(self.next)
     }
 

@@ -32,20 +32,24 @@ pub(super) struct DuplicatesUntil {
 
 /// Verified position of a subscription: the last received batch that is known to belong to `generation`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct VerifiedPosition {
+pub(crate) struct VerifiedPosition {
     /// The generation.
-    pub generation: Generation,
+    pub(crate) generation: Generation,
     /// The batch's number.
-    pub seq: u64,
+    pub(crate) seq: u64,
     /// XXH3-64 of its payload.
-    pub digest: u64,
+    pub(crate) digest: u64,
 }
 
 impl<B> Sequencer<B> {
     /// Marks the generation as verified, because the subscription has received `verified`. All further batches on the
     /// same connection belong to the generation of `resume`.
     #[must_use]
-    pub fn with_verified_position(mut self, verified: VerifiedPosition, resume: &Resume) -> Self {
+    pub(crate) fn with_verified_position(
+        mut self,
+        verified: VerifiedPosition,
+        resume: &Resume,
+    ) -> Self {
         let last = resume.applied.map_or(verified.seq, |seq| seq.0);
         self.verification = Verification::Verified;
         self.needs_new_generation = false;
@@ -74,14 +78,14 @@ impl<B> Sequencer<B> {
     /// Holds back batches until the connection is reported, and only then requests a replay. For streams with a replay
     /// socket and buffered batches: the replay is then newer than all of these.
     #[must_use]
-    pub fn holding_until_connected(mut self) -> Self {
+    pub(crate) fn holding_until_connected(mut self) -> Self {
         self.replay = ReplayState::Deferred;
         self
     }
 
     /// Stops accepting the next number as proof. For a connection on which another generation was received.
     #[must_use]
-    pub fn distrusting_numbers(mut self) -> Self {
+    pub(crate) fn distrusting_numbers(mut self) -> Self {
         if let Verification::Resumed(resume) = &mut self.verification {
             resume.saw_lower_seq = true;
         }
@@ -90,7 +94,7 @@ impl<B> Sequencer<B> {
 
     /// Returns true if it is verified that the engine is still in the followed generation.
     #[must_use]
-    pub fn is_certain(&self) -> bool {
+    pub(crate) fn is_certain(&self) -> bool {
         !self.silent_since_disconnect && self.is_connection_verified()
     }
 
@@ -102,7 +106,7 @@ impl<B> Sequencer<B> {
 
     /// Returns the verified position of this subscription, or `None` while its generation is not verified.
     #[must_use]
-    pub fn verified(&self) -> Option<VerifiedPosition> {
+    pub(crate) fn verified(&self) -> Option<VerifiedPosition> {
         if !self.is_connection_verified() {
             return None;
         }
@@ -118,7 +122,7 @@ impl<B> Sequencer<B> {
 
     /// Returns true if no batch is held back: all were applied or discarded.
     #[must_use]
-    pub fn holds_nothing_back(&self) -> bool {
+    pub(crate) fn holds_nothing_back(&self) -> bool {
         self.held.is_empty()
     }
 
@@ -130,7 +134,7 @@ impl<B> Sequencer<B> {
     }
 
     /// Sets the origin of the held-back batches and of those that follow.
-    pub fn set_origin(&mut self, origin: BatchOrigin) {
+    pub(crate) fn set_origin(&mut self, origin: BatchOrigin) {
         self.origin = origin;
     }
 

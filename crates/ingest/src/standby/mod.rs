@@ -65,7 +65,7 @@ impl FirstBatch {
 
 /// The backlog of one stream, and its sequencer while the stream is led.
 #[derive(Debug)]
-pub struct StreamBuffer<B> {
+pub(crate) struct StreamBuffer<B> {
     config: SequencerConfig,
     backlog: Backlog<B>,
     sequencer: Option<Sequencer<B>>,
@@ -98,7 +98,7 @@ pub struct StreamBuffer<B> {
 impl<B: Clone> StreamBuffer<B> {
     /// Creates a stream on standby that has received nothing.
     #[must_use]
-    pub fn new(config: SequencerConfig) -> Self {
+    pub(crate) fn new(config: SequencerConfig) -> Self {
         Self {
             backlog: Backlog::new(),
             config,
@@ -119,13 +119,13 @@ impl<B: Clone> StreamBuffer<B> {
     }
 
     /// Returns true if this node leads the stream.
-    pub fn is_led(&self) -> bool {
+    pub(crate) fn is_led(&self) -> bool {
         self.sequencer.is_some()
     }
 
     /// Starts to lead the stream: a new sequencer reads the backlog from the beginning. `resume` is the index's
     /// position.
-    pub fn lead(&mut self, resume: Option<Resume>) {
+    pub(crate) fn lead(&mut self, resume: Option<Resume>) {
         self.probe.cancel();
         self.unreached = None;
         self.not_applied = None;
@@ -161,7 +161,7 @@ impl<B: Clone> StreamBuffer<B> {
     }
 
     /// Moves the stream to standby. Batches that the index is not known to have stay in the backlog.
-    pub fn stand_by(&mut self) {
+    pub(crate) fn stand_by(&mut self) {
         // The engine stays verified if the stream was live and certain of its generation. Live alone is not enough:
         // without a replay socket, the next number on a new connection is accepted without proof.
         let was_verified =
@@ -176,7 +176,7 @@ impl<B: Clone> StreamBuffer<B> {
 
     /// Moves the stream to standby because its commands were rejected. The index lacks these batches, and replayed
     /// ones are in no backlog. So the stream is unverified, and behind until the index has reached them.
-    pub fn fall_back(&mut self) {
+    pub(crate) fn fall_back(&mut self) {
         let not_applied = |led: Sequencer<B>| NotApplied {
             target: (led.generation(), led.next_seq()),
             from: None,
@@ -187,7 +187,7 @@ impl<B: Clone> StreamBuffer<B> {
     }
 
     /// Adds a received batch to the backlog.
-    pub fn receive(&mut self, arrival: Arrival<B>, now_ms: u64) {
+    pub(crate) fn receive(&mut self, arrival: Arrival<B>, now_ms: u64) {
         // While messages of an earlier connection may be unread, this batch may be one of them.
         if self.overlap == Overlap::None {
             if !self.received_on_connection {
@@ -205,13 +205,13 @@ impl<B: Clone> StreamBuffer<B> {
 
     /// Returns the size of the buffered batches in bytes, including those that the sequencer holds back.
     #[must_use]
-    pub fn buffered_bytes(&self) -> usize {
+    pub(crate) fn buffered_bytes(&self) -> usize {
         self.backlog.bytes()
     }
 
     /// Drops the oldest buffered batch. Returns true if it is lost, false if commands were already built from it, and
     /// `None` if nothing is buffered. The sequencer detects the loss like any other gap.
-    pub fn drop_oldest(&mut self) -> Option<bool> {
+    pub(crate) fn drop_oldest(&mut self) -> Option<bool> {
         let changes = if self.is_led() {
             UnreadChanges::Keep
         } else {
@@ -224,7 +224,7 @@ impl<B: Clone> StreamBuffer<B> {
 
     /// Handles a new connection, or a change of the publishers that leaves at least one. The last `newer` batches were
     /// read since the previous check, so they may have arrived after the change.
-    pub fn on_connect(&mut self, newer: usize) {
+    pub(crate) fn on_connect(&mut self, newer: usize) {
         let has_leftover = self.connected || self.leftover;
         if self.connected {
             self.backlog.mark(LinkChange::Disconnected, newer); // one of several publishers joined or left
@@ -250,7 +250,7 @@ impl<B: Clone> StreamBuffer<B> {
     }
 
     /// Handles the loss of the connection. `newer` is as for [`on_connect`](Self::on_connect).
-    pub fn on_disconnect(&mut self, newer: usize) {
+    pub(crate) fn on_disconnect(&mut self, newer: usize) {
         // An overlap stays: the origin of unread messages is unclear until the next connection.
         self.leftover |= self.connected;
         self.connected = false;
@@ -261,7 +261,7 @@ impl<B: Clone> StreamBuffer<B> {
     }
 
     /// Handles a switch to another engine on the same subscription.
-    pub fn replaced(&mut self) {
+    pub(crate) fn replaced(&mut self) {
         self.not_applied = None;
         self.probe.connection_changed();
         self.backlog.mark(LinkChange::Replaced, 0);
@@ -274,7 +274,7 @@ impl<B: Clone> StreamBuffer<B> {
     }
 
     /// Call when no message of the subscription is unread. All later ones come from the current connection.
-    pub fn drained(&mut self) {
+    pub(crate) fn drained(&mut self) {
         self.leftover = false;
         if !self.connected || self.overlap == Overlap::None {
             return;
@@ -292,12 +292,12 @@ impl<B: Clone> StreamBuffer<B> {
     }
 
     /// Returns true if messages of an earlier connection may be unread.
-    pub fn must_drain(&self) -> bool {
+    pub(crate) fn must_drain(&self) -> bool {
         self.leftover || self.connected && self.overlap != Overlap::None
     }
 
     /// Returns the sequencer's next input from the backlog and its arrival time, or `None` on standby.
-    pub fn next_input(&mut self) -> Option<(Input<B>, u64)> {
+    pub(crate) fn next_input(&mut self) -> Option<(Input<B>, u64)> {
         self.sequencer.as_ref()?;
         Some(match self.backlog.next()? {
             (BacklogItem::Batch(arrival), at_ms) => (Input::Live(arrival), at_ms),
@@ -313,12 +313,12 @@ impl<B: Clone> StreamBuffer<B> {
     }
 
     /// Returns true if the backlog has an input for the sequencer.
-    pub fn has_next(&self) -> bool {
+    pub(crate) fn has_next(&self) -> bool {
         self.is_led() && self.backlog.has_next()
     }
 
     /// Passes an input to the sequencer. Does nothing on standby.
-    pub fn step(&mut self, input: Input<B>, now_ms: u64, out: &mut Vec<Action<B>>) {
+    pub(crate) fn step(&mut self, input: Input<B>, now_ms: u64, out: &mut Vec<Action<B>>) {
         if let Some(sequencer) = &mut self.sequencer {
             self.clock_ms = self.clock_ms.max(now_ms);
             if matches!(input, Input::ReplayEnd) {
@@ -333,7 +333,7 @@ impl<B: Clone> StreamBuffer<B> {
     }
 
     /// Call when all of the sequencer's commands were accepted.
-    pub fn commands_accepted(&mut self) {
+    pub(crate) fn commands_accepted(&mut self) {
         if let Some(sequencer) = &self.sequencer
             && sequencer.holds_nothing_back()
         {
@@ -347,12 +347,12 @@ impl<B: Clone> StreamBuffer<B> {
     }
 
     /// Returns true if the stream is on standby and its backlog is not empty.
-    pub fn needs_trim(&self) -> bool {
+    pub(crate) fn needs_trim(&self) -> bool {
         self.sequencer.is_none() && !self.backlog.is_empty()
     }
 
     /// Drops batches that the index has. For a stream on standby.
-    pub fn trim(&mut self, applied: Option<Resume>) {
+    pub(crate) fn trim(&mut self, applied: Option<Resume>) {
         self.set_index_position(applied);
         if let (Some(applied), None) = (&applied, &self.sequencer) {
             self.backlog.trim(applied);

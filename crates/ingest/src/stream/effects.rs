@@ -66,7 +66,9 @@ impl StreamTask {
         self.check_hashes(&decoded.batch);
         let engine_ms = decoded.batch.engine_time_ms;
         Ok((
-            decoded.hash_tokens(&self.source.profile, &mut BlockHasher::new()),
+            decoded
+                .batch
+                .hash_tokens(&self.source.profile, &mut BlockHasher::new()),
             engine_ms,
         ))
     }

@@ -15,7 +15,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use kvindex_core::BatchSeq;
-use kvindex_core::mirror::ProfileRelease;
+use kvindex_core::internal::mirror::ProfileRelease;
 use tokio::sync::{mpsc, oneshot};
 
 use crate::batcher::Batcher;

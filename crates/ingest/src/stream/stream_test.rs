@@ -184,7 +184,7 @@ impl Rig {
             ..Script::default()
         };
         let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m");
-        sink.index.apply(&Command::register(worker.clone()));
+        sink.index.register(worker.clone()).unwrap();
         let source = Subscription {
             replay_endpoint: endpoint.map(Into::into),
             ..Subscription::new(&worker, "publisher")
@@ -226,11 +226,11 @@ impl Rig {
     }
 
     fn status(&self) -> StreamStatus {
-        self.ingest.statuses().get(&self.stream).unwrap()
+        self.ingest.status(&self.stream).unwrap()
     }
 
     fn counters(&self) -> &IngestCounters {
-        self.ingest.statuses().counters()
+        self.ingest.table.counters()
     }
 
     /// Asserts that the index has all published batches, in the first generation.
@@ -337,11 +337,11 @@ async fn stream_receives_and_is_behind_during_a_proposal_and_orders_wait_for_it(
         rig.publish();
         sleep(SECOND).await;
         assert_eq!(
-            (rig.status().received, rig.status().behind_ms),
-            (received, Some(received * 1000))
+            (rig.status().received, rig.status().behind),
+            (received, Some(Duration::from_secs(received)))
         );
     }
-    assert!(rig.ingest.stand_by(&rig.stream).await);
+    assert!(rig.ingest.internal().stand_by(&rig.stream).await);
     let position = rig.sink.position(&rig.stream);
     assert_eq!(position.unwrap().applied, Some(BatchSeq(0)));
     sleep(10 * SECOND).await;
@@ -350,7 +350,7 @@ async fn stream_receives_and_is_behind_during_a_proposal_and_orders_wait_for_it(
         position,
         "nothing is proposed on standby"
     );
-    assert!(rig.ingest.lead(&rig.stream, position));
+    assert!(rig.ingest.internal().lead(&rig.stream, position));
     sleep(10 * SECOND).await;
     rig.assert_complete();
 }
@@ -366,13 +366,13 @@ async fn stream_that_fetches_batches_of_unknown_age_reports_a_growing_lag() {
     }
     let status = rig.status();
     assert_eq!(status.phase, SyncPhase::CatchingUp);
-    assert!(status.behind_ms >= Some(5000), "{status:?}");
+    assert!(status.behind >= Some(5 * SECOND), "{status:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn reception_shows_the_connection_and_the_last_published_batch() {
     let rig = Rig::start(3, Duration::ZERO);
-    let reception = || rig.ingest.statuses().reception(&rig.stream).unwrap();
+    let reception = || rig.ingest.table.reception(&rig.stream).unwrap();
     sleep(SECOND).await;
     assert_eq!(reception().last_batch, None, "replays do not count");
     rig.publish();
@@ -409,10 +409,10 @@ async fn halted_stream_obeys_orders() {
     let rig = Rig::start(3, Duration::ZERO);
     rig.sink.panics.store(2, Relaxed);
     sleep(SECOND / 2).await;
-    assert!(rig.status().halted && rig.ingest.stand_by(&rig.stream).await);
+    assert!(rig.status().halted && rig.ingest.internal().stand_by(&rig.stream).await);
     sleep(10 * SECOND).await;
     assert!(!rig.status().halted && !rig.status().led && rig.sink.position(&rig.stream).is_none());
-    assert!(rig.ingest.unsubscribe(&rig.stream).await);
+    assert!(rig.ingest.unfollow(&rig.stream).await);
     assert_eq!(rig.counters().held_bytes.get(), 0);
 }
 
@@ -421,7 +421,7 @@ async fn order_that_panics_still_takes_effect() {
     let rig = Rig::start(3, Duration::ZERO);
     sleep(SECOND).await;
     rig.engine.0.lock().panics = true;
-    assert!(rig.ingest.stand_by(&rig.stream).await);
+    assert!(rig.ingest.internal().stand_by(&rig.stream).await);
     rig.publish();
     sleep(10 * SECOND).await;
     let position = rig.sink.position(&rig.stream);
@@ -430,7 +430,7 @@ async fn order_that_panics_still_takes_effect() {
         (1, Some(BatchSeq(2)))
     );
     rig.engine.0.lock().panics = true;
-    assert!(rig.ingest.lead(&rig.stream, position));
+    assert!(rig.ingest.internal().lead(&rig.stream, position));
     sleep(10 * SECOND).await;
     assert_eq!(rig.counters().reopened.get(), 2);
     rig.assert_complete();
@@ -479,10 +479,13 @@ async fn stream_proposes_nothing_while_others_have_half_of_the_budget_in_flight(
         None
     );
     assert_eq!(
-        (rig.status().behind_ms, rig.status().halted),
-        (Some(10_000), false)
+        (rig.status().behind, rig.status().halted),
+        (Some(10 * SECOND), false)
     );
-    assert!(rig.ingest.stand_by(&rig.stream).await && rig.ingest.lead(&rig.stream, None));
+    assert!(
+        rig.ingest.internal().stand_by(&rig.stream).await
+            && rig.ingest.internal().lead(&rig.stream, None)
+    );
     sleep(SECOND).await;
     assert_eq!(
         rig.sink.position(&rig.stream),

@@ -12,7 +12,7 @@ mod watchdog;
 
 use std::io;
 use std::sync::Arc;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use futures_util::future::BoxFuture;
 use kvindex_net::{Endpoint, Host};
@@ -20,7 +20,7 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use crate::counters::IngestCounters;
-use crate::error::{IngestError, catch_panic};
+use crate::error::{IngestError, bind_error_text, catch_panic};
 use crate::limits::MAX_ENDPOINT_BYTES;
 use crate::link::{EngineLink, Environment};
 use crate::subscription::Subscription;
@@ -43,6 +43,7 @@ impl ZeroMq {
         budget: usize,
         counters: Arc<IngestCounters>,
     ) -> io::Result<Self> {
+        require_timers(&runtime);
         Ok(Self {
             runtime,
             contexts: Mutex::new(ContextPool::new(Watchdog::start(budget, counters)?)),
@@ -71,9 +72,9 @@ impl Environment for ZeroMq {
                 .map_err(|error| bad_endpoint("replay_endpoint", replay, error))?;
         }
         let socket = catch_panic(|| link::open_subscriber(&context, source, &endpoint));
+        let socket = socket.map_err(IngestError::System)?.map_err(socket_error)?;
         let _runtime = self.runtime.enter();
-        let socket =
-            AsyncSocket::new(socket.map_err(IngestError::System)??).map_err(IngestError::System)?;
+        let socket = AsyncSocket::new(socket).map_err(IngestError::System)?;
         let opened = catch_panic(|| ZeroMqLink::open(context, socket, source, &endpoint));
         match opened.map_err(IngestError::System)? {
             Ok(link) => Ok(Box::new(link)),
@@ -81,7 +82,7 @@ impl Environment for ZeroMq {
                 Err(IngestError::NotBound {
                     field: "endpoint",
                     endpoint: endpoint.to_string(),
-                    source,
+                    reason: bind_error_text(source),
                 })
             }
             Err(error) => Err(bad_endpoint("endpoint", &source.endpoint, error)),
@@ -100,17 +101,27 @@ impl Environment for ZeroMq {
     }
 }
 
+/// Panics if the runtime has no timers. Otherwise each stream's task would panic later, where the caller cannot see it.
+fn require_timers(runtime: &Handle) {
+    let _runtime = runtime.enter();
+    drop(tokio::time::sleep(Duration::ZERO));
+}
+
 fn bad_endpoint(field: &'static str, endpoint: &str, source: zmq::Error) -> IngestError {
     match source {
         zmq::Error::EINVAL | zmq::Error::EPROTONOSUPPORT | zmq::Error::ENOCOMPATPROTO => {
             IngestError::BadEndpoint {
                 field,
                 endpoint: endpoint.into(),
-                source,
+                reason: source.to_string(),
             }
         }
-        other => IngestError::Socket(other),
+        other => socket_error(other),
     }
+}
+
+fn socket_error(error: zmq::Error) -> IngestError {
+    IngestError::System(error.into())
 }
 
 /// Returns true if a bind failed for a reason other than the address: no sockets are left, or the service is shutting

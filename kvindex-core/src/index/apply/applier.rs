@@ -1,7 +1,7 @@
 //! What all parts of applying a command share: the stream and batch at hand, follow-up work, and change events.
 
 use crate::hash::{EngineBlockHash, LocalBlockHash, SequenceHash};
-use crate::ids::{BatchSeq, Tier, Version};
+use crate::ids::{BatchSeq, Tier};
 use crate::index::Index;
 use crate::index::blocks::ClosedOwner;
 use crate::index::journal::RemovalCause;
@@ -10,6 +10,7 @@ use crate::index::workers::report_mode::FalseCopies;
 use crate::index::workers::stream::{Coverage, Stream};
 use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::tree::run::{Position, RunRange};
+use crate::version::Version;
 
 /// Work in one step: blocks stored, removed or released, or runs visited. Most take less than three microseconds.
 pub(crate) const STEP_BUDGET: usize = 1024;

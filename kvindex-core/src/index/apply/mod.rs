@@ -19,9 +19,10 @@ use super::Index;
 use super::outcome::Outcome;
 use super::workers::stream::Coverage;
 use crate::command::{Batch, Change, Command, EvictedBlocks, GapPolicy, StoredChain, StreamEvents};
-use crate::ids::{BatchSeq, Version};
+use crate::ids::BatchSeq;
 use crate::limits::MAX_PANICS_PER_GENERATION;
 use crate::tree::owner_set::StreamNumber;
+use crate::version::Version;
 use applier::{Applier, CarryOver, OnChange, Origin, STEP_BUDGET, Task};
 
 /// Longest chain that is compared as a whole with its owner's blocks, to distinguish a repeated hit from a copy. Also

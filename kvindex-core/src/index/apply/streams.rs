@@ -9,6 +9,7 @@ use crate::index::workers::report_mode::ReportModeDetector;
 use crate::index::workers::stream::Coverage;
 use crate::index::workers::{RegistrationMismatch, check_registration};
 use crate::tree::owner_set::{OwnerNumber, StreamNumber};
+use crate::version::has_test_rules;
 use crate::worker::WorkerSpec;
 
 /// Work of adding a worker to the masks of its model, or of removing it.
@@ -28,7 +29,7 @@ pub(super) fn register(applier: &mut Applier<'_>, spec: &WorkerSpec, registratio
     let has_moved =
         known.is_some_and(|known| (&known.tenant, &known.model) != (&spec.tenant, &spec.model));
     // In the test of upgrades, every new description drops the blocks.
-    if has_moved || applier.version().has_test_rules() {
+    if has_moved || has_test_rules(applier.version()) {
         unregister(applier, &spec.id);
     }
     applier.index.workers.register(spec.clone(), registration);

@@ -12,13 +12,13 @@ use super::engine_hashes::{
 use super::namespaces::{Namespaces, WorkerSerial};
 use crate::containers::slab::Slab;
 use crate::hash::{EngineBlockHash, SequenceHash};
+use crate::namespace::Namespace;
 use crate::tree::ancestors::Ancestors;
 use crate::tree::owner_set::OwnerNumber;
 use crate::tree::run::{NamespaceId, Position, RunRange};
 use crate::tree::search::BlockSearch;
 use crate::tree::{Location, PrefixTree};
 use crate::visits;
-use crate::worker::Namespace;
 use orphans::{Orphan, Orphans};
 use uses::NamespaceUses;
 

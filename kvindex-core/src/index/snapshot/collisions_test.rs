@@ -56,10 +56,9 @@ fn stream(worker: &str, dp_rank: u32) -> StreamId {
 fn index_with(workers: &[&str]) -> KvIndex {
     let index = KvIndex::default();
     for worker in workers {
-        index.apply(&Command::register(WorkerSpec::new(
-            worker_id(worker),
-            MODEL,
-        )));
+        index
+            .register(WorkerSpec::new(worker_id(worker), MODEL))
+            .unwrap();
     }
     index
 }
@@ -161,24 +160,31 @@ fn random_events(dice: &mut Dice, index: &KvIndex, worker: &str) -> Command {
 /// Imports all streams of `source`, in pieces of a random size and in a random order.
 fn copy_in_pieces(dice: &mut Dice, source: &KvIndex, target: &KvIndex) {
     let max_entries = dice.below(400);
-    let first = source.export_piece(0, None, max_entries);
+    let first = source.internal().export_piece(0, None, max_entries);
     let next = |piece: &ExportedPiece| {
         let after = piece.range.last.as_ref()?;
-        Some(source.export_piece(0, Some(after), max_entries))
+        Some(source.internal().export_piece(0, Some(after), max_entries))
     };
     let mut pieces: Vec<ExportedPiece> = std::iter::successors(Some(first), next).collect();
     for piece in &pieces {
-        target.prepare_import(&piece.bytes).unwrap();
+        target.internal().prepare_import(&piece.bytes).unwrap();
     }
     while !pieces.is_empty() {
         let piece = pieces.swap_remove(dice.below(pieces.len()));
-        assert_eq!(target.import_piece(0, &piece.range, &piece.bytes), Ok(None));
+        assert_eq!(
+            target
+                .internal()
+                .import_piece(0, &piece.range, &piece.bytes),
+            Ok(None)
+        );
     }
-    target.writer(0).end_imports();
+    target.internal().writer(0).end_imports();
 }
 
 fn digest(index: &KvIndex) -> u64 {
-    index.digest_of(|worker| worker.as_str() != FOREIGN)
+    index
+        .internal()
+        .digest_of(|worker| worker.as_str() != FOREIGN)
 }
 
 fn apply_to_both(original: &KvIndex, restored: &KvIndex, command: &Command) {
@@ -216,28 +222,30 @@ fn run_history(dice: &mut Dice) -> usize {
             );
             query(dice, &restored);
         }
-        let budget = original.eviction_to_entries(original.entry_count() * 9 / 10, |_| true);
-        for command in original.plan_eviction(&budget, 1, |_| true) {
+        let budget = original
+            .internal()
+            .eviction_to_entries(original.entry_count() * 9 / 10, |_| true);
+        for command in original.internal().plan_eviction(&budget, 1, |_| true) {
             apply_to_both(&original, &restored, &command);
         }
-        original.check_structure().unwrap();
-        restored.check_structure().unwrap();
-        with_duplicates += usize::from(original.check_invariants().is_err());
+        original.internal().check_structure().unwrap();
+        restored.internal().check_structure().unwrap();
+        with_duplicates += usize::from(original.internal().check_invariants().is_err());
         let whole = KvIndex::restore(&restored.snapshot(), IndexLimits::default()).unwrap();
-        assert_eq!(whole.digest(), restored.digest());
+        assert_eq!(whole.internal().digest(), restored.internal().digest());
 
         if dice.one_in(2) {
             restored = index_with(&[FOREIGN]);
             for _ in 0..dice.below(20) {
-                restored.apply(&random_events(dice, &restored, FOREIGN));
+                _ = restored.apply(&random_events(dice, &restored, FOREIGN));
             }
         }
         copy_in_pieces(dice, &original, &restored);
-        restored.check_structure().unwrap();
+        restored.internal().check_structure().unwrap();
         for worker in WORKERS.map(worker_id) {
             assert_eq!(
-                original.held_blocks_of(&worker),
-                restored.held_blocks_of(&worker)
+                original.internal().held_blocks_of(&worker),
+                restored.internal().held_blocks_of(&worker)
             );
         }
         assert_eq!(digest(&original), digest(&restored));
@@ -281,9 +289,11 @@ fn both_prompts_of_a_real_collision_match_after_an_import() {
             .collect();
         let stored = BlockStored::new(hashes, tokens.to_vec(), 16);
         let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
-        source.apply_batch(&stream(worker, 0), BatchSeq(0), &batch);
+        source
+            .apply_batch(&stream(worker, 0), BatchSeq(0), &batch)
+            .unwrap();
     }
-    let duplicate = source.check_invariants().unwrap_err();
+    let duplicate = source.internal().check_invariants().unwrap_err();
     assert!(duplicate.starts_with("duplicate block"), "{duplicate}");
 
     // The workers of each export.
@@ -293,7 +303,7 @@ fn both_prompts_of_a_real_collision_match_after_an_import() {
             let workers: Vec<WorkerId> = workers.split(' ').map(worker_id).collect();
             target.import(&source.export(&workers)).unwrap();
         }
-        assert_eq!(target.digest(), source.digest());
+        assert_eq!(target.internal().digest(), source.internal().digest());
         for (worker, tokens) in prompts {
             let found = target.find(&Query::tokens(MODEL, tokens)).unwrap().workers;
             let own = found

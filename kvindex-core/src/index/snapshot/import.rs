@@ -16,7 +16,7 @@ use super::pieces::StreamRange;
 use super::records::WorkerRecord;
 use super::{ColumnOffsets, HeldRange, RunRecord, Snapshot, SnapshotError};
 use crate::hash::{EngineBlockHash, SequenceHash};
-use crate::ids::{Version, WorkerId};
+use crate::ids::WorkerId;
 use crate::index::Index;
 use crate::index::apply::applier::{Applier, CarryOver};
 use crate::index::apply::{run_task, streams};
@@ -26,6 +26,7 @@ use crate::index::namespaces::NamespaceKey;
 use crate::index::workers::stream::{Coverage, Stream};
 use crate::tree::owner_set::{OwnerNumber, StreamNumber};
 use crate::tree::run::{NamespaceId, RunRange};
+use crate::version::Version;
 
 /// A snapshot that is being imported.
 pub(crate) struct Import<'a> {

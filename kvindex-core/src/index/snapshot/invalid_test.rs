@@ -4,8 +4,8 @@
 use super::{ENVELOPE, Snapshot, SnapshotError};
 use crate::sharded::{LostBlocks, StreamRange};
 use crate::{
-    BatchSeq, BlockStored, Command, Coverage, DpRank, EngineBlockHash, EventBatch, IndexLimits,
-    KvEvent, KvIndex, StreamId, WorkerId, WorkerSpec,
+    BatchSeq, BlockStored, Coverage, DpRank, EngineBlockHash, EventBatch, IndexLimits, KvEvent,
+    KvIndex, StreamId, WorkerId, WorkerSpec,
 };
 
 fn stream(worker: &str) -> StreamId {
@@ -20,17 +20,18 @@ fn store(index: &KvIndex, worker: &str, seq: u64) {
     let hashes = (1..=3).map(EngineBlockHash).collect();
     let stored = BlockStored::new(hashes, vec![1, 2, 3], 1);
     let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
-    index.apply_batch(&stream(worker), BatchSeq(seq), &batch);
+    index
+        .apply_batch(&stream(worker), BatchSeq(seq), &batch)
+        .unwrap();
 }
 
 /// Returns an index in which each worker has applied this many batches.
 fn index_with(workers: &[&str], batches: u64) -> KvIndex {
     let index = KvIndex::default();
     for worker in workers {
-        index.apply(&Command::register(WorkerSpec::new(
-            stream(worker).worker,
-            "m",
-        )));
+        index
+            .register(WorkerSpec::new(stream(worker).worker, "m"))
+            .unwrap();
         (0..batches).for_each(|seq| store(&index, worker, seq));
     }
     index
@@ -45,20 +46,25 @@ fn piece(change: impl FnOnce(&mut Snapshot)) -> Vec<u8> {
 
 /// Imports a piece that covers all streams of its workers.
 fn import(target: &KvIndex, piece: &[u8]) -> Result<Option<LostBlocks>, SnapshotError> {
-    target.import_piece(0, &StreamRange::default(), piece)
+    target
+        .internal()
+        .import_piece(0, &StreamRange::default(), piece)
 }
 
 fn assert_only_blocks_of_a_are_lost(target: &KvIndex, lost: &LostBlocks) {
-    target.check_invariants().unwrap();
+    target.internal().check_invariants().unwrap();
     assert_eq!(lost.workers, [stream("a").worker].into());
-    assert_eq!(target.held_blocks_of(&stream("a").worker), []);
+    assert_eq!(target.internal().held_blocks_of(&stream("a").worker), []);
     let stamp = target.stream(&stream("a")).unwrap();
     assert_eq!(stamp.applied, Some(BatchSeq(1)));
     assert_eq!(stamp.coverage, Coverage::Incomplete);
-    let digest_of_b = target.digest_of(|worker| worker.as_str() == "b");
-    assert_eq!(digest_of_b, index_with(&["b"], 1).digest());
+    let digest_of_b = target.internal().digest_of(|worker| worker.as_str() == "b");
+    assert_eq!(digest_of_b, index_with(&["b"], 1).internal().digest());
     store(target, "a", 2);
-    assert_eq!(target.held_blocks_of(&stream("a").worker).len(), 3);
+    assert_eq!(
+        target.internal().held_blocks_of(&stream("a").worker).len(),
+        3
+    );
 }
 
 #[test]
@@ -100,13 +106,13 @@ fn wrong_checksum_is_damage_and_changes_nothing() {
     let mut piece = piece(|_| {});
     *piece.last_mut().unwrap() ^= 1;
     let target = index_with(&["a", "b"], 1);
-    let before = target.digest();
+    let before = target.internal().digest();
     let imported = import(&target, &piece);
     assert!(
         matches!(imported, Err(SnapshotError::Damaged(_))),
         "{imported:?}"
     );
-    assert_eq!(target.digest(), before);
+    assert_eq!(target.internal().digest(), before);
 }
 
 #[test]
@@ -116,10 +122,10 @@ fn count_of_copies_stops_at_the_largest_that_a_snapshot_holds() {
     store(&index, "a", 2);
     let restored = KvIndex::restore(&index.snapshot(), IndexLimits::default()).unwrap();
     assert_eq!(
-        restored.held_blocks_of(&stream("a").worker)[0].copies,
+        restored.internal().held_blocks_of(&stream("a").worker)[0].copies,
         u32::MAX
     );
-    assert_eq!(restored.digest(), index.digest());
+    assert_eq!(restored.internal().digest(), index.internal().digest());
 }
 
 /// A later release may refuse to register an engine that an earlier one has accepted.

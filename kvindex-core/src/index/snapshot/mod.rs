@@ -19,8 +19,8 @@ use serde::{Deserialize, Serialize};
 use std::ops::Range;
 
 use crate::hash::{EngineBlockHash, SequenceHash};
+use crate::namespace::Namespace;
 use crate::tree::ancestors::Ancestors;
-use crate::worker::Namespace;
 use envelope::EnvelopeFormat;
 use records::{StreamRecord, WorkerRecord};
 
@@ -31,6 +31,7 @@ const ENVELOPE: EnvelopeFormat = EnvelopeFormat {
 
 /// Why bytes cannot be read as a snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
 pub enum SnapshotError {
     /// The bytes are not a kvindex snapshot.
     #[error("not a kvindex snapshot")]

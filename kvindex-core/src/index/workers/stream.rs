@@ -6,6 +6,7 @@ use std::sync::Arc;
 
 use super::groups::{Groups, Required};
 use super::report_mode::ReportModeDetector;
+use crate::builders::builder_methods;
 use crate::engine::EngineProfile;
 use crate::heap::vec_bytes;
 use crate::ids::{BatchSeq, Generation, Group, Registration, StreamId, Tier};
@@ -32,6 +33,7 @@ pub enum Coverage {
 
 /// State of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[non_exhaustive]
 pub struct StreamStamp {
     /// Current generation of the engine's cache.
     pub generation: Generation,
@@ -43,6 +45,16 @@ pub struct StreamStamp {
     pub coverage: Coverage,
     /// XXH3-64 of that batch as the engine sent it; `None` if it was not computed, and after a gap.
     pub payload_digest: Option<u64>,
+}
+
+impl StreamStamp {
+    builder_methods! {
+        with_generation(generation: Generation),
+        with_applied(applied: Option<BatchSeq>),
+        with_applied_at_ms(applied_at_ms: u64),
+        with_coverage(coverage: Coverage),
+        with_payload_digest(payload_digest: Option<u64>),
+    }
 }
 
 /// The tiers for which every stream has an owner number reserved, fastest first.

@@ -15,7 +15,7 @@ use std::thread;
 
 use kvindex_core::{KvIndex, SequenceHash, WorkerId};
 
-use crate::rig::{BLOCK, by_hashes};
+use crate::rig::{BLOCK, Feed, by_hashes};
 use moments::{Depths, Moments, Observation, Proof};
 use moves::{CHAINS, RoundPlan, WORKERS, chain, plan, registrations};
 
@@ -93,10 +93,10 @@ impl Reader<'_> {
 fn begin(plan: &RoundPlan) -> KvIndex {
     let index = KvIndex::default();
     for command in registrations() {
-        index.apply(&command);
+        index.feed(&command);
     }
     for step in &plan.before {
-        index.apply(&step.command);
+        index.feed(&step.command);
     }
     assert!(
         index.stats().runs >= CHAINS,
@@ -136,10 +136,10 @@ fn alone(plan: &RoundPlan, moments: &Moments, paths: &[Vec<SequenceHash>]) -> Re
             }
         }
         if let Some(next) = plan.moves.get(ended) {
-            index.apply(&next.command);
+            index.feed(&next.command);
         }
     }
-    index.check_invariants()
+    index.internal().check_invariants()
 }
 
 /// Applies the commands of a seed while other threads query.
@@ -168,7 +168,7 @@ fn round(seed: u64) -> Result<Proof, String> {
         start.wait();
         for (number, step) in plan.moves.iter().enumerate() {
             progress.begun.store(number + 1, Ordering::SeqCst);
-            index.apply(&step.command);
+            index.feed(&step.command);
             progress.ended.store(number + 1, Ordering::SeqCst);
         }
         progress.over.store(true, Ordering::SeqCst);
@@ -182,7 +182,7 @@ fn round(seed: u64) -> Result<Proof, String> {
     for answers in results {
         proof += moments.explain(&answers?)?;
     }
-    index.check_invariants()?;
+    index.internal().check_invariants()?;
     Ok(proof)
 }
 

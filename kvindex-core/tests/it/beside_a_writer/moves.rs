@@ -220,14 +220,7 @@ impl MoveGenerator {
         let hashed = batches.events.into_iter().map(&mut hash).collect();
         let stream = stream(WORKERS[worker]);
         let generation = Generation(engine.generation);
-        let command = Command::Events(StreamEvents {
-            stream,
-            generation,
-            at_ms: 5,
-            payload_digest: None,
-            registration: Registration::default(),
-            batches: hashed,
-        });
+        let command = Command::Events(StreamEvents::new(stream, generation, hashed).with_at_ms(5));
         Move {
             worker,
             command,

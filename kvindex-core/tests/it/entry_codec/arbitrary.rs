@@ -81,10 +81,11 @@ fn kind() -> impl Strategy<Value = GroupKind> {
 
 fn scheme() -> impl Strategy<Value = HashScheme> {
     let items = prop::sample::select(vec![ItemForm::Hidden, ItemForm::Bare, ItemForm::WithOffset]);
-    (any::<bool>(), items, any::<u8>()).prop_map(|(salt, items, lookahead)| HashScheme {
-        salt,
-        items,
-        lookahead,
+    (any::<bool>(), items, any::<u8>()).prop_map(|(salt, items, lookahead)| {
+        HashScheme::default()
+            .with_salt(salt)
+            .with_items(items)
+            .with_lookahead(lookahead)
     })
 }
 
@@ -112,19 +113,14 @@ fn stored() -> impl Strategy<Value = Change> {
     );
     let shape = shape.prop_map(
         |(lora, block_size, hashes_per_block, scheme, tier, group, kind, sliding_window)| {
-            StoredChain {
-                lora: lora.map(Arc::from),
-                block_size,
-                hashes_per_block,
-                scheme,
-                tier,
-                group,
-                kind,
-                sliding_window,
-                parent: None,
-                engine_hashes: Vec::new().into(),
-                local_hashes: Vec::new().into(),
-            }
+            StoredChain::new(block_size, Vec::new().into(), Vec::new().into())
+                .with_lora(lora.map(Arc::from))
+                .with_hashes_per_block(hashes_per_block)
+                .with_scheme(scheme)
+                .with_tier(tier)
+                .with_group(group)
+                .with_kind(kind)
+                .with_sliding_window(sliding_window)
         },
     );
     let with_columns = shape.prop_flat_map(|run| {
@@ -132,12 +128,11 @@ fn stored() -> impl Strategy<Value = Change> {
         (Just(run), prop::option::of(hash()), columns)
     });
     with_columns.prop_map(|(run, parent, (engine, local))| {
-        Change::Stored(StoredChain {
-            parent: parent.map(EngineBlockHash),
-            engine_hashes: engine.into_iter().map(EngineBlockHash).collect(),
-            local_hashes: local.into_iter().map(LocalBlockHash).collect(),
-            ..run
-        })
+        Change::Stored(
+            run.with_parent(parent.map(EngineBlockHash))
+                .with_engine_hashes(engine.into_iter().map(EngineBlockHash).collect())
+                .with_local_hashes(local.into_iter().map(LocalBlockHash).collect()),
+        )
     })
 }
 
@@ -177,14 +172,12 @@ fn events_of_any_kind() -> impl Strategy<Value = Command> {
             |(stream, generation, at_ms, batches, payload_digest, registration)| {
                 let generation = Generation(generation);
                 let batches = batches.into();
-                Command::Events(StreamEvents {
-                    stream,
-                    generation,
-                    at_ms,
-                    batches,
-                    payload_digest,
-                    registration,
-                })
+                Command::Events(
+                    StreamEvents::new(stream, generation, batches)
+                        .with_at_ms(at_ms)
+                        .with_payload_digest(payload_digest)
+                        .with_registration(registration),
+                )
             },
         )
 }
@@ -288,19 +281,12 @@ fn described(name: &str) -> WorkerSpec {
 
 /// Returns an ordinary run of `blocks` blocks after block 1.
 pub(super) fn run(blocks: u64) -> StoredChain {
-    StoredChain {
-        lora: None,
-        block_size: 16,
-        hashes_per_block: 1,
-        scheme: HashScheme::default(),
-        tier: Tier::Device,
-        group: Group(0),
-        kind: None,
-        sliding_window: None,
-        parent: Some(EngineBlockHash(1)),
-        engine_hashes: (0..blocks).map(|i| EngineBlockHash(1000 + i)).collect(),
-        local_hashes: (0..blocks).map(|i| LocalBlockHash(5000 + i)).collect(),
-    }
+    StoredChain::new(
+        16,
+        (0..blocks).map(|i| EngineBlockHash(1000 + i)).collect(),
+        (0..blocks).map(|i| LocalBlockHash(5000 + i)).collect(),
+    )
+    .with_parent(Some(EngineBlockHash(1)))
 }
 
 fn removal(hashes: impl IntoIterator<Item = u64>) -> Change {
@@ -324,14 +310,12 @@ pub(super) fn events(changes: Vec<Change>) -> ShardCommand {
     let at_ms = 1_760_000_000_000;
     let payload_digest = Some(u64::MAX);
     let registration = Registration(300);
-    Command::Events(StreamEvents {
-        stream,
-        generation,
-        at_ms,
-        batches,
-        payload_digest,
-        registration,
-    })
+    Command::Events(
+        StreamEvents::new(stream, generation, batches)
+            .with_at_ms(at_ms)
+            .with_payload_digest(payload_digest)
+            .with_registration(registration),
+    )
     .into()
 }
 
@@ -342,43 +326,33 @@ pub(super) fn removed(hashes: Vec<u64>) -> ShardCommand {
 
 /// Returns commands that cover every branch of the format.
 pub(super) fn every_form() -> Vec<ShardCommand> {
-    let below = |parent: u64, run: StoredChain| StoredChain {
-        parent: Some(EngineBlockHash(parent)),
-        ..run
-    };
+    let below = |parent: u64, run: StoredChain| run.with_parent(Some(EngineBlockHash(parent)));
     let full = run(5);
-    let odd = StoredChain {
-        lora: Some(Arc::from("adapter")),
-        block_size: 64,
-        hashes_per_block: 2,
-        scheme: HashScheme {
-            salt: true,
-            items: ItemForm::WithOffset,
-            lookahead: 3,
-        },
-        tier: Tier::Other("tape".into()),
-        group: Group(300),
-        kind: Some(GroupKind::SlidingWindow),
-        sliding_window: Some(512),
-        parent: None,
-        local_hashes: (0..2).map(LocalBlockHash).collect(),
-        engine_hashes: vec![EngineBlockHash(77)].into(),
-    };
-    let empty = StoredChain {
-        engine_hashes: Vec::new().into(),
-        local_hashes: Vec::new().into(),
-        ..odd.clone()
-    };
+    let odd = StoredChain::new(
+        64,
+        vec![EngineBlockHash(77)].into(),
+        (0..2).map(LocalBlockHash).collect(),
+    )
+    .with_lora(Some(Arc::from("adapter")))
+    .with_hashes_per_block(2)
+    .with_scheme(
+        HashScheme::default()
+            .with_salt(true)
+            .with_items(ItemForm::WithOffset)
+            .with_lookahead(3),
+    )
+    .with_tier(Tier::Other("tape".into()))
+    .with_group(Group(300))
+    .with_kind(Some(GroupKind::SlidingWindow))
+    .with_sliding_window(Some(512));
+    let empty = odd
+        .clone()
+        .with_engine_hashes(Vec::new().into())
+        .with_local_hashes(Vec::new().into());
     let changes = vec![
         Change::Stored(full.clone()),
         Change::Stored(below(1004, run(1))),
-        Change::Stored(below(
-            1002,
-            StoredChain {
-                tier: Tier::Host,
-                ..full
-            },
-        )),
+        Change::Stored(below(1002, full.with_tier(Tier::Host))),
         Change::Stored(odd),
         Change::Stored(empty),
         removal([9]),
@@ -406,14 +380,9 @@ pub(super) fn every_form() -> Vec<ShardCommand> {
     let b = stream("ab", 1);
     let at_ms = 1_760_000_000_001;
     let registration = Registration(290);
-    let several = StreamEvents {
-        stream: b.clone(),
-        generation: Generation(0),
-        at_ms,
-        batches: batches.into_iter().collect(),
-        payload_digest: None,
-        registration,
-    };
+    let several = StreamEvents::new(b.clone(), Generation(0), batches.into_iter().collect())
+        .with_at_ms(at_ms)
+        .with_registration(registration);
     let gap = |policy| Command::Gap {
         stream: b.clone(),
         generation: Generation(1),

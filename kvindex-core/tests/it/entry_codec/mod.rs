@@ -11,7 +11,7 @@ use proptest::prelude::*;
 
 use crate::formats::golden;
 use crate::history::{Dice, Plan, WORKERS, history, registration};
-use crate::rig::state;
+use crate::rig::{Feed, state};
 
 fn encode(commands: &[ShardCommand]) -> Result<bytes::Bytes, CodecError> {
     replication::encode(Version(1), commands)
@@ -213,13 +213,13 @@ fn index_rebuilt_from_log_entries_is_identical() {
             let mut commands = Vec::new();
             commands.extend(WORKERS.map(registration));
             for command in &commands {
-                index.apply(command);
+                index.feed(command);
             }
             for step in history(plan, seed).0 {
                 let Some(command) = step.command(&index) else {
                     continue;
                 };
-                index.apply(&command);
+                index.feed(&command);
                 commands.push(command);
             }
             let mut dice = Dice::new(seed);
@@ -241,7 +241,7 @@ fn index_rebuilt_from_log_entries_is_identical() {
 fn apply(index: &KvIndex, command: &ShardCommand) {
     match command {
         ShardCommand::Index(command) => {
-            index.apply(command);
+            index.feed(command);
         }
         ShardCommand::Host(_) => panic!("no host command was written"),
     }

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvindex_core::worker::Namespace;
+use kvindex_core::internal::Namespace;
 use kvindex_core::{DpRank, EngineBlockHash, SequenceHash, StreamId, Tier, WorkerId, WorkerMatch};
 
 use super::compare::hold;

@@ -24,14 +24,9 @@ impl FleetStep {
                 changes: changes.clone().into(),
             };
             let batches = (seq..).zip(batches).map(batch).collect();
-            Command::Events(StreamEvents {
-                stream: streams[stream].clone(),
-                generation,
-                at_ms: 5,
-                payload_digest: None,
-                registration: Registration::default(),
-                batches,
-            })
+            Command::Events(
+                StreamEvents::new(streams[stream].clone(), generation, batches).with_at_ms(5),
+            )
         };
         Some(match self {
             FleetStep::Batches(stream, batches) => {

@@ -50,7 +50,7 @@ fn compare_entries(index: &KvIndex, view: &View<'_>) -> Result<(), String> {
 
 /// Checks that the index has exactly the namespaces with held blocks or orphans.
 fn compare_namespaces(index: &KvIndex, view: &View<'_>) -> Result<(), String> {
-    let namespaces = index.namespaces();
+    let namespaces = index.internal().namespaces();
     let expected = view.namespaces();
     hold(namespaces.iter().eq(expected.iter().copied()), || {
         format!("namespaces are {namespaces:?}, expected {expected:?}")

@@ -292,10 +292,7 @@ impl FleetGenerator {
             naming = Naming::Salted(100);
         }
         let salt = self.fleet.schemes && self.dice.chance(40);
-        let scheme = HashScheme {
-            salt,
-            ..HashScheme::default()
-        };
+        let scheme = HashScheme::default().with_salt(salt);
         RecentPath {
             path: path.to_vec(),
             naming,
@@ -458,18 +455,14 @@ impl RecentPath {
     /// Returns the blocks `from..to` of a path, with this entry's hash method and tier.
     fn run(&self, path: &[u8], from: usize, to: usize) -> StoredChain {
         let names = self.naming.names(path);
-        StoredChain {
-            lora: self.lora.clone(),
-            block_size: BLOCK,
-            hashes_per_block: 1,
-            scheme: self.scheme,
-            tier: self.tier.clone(),
-            group: Group(0),
-            kind: None,
-            sliding_window: None,
-            parent: from.checked_sub(1).map(|before| names[before]),
-            engine_hashes: names[from..to].to_vec().into(),
-            local_hashes: path[from..to].iter().map(|unit| local(&[*unit])).collect(),
-        }
+        StoredChain::new(
+            BLOCK,
+            names[from..to].to_vec().into(),
+            path[from..to].iter().map(|unit| local(&[*unit])).collect(),
+        )
+        .with_lora(self.lora.clone())
+        .with_scheme(self.scheme)
+        .with_tier(self.tier.clone())
+        .with_parent(from.checked_sub(1).map(|before| names[before]))
     }
 }

@@ -17,7 +17,7 @@ use std::collections::BTreeMap;
 use kvindex_core::command::{EvictedBlocks, GapPolicy, StreamEvents};
 use kvindex_core::hash::LocalBlockHash;
 use kvindex_core::ids::{Generation, Registration};
-use kvindex_core::worker::Namespace;
+use kvindex_core::internal::Namespace;
 use kvindex_core::{
     BatchSeq, Command, DpRank, EngineBlockHash, Outcome, SequenceHash, StreamId, Tier, WorkerId,
     WorkerSpec,
@@ -155,6 +155,7 @@ impl Naive {
                 }
             }
             Command::Evict(blocks) => self.evict(blocks, &mut outcome),
+            other => panic!("the naive index has no rule for {other:?}"),
         }
         outcome
     }

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 use kvindex_core::command::{Change, StoredChain};
 use kvindex_core::engine::Release;
 use kvindex_core::hash::LocalBlockHash;
-use kvindex_core::worker::{CopyPolicy, Namespace};
+use kvindex_core::internal::Namespace;
+use kvindex_core::worker::CopyPolicy;
 use kvindex_core::{EngineBlockHash, Outcome, SequenceHash, Tier, WorkerSpec};
 
 use super::{Held, Name, Place, Stream, Waiting};
@@ -39,6 +40,7 @@ impl Applying<'_> {
                 self.stream.clear(tier.as_ref(), self.outcome);
             }
             Change::Unreadable => {}
+            other => panic!("the naive index has no rule for {other:?}"),
         }
     }
 

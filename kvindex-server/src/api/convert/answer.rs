@@ -1,10 +1,10 @@
 //! Converts answers to protocol messages.
 
 use kvindex_core::engine::GroupKind;
+use kvindex_core::internal::Namespace;
 use kvindex_core::query::{NoMatch, Reason, TierMatch};
-use kvindex_core::worker::Namespace;
 use kvindex_core::{Doubt, EngineKind, WorkerMatch, WorkerSpec};
-use kvindex_ingest::HashCheck;
+use kvindex_ingest::internal::HashCheck;
 use kvindex_proto::internal::Encoded;
 use kvindex_proto::v1;
 use prost::Message;
@@ -240,6 +240,7 @@ pub(crate) fn hot_response(
     }
 }
 
+#[deny(clippy::wildcard_enum_match_arm)]
 fn end_reason(reason: &Reason) -> v1::EndReason {
     match reason {
         Reason::Complete => v1::EndReason::Complete,
@@ -253,6 +254,7 @@ fn end_reason(reason: &Reason) -> v1::EndReason {
         Reason::GroupLacks { .. } => v1::EndReason::GroupLacks,
         Reason::NoEvents => v1::EndReason::NoEvents,
         Reason::BeforeJournal { .. } => v1::EndReason::BeforeJournal,
+        _ => v1::EndReason::Unspecified,
     }
 }
 
@@ -264,6 +266,7 @@ struct ReasonDetails {
     tier: Option<String>,
 }
 
+#[deny(clippy::wildcard_enum_match_arm)]
 fn reason_details(reason: &Reason) -> ReasonDetails {
     match reason {
         Reason::Removed { tier, at_ms, batch } => ReasonDetails {
@@ -292,6 +295,7 @@ fn reason_details(reason: &Reason) -> ReasonDetails {
         | Reason::GroupLacks { .. }
         | Reason::NoEvents
         | Reason::BeforeJournal { .. } => ReasonDetails::default(),
+        _ => ReasonDetails::default(),
     }
 }
 
@@ -372,6 +376,7 @@ fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt
         tier,
         blocks,
         prefix_blocks,
+        ..
     } in tiers
     {
         worker.message(13, |fields| {
@@ -421,6 +426,7 @@ fn trust(trust: &Trust) -> v1::Trust {
     }
 }
 
+#[deny(clippy::wildcard_enum_match_arm)]
 fn group(group: &kvindex_core::engine::GroupSpec) -> v1::KvCacheGroup {
     let kind = match group.kind {
         GroupKind::Full => v1::GroupKind::FullAttention,
@@ -428,6 +434,7 @@ fn group(group: &kvindex_core::engine::GroupSpec) -> v1::KvCacheGroup {
         GroupKind::Mamba => v1::GroupKind::Mamba,
         GroupKind::DrafterWindow => v1::GroupKind::DrafterWindow,
         GroupKind::Other => v1::GroupKind::Unspecified,
+        _ => v1::GroupKind::Unspecified,
     };
     v1::KvCacheGroup {
         group_idx: u32::from(group.group.0),
@@ -595,6 +602,7 @@ impl From<&PoolState> for v1::PoolState {
     }
 }
 
+#[deny(clippy::wildcard_enum_match_arm)]
 fn no_match_reason(reason: &NoMatch) -> v1::NoMatchReason {
     match reason {
         NoMatch::UnknownModel { .. } => v1::NoMatchReason::UnknownModel,
@@ -602,9 +610,11 @@ fn no_match_reason(reason: &NoMatch) -> v1::NoMatchReason {
         NoMatch::ShortPrompt { .. } => v1::NoMatchReason::ShortPrompt,
         NoMatch::UnknownAdapter => v1::NoMatchReason::UnknownAdapter,
         NoMatch::OtherBlockSize { .. } => v1::NoMatchReason::OtherBlockSize,
+        _ => v1::NoMatchReason::Unspecified,
     }
 }
 
+#[deny(clippy::wildcard_enum_match_arm)]
 fn match_doubt(doubt: Doubt) -> v1::Doubt {
     match doubt {
         Doubt::HiddenIdentity => v1::Doubt::HiddenIdentity,
@@ -615,6 +625,7 @@ fn match_doubt(doubt: Doubt) -> v1::Doubt {
         Doubt::GuessedChunk => v1::Doubt::GuessedChunk,
         Doubt::OtherBlockSize => v1::Doubt::OtherBlockSize,
         Doubt::ExternalStore => v1::Doubt::ExternalStore,
+        _ => v1::Doubt::Unspecified,
     }
 }
 
@@ -626,10 +637,12 @@ fn hash_check(check: HashCheck) -> v1::HashCheck {
     }
 }
 
+#[deny(clippy::wildcard_enum_match_arm)]
 fn engine_kind(kind: EngineKind) -> v1::EngineKind {
     match kind {
         EngineKind::Vllm => v1::EngineKind::Vllm,
         EngineKind::Sglang => v1::EngineKind::Sglang,
+        _ => v1::EngineKind::Unspecified,
     }
 }
 
@@ -639,7 +652,7 @@ mod tests {
     use super::*;
     use kvindex_core::ids::Generation;
     use kvindex_core::worker::PodRef;
-    use kvindex_core::{BatchSeq, Command, DpRank, KvIndex, Query, Tier, WorkerId};
+    use kvindex_core::{BatchSeq, DpRank, KvIndex, Query, Tier, WorkerId};
 
     use crate::node::TrustState;
 
@@ -653,7 +666,7 @@ mod tests {
         });
         worker.labels = [("zone".to_owned(), "a".to_owned())].into();
         let index = KvIndex::default();
-        index.apply(&Command::register(worker));
+        index.register(worker).unwrap();
         let mut matched = index
             .find(&Query::tokens("llama", &[]))
             .unwrap()
@@ -665,11 +678,7 @@ mod tests {
         matched.matched_tokens = 16 * blocks;
         let tiers = [Tier::Device, Tier::Host].into_iter().take(blocks);
         matched.tiers = tiers
-            .map(|tier| TierMatch {
-                tier,
-                blocks,
-                prefix_blocks: blocks,
-            })
+            .map(|tier| TierMatch::new(tier, blocks, blocks))
             .collect();
         matched.doubts = [Doubt::SilentClear, Doubt::GuessedChunk]
             .into_iter()

@@ -182,23 +182,25 @@ impl<'a> ValidatedQuery<'a> {
             PromptForm::Sequence(hashes) => Prompt::SequenceHashes(hashes),
             PromptForm::Engine(hashes) => Prompt::EngineHashes(hashes),
         };
-        Query::new(
+        let mut query = Query::new(
             self.first_name.as_deref().unwrap_or(&self.prompt.model),
             prompt,
         )
         .with_tenant(self.tenant)
         .with_lora(not_empty(self.prompt.lora_name.as_deref()))
         .with_block_size((self.prompt.block_size > 0).then_some(self.prompt.block_size))
-        .with_filter(Filter {
-            candidates: &self.candidates,
-            role: self.role,
-            pd_group: self.pd_group,
-            labels: &self.labels,
-            tier: self.tier,
-        })
-        .with_top_k(self.top_k)
+        .with_filter(
+            Filter::default()
+                .with_candidates(&self.candidates)
+                .with_role(self.role)
+                .with_pd_group(self.pd_group)
+                .with_labels(&self.labels)
+                .with_tier(self.tier),
+        )
         .with_min_blocks(self.min_blocks)
-        .with_stamp_lengths(self.lengths)
+        .with_stamp_lengths(self.lengths);
+        query.top_k = self.top_k;
+        query
     }
 
     fn tokens<'b>(&'b self, tokens: Tokens<'b>) -> Prompt<'b> {

@@ -8,9 +8,9 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-use kvindex_core::durations::DurationCounts;
+use kvindex_core::internal::durations::DurationCounts;
 
-use kvindex_ingest::{HashCheck, IngestCounters};
+use kvindex_ingest::internal::{HashCheck, IngestCounters};
 use strum::VariantArray;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]

@@ -10,7 +10,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use kvindex_core::Outcome;
-use kvindex_core::state::{IndexStats, TenantUsage};
+use kvindex_core::internal::TenantUsage;
+use kvindex_core::state::IndexStats;
 use prometheus_client::encoding::{EncodeLabelSet, text};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -20,7 +21,7 @@ use prometheus_client::registry::Registry;
 
 use crate::node::trust::{Trust, TrustCounts, TrustState};
 pub(crate) use ingest::HistogramSnapshot;
-use kvindex_ingest::{HashCheck, IngestCounters};
+use kvindex_ingest::internal::{HashCheck, IngestCounters};
 use kvindex_net::NetMetrics;
 use queries::QueryMetrics;
 use strum::VariantArray;

@@ -6,7 +6,7 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use strum::{VariantArray, VariantNames};
+use strum::VariantArray;
 
 use crate::node::trust::{TrustCounts, TrustState};
 
@@ -49,7 +49,7 @@ impl Default for QueryMetrics {
             })
         });
         let no_match = Family::<NoMatchLabels, Counter>::default();
-        for &reason in NoMatch::VARIANTS {
+        for &reason in NoMatch::NAMES {
             drop(no_match.get_or_create(&NoMatchLabels { reason }));
         }
         Self {

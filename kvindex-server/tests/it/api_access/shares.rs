@@ -371,7 +371,7 @@ async fn cancelled_registrations_do_not_exceed_max_workers() {
     std::thread::spawn(move || {
         let index = index.index();
         let _writers: Vec<_> = (0..index.shard_count())
-            .map(|shard| index.writer(shard))
+            .map(|shard| index.internal().writer(shard))
             .collect();
         (locked.send(()), is_resumed.recv())
     });

@@ -154,11 +154,7 @@ impl RecordedQuery<'_> {
         };
         let worker = [stream.worker.as_str()];
         let tier = view.tier(&self.query.engines[self.engine]);
-        let filter = Filter {
-            candidates: &worker,
-            tier,
-            ..Filter::default()
-        };
+        let filter = Filter::default().with_candidates(&worker).with_tier(tier);
         let lora = self.lora().filter(|_| way == Way::Tokens);
         let query = Query::new(MODEL, prompt)
             .with_lora(lora)

@@ -3,7 +3,7 @@
 use kvindex_core::command::{Batch, StreamEvents};
 use kvindex_core::engine::{ClearPolicy, GroupKind, GroupSpec, HiddenIdentity};
 use kvindex_core::hash::BlockHasher;
-use kvindex_core::ids::{Generation, Group, Registration};
+use kvindex_core::ids::{Generation, Group};
 use kvindex_core::{
     BatchSeq, Command, DpRank, EngineKind, IndexLimits, KvIndex, StreamId, WorkerId, WorkerSpec,
 };
@@ -41,7 +41,7 @@ impl Replayed {
             .collect();
         let index = KvIndex::new(IndexLimits::default());
         for spec in &specs {
-            index.apply(&Command::register(spec.clone()));
+            index.register(spec.clone()).unwrap();
         }
         let rank = |e: usize| DpRank(header.engines[e].dp_rank);
         let streams = (0..specs.len()).map(|e| StreamId {
@@ -67,18 +67,16 @@ impl Replayed {
         self.next[engine] = record.seq + 1;
         let batch = decode(&record.payload).unwrap().batch;
         let changes = batch.hash_tokens(&self.specs[engine].profile(), &mut self.hasher);
-        let events = StreamEvents {
-            stream: self.streams[engine].clone(),
-            generation: Generation(self.generations[engine]),
-            at_ms: record.t_us / 1000,
-            payload_digest: None,
-            registration: Registration::default(),
-            batches: vec![Batch {
+        let events = StreamEvents::new(
+            self.streams[engine].clone(),
+            Generation(self.generations[engine]),
+            vec![Batch {
                 seq: BatchSeq(record.seq),
                 changes,
             }]
             .into(),
-        };
+        )
+        .with_at_ms(record.t_us / 1000);
         let outcome = self.index.apply(&Command::Events(events));
         assert_eq!((outcome.batches, outcome.duplicates), (1, 0));
     }

@@ -22,7 +22,7 @@ pub(super) fn replay(case: &str, setting: Setting) -> Vec<(View, Row)> {
             engines.apply(record);
         }
         pos = checkpoint.pos;
-        engines.index.check_invariants().unwrap();
+        engines.index.internal().check_invariants().unwrap();
         let restored = (checkpoint.checkpoint % 16 == 0).then(|| restored(&engines.index));
         for place in 0..checkpoint.queries.len() {
             ask_all(
@@ -41,8 +41,11 @@ pub(super) fn replay(case: &str, setting: Setting) -> Vec<(View, Row)> {
 /// Returns the index after a snapshot and restore.
 fn restored(index: &KvIndex) -> KvIndex {
     let restored = KvIndex::restore(&index.snapshot(), IndexLimits::default()).unwrap();
-    assert_eq!(restored.digest(), index.digest());
-    assert_eq!(restored.layout_digest(), index.layout_digest());
+    assert_eq!(restored.internal().digest(), index.internal().digest());
+    assert_eq!(
+        restored.internal().layout_digest(),
+        index.internal().layout_digest()
+    );
     restored
 }
 

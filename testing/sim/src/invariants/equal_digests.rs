@@ -66,7 +66,7 @@ fn replica_digest(replica: &ShardReplica<'_>, shards: u16) -> u64 {
         .filter(|worker| shard_of(&worker.worker.id, shards) == shard)
     {
         bytes.extend_from_slice(format!("{:?}", (&worker.worker, &worker.streams)).as_bytes());
-        for held in index.held_blocks_of(&worker.worker.id) {
+        for held in index.internal().held_blocks_of(&worker.worker.id) {
             bytes.extend_from_slice(&held.stream.dp_rank.0.to_le_bytes());
             bytes.extend_from_slice(held.tier.name().as_bytes());
             bytes.extend_from_slice(&held.group.0.to_le_bytes());

@@ -8,7 +8,7 @@ use crate::cache::Truth;
 /// Returns the blocks of each stream, by engine hash.
 pub(super) fn by_stream(index: &KvIndex) -> BTreeMap<StreamId, Truth> {
     let mut all: BTreeMap<StreamId, Truth> = BTreeMap::new();
-    for held in index.held_blocks() {
+    for held in index.internal().held_blocks() {
         all.entry(held.stream)
             .or_default()
             .insert((held.tier, held.engine_hash), held.copies);
@@ -20,6 +20,7 @@ pub(super) fn by_stream(index: &KvIndex) -> BTreeMap<StreamId, Truth> {
 #[must_use]
 pub(crate) fn of(index: &KvIndex, stream: &StreamId) -> Truth {
     let blocks = index
+        .internal()
         .held_blocks_of(&stream.worker)
         .into_iter()
         .filter(|held| held.stream == *stream);

@@ -458,14 +458,7 @@ pub(super) fn digest(commands: &[ShardCommand]) -> u64 {
 
 /// Returns the digest of a batch, independent of its generation.
 fn content(stream: &StreamId, batch: Batch) -> u64 {
-    let events = StreamEvents {
-        stream: stream.clone(),
-        generation: Generation(0),
-        at_ms: 0,
-        batches: vec![batch].into(),
-        payload_digest: None,
-        registration: Registration(0),
-    };
+    let events = StreamEvents::new(stream.clone(), Generation(0), vec![batch].into());
     encode(
         Versions::OWN.oldest,
         &[ShardCommand::Index(Command::Events(events))],

@@ -1,0 +1,138 @@
+//! Items that only kvindex's server, simulation and tests need. They may change in any release.
+
+use std::sync::Arc;
+
+use kvindex_core::ids::Registration;
+use kvindex_core::internal::mirror::HashProfile;
+use kvindex_core::{EventBatch, KvEvent, StreamId};
+use tokio::runtime::Handle;
+
+use crate::service::confirmed;
+use crate::stream::Order;
+use crate::zeromq::ZeroMq;
+use crate::{CommandSink, Ingest, IngestConfig, IngestError, Resume, StreamStatus, Subscription};
+
+pub use crate::counters::{Counter, Gauge, IngestCounters};
+pub use crate::limits::{DESCRIPTORS_PER_SOCKET, MAX_PEERS_OF_BOUND_SOCKET};
+pub use crate::link::{
+    EarlierMessages, EngineLink, Environment, Interest, LinkEvent, LiveMessage, Payload,
+    ReplayMessage,
+};
+pub use crate::profile_check::HashCheck;
+pub use crate::standby::SETTLED_MS;
+pub use crate::status::{Reception, StreamStatuses};
+
+/// Initial mode of a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StartMode {
+    /// Events go to the index, which is already at this position.
+    Led(Option<Resume>),
+    /// Events are only buffered, until [`IngestInternals::lead`] is called.
+    OnStandby,
+}
+
+/// The methods of an [`Ingest`] for a cluster, in which one node leads a stream and the others stand by.
+#[derive(Debug, Clone, Copy)]
+pub struct IngestInternals<'a>(pub(crate) &'a Ingest);
+
+impl<'a> IngestInternals<'a> {
+    /// Starts a stream's task in the given mode. Does not call [`CommandSink::validate`].
+    ///
+    /// # Errors
+    /// See [`Ingest::follow`].
+    pub fn subscribe(
+        self,
+        source: Subscription,
+        mode: StartMode,
+        sink: Arc<dyn CommandSink>,
+    ) -> Result<(), IngestError> {
+        self.0.start_stream(source, mode, sink)
+    }
+
+    /// Proposes a stream's events from now on, beginning with the buffered ones. Returns false if the stream is not
+    /// followed. `resume` is the index's position. It must be read after all commands of other leaders and of earlier
+    /// proposals have either been applied or can no longer be.
+    pub fn lead(self, stream: &StreamId, resume: Option<Resume>) -> bool {
+        self.0
+            .orders(stream)
+            .is_some_and(|orders| orders.send(Order::Lead(resume)).is_ok())
+    }
+
+    /// Moves a stream to standby, where its events are only buffered. Returns false if it is not followed. Waits for a
+    /// running proposal; no further one follows until the stream is led again.
+    pub async fn stand_by(self, stream: &StreamId) -> bool {
+        let Some(orders) = self.0.orders(stream) else {
+            return false;
+        };
+        confirmed(&orders, Order::StandBy).await;
+        true
+    }
+
+    /// Returns the state of all streams, and the counters.
+    #[must_use]
+    pub fn statuses(self) -> &'a Arc<StreamStatuses> {
+        &self.0.table
+    }
+}
+
+/// Like [`Ingest::on_runtime`]. The streams report to `statuses`, which may be older than the ingest.
+///
+/// # Errors
+/// See [`Ingest::on_runtime`].
+pub fn ingest_on_runtime(
+    config: IngestConfig,
+    runtime: Handle,
+    statuses: Arc<StreamStatuses>,
+) -> Result<Ingest, IngestError> {
+    let zeromq = ZeroMq::start(runtime, config.budget, Arc::clone(statuses.counters()))?;
+    Ok(Ingest::in_environment(config, zeromq, statuses))
+}
+
+/// Creates an ingest with other links than ZeroMQ's, for a simulation.
+pub fn ingest_in_environment(
+    config: IngestConfig,
+    environment: impl Environment,
+    statuses: Arc<StreamStatuses>,
+) -> Ingest {
+    Ingest::in_environment(config, environment, statuses)
+}
+
+/// Returns a subscription whose commands apply only to one registration of its worker.
+#[must_use]
+pub fn with_registration(mut source: Subscription, registration: Registration) -> Subscription {
+    source.registration = registration;
+    source
+}
+
+/// Returns a subscription that compares the hashes in the engine's events with its configured hash function.
+#[must_use]
+pub fn with_hash_profile(mut source: Subscription, profile: Option<HashProfile>) -> Subscription {
+    source.hash_profile = profile;
+    source
+}
+
+/// Returns true if a subscription checks the engine's hashes.
+#[must_use]
+pub fn has_hash_profile(source: &Subscription) -> bool {
+    source.hash_profile.is_some()
+}
+
+/// Returns whether a stream's hashes match its hash profile.
+#[must_use]
+pub fn hash_check_of(status: &StreamStatus) -> HashCheck {
+    status.hash_check
+}
+
+/// Returns the number of blocks that a batch changes.
+#[must_use]
+pub fn blocks_of(batch: &EventBatch) -> usize {
+    batch
+        .events
+        .iter()
+        .map(|event| match event {
+            KvEvent::BlockStored(stored) => stored.block_hashes.len(),
+            KvEvent::BlockRemoved(removed) => removed.block_hashes.len(),
+            _ => 1,
+        })
+        .sum()
+}

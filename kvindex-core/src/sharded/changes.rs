@@ -1,0 +1,348 @@
+//! The public methods that change an index.
+
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+
+use super::{ApplyError, EvictError, KvIndex, RegisterError, ShardWriter};
+use crate::command::{Batch, Command, StreamEvents};
+use crate::event::{BlockStored, EventBatch, KvEvent};
+use crate::hash::BlockHasher;
+use crate::ids::{BatchSeq, Generation, StreamId, WorkerId};
+use crate::index::outcome::{ChangeEvent, Outcome};
+use crate::limits::MAX_DP_RANKS;
+use crate::version::Version;
+use crate::worker::WorkerSpec;
+
+/// How far below the size limit each round of an eviction aims, as a divisor of the limit. The memory that an entry
+/// frees is only estimated, so a round may fall short. The last round aims at 0 bytes, and evicts all blocks.
+const MARGIN_DIVISORS: [usize; 10] = [128, 64, 32, 16, 8, 8, 4, 4, 2, 1];
+
+/// Changes.
+impl KvIndex {
+    /// Adds a worker, so that its batches can be applied and queries list it. Registering an equal description again has no
+    /// effect.
+    ///
+    /// # Errors
+    /// The index is unchanged after an error.
+    /// - [`RegisterError::Invalid`] if a name is invalid or the engine is too old, see [`WorkerSpec::validate`].
+    /// - [`RegisterError::Conflict`] if the id is registered with another description. For another engine under the same id,
+    ///   call [`unregister`](Self::unregister) first. To change an engine's description and keep its blocks,
+    ///   [`apply`](Self::apply) the command [`Command::register`].
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// let index = KvIndex::default();
+    /// let worker = WorkerId::new("vllm-0")?;
+    /// index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    ///
+    /// let again = index.register(WorkerSpec::new(worker, "qwen"));
+    /// assert!(matches!(again, Err(RegisterError::Conflict { .. })));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn register(&self, worker: WorkerSpec) -> Result<(), RegisterError> {
+        worker.validate()?;
+        let mut writer = self.shard(&worker.id).writer();
+        match writer.worker(&worker.id) {
+            Some((known, _)) if *known == worker => Ok(()),
+            Some(_) => Err(RegisterError::Conflict { worker: worker.id }),
+            None => {
+                apply_or_recover(&mut writer, &Command::register(worker), None);
+                Ok(())
+            }
+        }
+    }
+
+    /// Removes a worker with its streams and blocks. O(its entries).
+    ///
+    /// # Errors
+    /// Returns [`ApplyError::UnknownWorker`] if the worker is not registered.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// index.unregister(&worker)?;
+    /// assert_eq!(index.entry_count(), 0);
+    /// assert!(index.unregister(&worker).is_err());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn unregister(&self, worker: &WorkerId) -> Result<(), ApplyError> {
+        let mut writer = self.shard(worker).writer();
+        let worker = worker.clone();
+        if writer.worker(&worker).is_none() {
+            return Err(ApplyError::UnknownWorker { worker });
+        }
+        apply_or_recover(&mut writer, &Command::Unregister { worker }, None);
+        Ok(())
+    }
+
+    /// Hashes and applies a batch that a registered worker has published with the number `seq`. Returns the counts of what
+    /// it changed. O(its tokens + blocks that it drops).
+    ///
+    /// Pass every batch once and in order, also empty ones, because the numbers show restarts and gaps:
+    ///
+    /// | `seq` | meaning | earlier blocks of the stream | [coverage](crate::Coverage) |
+    /// |---|---|---|---|
+    /// | the next number; 0 at first | | stay | unchanged |
+    /// | not above the last number | the engine has restarted | are dropped | complete if `seq` is 0, else incomplete |
+    /// | above the next number | batches are missing | are dropped | incomplete |
+    ///
+    /// So a repeated batch looks like a restart. A restart is missed if the first batch that you receive after it has exactly
+    /// the next number. For these cases, for replays, and to keep blocks after a gap, use [`apply`](Self::apply).
+    ///
+    /// # Errors
+    /// After these errors the index is unchanged:
+    /// - [`ApplyError::UnknownWorker`] if the worker is not registered.
+    /// - [`ApplyError::RankTooHigh`] if the stream's rank is [`MAX_DP_RANKS`] or more.
+    /// - [`ApplyError::OtherRank`] if the batch [states a rank](EventBatch::dp_rank), and the stream has another one.
+    ///
+    /// After these, the batch has been applied as far as possible. Report the error and continue with the next batch:
+    /// - [`ApplyError::BlocksRefused`] if blocks exceed one of the [limits](crate::limits).
+    /// - [`ApplyError::TokenCount`] if the tokens of an event do not fill its blocks.
+    ///
+    /// # Panics
+    /// Panics only because of a bug. The index has then dropped the worker's blocks, and can be used again.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// let index = KvIndex::default();
+    /// let worker = WorkerId::new("vllm-0")?;
+    /// let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// let stored = BlockStored::new(vec![EngineBlockHash(11)], vec![1, 2, 3, 4], 4);
+    /// let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
+    ///
+    /// let too_early = index.apply_batch(&stream, BatchSeq(0), &batch);
+    /// assert!(matches!(too_early, Err(ApplyError::UnknownWorker { .. })));
+    ///
+    /// index.register(WorkerSpec::new(worker, "llama"))?;
+    /// assert_eq!(index.apply_batch(&stream, BatchSeq(0), &batch)?.stored, 1);
+    ///
+    /// // Batch 1 is lost. It may have removed the block, so the index drops it.
+    /// let outcome = index.apply_batch(&stream, BatchSeq(2), &EventBatch::default())?;
+    /// assert_eq!((outcome.jumps, outcome.dropped), (1, 1));
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn apply_batch(
+        &self,
+        stream: &StreamId,
+        seq: BatchSeq,
+        batch: &EventBatch,
+    ) -> Result<Outcome, ApplyError> {
+        check_rank(stream, batch)?;
+        let mut writer = self.shard(&stream.worker).writer();
+        let Some((spec, _)) = writer.worker(&stream.worker) else {
+            let worker = stream.worker.clone();
+            return Err(ApplyError::UnknownWorker { worker });
+        };
+        let stamp = writer.stream(stream).unwrap_or_default();
+        let has_restarted = stamp.applied.is_some_and(|applied| seq <= applied);
+        let generation = Generation(stamp.generation.0.saturating_add(has_restarted.into()));
+        let changes = batch.hash_tokens(&spec.profile(), &mut BlockHasher::new());
+        let events = StreamEvents::new(stream.clone(), generation, [Batch { seq, changes }].into())
+            .with_at_ms(batch.engine_time_ms);
+        let outcome = apply_or_recover(&mut writer, &Command::Events(events), None);
+        drop(writer);
+
+        if outcome.refused > 0 {
+            return Err(ApplyError::BlocksRefused {
+                stream: stream.clone(),
+                blocks: outcome.refused,
+            });
+        }
+        check_token_counts(stream, batch)?;
+        Ok(outcome)
+    }
+
+    /// Applies a command, and returns the counts of what it changed. O(blocks that it lists, drops or places).
+    ///
+    /// Most programs need only [`register`](Self::register), [`apply_batch`](Self::apply_batch) and
+    /// [`unregister`](Self::unregister). A command says more: it names the generation of its batches, so it can be repeated
+    /// safely, and it can report a restart or a gap. Commands can also be serialized, and the same commands build the same
+    /// index, so they serve for logs and replicas.
+    ///
+    /// A command cannot fail, because every replica must treat it alike. One that does not fit the index is ignored and
+    /// counted, so check [`Outcome::unknown_worker`], [`Outcome::stale`] and [`Outcome::refused`].
+    ///
+    /// # Panics
+    /// Panics only because of a bug. The index has then dropped the worker's blocks, and can be used again.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// use kvindex_core::command::{Batch, StreamEvents};
+    /// use kvindex_core::{hash::BlockHasher, ids::Generation};
+    ///
+    /// let removed = KvEvent::BlockRemoved(BlockRemoved::new(vec![EngineBlockHash(12)]));
+    /// let profile = index.worker(&worker).unwrap().profile();
+    /// let changes = EventBatch::new(vec![removed]).hash_tokens(&profile, &mut BlockHasher::new());
+    /// let batch = Batch { seq: BatchSeq(1), changes };
+    /// let command = Command::Events(StreamEvents::new(stream, Generation(0), [batch].into()));
+    ///
+    /// assert_eq!(index.apply(&command).removed, 1);
+    /// // A replay delivers the batch again.
+    /// assert_eq!(index.apply(&command).duplicates, 1);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use = "a command that does not fit the index is ignored, and only the outcome shows that"]
+    pub fn apply(&self, command: &Command) -> Outcome {
+        apply_or_recover(&mut self.shard(command.worker()).writer(), command, None)
+    }
+
+    /// Evicts blocks until the index takes at most `max_bytes`, as [`bytes`](Self::bytes) counts them. The number of evicted
+    /// entries is in [`Outcome::evicted`].
+    ///
+    /// The largest tenants lose blocks first, and in each shard the least recently stored blocks. The engines still hold them,
+    /// so the affected streams are [incomplete](crate::Coverage::Incomplete) from then on: their matches may be too short.
+    /// The index reads no clock, so [`explain`](Self::explain) dates an eviction by the stream's last batch.
+    ///
+    /// If the index fits, this costs as much as `bytes`. Otherwise it takes up to ten rounds of O(entries), and ends somewhat
+    /// below `max_bytes`. Queries continue meanwhile, and changes of one shard at a time wait. In an async program, call it
+    /// on a thread that may block. For an index with replicas, use [`plan_eviction_to`](Self::plan_eviction_to).
+    ///
+    /// # Errors
+    /// Returns an [`EvictError`] if the index is still too large after all its blocks were evicted. Workers and the
+    /// [journal of removals](crate::IndexLimits::journal_removals), by default up to 2 MiB, cannot be evicted. Blocks that
+    /// other threads store during the last round count too.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// assert_eq!(index.evict_to(64 << 20)?.evicted, 0);
+    ///
+    /// // No index fits into 100 bytes.
+    /// let error = index.evict_to(100).unwrap_err();
+    /// assert_eq!(error.evicted, 2);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn evict_to(&self, max_bytes: usize) -> Result<Outcome, EvictError> {
+        let mut outcome = Outcome::default();
+        let mut bytes = self.bytes();
+        for divisor in MARGIN_DIVISORS {
+            if bytes <= max_bytes {
+                break;
+            }
+            for command in self.plan_eviction_to(max_bytes - max_bytes / divisor) {
+                outcome += self.apply(&command);
+            }
+            bytes = self.bytes();
+        }
+        if bytes > max_bytes {
+            return Err(EvictError {
+                bytes,
+                max_bytes,
+                evicted: outcome.evicted,
+            });
+        }
+        Ok(outcome)
+    }
+
+    /// Returns the commands of one round of [`evict_to`](Self::evict_to), without applying them; none if the index fits.
+    ///
+    /// Replicas hold the same blocks in different amounts of memory, so they would differ if each evicted by itself. Let one
+    /// replica plan, and apply the commands to all. The plan is an estimate: check [`bytes`](Self::bytes) afterwards, and plan
+    /// again with a lower size if necessary. O(entries); changes of one shard at a time wait meanwhile.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// let replica = KvIndex::restore(&index.snapshot(), IndexLimits::default())?;
+    /// for command in index.plan_eviction_to(0) {
+    ///     assert_eq!(index.apply(&command), replica.apply(&command));
+    /// }
+    /// assert_eq!(replica.entry_count(), 0);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    #[must_use]
+    pub fn plan_eviction_to(&self, max_bytes: usize) -> Vec<Command> {
+        let index = self.internal();
+        let mut commands = Vec::new();
+        for (shard, limit) in index.shard_limits(max_bytes) {
+            commands.extend(index.plan_shard_eviction(shard, &limit, usize::MAX, 0));
+        }
+        for command in &mut commands {
+            if let Command::Evict(blocks) = command {
+                let stamp = self.stream(&blocks.stream).unwrap_or_default();
+                blocks.at_ms = stamp.applied_at_ms;
+            }
+        }
+        commands
+    }
+}
+
+/// Applies a command by the newest rules. After a panic, repairs the shard and resumes the panic.
+pub(super) fn apply_or_recover(
+    writer: &mut ShardWriter<'_>,
+    command: &Command,
+    on_change: Option<&mut dyn FnMut(ChangeEvent<'_>)>,
+) -> Outcome {
+    let apply = AssertUnwindSafe(|| writer.apply(command, Version::NEWEST, on_change));
+    catch_unwind(apply).unwrap_or_else(|panic| {
+        writer.recover(command, Version::NEWEST);
+        resume_unwind(panic)
+    })
+}
+
+fn check_rank(stream: &StreamId, batch: &EventBatch) -> Result<(), ApplyError> {
+    if stream.dp_rank.0 >= MAX_DP_RANKS {
+        let stream = stream.clone();
+        return Err(ApplyError::RankTooHigh { stream });
+    }
+    match batch.dp_rank {
+        Some(stated) if stated != stream.dp_rank => Err(ApplyError::OtherRank {
+            stream: stream.clone(),
+            stated,
+        }),
+        _ => Ok(()),
+    }
+}
+
+/// Returns an error for the first event whose tokens do not fill its blocks.
+fn check_token_counts(stream: &StreamId, batch: &EventBatch) -> Result<(), ApplyError> {
+    for event in &batch.events {
+        if let KvEvent::BlockStored(stored) = event
+            && !has_valid_token_count(stored)
+        {
+            return Err(ApplyError::TokenCount {
+                stream: stream.clone(),
+                tokens: stored.token_ids.len(),
+                blocks: stored.block_hashes.len(),
+                block_size: stored.block_size,
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Offload tiers announce blocks without tokens, and groups of hybrid models announce more tokens than blocks.
+fn has_valid_token_count(stored: &BlockStored) -> bool {
+    let has_both = !stored.token_ids.is_empty() && !stored.block_hashes.is_empty();
+    !has_both || stored.tokens_fill_blocks()
+}

@@ -1,0 +1,266 @@
+//! The methods of an index that only the other crates of kvindex need.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+
+use super::changes::apply_or_recover;
+use super::shard::{IndexShard, ShardWriter};
+use super::{KvIndex, placement};
+use crate::command::Command;
+use crate::ids::{Registration, StreamId, WorkerId};
+use crate::index::checksum::RunningSum;
+use crate::index::outcome::{ChangeEvent, Outcome};
+use crate::index::snapshot::{Snapshot, SnapshotError};
+use crate::index::usage::{self, TenantUsage, Usage};
+use crate::index::workers::stream::Stream;
+use crate::index::{HeldBlock, Index, digest};
+use crate::namespace::Namespace;
+use crate::query::{Lengths, PromptKeys, QueryError, StreamNumbering, steps};
+
+/// An index with its internal methods, from `KvIndex::internal`. Methods that state no cost are O(log workers) at most.
+#[derive(Debug, Clone, Copy)]
+pub struct IndexInternals<'a> {
+    pub(super) index: &'a KvIndex,
+}
+
+impl<'a> IndexInternals<'a> {
+    /// Returns the number of a worker's shard. O(shards).
+    #[must_use]
+    pub fn shard_of(self, worker: &WorkerId) -> u16 {
+        placement::shard_of(worker, self.index.shard_count())
+    }
+
+    /// Waits until a shard has no other writer, and returns one. Use it to apply many commands under few locks.
+    ///
+    /// # Panics
+    /// Panics if the shard does not exist.
+    pub fn writer(self, shard: u16) -> ShardWriter<'a> {
+        self.index.shards[usize::from(shard)].writer()
+    }
+
+    /// Like [`writer`](Self::writer), but returns `None` instead of waiting.
+    pub fn try_writer(self, shard: u16) -> Option<ShardWriter<'a>> {
+        self.index.shards[usize::from(shard)].try_writer()
+    }
+
+    /// Like [`apply`](KvIndex::apply), and calls `on_change` for each change, in order. It must not use the index.
+    pub fn apply_observed(
+        self,
+        command: &Command,
+        on_change: &mut dyn FnMut(ChangeEvent<'_>),
+    ) -> Outcome {
+        apply_or_recover(
+            &mut self.index.shard(command.worker()).writer(),
+            command,
+            Some(on_change),
+        )
+    }
+
+    /// Returns the number of a worker's registration, see [`Command::Register`], or `None` if it is not registered.
+    #[must_use]
+    pub fn registration(self, worker: &WorkerId) -> Option<Registration> {
+        self.index
+            .shard(worker)
+            .read()
+            .workers
+            .get(worker)
+            .map(|known| known.registration)
+    }
+
+    /// Returns the lengths of all streams of a tenant's model, for a prompt that was hashed before. They equal those of
+    /// [`find`](KvIndex::find), unless the workers have begun to use another block size or hash scheme since.
+    ///
+    /// # Errors
+    /// Returns an error if the prompt is invalid, see [`QueryError`].
+    pub fn lengths(
+        self,
+        tenant: &str,
+        model: &str,
+        lora: Option<&str>,
+        prompt: &PromptKeys,
+    ) -> Result<Lengths, QueryError> {
+        let query = prompt.query(model).with_tenant(tenant).with_lora(lora);
+        query.check()?;
+        let shards = self.index.shards.iter().map(IndexShard::read);
+        let found = steps::find(shards, &mut prompt.hashed(&query));
+        Ok(found.lengths)
+    }
+
+    /// Returns the current numbers of each shard's streams, as in [`grouped_lengths`](crate::internal::grouped_lengths).
+    pub fn stream_numberings(self) -> impl Iterator<Item = StreamNumbering> {
+        let of_shard = |shard: &IndexShard| Arc::clone(shard.read().workers.ids());
+        self.index.shards.iter().map(of_shard).map(StreamNumbering)
+    }
+
+    /// Returns the number of a tenant's streams to which a command was applied. O(streams).
+    #[must_use]
+    pub fn tenant_stream_count(self, tenant: &str) -> usize {
+        let mut count = 0;
+        for shard in &self.index.shards {
+            let index = shard.read();
+            let streams = index.workers.streams();
+            count += streams
+                .filter(|stream| stream.spec.tenant == tenant)
+                .count();
+        }
+        count
+    }
+
+    /// Returns true if the stream has missed events, and can learn their blocks from requests with vLLM's
+    /// `kv_cache_report_mode: full`. On other streams such requests make matches too long.
+    #[must_use]
+    pub fn accepts_reports(self, stream: &StreamId) -> bool {
+        self.index
+            .shard(&stream.worker)
+            .read()
+            .workers
+            .find_stream(stream)
+            .is_some_and(Stream::accepts_reports)
+    }
+
+    /// Returns the namespaces that are in use. O(namespaces × log namespaces).
+    #[must_use]
+    pub fn namespaces(self) -> BTreeSet<Namespace> {
+        let mut all = BTreeSet::new();
+        for shard in &self.index.shards {
+            all.extend(
+                shard
+                    .read()
+                    .blocks
+                    .namespaces()
+                    .iter()
+                    .map(|(_, namespace)| namespace.clone()),
+            );
+        }
+        all
+    }
+
+    /// Returns all held blocks, ordered by stream, tier, group and engine hash. Copies one worker's blocks at a time.
+    /// O(index); for dumps and tests.
+    pub fn held_blocks(self) -> impl Iterator<Item = HeldBlock> {
+        self.index
+            .workers()
+            .into_iter()
+            .flat_map(move |known| self.held_blocks_of(&known.worker.id))
+    }
+
+    /// Returns the blocks of one worker, like [`held_blocks`](Self::held_blocks).
+    #[must_use]
+    pub fn held_blocks_of(self, worker: &WorkerId) -> Vec<HeldBlock> {
+        self.index
+            .shard(worker)
+            .between_commands(|index| index.held_blocks(worker))
+    }
+
+    /// Returns the memory use by tenant, accurate to a few per cent. O(workers + owners + namespaces).
+    #[must_use]
+    pub fn usage(self) -> Usage {
+        self.usage_and(|_| {})
+    }
+
+    /// Like [`usage`](Self::usage), and calls `read` with each shard in the state in which it is counted.
+    pub(super) fn usage_and(self, mut read: impl FnMut(&Index)) -> Usage {
+        let mut bytes = 0;
+        let mut tenants = BTreeMap::<String, (usize, usize)>::new();
+        for shard in &self.index.shards {
+            shard.between_commands(|index| {
+                read(index);
+                bytes += usage::bytes(index);
+                for (tenant, (entries, bytes)) in usage::of_tenants(index) {
+                    let sum = tenants.entry(tenant.to_owned()).or_default();
+                    *sum = (sum.0 + entries, sum.1 + bytes);
+                }
+            });
+        }
+        let attributed = tenants.values().map(|(_, bytes)| bytes).sum();
+        let tenants = tenants
+            .into_iter()
+            .map(|(tenant, (entries, bytes))| TenantUsage {
+                tenant,
+                entries,
+                bytes,
+            });
+        Usage {
+            bytes,
+            overhead: bytes.saturating_sub(attributed),
+            tenants: tenants.collect(),
+        }
+    }
+
+    /// Returns a digest of the content: workers, streams, and every held block with its copies. Indexes that applied
+    /// the same commands have equal digests, even if commands of different workers came in another order or the number
+    /// of shards differs. O(workers + owners).
+    #[must_use]
+    pub fn digest(self) -> u64 {
+        (0..self.index.shard_count())
+            .map(|shard| self.shard_digest(shard))
+            .collect::<RunningSum>()
+            .0
+    }
+
+    /// Returns the [`digest`](Self::digest) of one shard. Panics if the shard does not exist.
+    #[must_use]
+    pub fn shard_digest(self, shard: u16) -> u64 {
+        self.index.shards[usize::from(shard)]
+            .between_commands(|index| digest::of_workers(index, |_| true))
+    }
+
+    /// Returns the [`digest`](Self::digest) of some workers. It does not depend on any other worker.
+    #[must_use]
+    pub fn digest_of(self, keep: impl Fn(&WorkerId) -> bool) -> u64 {
+        let shards = self.index.shards.iter();
+        shards
+            .map(|shard| shard.between_commands(|index| digest::of_workers(index, &keep)))
+            .collect::<RunningSum>()
+            .0
+    }
+
+    /// Returns a digest of the division into runs, and of each run's age and ancestors. Indexes that agree in it and in
+    /// their [`digest`](Self::digest) also evict the same blocks. For tests.
+    #[must_use]
+    pub fn layout_digest(self) -> u64 {
+        self.index
+            .shards
+            .iter()
+            .map(|shard| shard.between_commands(digest::of_layout))
+            .collect::<RunningSum>()
+            .0
+    }
+
+    /// Checks that all parts of the index agree. O(index); for tests and simulations.
+    ///
+    /// # Errors
+    /// Returns an error if they do not agree, with a description of the first difference. Also returns one if a
+    /// sequence hash is stored twice, which is a bug unless the test has made hashes collide.
+    pub fn check_invariants(self) -> Result<(), String> {
+        self.check_structure()?;
+        let check_unique = |index: &Index| index.blocks.tree().check_unique();
+        self.index
+            .shards
+            .iter()
+            .try_for_each(|shard| shard.between_commands(check_unique))
+    }
+
+    /// Checks the invariants that also hold after collisions.
+    pub(crate) fn check_structure(self) -> Result<(), String> {
+        self.index
+            .shards
+            .iter()
+            .try_for_each(|shard| shard.between_commands(Index::check))
+    }
+
+    /// Announces an [import](KvIndex::import). Call it for all pieces of a large snapshot before importing the first: they
+    /// then share one pass over each shard, also if commands are applied between them. It does not change what an
+    /// import does. Takes about 30 bytes for each run until [`ShardWriter::end_imports`]. O(bytes).
+    ///
+    /// # Errors
+    /// Returns an error if the bytes are not a snapshot, have another format version, or have a wrong checksum.
+    pub fn prepare_import(self, bytes: &[u8]) -> Result<(), SnapshotError> {
+        for snapshot in &Snapshot::decode_all(bytes)? {
+            for shard in self.index.shards_of(snapshot) {
+                self.writer(shard).prepare_import(snapshot);
+            }
+        }
+        Ok(())
+    }
+}
