@@ -41,6 +41,12 @@ bench *args:
     just _measure fleets cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- fleets
     python3 bench/report.py
 
+# Measures the CPU time of real nodes by model and fleet size, and at their cap; needs an idle machine; writes bench/results/node-cost.json.
+bench-node *args:
+    cargo build --release --bin kvindex
+    just _measure node-cost env KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/node_cost.py --profile release {{ args }}
+    python3 bench/report.py
+
 # Compares routing policies on simulated engines: `just routing scenarios`, or `just routing cells --traces conversation_trace.jsonl`.
 routing *args:
     cargo run --release -p kvindex-routing-bench -- {{ args }} | python3 bench/report.py -

@@ -104,6 +104,7 @@ step_demo() {
 step_benchmarks() {
     build_programs
     target/debug/kvindex-bench --smoke | testing/e2e/python bench/report.py -
+    testing/e2e/python bench/node_cost.py --profile dev --smoke | testing/e2e/python bench/report.py -
 }
 
 # The README's test command.

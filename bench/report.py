@@ -1,18 +1,22 @@
-"""Renders benchmark results. Without a file, updates the marked tables and the plots in bench/results/."""
+"""Renders benchmark results. Without a file, updates the plots and the marked tables of the pages."""
 
 import argparse
 import json
 import math
 import re
 import sys
+import tomllib
 from html import escape
 from itertools import groupby
 from pathlib import Path
 
-RESULTS = Path(__file__).parent / "results"
+BENCH = Path(__file__).parent
+RESULTS = BENCH / "results"
+SUMMARY = BENCH.parent / "docs/benchmarks.md"
 MARKED = re.compile(
-    r"(?P<mark><!-- (?P<file>\S+\.json): (?P<name>[^\n]+) -->).*?<!-- end -->", re.S
+    r"(?P<mark><!-- (?P<file>\S+\.json): (?P<name>[^\n]+?) -->).*?<!-- end -->", re.S
 )
+MARKED_TARGETS = re.compile(r"(?<=<!-- targets.toml -->).*?(?=<!-- end -->)", re.S)
 
 
 def print_results(conditions, tables):
@@ -73,6 +77,48 @@ def render(results, name):
 
 def fill(marked):
     return f"{marked['mark']}\n\n{render(load(marked['file']), marked['name'])}\n\n<!-- end -->"
+
+
+def selected_values(source):
+    """Returns the values that a source of targets.toml selects."""
+    tables = load(source["file"])["tables"]
+    values = [
+        row[source["column"]]
+        for name in source["tables"]
+        for row in tables[name]
+        if all(row[column] in wanted for column, wanted in source["where"].items())
+    ]
+    if not values:
+        raise LookupError(f"no result has the rows of {source}; update targets.toml")
+    return values
+
+
+def page_of(file):
+    """Returns the name of the page that shows a result file."""
+    [page] = [
+        page for page in RESULTS.glob("*.md") if f"<!-- {file}:" in page.read_text()
+    ]
+    return page.name
+
+
+def target_row(target):
+    """Compares a target with its worst value. It has no result if a value is missing."""
+    sources = target["source"]
+    values = [value for source in sources for value in selected_values(source)]
+    worst = None if None in values else max(values)
+    page = page_of(sources[0]["file"])
+    return {
+        "figure": target["figure"],
+        "measured": f"[{show(worst)}](../bench/results/{page})",
+        "at most": target["at_most"],
+        "reached": None if worst is None else worst <= target["at_most"],
+        "reason": target["reason"],
+    }
+
+
+def targets_table():
+    targets = tomllib.loads((BENCH / "targets.toml").read_text())["target"]
+    return table([target_row(target) for target in targets])
 
 
 def svg(width, height, font_size, parts):
@@ -145,7 +191,7 @@ def ratios_plot(rows):
         label(
             8,
             20,
-            "kvindex ÷ best peer: below 1×, kvindex is better. Black lines are targets: green meets one, red misses it.",
+            "kvindex ÷ best peer: below 1×, kvindex is better.",
         )
     ]
     for power in powers:
@@ -169,16 +215,10 @@ def ratios_plot(rows):
     for line, row in enumerate(rows):
         y = 73 + 18 * line
         (left, right) = sorted([x(1), x(row["ratio"])])
-        colour = {True: "#1a7f37", False: "#cf222e", None: "#57606a"}[row["reached"]]
+        colour = "#1a7f37" if row["ratio"] <= 1 else "#cf222e"
         parts.append(label(320, y + 4, row["figure"], "end"))
         parts.append(box(left, y - 4, max(right - left, 3), 8, colour))
         parts.append(label(895, y + 4, f"{show(row['ratio'])}×"))
-        if target := row["target"]:
-            peer = row[row["best peer"]]
-            ratio = {"ratio ≤": target, "≤": target / peer, "≥": peer / target}[
-                row["bound"]
-            ]
-            parts.append(box(x(ratio) - 1, y - 7, 2, 14, "#1f2328"))
     return svg(960, 80 + 18 * len(rows), 11, parts)
 
 
@@ -186,6 +226,10 @@ def rendered_files():
     """Yields the path and the up-to-date text of each page and plot."""
     for page in RESULTS.glob("*.md"):
         yield page, MARKED.sub(fill, page.read_text())
+    yield (
+        SUMMARY,
+        MARKED_TARGETS.sub(lambda _: f"\n\n{targets_table()}\n\n", SUMMARY.read_text()),
+    )
     yield RESULTS / "arena.svg", arena_plot(load("arena.json")["tables"]["routers"])
     yield RESULTS / "ratios.svg", ratios_plot(load("indexes.json")["tables"]["figures"])
 

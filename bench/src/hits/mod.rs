@@ -433,7 +433,7 @@ mod tests {
             .add_trace(&mut results, "conversations", &requests, 200, 1000)
             .expect("all requests fit");
         assert_eq!(errors.false_alarms, 0);
-        // Here a larger cache changes the routing more than on the published traces, which have a target of 3.
+        // Here a larger cache changes the routing more than on the published traces.
         for (largest, target) in [
             (&errors.bins, 2.0),
             (&errors.routed, 6.0),

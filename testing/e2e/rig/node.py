@@ -9,14 +9,14 @@ from rig.processes import ports, until
 class Node:
     """`kvindex serve` with further flags, and with the text of a configuration file. Returns when the node is ready."""
 
-    def __init__(self, *flags, config="", env=None, wait=True):
+    def __init__(self, *flags, config="", env=None, wait=True, program=KVINDEX):
         self.port = next(ports)
         self.address = f"127.0.0.1:{self.port}"
         self.config = processes.folder() / f"node-{self.port}.toml"
         self.config.write_text(config)
         self._flags = flags
         self._env = env
-        self.start(wait=wait)
+        self.start(wait=wait, program=program)
 
     def start(self, *, wait=True, program=KVINDEX):
         command = [
