@@ -12,6 +12,7 @@ from collections import defaultdict
 import pytest
 
 from rig import processes, requests, tools, web
+from rig.embedder import Embedder
 from rig.engines import BLOCK_SIZE, Sglang, VisionVllm, Vllm
 from rig.gateway import PATIENT, Fronts
 from rig.kubefake import Kubefake
@@ -387,14 +388,31 @@ def test_a_restarted_engine_has_a_new_generation_without_old_blocks(
     def trust():
         return observer.match([0] * 16)["trust"]
 
+    # It starts after the prompt was cached, so it needs the replay.
+    embedder = Embedder(engine)
+    tokens = engine.token_ids(*prompt())
+
+    def until_embedder_agrees(state):
+        expected = f": {observer.match(tokens)['matched_tokens']} tokens, {state}"
+        until(
+            f"the embedder prints {expected!r}",
+            lambda: expected in embedder.match(tokens),
+            process=embedder.process,
+        )
+
+    until_embedder_agrees("live")
+
     generation = trust()["generation"]
     processes.kill(engine.process)
     until("the stream is suspect", lambda: trust()["state"] == "suspect")
+    until_embedder_agrees("suspect (the engine is disconnected)")
+    assert "exact" not in embedder.match(tokens)
     engine.start()
     engine.wait_until_ready()
     assert_miss(observer.check(*prompt()))
     assert_hit(observer.check(*prompt()))
     assert trust()["generation"] > generation
+    until_embedder_agrees("live")
 
 
 @NEEDS["vllm"]

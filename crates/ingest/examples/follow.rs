@@ -1,35 +1,41 @@
-//! Usage: `follow tcp://engine:5557,tcp://engine:6590 ...`, the publisher and the replay socket of each engine.
-//! Reads prompts as lines of token ids, and prints how many tokens each engine has cached.
+//! Follows engines, and prints how much of each prompt they have cached.
+//!
+//! Each argument is the publisher and the replay socket of one engine. Each line of the input is a prompt, as token
+//! ids. An empty line ends its answer:
+//!
+//! ```text
+//! $ follow tcp://10.0.0.7:5557,tcp://10.0.0.7:6590
+//! 1 2 3 4 5 6 7 8 9 10 11 12 13 14 15 16 17
+//! engine-0/dp0: 16 tokens, live, exact
+//! ```
 
-use kvindex_core::{KvIndex, Query, WorkerId, WorkerSpec};
-use kvindex_ingest::{Ingest, IngestConfig, Subscription};
+use std::time::Duration;
+
+use kvindex_ingest::{Engine, FleetIndex, Query};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let index = std::sync::Arc::new(KvIndex::default());
-    let ingest = Ingest::new(IngestConfig::default())?;
-    for (number, endpoints) in std::env::args().skip(1).enumerate() {
-        let (publisher, replay) = endpoints
-            .split_once(',')
-            .ok_or("expected PUBLISHER,REPLAY")?;
-        let worker = WorkerSpec::new(WorkerId::new(format!("engine-{number}"))?, "model");
-        index.register(worker.clone())?;
-        ingest.follow(
-            Subscription::new(&worker, publisher).with_replay(replay),
-            index.clone(),
-        )?;
+    let fleet = FleetIndex::new()?;
+    for (number, sockets) in std::env::args().skip(1).enumerate() {
+        let (publisher, replay) = sockets.split_once(',').ok_or("expected PUBLISHER,REPLAY")?;
+        let engine = Engine::new(format!("engine-{number}"), "model", publisher);
+        fleet.add(engine.with_replay(replay)).await?;
     }
+    if let Err(error) = fleet.wait_until_ready(Duration::from_secs(10)).await {
+        // These engines are still followed, and their matches say that they are not exact.
+        eprintln!("{error}");
+    }
+
+    // Reading blocks only the main thread. The streams run on the runtime's other threads.
     for line in std::io::stdin().lines() {
-        let tokens: Vec<u32> = line?
+        let token_ids: Vec<u32> = line?
             .split_whitespace()
             .map(str::parse)
             .collect::<Result<_, _>>()?;
-        let found = index.find(&Query::tokens("model", &tokens).with_top_k(0))?;
-        let cached = found
-            .lengths
-            .iter()
-            .map(|(stream, tokens)| format!("{}={tokens}", stream.worker));
-        println!("{}", cached.collect::<Vec<_>>().join(" "));
+        for found in fleet.find(&Query::tokens("model", &token_ids))? {
+            println!("{found}");
+        }
+        println!();
     }
     Ok(())
 }

@@ -21,6 +21,9 @@ pub use crate::link::{
 pub use crate::profile_check::HashCheck;
 pub use crate::standby::SETTLED_MS;
 pub use crate::status::{Reception, StreamStatuses};
+pub use crate::trust::evaluate::{
+    ClusterDelay, EventSource, MAX_DELAY, NodeConditions, evaluate_trust,
+};
 
 /// Initial mode of a stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

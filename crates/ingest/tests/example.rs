@@ -85,18 +85,19 @@ fn check(case: &Path) -> usize {
         let mut expected: Vec<_> = found
             .iter()
             .filter(|(_, tokens)| *tokens > 0)
-            .map(|(stream, tokens)| format!("{}={tokens}", stream.worker))
+            .map(|(stream, tokens)| format!("{stream}: {tokens}"))
             .collect();
         expected.sort_unstable();
         let prompt: Vec<_> = query.tokens.iter().map(u32::to_string).collect();
         let what = format!("the example answers {expected:?} for {}", case.display());
         wait::until_blocking(what, || {
             writeln!(input, "{}", prompt.join(" ")).unwrap();
-            let answer = output.next().unwrap().unwrap();
+            let lines = output.by_ref().map(Result::unwrap);
+            let answer = lines.take_while(|line| !line.is_empty());
+            // Each line is like "engine-0/dp0: 16 tokens, live, exact".
             let mut cached: Vec<_> = answer
-                .split_whitespace()
-                .filter(|length| !length.ends_with("=0"))
-                .map(str::to_owned)
+                .map(|line| line.split_once(" tokens, ").unwrap().0.to_owned())
+                .filter(|length| !length.ends_with(": 0"))
                 .collect();
             cached.sort_unstable();
             wait::satisfies(cached, |cached| *cached == expected)

@@ -17,6 +17,7 @@ mod answer;
 mod describe;
 mod doubt;
 mod elsewhere;
+mod exact;
 pub(crate) mod explain;
 pub(crate) mod hashed;
 pub(crate) mod held_prefix;

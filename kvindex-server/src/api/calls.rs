@@ -249,7 +249,7 @@ impl Api {
             explained
                 .workers
                 .iter()
-                .map(|(row, _)| &*row.matched.worker),
+                .map(|row| &*row.explanation.matched.worker),
         )?;
         let lookup = self.pools.prepare(&validated.query());
         drop(slot);
@@ -258,7 +258,7 @@ impl Api {
             let workers = explained
                 .workers
                 .iter()
-                .map(|(worker, _)| &worker.matched)
+                .map(|row| &row.explanation.matched)
                 .collect();
             pool = Some(Box::pin(lookup.run(workers, arrived.remote_wait_limit())).await);
         }

@@ -2,7 +2,6 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use arc_swap::ArcSwap;
 use kvindex_core::ids::Generation;
@@ -11,21 +10,8 @@ use kvindex_core::internal::replication::shard_of;
 use kvindex_core::replication::ShardId;
 use kvindex_core::state::StreamStamp;
 use kvindex_core::{BatchSeq, StreamId, WorkerId};
+use kvindex_ingest::internal::ClusterDelay;
 use parking_lot::RwLock;
-
-/// Longest time for which a batch may wait before its stream is suspect. A change of leaders takes less.
-pub(crate) const MAX_DELAY: Duration = Duration::from_secs(3);
-
-/// Where batches have waited for more than [`MAX_DELAY`].
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Delay {
-    /// In this node's ingest.
-    Ingest,
-    /// In the log of the stream's shard.
-    Log,
-    /// On other nodes, because they have not reached the shard's leader.
-    OtherNodes,
-}
 
 /// The last applied batch of a pushed stream at the time when a later one was refused, because batches between them
 /// were missing. The gap is open until the stream goes on.
@@ -57,7 +43,7 @@ pub(crate) struct Delays {
 }
 
 impl Delays {
-    /// Sets the shards with a log entry that has not been applied for [`MAX_DELAY`].
+    /// Sets the shards with a log entry that has not been applied for [`MAX_DELAY`](super::MAX_DELAY).
     pub(crate) fn set_stalled_shards(&self, shards: BTreeSet<ShardId>) {
         self.stalled_shards.store(Arc::new(shards));
     }
@@ -89,15 +75,18 @@ impl Delays {
     }
 
     /// Returns a function that looks up the delay of a stream, on a node with `shards` shards.
-    pub(super) fn lookup(&self, shards: u16) -> impl Fn(StreamRef<'_>) -> Option<Delay> + use<> {
+    pub(super) fn lookup(
+        &self,
+        shards: u16,
+    ) -> impl Fn(StreamRef<'_>) -> Option<ClusterDelay> + use<> {
         let stalled = self.stalled_shards.load();
         let missed = self.missed_streams.load();
         move |stream| {
             // Every query comes here, and both sets are usually empty.
             if !stalled.is_empty() && stalled.contains(&shard_of(stream.worker, shards)) {
-                return Some(Delay::Log);
+                return Some(ClusterDelay::Log);
             }
-            (!missed.is_empty() && missed.contains(&stream)).then_some(Delay::OtherNodes)
+            (!missed.is_empty() && missed.contains(&stream)).then_some(ClusterDelay::OtherNodes)
         }
     }
 }

@@ -20,7 +20,7 @@ pub struct GroupBest {
 /// with the role `aggregate`, serves both. Drained workers and workers without a group are ignored.
 pub(super) fn best_of_groups(workers: &[TrustedMatch]) -> Vec<GroupBest> {
     let mut groups: BTreeMap<&str, GroupBest> = BTreeMap::new();
-    for worker in workers.iter().filter(|worker| !worker.trust.drained) {
+    for worker in workers.iter().filter(|worker| !worker.drained) {
         let spec = &worker.matched.worker;
         let Some(name) = spec.pd_group.as_deref() else {
             continue;

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use strum::VariantArray;
 
 use super::metrics::escape_label;
-use super::{Node, RegisteredWorker, Trust, TrustState, unix_ms};
+use super::{Node, RegisteredWorker, TrustState, unix_ms};
 use crate::hits::{
     Bin, FleetMatches, HotTenant, ModelHits, ModelTimeline, QueryContext, RouteReport,
     StoredPrefix, UnmatchedRequest,
@@ -252,11 +252,8 @@ impl NodeHits<'_> {
                 .workers
                 .into_iter()
                 .find(|found| found.dp_rank == dp_rank)?;
-            let state = Trust::evaluate(
-                &found.stream,
-                self.node.health_lookup()(StreamRef::from(&found)),
-            )
-            .state;
+            let health = self.node.health_lookup()(StreamRef::from(&found));
+            let state = health.trust(&found.stream).state;
             (state != TrustState::Rebuilding).then_some(StoredPrefix {
                 tokens: found.matched_tokens,
                 is_live: state == TrustState::Live,

@@ -7,7 +7,8 @@ use kvindex_core::internal::StreamRef;
 use kvindex_core::query::StampedLength;
 use kvindex_proto::v1;
 
-use super::trust::{StreamHealth, Trust, TrustState};
+use super::TrustState;
+use super::trust::{StreamHealth, api_trust_state};
 
 /// Returns the lengths, longest first, and the trust state of each stream. O(streams × log entries).
 pub(super) fn group_lengths<'a>(
@@ -29,7 +30,8 @@ pub(super) fn group_lengths<'a>(
             worker: &id.worker,
             dp_rank: id.dp_rank,
         });
-        let Trust { state, drained, .. } = Trust::evaluate(&stamp, health);
+        let state = health.trust(&stamp).state;
+        let drained = health.drained;
         let key = (
             Reverse((tokens, device_tokens)),
             block_size,
@@ -40,7 +42,7 @@ pub(super) fn group_lengths<'a>(
             matched_tokens: tokens as u64,
             device_tokens: device_tokens as u64,
             block_size,
-            state: v1::TrustState::from(state).into(),
+            state: api_trust_state(state).into(),
             drained,
             ..v1::MatchLength::default()
         });

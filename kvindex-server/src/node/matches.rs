@@ -7,8 +7,7 @@ use kvindex_core::state::StreamStamp;
 use kvindex_core::{Query, QueryError, StreamId, WorkerMatch};
 use kvindex_proto::v1;
 
-use super::Node;
-use super::trust::{Trust, TrustState};
+use super::{Node, TrustState};
 use crate::hits::QueryContext;
 
 /// Result of [`Node::hash_prompt`].
@@ -91,8 +90,8 @@ impl Node {
                 dp_rank: stream.dp_rank,
             });
             StreamCondition {
-                state: Trust::evaluate(&stamp, health).state,
-                is_connected: health.connected,
+                state: health.trust(&stamp).state,
+                is_connected: health.is_connected(),
                 generation: stamp.generation,
                 block_size,
             }

@@ -42,28 +42,31 @@ use crate::config::{Config, DEFAULT_SHARDS, DescriptorBudget};
 use crate::hits::HitTracker;
 pub(crate) use change::AppliedEntry;
 pub use change::{ChangeAnswer, IfDifferent, WorkerChange};
-pub(crate) use delays::MAX_DELAY;
 #[cfg(test)]
 pub(crate) use engines::CUT_OFF_AFTER;
 pub(crate) use engines::is_cut_off;
 pub use feed::{FeedEvent, FeedKind, Watcher};
 pub use groups::GroupBest;
 use kvindex_engines::workers::WorkerDefinition;
+pub(crate) use kvindex_ingest::internal::MAX_DELAY;
+pub use kvindex_ingest::{Trust, TrustState};
 pub(crate) use matches::StreamCondition;
 pub use metrics::Metrics;
 pub(crate) use pieces::{ImportedPiece, clear_later_ranks};
 pub use publish::{PublishError, Published, PushedBatch, PushedContent};
 pub(crate) use pushed_streams::check_pushed_stream;
 pub(crate) use query::query_for_rollup;
-pub use query::{ExplainResult, FindOptions, FindResult, ListedStream, ListedWorker, TrustedMatch};
+pub use query::{
+    ExplainResult, ExplainedWorker, FindOptions, FindResult, ListedStream, ListedWorker,
+    TrustedMatch,
+};
 pub(crate) use readings::{AgedReading, PageKey, PageOutcome, PageReading, PageReadings};
 pub use registry::{RegisterError, Registered, RegisteredWorker, WorkerOrigin};
 pub use served::{EngineProblem, EngineReport, EngineReports};
 pub use stream_budget::StreamLimitError;
 pub(crate) use stream_budget::{RAISE_OPEN_FILES, StreamClaim, TenantStreamLimits};
 pub(crate) use stream_costs::{StreamCost, USUAL_STREAM_DESCRIPTORS};
-pub(crate) use trust::TrustCounts;
-pub use trust::{Trust, TrustState};
+pub(crate) use trust::{TrustCounts, api_trust_state, lag_ms};
 
 use apply::NodeWriter;
 use delays::Delays;

@@ -14,18 +14,18 @@ use kvindex_core::{DpRank, KvIndex, Query, QueryError, StreamId, WorkerMatch};
 
 use kvindex_proto::v1;
 
-use super::Node;
-use super::engines::{health_of, is_cut_off};
+use super::engines::is_cut_off;
 use super::groups::{GroupBest, best_of_groups};
 use super::lengths::group_lengths;
 use super::metrics::{StreamGauges, escape_label};
 use super::registry::RegisteredWorker;
 use super::served::{EngineProblem, EngineReport};
 use super::stream_budget::RAISE_OPEN_FILES;
-use super::trust::{StreamHealth, Trust, TrustState};
+use super::trust::{StreamHealth, count_states};
+use super::{Node, Trust, TrustState};
 use crate::hits::QueryContext;
 use kvindex_engines::workers::{StreamSource, WorkerDefinition};
-use kvindex_ingest::internal::HashCheck;
+use kvindex_ingest::internal::{EventSource, HashCheck, NodeConditions};
 
 /// A match with its trust stamp.
 #[derive(Debug, Clone, PartialEq)]
@@ -34,6 +34,19 @@ pub struct TrustedMatch {
     pub matched: WorkerMatch,
     /// How reliable the match is.
     pub trust: Trust,
+    /// Whether the worker is drained.
+    pub drained: bool,
+}
+
+/// An explanation with its trust stamp.
+#[derive(Debug)]
+pub struct ExplainedWorker {
+    /// The match, and why it ends.
+    pub explanation: WorkerExplanation,
+    /// How reliable the match is.
+    pub trust: Trust,
+    /// Whether the worker is drained.
+    pub drained: bool,
 }
 
 /// Options of [`Node::find`].
@@ -87,7 +100,7 @@ pub struct ExplainResult {
     /// Tokens of the prompt.
     pub prompt_tokens: usize,
     /// Explanations, best match first.
-    pub workers: Vec<(WorkerExplanation, Trust)>,
+    pub workers: Vec<ExplainedWorker>,
     /// Set if the query cannot match.
     pub no_match: Option<NoMatch>,
     /// Microseconds spent hashing the prompt.
@@ -161,8 +174,12 @@ impl Node {
             counted.and_then(|context| self.hits().count_query(query, &mut prepared, context));
         let health = self.health_lookup();
         let trusted = |matched: WorkerMatch| {
-            let trust = Trust::evaluate(&matched.stream, health(StreamRef::from(&matched)));
-            TrustedMatch { matched, trust }
+            let health = health(StreamRef::from(&matched));
+            TrustedMatch {
+                trust: health.trust(&matched.stream),
+                drained: health.drained,
+                matched,
+            }
         };
         let mut workers: Vec<TrustedMatch> = matches.workers.into_iter().map(trusted).collect();
         let stamped = matches.lengths.stamped();
@@ -197,7 +214,7 @@ impl Node {
         self.metrics.record_answer(
             matches.prompt_tokens as u64,
             best as u64,
-            TrustState::count(states),
+            count_states(states),
         );
         if let Some(reason) = &no_match {
             self.metrics.record_no_match(reason);
@@ -226,12 +243,13 @@ impl Node {
         let explanation = prepared.explain(&index);
         let no_match = prepared.no_match(&index);
         let health = self.health_lookup();
-        let trusted = |worker: WorkerExplanation| {
-            let trust = Trust::evaluate(
-                &worker.matched.stream,
-                health(StreamRef::from(&worker.matched)),
-            );
-            (worker, trust)
+        let trusted = |explanation: WorkerExplanation| {
+            let health = health(StreamRef::from(&explanation.matched));
+            ExplainedWorker {
+                trust: health.trust(&explanation.matched.stream),
+                drained: health.drained,
+                explanation,
+            }
         };
         Ok(ExplainResult {
             no_match,
@@ -266,13 +284,14 @@ impl Node {
             let lacks_descriptors = unfollowed
                 .as_ref()
                 .is_some_and(|streams| streams.contains(&stream));
-            let health = match statuses(stream) {
-                Some(status) => health_of(status),
-                None if registry.has_source(stream) => StreamHealth::default(),
-                None => StreamHealth {
-                    push_gap: self.delays.push_gap(stream),
-                    ..StreamHealth::PUSHED
-                },
+            let source = match statuses(stream) {
+                Some(status) => EventSource::Followed(status),
+                None if registry.has_source(stream) => EventSource::NotFollowed,
+                None => EventSource::Pushed,
+            };
+            let push_gap = match source {
+                EventSource::Pushed => self.delays.push_gap(stream),
+                EventSource::Followed(_) | EventSource::NotFollowed => None,
             };
             let cut_off = late
                 .as_ref()
@@ -284,14 +303,19 @@ impl Node {
             let unsupported_engine = unsupported
                 .as_ref()
                 .is_some_and(|workers| workers.contains(stream.worker));
-            StreamHealth {
-                delay: health.delay.or_else(|| delays(stream)),
+            let conditions = NodeConditions {
+                delay: delays(stream),
                 cut_off,
                 diverged,
                 lacks_descriptors,
                 unsupported_engine,
+                ..NodeConditions::default()
+            };
+            StreamHealth {
+                source,
+                conditions,
+                push_gap,
                 drained: registry.is_drained(stream.worker),
-                ..health
             }
         }
     }
@@ -305,7 +329,7 @@ impl Node {
                 worker: &worker.spec.id,
                 dp_rank,
             })
-            .connected
+            .is_connected()
         })
     }
 
@@ -462,13 +486,13 @@ fn listed_worker(
             .find(|source| source.dp_rank == dp_rank)
             .cloned();
         let health = health(stream);
-        let trust = Trust::evaluate(&stamp, health);
+        let trust = health.trust(&stamp);
         ListedStream {
             dp_rank,
             source,
             trust,
             blocks,
-            hash_check: health.hash_check,
+            hash_check: health.hash_check(),
             accepts_reports: false,
         }
     };

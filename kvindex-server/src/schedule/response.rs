@@ -11,6 +11,7 @@ use super::fleet::ModelFleet;
 use super::matches::PromptMatches;
 use super::other_engines::OtherEngine;
 use super::statistics::schedule_reason;
+use crate::node::api_trust_state;
 
 /// All of a response that is known before the decision. Its methods take no lock.
 #[derive(Debug)]
@@ -115,7 +116,7 @@ impl ResponseDraft {
                 0 => stream.block_size,
                 of_match => of_match,
             };
-            described.set_state(stream.state.into());
+            described.set_state(api_trust_state(stream.state));
         }
         described
     }

@@ -237,7 +237,9 @@ async fn check_missed_batches(silent_followers: usize) {
                 let suspect = trusts
                     .iter()
                     .filter(|trust| trust.state == TrustState::Suspect);
-                suspect.filter(|trust| trust.reason.contains(cause)).count()
+                suspect
+                    .filter(|trust| trust.reason_text().contains(cause))
+                    .count()
             };
             reports("batches have waited") > 0
                 && reports("did not reach this node") > silent_followers

@@ -45,7 +45,12 @@ async fn play(publisher: &Arc<Publisher>, until: usize) {
 
 /// Waits until a node is connected to every engine.
 async fn wait_connected(rig: &TestCluster, ingest_node: &IngestNode) {
-    let up = |engine| !ingest_node.trust(engine).reason.contains("connected to");
+    let up = |engine| {
+        !ingest_node
+            .trust(engine)
+            .reason_text()
+            .contains("connected to")
+    };
     rig.wait("connected", |_| (0..ingest_node.streams.len()).all(up))
         .await;
 }

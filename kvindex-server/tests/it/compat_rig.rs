@@ -63,7 +63,7 @@ fn are_streams_settled(server: &TestNode) -> bool {
         .iter()
         .flat_map(|worker| &worker.streams)
         .all(|stream| {
-            let reason = &stream.trust.reason;
+            let reason = stream.trust.reason_text();
             !reason.contains("not applied yet") && !reason.contains("has sent nothing")
         })
 }

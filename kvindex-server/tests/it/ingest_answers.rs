@@ -244,7 +244,7 @@ fn port_of_another_rank_is_reported() {
     assert!(publisher.wait_for_subscribers(wait::TIMEOUT));
     publisher.play_all().unwrap();
     let checkpoint = checkpoints("dp").pop().unwrap();
-    let reason = |f: &IngestNode, rank| f.trust(rank).reason;
+    let reason = |f: &IngestNode, rank| f.trust(rank).reason_text();
     ingest_node.wait_applied(&checkpoint, 2, TrustState::Live);
     for rank in 0..2 {
         ingest_node.wait("reported", |f| {

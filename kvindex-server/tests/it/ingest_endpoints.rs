@@ -63,7 +63,9 @@ fn engines_that_connect_to_kvindex_are_exact_across_restarts() {
         ingest_node.assert_exact(&checkpoint);
     }
     publisher.stop().unwrap();
-    ingest_node.wait("gone", |f| f.trust(0).reason.contains("disconnected"));
+    ingest_node.wait("gone", |f| {
+        f.trust(0).reason_text().contains("disconnected")
+    });
     assert_eq!(ingest_node.trust(0).state, TrustState::Suspect);
 }
 
@@ -131,7 +133,10 @@ fn several_engines_at_one_endpoint_are_reported() {
     let other = EventSocket::connect(port.address());
     ingest_node.wait("reported", |f| f.trust(0).state == TrustState::Suspect);
     assert!(
-        ingest_node.trust(0).reason.contains("several engines"),
+        ingest_node
+            .trust(0)
+            .reason_text()
+            .contains("several engines"),
         "{:?}",
         ingest_node.trust(0)
     );

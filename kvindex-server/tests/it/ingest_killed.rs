@@ -109,12 +109,12 @@ fn engine_killed_during_a_replay_is_suspect_until_restarted() {
     ingest_node.wait("the replay's first part", reached(9 + REPLAYED as u64 - 1));
     ingest_node.wait("the missing batches are overdue", |ingest_node| {
         let trust = ingest_node.trust(0);
-        trust.state == TrustState::Suspect && trust.reason.contains("batches have waited")
+        trust.state == TrustState::Suspect && trust.reason_text().contains("batches have waited")
     });
     let before = ingest_node.trust(0).generation;
     first.kill();
     ingest_node.wait("the disconnect", |f| {
-        f.trust(0).reason.contains("disconnected")
+        f.trust(0).reason_text().contains("disconnected")
     });
     assert_eq!(ingest_node.trust(0).state, TrustState::Suspect);
 

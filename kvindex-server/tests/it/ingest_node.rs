@@ -143,7 +143,10 @@ impl IngestNode {
     /// Waits until an engine is connected, whether or not it has published.
     pub(crate) fn wait_connected(&self, engine: usize) {
         self.wait("connected", |ingest_node| {
-            !ingest_node.trust(engine).reason.contains("connected to")
+            !ingest_node
+                .trust(engine)
+                .reason_text()
+                .contains("connected to")
         });
     }
 

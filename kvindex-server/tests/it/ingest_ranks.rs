@@ -104,7 +104,7 @@ fn unregistered_ranks_on_a_port_are_ignored_and_reported() {
         ingest_node.wait("the warning", |ingest_node| {
             ingest_node
                 .trust(0)
-                .reason
+                .reason_text()
                 .contains("several data-parallel ranks")
         });
         let trust = ingest_node.trust(0);

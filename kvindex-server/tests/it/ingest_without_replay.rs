@@ -69,7 +69,10 @@ fn restarted_engine_is_suspect_and_its_old_blocks_are_removed() {
             engine.restart();
             engine.wait_for_subscriber_blocking();
             ingest_node.wait("suspect", |ingest_node| {
-                ingest_node.trust(0).reason.contains("may have restarted")
+                ingest_node
+                    .trust(0)
+                    .reason_text()
+                    .contains("may have restarted")
             });
             assert_eq!(
                 (ingest_node.trust(0).state, matched(&ingest_node, &old)),
@@ -149,7 +152,10 @@ fn reconnected_engine_is_live_again_with_its_next_batch() {
     proxy.cut();
     engine.wait_for_subscriber_blocking();
     ingest_node.wait("suspect", |ingest_node| {
-        ingest_node.trust(0).reason.contains("may have restarted")
+        ingest_node
+            .trust(0)
+            .reason_text()
+            .contains("may have restarted")
     });
     engine.publish(&[]);
     wait_for(&ingest_node, BATCHES, TrustState::Live);

@@ -45,6 +45,7 @@ mod discovery_pods;
 mod discovery_ranks;
 mod discovery_rig;
 mod discovery_scale;
+mod embedded_trust;
 mod engine_limits;
 mod engine_states;
 mod hash_mirrors;

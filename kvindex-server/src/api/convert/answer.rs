@@ -13,10 +13,9 @@ use super::descriptions::DescriptionCache;
 use super::fields::FieldWriter;
 use crate::config::PoolConfig;
 use crate::hits::{HotPrefix, HotTenant};
-use crate::node::Trust;
 use crate::node::{
-    EngineProblem, EngineReport, ExplainResult, FeedEvent, FeedKind, FindResult, GroupBest,
-    ListedWorker, TrustedMatch,
+    EngineProblem, EngineReport, ExplainResult, ExplainedWorker, FeedEvent, FeedKind, FindResult,
+    GroupBest, ListedWorker, Trust, TrustedMatch, api_trust_state, lag_ms,
 };
 use crate::pool::{PoolAnswer, PoolState};
 use kvindex_engines::workers::WorkerDefinition;
@@ -117,7 +116,8 @@ pub(crate) fn explain_response(
         search_us: explained.search_us,
     };
     let tokens = explained.prompt_tokens;
-    let worker = |(worker, trust): (kvindex_core::query::WorkerExplanation, Trust)| {
+    let worker = |explained: ExplainedWorker| {
+        let worker = explained.explanation;
         let ReasonDetails { at_ms, seq, tier } = reason_details(&worker.reason);
         v1::WorkerExplanation {
             prompt_blocks: worker.prompt_blocks as u64,
@@ -131,7 +131,8 @@ pub(crate) fn explain_response(
             matched: Some(worker_match(
                 &TrustedMatch {
                     matched: worker.matched,
-                    trust,
+                    trust: explained.trust,
+                    drained: explained.drained,
                 },
                 tokens,
                 pool,
@@ -327,7 +328,7 @@ fn worker_match(
         uncached_tokens: prompt_tokens.saturating_sub(*matched_tokens) as u64,
         tiers: tiers.iter().map(tier).collect(),
         trust: Some(trust(&found.trust)),
-        drained: found.trust.drained,
+        drained: found.drained,
         ambiguous: !doubts.is_empty(),
         doubts: doubts
             .iter()
@@ -387,25 +388,18 @@ fn write_match_fields(worker: &mut FieldWriter<'_>, found: &TrustedMatch, prompt
         });
     }
     worker.message(14, |fields| {
-        let Trust {
-            state,
-            generation,
-            applied,
-            lag_ms,
-            reason,
-            ..
-        } = &found.trust;
-        fields.number(6, v1::TrustState::from(*state) as u64);
-        fields.number(2, generation.0);
-        fields.optional(3, applied.map(|seq| seq.0));
-        fields.number(4, *lag_ms);
-        fields.text(5, reason);
+        let trust = &found.trust;
+        fields.number(6, api_trust_state(trust.state) as u64);
+        fields.number(2, trust.generation.0);
+        fields.optional(3, trust.applied.map(|seq| seq.0));
+        fields.number(4, lag_ms(trust));
+        fields.text(5, trust.reason_text());
     });
     worker.number(15, (!doubts.is_empty()).into()); // ambiguous
     doubts
         .iter()
         .for_each(|doubt| worker.number(17, match_doubt(doubt) as u64));
-    worker.number(20, found.trust.drained.into());
+    worker.number(20, found.drained.into());
 }
 
 fn pod(pod: &kvindex_core::worker::PodRef) -> v1::Pod {
@@ -418,11 +412,11 @@ fn pod(pod: &kvindex_core::worker::PodRef) -> v1::Pod {
 
 fn trust(trust: &Trust) -> v1::Trust {
     v1::Trust {
-        state: v1::TrustState::from(trust.state).into(),
+        state: api_trust_state(trust.state).into(),
         generation: trust.generation.0,
         applied_seq: trust.applied.map(|seq| seq.0),
-        lag_ms: trust.lag_ms,
-        reason: trust.reason.to_owned(),
+        lag_ms: lag_ms(trust),
+        reason: trust.reason_text().to_owned(),
     }
 }
 
@@ -653,6 +647,8 @@ mod tests {
     use kvindex_core::ids::Generation;
     use kvindex_core::worker::PodRef;
     use kvindex_core::{BatchSeq, DpRank, KvIndex, Query, Tier, WorkerId};
+    use kvindex_ingest::TrustReason;
+    use kvindex_ingest::internal::{EventSource, NodeConditions, evaluate_trust};
 
     use crate::node::TrustState;
 
@@ -684,17 +680,18 @@ mod tests {
             .into_iter()
             .take(blocks)
             .collect();
-        let generation = Generation(3);
-        let applied = Some(BatchSeq(0));
-        let trust = Trust {
-            state: TrustState::Live,
-            generation,
-            applied,
-            lag_ms: 5,
-            reason: "odd",
+        let conditions = NodeConditions::default();
+        let mut trust = evaluate_trust(&matched.stream, &EventSource::Pushed, conditions);
+        trust.state = TrustState::Live;
+        trust.generation = Generation(3);
+        trust.applied = Some(BatchSeq(0));
+        trust.lag = std::time::Duration::from_millis(5);
+        trust.reason = Some(TrustReason::AnotherRank);
+        TrustedMatch {
+            matched,
+            trust,
             drained: blocks == 1,
-        };
-        TrustedMatch { matched, trust }
+        }
     }
 
     fn answer() -> MatchAnswer {

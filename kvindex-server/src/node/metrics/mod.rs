@@ -19,12 +19,11 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-use crate::node::trust::{Trust, TrustCounts, TrustState};
+use crate::node::{Trust, TrustCounts, TrustState, lag_ms};
 pub(crate) use ingest::HistogramSnapshot;
 use kvindex_ingest::internal::{HashCheck, IngestCounters};
 use kvindex_net::NetMetrics;
 use queries::QueryMetrics;
-use strum::VariantArray;
 
 /// Labels of a finished call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, EncodeLabelSet)]
@@ -397,11 +396,11 @@ impl MetricsInner {
             let clamp = |value: u64| i64::try_from(value).unwrap_or(i64::MAX);
             self.stream_lag
                 .get_or_create(&labels)
-                .set(clamp(stream.trust.lag_ms));
+                .set(clamp(lag_ms(&stream.trust)));
             self.stream_generation
                 .get_or_create(&labels)
                 .set(clamp(stream.trust.generation.0));
-            for &state in TrustState::VARIANTS {
+            for state in TrustState::ALL {
                 let worker = stream.worker.clone();
                 let dp_rank = stream.dp_rank;
                 let labels = StreamStateLabels {

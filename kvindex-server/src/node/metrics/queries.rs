@@ -6,9 +6,8 @@ use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
-use strum::VariantArray;
 
-use crate::node::trust::{TrustCounts, TrustState};
+use crate::node::{TrustCounts, TrustState};
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct KindLabels {
@@ -34,7 +33,7 @@ pub(super) struct QueryMetrics {
     /// Members of the families, stored here so that a query needs no lock to find them.
     queried: Counter,
     matched: Counter,
-    by_state: [Counter; TrustState::VARIANTS.len()],
+    by_state: [Counter; TrustState::ALL.len()],
 }
 
 impl Default for QueryMetrics {
@@ -45,7 +44,7 @@ impl Default for QueryMetrics {
         let matched = tokens.get_or_create_owned(&KindLabels { kind: "matched" });
         let by_state = std::array::from_fn(|at| {
             answers.get_or_create_owned(&TrustLabels {
-                state: TrustState::VARIANTS[at].name(),
+                state: TrustState::ALL[at].name(),
             })
         });
         let no_match = Family::<NoMatchLabels, Counter>::default();

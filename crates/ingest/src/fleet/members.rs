@@ -1,0 +1,139 @@
+//! The engines of a fleet. Adds and removes each in the index and in ingest together.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use kvindex_core::WorkerId;
+use parking_lot::Mutex;
+use tokio::task::JoinError;
+
+use super::capped::{CappedIndex, EvictionThread};
+use super::config::{FleetConfig, MIN_MAX_BYTES};
+use super::engine::CheckedEngine;
+use super::error::FleetError;
+use crate::error::IngestError;
+use crate::service::Ingest;
+use crate::subscription::Subscription;
+
+/// What the clones of a [`FleetIndex`](super::FleetIndex) share. Dropping it ends the streams and the eviction.
+#[derive(Debug)]
+pub(super) struct Members {
+    pub(super) capped: Arc<CappedIndex>,
+    pub(super) ingest: Ingest,
+    engines: Mutex<BTreeMap<WorkerId, CheckedEngine>>,
+    /// Held during a whole addition or removal, so that each sees the result of the previous one.
+    changing: tokio::sync::Mutex<()>,
+    _eviction: EvictionThread,
+}
+
+impl Members {
+    /// Creates a fleet without engines on the current runtime.
+    pub(super) fn start(config: FleetConfig) -> Result<Self, FleetError> {
+        let max_bytes = config.max_bytes;
+        if max_bytes < MIN_MAX_BYTES {
+            return Err(FleetError::CapTooSmall { max_bytes });
+        }
+        let ingest = Ingest::new(config.ingest)?;
+        let (capped, eviction) = CappedIndex::start(max_bytes).map_err(IngestError::Thread)?;
+        Ok(Self {
+            capped,
+            ingest,
+            engines: Mutex::default(),
+            changing: tokio::sync::Mutex::new(()),
+            _eviction: eviction,
+        })
+    }
+
+    /// Registers an engine and follows its ranks. After an error, nothing of it remains. Must not be cancelled.
+    pub(super) async fn add(&self, engine: CheckedEngine) -> Result<(), FleetError> {
+        let _changing = self.changing.lock().await;
+        self.check_unique(&engine)?;
+        let id = engine.worker.id.clone();
+        let invalid = |problem| FleetError::InvalidEngine {
+            engine: id.clone(),
+            problem,
+        };
+        let registered = self.capped.register(engine.worker.clone()).await;
+        registered.map_err(|error| invalid(error.to_string()))?;
+        for subscription in &engine.subscriptions {
+            if let Err(error) = self
+                .ingest
+                .follow(subscription.clone(), Arc::clone(&self.capped))
+            {
+                self.discard(&engine).await?;
+                return Err(error.into());
+            }
+        }
+        self.engines.lock().insert(id, engine);
+        Ok(())
+    }
+
+    /// Stops following an engine and drops its blocks. Must not be cancelled.
+    pub(super) async fn remove(&self, id: String) -> Result<(), FleetError> {
+        let _changing = self.changing.lock().await;
+        let worker = WorkerId::new(id.as_str()).ok();
+        let engine = worker.and_then(|worker| self.engines.lock().remove(&worker));
+        match engine {
+            Some(engine) => self.discard(&engine).await,
+            None => Err(FleetError::UnknownEngine { engine: id }),
+        }
+    }
+
+    /// Returns the subscriptions of all engines, ordered by engine id and rank.
+    pub(super) fn subscriptions(&self) -> Vec<Subscription> {
+        let engines = self.engines.lock();
+        let subscriptions = engines.values().flat_map(|engine| &engine.subscriptions);
+        subscriptions.cloned().collect()
+    }
+
+    pub(super) fn engine_count(&self) -> usize {
+        self.engines.lock().len()
+    }
+
+    fn check_unique(&self, engine: &CheckedEngine) -> Result<(), FleetError> {
+        let engines = self.engines.lock();
+        let id = &engine.worker.id;
+        if engines.contains_key(id) {
+            return Err(FleetError::DuplicateId { engine: id.clone() });
+        }
+        for (owner, other) in engines.iter() {
+            if let Some(endpoint) = engine
+                .endpoint_keys
+                .intersection(&other.endpoint_keys)
+                .next()
+            {
+                return Err(FleetError::DuplicateEndpoint {
+                    engine: id.clone(),
+                    endpoint: endpoint.clone(),
+                    owner: owner.clone(),
+                });
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends the streams of a registered engine, and then unregisters it, so that no late batch reaches a successor.
+    async fn discard(&self, engine: &CheckedEngine) -> Result<(), FleetError> {
+        let mut ends = Vec::new();
+        for subscription in &engine.subscriptions {
+            ends.push(self.ingest.unfollow(&subscription.stream));
+        }
+        join_all(ends).await;
+        let capped = Arc::clone(&self.capped);
+        let id = engine.worker.id.clone();
+        let unregistering = tokio::task::spawn_blocking(move || capped.unregister_blocking(&id));
+        let unregistered = unregistering.await.map_err(task_failure)?;
+        unregistered.map_err(|_| FleetError::UnknownEngine {
+            engine: engine.worker.id.to_string(),
+        })
+    }
+}
+
+/// Continues the panic of a task. A task that was cancelled instead has lost its runtime.
+pub(super) fn task_failure(error: JoinError) -> FleetError {
+    match error.try_into_panic() {
+        Ok(panic) => std::panic::resume_unwind(panic),
+        Err(_) => IngestError::ShutDown.into(),
+    }
+}

@@ -1,0 +1,400 @@
+//! [`FleetIndex`]: an index, the streams that feed it, its memory cap and the trust of its matches, as one type.
+
+mod capped;
+mod config;
+mod engine;
+mod error;
+#[cfg(test)]
+mod fleet_test;
+mod members;
+mod ready;
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use kvindex_core::internal::StreamRef;
+use kvindex_core::query::{NoMatch, WorkerExplanation};
+use kvindex_core::{KvIndex, Query, StreamId, WorkerMatch};
+use tokio::runtime::Handle;
+
+use crate::subscription::Subscription;
+use crate::trust::{Trust, TrustedMatch};
+pub use config::FleetConfig;
+pub use engine::Engine;
+pub use error::{FindError, FleetError};
+use members::{Members, task_failure};
+pub use ready::{NotReady, UnreadyCause, UnreadyStream};
+
+/// Interval between two checks of the streams that are not ready. A replay over a network takes about as long.
+const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
+
+/// An index of the KV caches of running engines: give it engines, and ask it for matches.
+///
+/// It follows the event stream of each engine in a tokio task, fetches earlier and lost batches from the engine's
+/// replay socket, and follows an engine across restarts. Every match has a [`Trust`], which says whether the match is
+/// exact. The [first page](crate) shows how to start vLLM for it.
+///
+/// Clones are cheap and share one index, so each thread or task can have its own. Dropping the last clone closes the
+/// sockets and frees the index, in the background.
+///
+/// # Examples
+/// ```no_run
+/// use std::time::Duration;
+/// use kvindex_ingest::{Engine, FleetIndex, Query};
+///
+/// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// let fleet = FleetIndex::new()?;
+/// for host in ["10.0.0.7", "10.0.0.8"] {
+///     let engine = Engine::new(host, "llama", format!("tcp://{host}:5557"));
+///     fleet.add(engine.with_replay(format!("tcp://{host}:6590"))).await?;
+/// }
+/// fleet.wait_until_ready(Duration::from_secs(10)).await?;
+///
+/// # let token_ids = [0; 32];
+/// let matches = fleet.find(&Query::tokens("llama", &token_ids))?;
+/// if let Some(best) = matches.iter().find(|found| found.is_exact()) {
+///     println!("{} has cached {} tokens", best.worker(), best.tokens());
+/// }
+/// # Ok(()) }
+/// ```
+///
+/// # When an engine fails
+///
+/// | the engine | its matches |
+/// |---|---|
+/// | is killed, or closes its socket | are [suspect](crate::TrustState::Suspect) as soon as the connection ends |
+/// | loses its machine or its network | are suspect when TCP's keepalive ends the connection, after about a minute |
+/// | restarts | lose the old blocks when its replay or its first batch shows the restart, and follow the new cache |
+/// | hangs, but keeps its connection | keep their state: engines send no heartbeat, so it looks like an idle engine |
+///
+/// A live match therefore says what an engine has cached, not that the engine answers requests. A lost connection is
+/// retried until you [remove](Self::remove) the engine.
+///
+/// # Memory
+///
+/// A thread checks the index ten times a second. Above [`FleetConfig::max_bytes`], 1 GiB by default, it evicts the
+/// least recently stored blocks and logs a warning through `tracing`. Queries continue meanwhile, and events wait without
+/// blocking a thread of the runtime. An engine that has lost blocks is [rebuilding](crate::TrustState::Rebuilding) until
+/// it restarts or clears its cache.
+#[derive(Clone)]
+pub struct FleetIndex {
+    members: Arc<Members>,
+    runtime: Handle,
+}
+
+/// Where and why the match of one engine ends. Returned by [`FleetIndex::explain`].
+#[derive(Debug, Clone, PartialEq)]
+#[non_exhaustive]
+pub struct ExplainedMatch {
+    /// The match, its first missing block, and why that block is missing.
+    pub explanation: WorkerExplanation,
+    /// The state of the stream when the match was returned.
+    pub trust: Trust,
+}
+
+impl fmt::Debug for FleetIndex {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("FleetIndex")
+            .field("engines", &self.members.engine_count())
+            .field("bytes", &self.bytes())
+            .finish_non_exhaustive()
+    }
+}
+
+impl FleetIndex {
+    /// Creates an index without engines, with a memory cap of 1 GiB.
+    ///
+    /// Its tasks run on the current tokio runtime, which needs I/O and timers, as `#[tokio::main]` has them. They decode
+    /// and apply events there, so the runtime should have several threads if your own tasks must not wait for that.
+    ///
+    /// # Errors
+    /// Returns an error outside of a tokio runtime, or if a thread cannot be started.
+    ///
+    /// # Examples
+    /// ```
+    /// use kvindex_ingest::FleetIndex;
+    ///
+    /// assert!(FleetIndex::new().is_err());
+    ///
+    /// // A program that is not async keeps a runtime for the index.
+    /// let runtime = tokio::runtime::Runtime::new()?;
+    /// let fleet = runtime.block_on(async { FleetIndex::new() })?;
+    /// assert!(fleet.streams().is_empty());
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    pub fn new() -> Result<Self, FleetError> {
+        Self::with_config(FleetConfig::default())
+    }
+
+    /// Like [`new`](Self::new), with another memory cap or other timeouts.
+    ///
+    /// # Errors
+    /// Returns the errors of [`new`](Self::new), and [`FleetError::CapTooSmall`] for a cap below 4 MiB.
+    ///
+    /// # Examples
+    /// ```
+    /// use kvindex_ingest::{FleetConfig, FleetIndex};
+    ///
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let fleet = FleetIndex::with_config(FleetConfig::default().with_max_bytes(256 << 20))?;
+    /// assert!(fleet.bytes() < 256 << 20);
+    /// # Ok(()) }
+    /// ```
+    pub fn with_config(config: FleetConfig) -> Result<Self, FleetError> {
+        let members = Arc::new(Members::start(config)?);
+        // Ingest has started, so there is a runtime.
+        let runtime = Handle::current();
+        Ok(Self { members, runtime })
+    }
+
+    /// Adds an engine and starts to follow its events. O(engines + its ranks).
+    ///
+    /// The call does not wait for the engine, which need not run yet. Its matches are
+    /// [pending](crate::TrustState::Pending) until its first batch has arrived. To wait for that, and to learn of a wrong
+    /// host or port, call [`wait_until_ready`](Self::wait_until_ready).
+    ///
+    /// If the future is dropped after its first poll, the addition still completes.
+    ///
+    /// # Errors
+    /// Returns an error if a name or an endpoint is malformed, if the fleet has an engine with the same id or endpoint,
+    /// or if a socket cannot be opened. The fleet is then unchanged.
+    ///
+    /// # Panics
+    /// Panics if the fleet's runtime was built without I/O.
+    ///
+    /// # Examples
+    /// ```
+    /// use kvindex_ingest::{Engine, FleetError, FleetIndex};
+    ///
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let fleet = FleetIndex::new()?;
+    /// let engine = Engine::new("vllm-0", "llama", "ipc:///run/vllm-0/events");
+    /// fleet.add(engine.clone()).await?;
+    /// assert!(matches!(fleet.add(engine).await, Err(FleetError::DuplicateId { .. })));
+    /// # Ok(()) }
+    /// ```
+    pub async fn add(&self, engine: Engine) -> Result<(), FleetError> {
+        let engine = engine.check()?;
+        let members = Arc::clone(&self.members);
+        let adding = self.runtime.spawn(async move { members.add(engine).await });
+        adding.await.map_err(task_failure)?
+    }
+
+    /// Stops following an engine, and drops its blocks. O(its blocks), on a blocking thread of the runtime; the events of
+    /// other engines wait meanwhile.
+    ///
+    /// Afterwards no match names the engine, and its id and endpoints can be used again. If the future is dropped after
+    /// its first poll, the removal still completes.
+    ///
+    /// # Errors
+    /// Returns [`FleetError::UnknownEngine`] if the fleet has no engine with this id.
+    ///
+    /// # Examples
+    /// ```
+    /// use kvindex_ingest::{Engine, FleetIndex};
+    ///
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let fleet = FleetIndex::new()?;
+    /// fleet.add(Engine::new("vllm-0", "llama", "ipc:///run/vllm-0/events")).await?;
+    /// fleet.remove("vllm-0").await?;
+    /// assert!(fleet.remove("vllm-0").await.is_err());
+    /// # Ok(()) }
+    /// ```
+    pub async fn remove(&self, id: &str) -> Result<(), FleetError> {
+        let members = Arc::clone(&self.members);
+        let id = id.to_owned();
+        let removing = self.runtime.spawn(async move { members.remove(id).await });
+        removing.await.map_err(task_failure)?
+    }
+
+    /// Waits until each engine that the fleet has now is connected, and its replay is applied.
+    ///
+    /// Ready means that there is nothing more to fetch, not that matches are exact:
+    ///
+    /// - An engine that has published nothing is ready when its replay socket has said so. It stays
+    ///   [pending](crate::TrustState::Pending).
+    /// - An engine without a replay socket is ready when it is connected.
+    /// - An engine that no longer has its first batches is ready after the others, and is
+    ///   [rebuilding](crate::TrustState::Rebuilding). So is one that publishes while its replay socket does not answer.
+    ///
+    /// # Errors
+    /// Returns an error that lists the engines which are not ready after `timeout`, each with the cause. They stay in
+    /// the fleet, so you can go on with the others, or wait again.
+    ///
+    /// # Panics
+    /// Panics outside of a tokio runtime with timers.
+    ///
+    /// # Examples
+    /// ```
+    /// use std::time::Duration;
+    /// use kvindex_ingest::{Engine, FleetIndex};
+    ///
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let fleet = FleetIndex::new()?;
+    /// fleet.add(Engine::new("vllm-0", "llama", "ipc:///run/vllm-0/events")).await?;
+    ///
+    /// // No engine runs there.
+    /// let error = fleet.wait_until_ready(Duration::from_millis(50)).await.unwrap_err();
+    /// assert_eq!(error.streams[0].stream.worker.as_str(), "vllm-0");
+    /// println!("{error}"); // not ready after 50ms: vllm-0/dp0 at ipc:///run/vllm-0/events (not connected: …)
+    /// # Ok(()) }
+    /// ```
+    pub async fn wait_until_ready(&self, timeout: Duration) -> Result<(), NotReady> {
+        let mut waiting = self.members.subscriptions();
+        let until_ready = async {
+            while !self.keep_unready(&mut waiting).is_empty() {
+                tokio::time::sleep(READY_CHECK_INTERVAL).await;
+            }
+        };
+        // Whether the time has run out or not, the streams that remain decide.
+        let _ = tokio::time::timeout(timeout, until_ready).await;
+        let streams = self.keep_unready(&mut waiting);
+        if streams.is_empty() {
+            return Ok(());
+        }
+        Err(NotReady { timeout, streams })
+    }
+
+    /// Drops the streams that are ready or removed from `waiting`, and returns why the others are not ready.
+    fn keep_unready(&self, waiting: &mut Vec<Subscription>) -> Vec<UnreadyStream> {
+        let mut unready = Vec::new();
+        waiting.retain(|subscription| {
+            let status = self.members.ingest.status(&subscription.stream);
+            let found = status.and_then(|status| UnreadyStream::of(subscription, &status));
+            let is_unready = found.is_some();
+            unready.extend(found);
+            is_unready
+        });
+        unready
+    }
+
+    /// Returns how many leading tokens of a prompt each engine of the query's model has cached, longest match first.
+    ///
+    /// The order ignores the trust state, so the first match may be that of a dead engine. Each data-parallel rank has
+    /// its own match; a rank that has sent no batch yet may be missing. For a large fleet, ask only for the best with
+    /// [`Query::with_top_k`].
+    ///
+    /// The call does no I/O and needs no runtime. It costs what [`KvIndex::find`] costs, which is mostly the hashing of
+    /// the prompt, plus O(1) for each returned match.
+    ///
+    /// # Errors
+    /// Returns an error if no engine has the query's tenant and model, or if the query is invalid.
+    ///
+    /// # Examples
+    /// ```
+    /// use kvindex_ingest::{Engine, FindError, FleetIndex, Query, TrustState};
+    ///
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let fleet = FleetIndex::new()?;
+    /// fleet.add(Engine::new("vllm-0", "llama", "ipc:///run/vllm-0/events")).await?;
+    ///
+    /// // No engine runs there, and the match says so.
+    /// let matches = fleet.find(&Query::tokens("llama", &[1, 2, 3]).with_top_k(16))?;
+    /// assert_eq!(matches[0].tokens(), 0);
+    /// assert_eq!(matches[0].trust.state, TrustState::Pending);
+    /// assert!(!matches[0].is_exact());
+    ///
+    /// let misspelt = fleet.find(&Query::tokens("lama", &[1, 2, 3]));
+    /// assert!(matches!(misspelt, Err(FindError::UnknownModel { .. })));
+    /// # Ok(()) }
+    /// ```
+    pub fn find(&self, query: &Query<'_>) -> Result<Vec<TrustedMatch>, FindError> {
+        let matches = self.index().find(query)?.workers;
+        if matches.is_empty() {
+            self.check_model(query)?;
+        }
+        let trust_of = self.members.ingest.trust_lookup();
+        let trusted = |matched: WorkerMatch| {
+            let trust = trust_of(StreamRef::from(&matched), &matched.stream);
+            TrustedMatch { matched, trust }
+        };
+        Ok(matches.into_iter().map(trusted).collect())
+    }
+
+    /// Like [`find`](Self::find), and says for each engine why its match ends where it does: for example, the next block
+    /// was never stored, or the engine has removed it. It costs what [`KvIndex::explain`] costs, so use it to debug.
+    ///
+    /// # Errors
+    /// Returns the errors of [`find`](Self::find).
+    ///
+    /// # Examples
+    /// ```
+    /// use kvindex_ingest::{Engine, FleetIndex, Query};
+    ///
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let fleet = FleetIndex::new()?;
+    /// fleet.add(Engine::new("vllm-0", "llama", "ipc:///run/vllm-0/events")).await?;
+    ///
+    /// let explained = fleet.explain(&Query::tokens("llama", &[1, 2, 3]))?;
+    /// assert_eq!(explained[0].explanation.matched.matched_tokens, 0);
+    /// println!("{}; {}", explained[0].explanation.reason, explained[0].trust);
+    /// # Ok(()) }
+    /// ```
+    pub fn explain(&self, query: &Query<'_>) -> Result<Vec<ExplainedMatch>, FindError> {
+        let explanations = self.index().explain(query)?.workers;
+        if explanations.is_empty() {
+            self.check_model(query)?;
+        }
+        let trust_of = self.members.ingest.trust_lookup();
+        let trusted = |explanation: WorkerExplanation| {
+            let matched = &explanation.matched;
+            let trust = trust_of(StreamRef::from(matched), &matched.stream);
+            ExplainedMatch { explanation, trust }
+        };
+        Ok(explanations.into_iter().map(trusted).collect())
+    }
+
+    /// Returns every rank of every engine with its trust, ordered by engine id and rank. O(ranks of all engines).
+    ///
+    /// # Examples
+    /// ```
+    /// use kvindex_ingest::{Engine, FleetIndex, TrustState};
+    ///
+    /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
+    /// let fleet = FleetIndex::new()?;
+    /// fleet.add(Engine::new("vllm-0", "llama", "ipc:///run/vllm-0/events")).await?;
+    /// for (stream, trust) in fleet.streams() {
+    ///     println!("{stream}: {trust}"); // vllm-0/dp0: pending (not connected to the engine yet)
+    ///     assert_eq!(trust.state, TrustState::Pending);
+    /// }
+    /// # Ok(()) }
+    /// ```
+    #[must_use]
+    pub fn streams(&self) -> Vec<(StreamId, Trust)> {
+        let with_trust = |subscription: Subscription| {
+            let stream = subscription.stream;
+            let stamp = self.index().stream(&stream).unwrap_or_default();
+            let trust = self.members.ingest.trust_lookup()(StreamRef::from(&stream), &stamp);
+            (stream, trust)
+        };
+        self.members
+            .subscriptions()
+            .into_iter()
+            .map(with_trust)
+            .collect()
+    }
+
+    /// Returns the memory of the index in bytes, as measured after the last check of the [cap](FleetConfig::max_bytes).
+    /// O(1).
+    #[must_use]
+    pub fn bytes(&self) -> usize {
+        self.members.capped.measured_bytes()
+    }
+
+    fn index(&self) -> &KvIndex {
+        &self.members.capped.index
+    }
+
+    /// Returns an error if no engine has the query's tenant and model.
+    fn check_model(&self, query: &Query<'_>) -> Result<(), FindError> {
+        let Some(NoMatch::UnknownModel { known, .. }) = self.index().no_match(query)? else {
+            return Ok(());
+        };
+        Err(FindError::UnknownModel {
+            tenant: query.tenant.to_owned(),
+            model: query.model.to_owned(),
+            known_models: known,
+        })
+    }
+}

@@ -1,0 +1,117 @@
+//! Decides whether a stream has fetched the engine's earlier batches, and says why not.
+
+use std::fmt;
+use std::time::Duration;
+
+use kvindex_core::StreamId;
+
+use crate::sequencer::SyncPhase;
+use crate::status::StreamStatus;
+use crate::subscription::Subscription;
+
+/// Most streams that the text of [`NotReady`] names, so that it stays readable if a whole fleet is down.
+const MAX_NAMED_STREAMS: usize = 10;
+
+/// The error of [`FleetIndex::wait_until_ready`](crate::FleetIndex::wait_until_ready): some engines were not ready in
+/// time. Its text names the first ten, each with the cause.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct NotReady {
+    /// How long the call has waited.
+    pub timeout: Duration,
+    /// The streams that are not ready, ordered by engine id and rank. Never empty.
+    pub streams: Vec<UnreadyStream>,
+}
+
+/// One rank of an engine that is not ready.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UnreadyStream {
+    /// The engine's id and the rank.
+    pub stream: StreamId,
+    /// What the stream waits for.
+    pub cause: UnreadyCause,
+    /// The socket that the cause is about: the replay socket for the causes that concern a replay.
+    pub endpoint: String,
+}
+
+/// Why a stream is not ready.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum UnreadyCause {
+    /// No publisher accepts connections at the endpoint.
+    NotConnected,
+    /// The endpoint is one to bind, such as `tcp://*:5557`, and no engine has connected to it.
+    EngineHasNotConnected,
+    /// The engine is connected, but has neither answered the replay request nor published a batch.
+    ReplayUnanswered,
+    /// The replay is still running.
+    Replaying,
+    /// The stream's task has panicked, or its runtime is blocked or shut down.
+    Halted,
+}
+
+impl UnreadyStream {
+    /// Returns why a stream is not ready; `None` if it is.
+    pub(super) fn of(subscription: &Subscription, status: &StreamStatus) -> Option<Self> {
+        let mut endpoint = &subscription.endpoint;
+        let cause = if status.halted {
+            UnreadyCause::Halted
+        } else if !status.connected && status.binds {
+            UnreadyCause::EngineHasNotConnected
+        } else if !status.connected {
+            UnreadyCause::NotConnected
+        } else {
+            // Without a replay socket, there is nothing more to wait for.
+            endpoint = subscription.replay_endpoint.as_ref()?;
+            match status.phase {
+                SyncPhase::Unverified => UnreadyCause::ReplayUnanswered,
+                SyncPhase::CatchingUp => UnreadyCause::Replaying,
+                // The end of an empty replay leads here too, so an engine that has published nothing is ready.
+                SyncPhase::CaughtUp => return None,
+            }
+        };
+        Some(Self {
+            stream: subscription.stream.clone(),
+            cause,
+            endpoint: endpoint.clone(),
+        })
+    }
+}
+
+impl fmt::Display for UnreadyCause {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::NotConnected => "not connected: check that the engine runs and publishes KV events on this port",
+            Self::EngineHasNotConnected => {
+                "no engine has connected to this bound port: if the engine binds it too, give the engine's host"
+            }
+            Self::ReplayUnanswered => "the replay socket has not answered: check the engine's replay_endpoint",
+            Self::Replaying => "the replay is still running: wait longer",
+            Self::Halted => "the stream's task does not run: check that its tokio runtime is not blocked",
+        })
+    }
+}
+
+impl fmt::Display for UnreadyStream {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{} at {} ({})", self.stream, self.endpoint, self.cause)
+    }
+}
+
+impl fmt::Display for NotReady {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "not ready after {:?}", self.timeout)?;
+        let mut separator = ":";
+        for stream in self.streams.iter().take(MAX_NAMED_STREAMS) {
+            write!(f, "{separator} {stream}")?;
+            separator = ";";
+        }
+        match self.streams.len().saturating_sub(MAX_NAMED_STREAMS) {
+            0 => Ok(()),
+            more => write!(f, "; and {more} more"),
+        }
+    }
+}
+
+impl std::error::Error for NotReady {}

@@ -1,0 +1,259 @@
+//! The rules that give a stream its trust state. Three scales answer three questions:
+//!
+//! | scale | known to | question |
+//! |---|---|---|
+//! | [`Coverage`] | the index | Did it lose batches or blocks *before* its last applied batch? |
+//! | [`SyncPhase`] | the stream's task | Are there batches *after* that one, or may the engine have restarted? |
+//! | [`TrustState`] | this module | In which direction may a match be wrong? |
+//!
+//! The trust state follows from the other two and from the connection. The first row that applies decides. The rows
+//! that begin with "node" are the [`NodeConditions`], which an embedder never has.
+//!
+//! | condition | trust state |
+//! |---|---|
+//! | the stream's task is halted | `Suspect` |
+//! | node: the shard's digest differs from other nodes | `Suspect` |
+//! | no batch was applied | `Pending` |
+//! | node: no file descriptors for the stream | `Suspect` |
+//! | node: the engine's version is not supported | `Suspect` |
+//! | node: cut off from the shard's leader | `Suspect` |
+//! | coverage is `Suspect`, or the engine's messages have the wrong frames | `Suspect` |
+//! | the engine is disconnected, or several engines are connected | `Suspect` |
+//! | the phase is `Unverified`, or the match is from an earlier generation | `Suspect` |
+//! | node: a pushed batch was refused because an earlier one is missing | `Suspect`, until the stream goes on |
+//! | a batch has waited for more than [`MAX_DELAY`] | `Suspect` |
+//! | node: a batch has waited as long in the log, or on another node | `Suspect` |
+//! | *behind*: the phase is `CatchingUp`, or a received batch is not applied | `Rebuilding`, until it is applied |
+//! | *incomplete*: coverage is `Incomplete` | `Rebuilding`, until the engine restarts or clears its cache |
+//! | otherwise | `Live` |
+//!
+//! A node evaluates every stream of a model for some queries, so these functions can be inlined into its loops.
+
+use std::time::Duration;
+
+use kvindex_core::ids::Generation;
+use kvindex_core::state::StreamStamp;
+use kvindex_core::{BatchSeq, Coverage};
+
+use super::{Trust, TrustReason, TrustState};
+use crate::profile_check::HashCheck;
+use crate::sequencer::SyncPhase;
+use crate::status::StreamStatus;
+use crate::warnings::{Warning, Warnings};
+
+/// Longest time for which a batch may wait before its stream is suspect. A change of leaders takes less.
+pub const MAX_DELAY: Duration = Duration::from_secs(3);
+
+/// How a stream's events reach the index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum EventSource {
+    /// Ingest follows the stream, which has this status.
+    Followed(StreamStatus),
+    /// The stream needs a subscription, and has none.
+    NotFollowed,
+    /// Calls push the events, and each returns after its batch is applied.
+    Pushed,
+}
+
+/// The status of a subscription that has never connected.
+const NOT_FOLLOWED: StreamStatus = StreamStatus {
+    led: false,
+    phase: SyncPhase::Unverified,
+    connected: false,
+    binds: false,
+    publishers: 0,
+    warnings: Warnings::NONE,
+    halted: false,
+    hash_check: HashCheck::Unchecked,
+    behind: None,
+    generation: Generation(0),
+    next: BatchSeq(0),
+    received: 0,
+    gaps: 0,
+};
+
+/// The status of a stream that is always connected and up to date.
+pub(super) const UP_TO_DATE: StreamStatus = StreamStatus {
+    phase: SyncPhase::CaughtUp,
+    connected: true,
+    publishers: 1,
+    ..NOT_FOLLOWED
+};
+
+impl EventSource {
+    /// Returns the stream's status, or one with the same meaning for trust.
+    #[inline]
+    #[must_use]
+    pub fn status(&self) -> &StreamStatus {
+        match self {
+            Self::Followed(status) => status,
+            Self::NotFollowed => &NOT_FOLLOWED,
+            Self::Pushed => &UP_TO_DATE,
+        }
+    }
+}
+
+/// Where batches have waited for more than [`MAX_DELAY`], outside of the stream's own task.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ClusterDelay {
+    /// In the log of the stream's shard.
+    Log,
+    /// On other nodes, because they have not reached the shard's leader.
+    OtherNodes,
+}
+
+/// What only a node knows about a stream. The default has no condition that lowers the trust.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct NodeConditions {
+    /// The node belongs to a cluster, but has no recent contact with a leader of the stream's shard.
+    pub cut_off: bool,
+    /// The node's digest of the stream's shard differs from a voter's, and no majority confirms it.
+    pub diverged: bool,
+    /// The node does not subscribe to the stream, because it has too few file descriptors.
+    pub lacks_descriptors: bool,
+    /// After its registration, the engine has told a version that the index does not support.
+    pub unsupported_engine: bool,
+    /// A pushed batch was refused because an earlier one is missing, and the stream has not gone on since.
+    pub lacks_pushed_batch: bool,
+    /// Where batches of the stream have waited for too long, if anywhere.
+    pub delay: Option<ClusterDelay>,
+}
+
+/// Returns the trust of a stream that the index holds as `stamp` says. O(1), without allocation.
+#[inline]
+#[must_use]
+pub fn evaluate_trust(stamp: &StreamStamp, source: &EventSource, node: NodeConditions) -> Trust {
+    let status = source.status();
+    let (state, reason) = state_and_reason(stamp, status, node);
+    Trust {
+        state,
+        reason,
+        generation: stamp.generation,
+        applied: stamp.applied,
+        lag: status.behind.unwrap_or_default(),
+    }
+}
+
+/// The worst condition decides: first those with matches too long or too short, then those with matches too short.
+#[inline]
+fn state_and_reason(
+    stamp: &StreamStamp,
+    status: &StreamStatus,
+    node: NodeConditions,
+) -> (TrustState, Option<TrustReason>) {
+    if status.halted {
+        return (TrustState::Suspect, Some(TrustReason::Halted));
+    }
+    if node.diverged {
+        return (TrustState::Suspect, Some(TrustReason::Diverged));
+    }
+    if stamp.applied.is_none() {
+        return (TrustState::Pending, Some(pending_reason(status, node)));
+    }
+    if let Some(reason) = suspect_reason(stamp, status, node) {
+        return (TrustState::Suspect, Some(reason));
+    }
+    if is_behind(status) {
+        return (TrustState::Rebuilding, Some(TrustReason::Behind));
+    }
+    if stamp.coverage != Coverage::Complete {
+        return (TrustState::Rebuilding, Some(incomplete_reason(status)));
+    }
+    (TrustState::Live, live_warning(status))
+}
+
+/// Returns true if batches exist that are not applied yet: received and queued, or being replayed.
+#[inline]
+fn is_behind(status: &StreamStatus) -> bool {
+    status.phase == SyncPhase::CatchingUp || status.behind.is_some()
+}
+
+/// Returns why no batch of a stream was applied.
+#[inline]
+fn pending_reason(status: &StreamStatus, node: NodeConditions) -> TrustReason {
+    if node.lacks_descriptors {
+        TrustReason::LacksDescriptors
+    } else if !status.connected && status.binds {
+        TrustReason::EngineHasNotConnected
+    } else if !status.connected {
+        TrustReason::NotConnected
+    } else if status.warnings.has(Warning::Framing) {
+        TrustReason::NoReadableMessage
+    } else if is_behind(status) {
+        TrustReason::FetchingFirstBatches
+    } else {
+        TrustReason::NothingAnnounced
+    }
+}
+
+/// Returns why the matches of a stream with applied batches may be too long; `None` if they cannot be.
+#[inline]
+fn suspect_reason(
+    stamp: &StreamStamp,
+    status: &StreamStatus,
+    node: NodeConditions,
+) -> Option<TrustReason> {
+    let kept_blocks = stamp.coverage == Coverage::Suspect;
+    let has_wrong_frames = status.connected && status.warnings.has(Warning::Framing);
+    // A status is published after its commands are applied, so only an older match can have a lower generation.
+    let is_outdated = status.led && status.generation > stamp.generation;
+    let reason = if node.lacks_descriptors {
+        TrustReason::LacksDescriptors
+    } else if node.unsupported_engine {
+        TrustReason::UnsupportedEngine
+    } else if node.cut_off {
+        TrustReason::CutOff
+    } else if kept_blocks && !status.warnings.has(Warning::Unreadable) {
+        TrustReason::KeptAfterGap
+    } else if kept_blocks || has_wrong_frames {
+        TrustReason::UnreadableMessages
+    } else if !status.connected {
+        TrustReason::Disconnected
+    } else if status.publishers > 1 {
+        TrustReason::SeveralPublishers
+    } else if status.phase == SyncPhase::Unverified {
+        TrustReason::MayHaveRestarted
+    } else if is_outdated {
+        TrustReason::RestartedSinceMatch
+    } else if node.lacks_pushed_batch {
+        TrustReason::PushedBatchMissing
+    } else if status.behind.is_some_and(|lag| lag > MAX_DELAY) {
+        TrustReason::Delayed
+    } else {
+        match node.delay? {
+            ClusterDelay::Log => TrustReason::DelayedInLog,
+            ClusterDelay::OtherNodes => TrustReason::ReceivedOnlyByOtherNodes,
+        }
+    };
+    Some(reason)
+}
+
+/// Returns why the index lacks blocks of a stream that is not behind.
+#[inline]
+fn incomplete_reason(status: &StreamStatus) -> TrustReason {
+    if status.warnings.has(Warning::SeveralRanks) {
+        TrustReason::SeveralRanks
+    } else if status.warnings.has(Warning::Unreadable) {
+        TrustReason::UnreadableMessages
+    } else if status.hash_check == HashCheck::Differs {
+        TrustReason::IncompleteAndHashesDiffer
+    } else {
+        TrustReason::Incomplete
+    }
+}
+
+/// Returns a warning about a stream whose matches are correct.
+#[inline]
+fn live_warning(status: &StreamStatus) -> Option<TrustReason> {
+    if status.warnings.has(Warning::SeveralRanks) {
+        Some(TrustReason::SeveralRanks)
+    } else if status.warnings.has(Warning::AnotherRank) {
+        Some(TrustReason::AnotherRank)
+    } else if status.warnings.has(Warning::UnknownEvents) {
+        Some(TrustReason::UnknownEvents)
+    } else if status.hash_check == HashCheck::Differs {
+        Some(TrustReason::HashesDiffer)
+    } else {
+        None
+    }
+}
