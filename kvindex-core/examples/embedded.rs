@@ -1,55 +1,64 @@
-//! Using the index as a library, without server and async runtime.
+//! The index as a library, with events that the program brings itself: a store, a removal, a snapshot and an eviction.
 //!
-//! `cargo run -p kvindex-core --example embedded`
+//! Run it with `cargo run -p kvindex-core --example embedded`.
 
 use kvindex_core::{
     BatchSeq, BlockRemoved, BlockStored, DpRank, EngineBlockHash, EventBatch, IndexLimits, KvEvent,
     KvIndex, Query, StreamId, WorkerId, WorkerSpec,
 };
 
+/// Bytes that the index may take. A real program would apply this limit every few seconds.
+const MAX_INDEX_BYTES: usize = 1 << 30;
+
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let index = KvIndex::default();
     let worker = WorkerId::new("vllm-0")?;
-    index.register(WorkerSpec::new(worker.clone(), "llama-3-8b"))?;
+    index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    let stream = StreamId::new(worker, DpRank(0));
 
-    // The engine caches two blocks of four tokens, with the engine hashes 11 and 12.
+    // The engine caches two blocks of four tokens, with the engine hashes 11 and 12. Like vLLM since 0.17, it would
+    // show salts and images in its events, so the match has no doubts.
     let prompt: Vec<u32> = (100..112).collect();
     let hashes = vec![EngineBlockHash(11), EngineBlockHash(12)];
-    let stored = KvEvent::BlockStored(BlockStored::new(hashes, prompt[..8].to_vec(), 4));
-    let stream = StreamId {
-        worker,
-        dp_rank: DpRank(0),
-    };
-    index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![stored]))?;
+    let stored = BlockStored::new(hashes, prompt[..8].to_vec(), 4).with_carries_extra_keys(true);
+    let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
+    index.apply_batch(&stream, BatchSeq(0), &batch)?;
 
-    let query = Query::tokens("llama-3-8b", &prompt);
-    for found in index.find(&query)?.workers {
+    let query = Query::tokens("llama", &prompt);
+    let matches = index.find(&query)?;
+    for matched in &matches.workers {
         println!(
-            "{}: {} of {} tokens cached",
-            found.worker.id,
-            found.matched_tokens,
-            prompt.len()
+            "{}: {} of {} tokens cached, exact: {}",
+            matched.worker.id,
+            matched.matched_tokens,
+            matches.prompt_tokens,
+            matched.is_exact_as_of_last_batch()
         );
     }
 
-    // The engine evicts the second block. Explain why the match is shorter now.
-    let hashes = vec![EngineBlockHash(12)];
-    let removed = KvEvent::BlockRemoved(BlockRemoved::new(hashes));
-    index.apply_batch(&stream, BatchSeq(1), &EventBatch::new(vec![removed]))?;
+    // The engine evicts the second block. `explain` says why the match is shorter now.
+    let removed = BlockRemoved::new(vec![EngineBlockHash(12)]);
+    let batch = EventBatch::new(vec![KvEvent::BlockRemoved(removed)]);
+    index.apply_batch(&stream, BatchSeq(1), &batch)?;
     for explained in index.explain(&query)?.workers {
-        let at = explained.broke_at.unwrap_or(explained.prompt_blocks);
+        let matched = explained.matched;
         println!(
-            "{}: match ends before block {at}: {}",
-            explained.matched.worker.id, explained.reason
+            "{}: missing from token {} on: {}",
+            matched.worker.id, matched.matched_tokens, explained.reason
         );
     }
 
-    let bytes = index.snapshot();
-    let restored = KvIndex::restore(&bytes, IndexLimits::default())?;
+    // A snapshot brings the index back after a restart of this program.
+    let snapshot = index.snapshot();
+    let restored = KvIndex::restore(&snapshot, IndexLimits::default())?;
+    assert_eq!(restored.find(&query)?.workers[0].matched_tokens, 4);
+    println!("restored from a snapshot of {} bytes", snapshot.len());
+
+    let outcome = index.evict_to(MAX_INDEX_BYTES)?;
     println!(
-        "snapshot of {} bytes, same answer after restore: {}",
-        bytes.len(),
-        restored.find(&query)? == index.find(&query)?
+        "{} bytes after evicting {} entries",
+        index.bytes(),
+        outcome.evicted
     );
     Ok(())
 }

@@ -1,6 +1,8 @@
 //! Benchmark of the log store's engines: durable batches of one writer, group commit over eight shards, and disk usage
 //! of a log that is purged while it grows. For docs/decisions/0038-log-in-segment-files.md.
 //!
+//! It uses internal types, so it is no model for your own program. The page of the module `replication` has one.
+//!
 //! `cargo run --release -p kvindex-core --features replication --example log_store -- [directory] [rounds]`
 
 use bytes::Bytes;

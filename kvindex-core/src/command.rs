@@ -1,5 +1,39 @@
-//! Commands: the only way to change an index. Commands contain no token ids, and timestamps are part of them, so the
-//! same commands in the same order build the same index on every replica.
+//! Changes of an index as values, for programs that need more control than
+//! [`KvIndex::apply_batch`](crate::KvIndex::apply_batch) gives.
+//!
+//! `apply_batch` infers restarts and lost batches from the batch numbers. If your program knows better, for example
+//! because it replays lost batches, it can say what has happened with a [`Command`], and pass that to
+//! [`KvIndex::apply`](crate::KvIndex::apply). `kvindex-ingest` does so.
+//!
+//! Commands contain hashes instead of token ids, and carry their own timestamps. So the same commands in the same order
+//! always build the same index, and they can be logged or sent to replicas.
+//!
+//! In this example, two batches are lost. The index would drop the stream's blocks, but the program prefers to keep
+//! them:
+//!
+//! ```
+//! use kvindex_core::command::GapPolicy;
+//! use kvindex_core::ids::{Generation, Registration};
+//! use kvindex_core::{BatchSeq, Command, Coverage, DpRank, Query, StreamId, WorkerId};
+//!
+#![doc = include_str!("query/two_workers.txt")]
+//! // In its batch 0, `vllm-0` has cached the tokens 1 to 8.
+//! let outcome = index.apply(&Command::Gap {
+//!     stream: StreamId::new(WorkerId::new("vllm-0")?, DpRank(0)),
+//!     generation: Generation(0),
+//!     first: BatchSeq(1),
+//!     last: BatchSeq(2),
+//!     policy: GapPolicy::KeepAsSuspect,
+//!     at_ms: 0,
+//!     registration: Registration::default(),
+//! });
+//! assert_eq!(outcome.dropped, 0);
+//!
+//! let matches = index.find(&Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8]))?;
+//! assert_eq!(matches.workers[0].matched_tokens, 8);
+//! assert_eq!(matches.workers[0].stream.coverage, Coverage::Suspect);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

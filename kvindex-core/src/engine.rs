@@ -1,4 +1,8 @@
-//! Engine properties that events do not show: the engine's name and release, and settings made by the operator.
+//! Properties of an engine that its events do not show. They are part of its [`WorkerSpec`](crate::WorkerSpec).
+//!
+//! Usually, the [`EngineKind`] is all that you need. [`ClearPolicy`] matters for engines that offload blocks to host
+//! memory or disk, [`GroupSpec`] for some hybrid models, and [`HiddenIdentity`] if you want matches without [that
+//! doubt](crate::Doubt::HiddenIdentity).
 
 use std::fmt;
 
@@ -109,8 +113,8 @@ impl EngineKind {
     }
 }
 
-/// Behaviour of an engine release. Support for another engine starts here, with an [`EngineKind`] and a case in
-/// each method, and needs a decoder for its events.
+/// What the index must know about an engine to hash its events. [`WorkerSpec::profile`](crate::WorkerSpec::profile)
+/// returns it, and [`EventBatch::hash_tokens`](crate::EventBatch::hash_tokens) takes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct EngineProfile {
@@ -125,6 +129,7 @@ pub struct EngineProfile {
     pub hash_block_size: Option<u32>,
 }
 
+// Support for another engine starts here, with an `EngineKind` and a case in each method. It also needs a decoder.
 impl EngineProfile {
     builder_methods! {
         with_kind(kind: EngineKind),

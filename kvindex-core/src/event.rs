@@ -14,6 +14,9 @@ use crate::ids::{DpRank, Group, Tier};
 use crate::limits::MAX_SALT_BYTES;
 
 /// The events of one engine step, in the order in which the engine emitted them.
+///
+/// Pass it to [`KvIndex::apply_batch`](crate::KvIndex::apply_batch). `kvindex_ingest::decode` creates it from the bytes
+/// that vLLM or SGLang publish. [`KvEvent`] shows how to build one by hand.
 #[derive(Debug, Clone, PartialEq, Default)]
 #[non_exhaustive]
 pub struct EventBatch {
@@ -46,7 +49,40 @@ impl EventBatch {
     }
 }
 
-/// A KV event. Names and meaning follow vLLM's `distributed/kv_events.py`.
+/// A change of an engine's KV cache. Names and meaning follow vLLM's `distributed/kv_events.py`.
+///
+/// Events identify blocks by the engine's own hashes. Only a store contains tokens.
+///
+/// ```
+/// use kvindex_core::{
+///     BatchSeq, BlockRemoved, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, KvIndex, Query,
+///     StreamId, WorkerId, WorkerSpec,
+/// };
+///
+/// let index = KvIndex::default();
+/// let worker = WorkerId::new("vllm-0")?;
+/// index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+/// let stream = StreamId::new(worker, DpRank(0));
+/// let query = Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8]);
+///
+/// // The engine caches a block, and then a second one that continues it.
+/// let first = BlockStored::new(vec![EngineBlockHash(11)], vec![1, 2, 3, 4], 4);
+/// let second = BlockStored::new(vec![EngineBlockHash(12)], vec![5, 6, 7, 8], 4)
+///     .with_parent(Some(EngineBlockHash(11)));
+/// let batch = EventBatch::new(vec![KvEvent::BlockStored(first), KvEvent::BlockStored(second)]);
+/// index.apply_batch(&stream, BatchSeq(0), &batch)?;
+/// assert_eq!(index.find(&query)?.workers[0].matched_tokens, 8);
+///
+/// // It evicts the second block.
+/// let removed = BlockRemoved::new(vec![EngineBlockHash(12)]);
+/// index.apply_batch(&stream, BatchSeq(1), &EventBatch::new(vec![KvEvent::BlockRemoved(removed)]))?;
+/// assert_eq!(index.find(&query)?.workers[0].matched_tokens, 4);
+///
+/// // It clears its cache.
+/// index.apply_batch(&stream, BatchSeq(2), &EventBatch::new(vec![KvEvent::AllBlocksCleared]))?;
+/// assert_eq!(index.find(&query)?.workers[0].matched_tokens, 0);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub enum KvEvent {
@@ -58,7 +94,10 @@ pub enum KvEvent {
     AllBlocksCleared,
 }
 
-/// Blocks that were added to a cache, as one chain that continues `parent`.
+/// Consecutive blocks of one prompt that were added to a cache. [`KvEvent`] has an example.
+///
+/// For a plain model, the hashes, the tokens, the block size and the parent are enough. The other fields carry what
+/// engines announce about tiers, adapters, salts, images and hybrid models.
 #[derive(Debug, Clone, PartialEq, Default)]
 #[non_exhaustive]
 pub struct BlockStored {
@@ -94,7 +133,8 @@ pub struct BlockStored {
 }
 
 impl BlockStored {
-    /// Creates an event about the first blocks of a prompt, on the device.
+    /// Creates an event about the first blocks of a prompt, on the device. `token_ids` has `block_size` tokens for each
+    /// hash. For later blocks of a prompt, add [their parent](Self::with_parent).
     #[must_use]
     pub fn new(block_hashes: Vec<EngineBlockHash>, token_ids: Vec<u32>, block_size: u32) -> Self {
         Self {
@@ -107,12 +147,19 @@ impl BlockStored {
 
     builder_methods! {
         with_block_hashes(block_hashes: Vec<EngineBlockHash>),
+        /// Makes the blocks continue the block with this engine hash. Without a parent, they begin a prompt.
         with_parent(parent: Option<EngineBlockHash>),
         with_token_ids(token_ids: Vec<u32>),
         with_block_size(block_size: u32),
+        /// Puts the blocks on this tier instead of the device.
         with_tier(tier: Tier),
+        /// Marks the blocks as computed with this LoRA adapter. Only [queries with that
+        /// adapter](crate::Query::with_lora) find them by their tokens.
         with_lora_name(lora_name: Option<String>),
         with_lora_id(lora_id: Option<u64>),
+        /// States that this vLLM engine shows salts and images in the [extra keys](Self::with_extra_keys) of its
+        /// events. Otherwise equal tokens may hide different blocks, so matches have the doubt
+        /// [`HiddenIdentity`](crate::Doubt::HiddenIdentity) by default.
         with_carries_extra_keys(carries_extra_keys: bool),
         with_extra_keys(extra_keys: Vec<Vec<ExtraKey>>),
         with_cache_salt(cache_salt: Option<String>),

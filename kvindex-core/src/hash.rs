@@ -1,10 +1,37 @@
-//! Block hashes. A *local block hash* identifies one block's content, a *sequence hash* a block and all blocks before
-//! it, and an *engine block hash* is the engine's own identifier.
+//! Block hashes. The index computes them itself, so you need this module only to [query by hashes](crate::Prompt).
 //!
-//! The algorithm is that of the Mooncake indexer standard and of NVIDIA Dynamo, so hashes computed by their clients can
-//! be used as they are. Local hash: XXH3-64 (seed 1337) of the token ids as little-endian `u32`. Sequence hash: for the
-//! first block, its local hash; for others, XXH3-64 (seed 1337) of the parent's sequence hash and the block's local
-//! hash, 8 little-endian bytes each.
+//! | hash | identifies | computed by |
+//! |---|---|---|
+//! | [`LocalBlockHash`] | the content of one block | kvindex |
+//! | [`SequenceHash`] | a block and all blocks before it | kvindex |
+//! | [`EngineBlockHash`] | a block, in the events of one engine | the engine |
+//!
+//! ```
+//! use kvindex_core::hash::BlockHasher;
+//! use kvindex_core::{Prompt, Query, SequenceHash};
+//!
+#![doc = include_str!("query/two_workers.txt")]
+//! // `vllm-0` has cached the tokens 1 to 8, in blocks of four.
+//! let mut hasher = BlockHasher::new();
+//! let first = SequenceHash::chain(None, hasher.local(&[1, 2, 3, 4], &[]));
+//! let second = SequenceHash::chain(Some(first), hasher.local(&[5, 6, 7, 8], &[]));
+//!
+//! let hashes = [first, second];
+//! let query = Query::new("llama", Prompt::SequenceHashes(&hashes)).with_block_size(Some(4));
+//! assert_eq!(index.find(&query)?.workers[0].matched_tokens, 8);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! # Algorithm
+//!
+//! The algorithm is that of the Mooncake indexer standard and of NVIDIA Dynamo, so hashes that their clients compute
+//! for plain tokens can be used as they are.
+//!
+//! - The local hash is XXH3-64 with seed 1337 of the token ids as little-endian `u32`.
+//! - The sequence hash of the first block is its local hash. That of a later block is XXH3-64 with seed 1337 of the
+//!   previous sequence hash and the block's local hash, 8 little-endian bytes each.
+//!
+//! XXH3 is not a cryptographic hash. A client that chooses its tokens can cause a collision, and with it a wrong match.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -36,7 +63,7 @@ hash_newtype! {
 }
 hash_newtype! {
     /// Identifies a block and its whole prefix. Equal sequence hashes in one namespace mean equal prompts up to the end
-    /// of the block.
+    /// of the block, unless they collide.
     SequenceHash
 }
 hash_newtype! {

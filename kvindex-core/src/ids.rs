@@ -1,4 +1,16 @@
-//! Identifiers: newtypes that are validated where they are created.
+//! Identifiers of workers, streams, batches and tiers. Each has its own type, so that two numbers cannot be swapped.
+//!
+//! A [`WorkerId`] and a [`DpRank`] form the [`StreamId`] of a stream. Within a stream, a [`Generation`] and a
+//! [`BatchSeq`] identify a batch of events.
+//!
+//! ```
+//! use kvindex_core::{DpRank, StreamId, WorkerId};
+//!
+//! let stream = StreamId::new(WorkerId::new("vllm-0")?, DpRank(1));
+//! assert_eq!(stream.to_string(), "vllm-0/dp1");
+//! assert!(WorkerId::new("").is_err());
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -52,8 +64,9 @@ pub fn check_name(field: &'static str, name: &str) -> Result<(), NameError> {
     Ok(())
 }
 
-/// Id of one inference engine instance, such as pod UID and container start, or a name chosen by the operator.
-/// Addresses are not used as ids, because they are reused. Cheap to clone.
+/// The id of an engine, which you choose: for example `vllm-0`, or a pod's UID. Cheap to clone.
+///
+/// Do not use an address, because a later engine may get the same one, and would inherit the blocks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct WorkerId(Arc<str>);
@@ -62,7 +75,7 @@ impl WorkerId {
     /// Creates a worker id.
     ///
     /// # Errors
-    /// Returns an error if the name is invalid, see [`check_name`].
+    /// Returns an error if `name` is empty, has more than [`MAX_NAME_BYTES`] bytes, or contains a control character.
     pub fn new(name: impl Into<String>) -> Result<Self, NameError> {
         let name = name.into();
         check_name("worker id", &name)?;
@@ -113,11 +126,12 @@ macro_rules! number {
 }
 
 number! {
-    /// Data-parallel rank of a worker. Each rank has its own cache, event stream and sequence numbers.
+    /// Data-parallel rank of a worker; 0 for an engine without data parallelism. Each rank has its own cache, event
+    /// stream and sequence numbers.
     DpRank(u32)
 }
 number! {
-    /// KV-cache group of a hybrid model (`group_idx` on the wire; absent means 0).
+    /// Number of a KV-cache group of a hybrid model, vLLM's `group_idx`. Other models have only group 0.
     Group(u16)
 }
 number! {
@@ -158,7 +172,15 @@ impl fmt::Display for StreamId {
     }
 }
 
-/// Storage that holds a copy of a block. [`Tier::from_medium`] converts the names that engines use.
+/// Where an engine stores a copy of a block. The known tiers are ordered from the fastest to the slowest.
+///
+/// ```
+/// use kvindex_core::Tier;
+///
+/// assert_eq!(Tier::from_medium(Some("CPU")), Tier::Host);
+/// assert_eq!(Tier::Host.name(), "host");
+/// assert!(Tier::Device < Tier::Host);
+/// ```
 #[derive(
     Debug,
     Clone,
@@ -193,7 +215,7 @@ pub enum Tier {
 impl Tier {
     /// Converts an engine's medium name, in any case, to a tier. `None` means device memory, because old events carry
     /// no medium. Known names: vLLM `GPU`, `CPU`, `STORAGE`, `FS`, `OBJ`; SGLang `CPU_PINNED`, `DISK`, `EXTERNAL`;
-    /// the indexer standard's `cpu`. An unknown name is kept, truncated to [`MAX_NAME_BYTES`].
+    /// the indexer standard's `cpu`. Of an unknown name, the first 64 characters are kept.
     #[must_use]
     pub fn from_medium(medium: Option<&str>) -> Self {
         let Some(medium) = medium else {

@@ -1,66 +1,100 @@
-//! In-process KV-cache index. For a prompt, it returns how many leading tokens each LLM engine already has in its KV
-//! cache, on which tier, and why the cached prefix ends there.
+//! An index of the KV caches of LLM inference engines. Give it a prompt, and it returns how many leading tokens each
+//! engine has already cached. A router can then send the request to the engine that has the least to compute.
 //!
-//! Engines publish KV events for the blocks that they cache. Register each engine, pass its batches to
-//! [`KvIndex::apply_batch`], and query with [`KvIndex::find`] or [`KvIndex::explain`].
+//! The index learns this from the KV events that vLLM and SGLang publish. This crate is only the index: it opens no
+//! socket and decodes no message.
 //!
-//! Without the feature `replication`, the crate has no async runtime, starts no threads and reads no clock. Timestamps
-//! are part of the [commands](Command), so the same commands always build the same index.
+//! **To follow real engines, start with `FleetIndex` in [`kvindex-ingest`](https://docs.rs/kvindex-ingest).** It
+//! connects to them, fetches lost events, limits the memory, and tells you how far each match can be trusted. Use
+//! [`KvIndex`] directly if your program receives the events itself. Both take the same [`Query`].
+//!
+//! # Example
+//!
+//! Register an engine, apply its events, and look up a prompt:
 //!
 //! ```
-//! use kvindex_core::*;
+//! use kvindex_core::{
+//!     BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, KvIndex, Query, StreamId,
+//!     WorkerId, WorkerSpec,
+//! };
+//!
 //! let index = KvIndex::default();
 //! let worker = WorkerId::new("vllm-0")?;
 //! index.register(WorkerSpec::new(worker.clone(), "llama"))?;
 //!
+//! // The engine's first batch of events: it has cached two blocks of four tokens.
 //! let hashes = vec![EngineBlockHash(11), EngineBlockHash(12)];
 //! let stored = BlockStored::new(hashes, vec![1, 2, 3, 4, 5, 6, 7, 8], 4);
 //! let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
-//! index.apply_batch(&StreamId { worker, dp_rank: DpRank(0) }, BatchSeq(0), &batch)?;
+//! index.apply_batch(&StreamId::new(worker, DpRank(0)), BatchSeq(0), &batch)?;
 //!
-//! let found = index.find(&Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]))?;
-//! assert_eq!(found.workers[0].matched_tokens, 8);
+//! let matches = index.find(&Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]))?;
+//! let best = &matches.workers[0];
+//! assert_eq!(best.worker.id.as_str(), "vllm-0");
+//! assert_eq!(best.matched_tokens, 8);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
 //! # Concepts
 //!
-//! - **Worker**: one inference engine. Each of its data-parallel **ranks** publishes a **stream** of event batches.
-//! - **Generation**: the time from one engine start to the next. A new generation starts with an empty cache.
-//! - **Block**: the KV tensors of a fixed number of tokens. Each engine identifies its blocks by its own **engine
-//!   hash**.
-//! - **Local hash**: hash of one block's tokens. **Sequence hash**: hash of a block and all blocks before it, so it
-//!   identifies a whole prefix.
-//! - **Tier**: the storage that holds a block: device, host, disk. **Group**: the layers of a hybrid model that share
-//!   one caching rule, such as the sliding-window layers.
-//! - **Owner**: one combination of worker, rank, tier and group. The index records which owners hold each block.
-//! - **Namespace**: tenant, model, LoRA adapter, block size and hash scheme. Blocks of different namespaces never
-//!   match.
-//! - **Hash block**: the tokens that one local hash covers. It is smaller than a block only in hybrid models whose
-//!   groups have different block sizes (vLLM's `hash_block_size`).
-//! - **Run**: a chain of consecutive blocks, stored together. A **segment** is a part of a run with one set of owners.
+//! - A **worker** is one engine, as [registered](WorkerSpec) in the index. Each of its data-parallel ranks has its own
+//!   cache, and publishes a **stream** of numbered [batches of events](EventBatch). Most workers have only rank 0. The
+//!   index returns one match for each stream.
+//! - A **block** is the unit in which an engine caches, often 16 tokens. A block can be reused only if all tokens
+//!   before it are equal too, so a **match** is always a prefix of the prompt, in whole blocks.
+//! - A [**tier**](Tier) is where a block is stored: on the device, in host memory, on disk, or in a shared store.
+//! - A **hybrid model** has layers with different caching rules, such as sliding windows. The engine caches them in
+//!   several **groups**. A match is the longest prefix that all groups can serve.
+//! - An **entry** records that one **owner** holds one block. An owner is a combination of stream, tier and group.
+//! - Blocks match only within one **namespace**: the same tenant, model, LoRA adapter and block size, hashed in the
+//!   same way.
 //!
-//! Every [`WorkerMatch`] has a [`Coverage`] and [doubts](Doubt), which state whether it is exact. Formats:
-//! [`KvIndex::snapshot`] for snapshots, [`SequenceHash`] for hashes. Limits: [`limits`].
+//! The crate has no tokenizer. Get a request's token ids from the engine, for example from vLLM's `POST /tokenize`,
+//! because a chat template changes them.
 //!
-//! # Concurrency
+//! # When a match is exact
 //!
-//! An index has one shard or [several](KvIndex::with_shards), each with a read-write lock and one writer at a time. A
-//! query takes the read lock of one shard after the other; a query by tokens also does so before it hashes, to learn
-//! the block sizes. A writer holds the write lock for about a thousand blocks.
+//! A match equals the engine's cache, as of the last batch that you applied, if:
 //!
-//! # Source
+//! - a batch of its stream has been applied,
+//! - its [`Coverage`] is complete, so the index has lost no batches or blocks, and
+//! - it has no [`Doubt`], so the engine's events were not ambiguous.
 //!
-//! - `tree/`: `PrefixTree`, the blocks and their owners. It knows a stream's tiers only as four neighbouring bits, whose
-//!   blocks add up in `tree/lengths.rs`. Those of hybrid models and chunked tiers add up in `query/hybrid.rs`.
-//! - `index/`: one shard, with workers, engine hashes, eviction and snapshots.
-//! - `query/`: the read path. `sharded/`: [`KvIndex`] and its locks.
+//! [`WorkerMatch::is_exact_as_of_last_batch`] checks all three. The index cannot know what has happened since that
+//! batch: if an engine dies, its blocks still match until you [unregister](KvIndex::unregister) it. `kvindex-ingest`
+//! watches the connections, and adds that knowledge to each match as a trust state.
 //!
-//! # Removals, explanations and snapshots
+//! If a match is shorter than you expect, [`KvIndex::explain`] says where it ends and why. [`KvIndex::no_match`] finds
+//! mistakes in the query, such as an unknown model.
 //!
-//! ```
-#![doc = include_str!("../examples/embedded.rs")]
-//! ```
+//! # Memory
+//!
+//! In a large fleet, an entry takes about 45 bytes. The index drops a block when the engine does, so it grows with the
+//! engines' caches, and it has no limit of its own. To set one, call [`KvIndex::evict_to`] regularly. The streams that
+//! lose blocks then have an incomplete coverage.
+//!
+//! [`KvIndex::snapshot`] saves the index as bytes, and [`KvIndex::restore`] reads them.
+//!
+//! # Threads
+//!
+//! All methods take `&self`, so threads can share an index in an [`Arc`](std::sync::Arc). Queries run in parallel. A
+//! large change does not hold them up, because it is applied in steps of about a thousand blocks, with queries between.
+//!
+//! Changes run one at a time in each *shard*, and by default there is one. If one thread cannot apply all your events,
+//! create [several shards](KvIndex::with_shards).
+//!
+//! # Features
+//!
+//! No feature is on by default. The crate then needs no async runtime and starts no threads.
+//!
+//! - `replication` adds the module of that name, which keeps the same index on several nodes with Raft. It needs tokio.
+//!
+//! # What to read next
+//!
+//! - [`query`]: adapters, salts, images, filters, and how to read the result.
+//! - [`KvEvent`] and [`KvIndex::apply_batch`]: stores, removals, lost batches and restarts.
+//! - [`worker`]: what to tell the index about an engine.
+//! - [`command`]: for programs that replay lost batches, or detect restarts themselves.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(docsrs, feature(doc_cfg))]
@@ -106,9 +140,22 @@ pub use query::{Doubt, Explanation, Filter, Matches, Prompt, Query, QueryError, 
 pub use sharded::{ApplyError, EvictError, KvIndex, RegisterError, SnapshotError};
 pub use worker::WorkerSpec;
 
-/// What an index tells about its content: workers, streams and sizes.
+/// What an index reports about its content: workers, streams, counts and memory.
 pub mod state {
     pub use crate::index::WorkerStreams;
     pub use crate::index::usage::IndexStats;
     pub use crate::index::workers::stream::StreamStamp;
 }
+
+/// Runs the example of the README.
+#[cfg(doctest)]
+#[doc = include_str!("../README.md")]
+struct Readme;
+
+/// Runs the example program, so that its assertions are checked.
+///
+/// ```
+#[doc = include_str!("../examples/embedded.rs")]
+/// ```
+#[cfg(doctest)]
+struct EmbeddedExample;

@@ -1,4 +1,11 @@
-//! All limits, each with its reason.
+//! The limits of an index, each with its reason.
+//!
+//! The constants are far above what engines and prompts need, and protect the index from malformed input. A name or a
+//! query that exceeds one gets an error. Blocks beyond the limits of block size, owners or namespaces are not stored,
+//! and are counted in [`Outcome::refused`](crate::Outcome::refused).
+//!
+//! [`IndexLimits`] has the limits that you can choose. None of them bounds the total memory:
+//! [`KvIndex::evict_to`](crate::KvIndex::evict_to) does that.
 
 use crate::builders::builder_methods;
 
@@ -49,8 +56,19 @@ pub const MAX_HASHINGS_PER_QUERY: usize = 2 * MAX_HASHINGS_PER_WORKER;
 /// shard, so an engine that keeps causing panics would otherwise stop the ingest of the others.
 pub const MAX_PANICS_PER_GENERATION: u8 = 3;
 
-/// Size limits of an index. They decide which commands take effect, so every replica must use the
-/// same values. The number of entries has no limit: [evict](crate::KvIndex::evict_to) to bound the memory.
+/// Sizes of an index's bookkeeping. The defaults suit most programs. Replicas must use equal values, because the limits
+/// decide which commands take effect.
+///
+/// The number of entries has no limit: use [`KvIndex::evict_to`](crate::KvIndex::evict_to) to bound the memory.
+///
+/// ```
+/// use kvindex_core::{IndexLimits, KvIndex};
+///
+/// // Lets `explain` look further into the past, for 32 MB.
+/// let limits = IndexLimits::default().with_journal_removals(1_000_000);
+/// let index = KvIndex::new(limits);
+/// assert_eq!(index.entry_count(), 0);
+/// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct IndexLimits {

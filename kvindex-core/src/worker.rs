@@ -1,4 +1,13 @@
-//! Worker registration: address, model, engine and hashing details.
+//! What the index knows about an engine before its first event.
+//!
+//! Describe each engine by a [`WorkerSpec`], and [register](crate::KvIndex::register) it. The fields have three
+//! purposes:
+//!
+//! - `model` and `tenant` decide which queries see the worker.
+//! - `engine`, `engine_version` and the policies tell the index how to read its events. Set the first two if you know
+//!   them, because the meaning of some events differs between engines and releases.
+//! - `address`, `role`, `pd_group` and `labels` are for you. Queries can [filter](crate::Filter) by them, and each
+//!   [`WorkerMatch`](crate::WorkerMatch) returns them.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -14,7 +23,24 @@ use crate::named_values::named_values;
 /// Tenant of workers and queries that specify none.
 pub const DEFAULT_TENANT: &str = "default";
 
-/// A registered worker. Only `id` and `model` are required.
+/// The description of an engine, for [`KvIndex::register`](crate::KvIndex::register). Only `id` and `model` are
+/// required. The default is a recent vLLM in the default tenant.
+///
+/// ```
+/// use kvindex_core::{EngineKind, KvIndex, WorkerId, WorkerSpec};
+///
+/// let id = WorkerId::new("sglang-0")?;
+/// let worker = WorkerSpec::new(id.clone(), "qwen")
+///     .with_engine(EngineKind::Sglang)
+///     .with_engine_version(Some("0.5.18".into()))
+///     .with_address(Some("10.0.0.7:30000".into()));
+///
+/// let index = KvIndex::default();
+/// index.register(worker)?;
+/// let registered = index.worker(&id).ok_or("not registered")?;
+/// assert_eq!(registered.address.as_deref(), Some("10.0.0.7:30000"));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct WorkerSpec {
@@ -60,9 +86,13 @@ pub struct WorkerSpec {
 impl WorkerSpec {
     builder_methods! {
         with_model(model: String),
+        /// Makes the worker visible only to [queries of this tenant](crate::Query::with_tenant).
         with_tenant(tenant: String),
+        /// Reads the worker's events by the rules of this engine. The default is vLLM.
         with_engine(engine: EngineKind),
+        /// Reads the worker's events by the rules of this release, such as `0.33.0`. The default is a recent one.
         with_engine_version(engine_version: Option<String>),
+        /// Records where requests for the worker go. The index never connects to it.
         with_address(address: Option<String>),
         with_pod(pod: Option<PodRef>),
         with_service(service: Option<String>),
@@ -70,8 +100,13 @@ impl WorkerSpec {
         with_pd_group(pd_group: Option<String>),
         with_labels(labels: BTreeMap<String, String>),
         with_copies(copies: CopyPolicy),
+        /// Declares the KV-cache groups of a hybrid model. Most engines announce them, and do not need this.
         with_groups(groups: Vec<GroupSpec>),
+        /// States which tiers the engine empties when it announces a cleared cache. The default is only the device.
         with_cleared(cleared: ClearPolicy),
+        /// With [`HiddenIdentity::Unused`], confirms that no request changes block hashes in a way that events do not
+        /// show. Matches then lose [that doubt](crate::Doubt::HiddenIdentity), unless the query itself has such an
+        /// input.
         with_hidden_identity(hidden_identity: HiddenIdentity),
         with_offload_chunk(offload_chunk: Option<u32>),
     }
@@ -141,7 +176,8 @@ impl WorkerSpec {
     }
 
     /// Checks the length and the characters of every name and label, and the engine's release.
-    /// [`KvIndex::register`](crate::KvIndex::register) calls it. Call it yourself before you create a command.
+    /// [`KvIndex::register`](crate::KvIndex::register) does this itself. Call it before you apply a
+    /// [`Command::Register`](crate::Command::Register), which returns no error.
     ///
     /// # Errors
     /// Returns an error for the first name that is empty, too long or contains control characters, or if the engine is

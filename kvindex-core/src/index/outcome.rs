@@ -4,7 +4,8 @@ use crate::hash::SequenceHash;
 use crate::ids::{BatchSeq, Generation, Group, StreamId, Tier, WorkerId};
 use crate::namespace::Namespace;
 
-/// Counts of what one command changed.
+/// Counts of what a batch, a command or an eviction has changed or ignored. Add outcomes up with `+=`, for example for
+/// metrics.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct Outcome {

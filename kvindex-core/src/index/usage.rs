@@ -7,7 +7,7 @@ use super::Index;
 use super::engine_hashes::{EngineHashes, HashDomain};
 use crate::heap::allocated;
 
-/// Counts and memory use of an index.
+/// Counts and memory use of an index, from [`KvIndex::stats`](crate::KvIndex::stats).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct IndexStats {
@@ -19,13 +19,13 @@ pub struct IndexStats {
     pub entries: usize,
     /// Blocks at known positions. A block counts once in each shard that has it.
     pub blocks: usize,
-    /// Runs that contain these blocks.
+    /// Chains of consecutive blocks, in which the index stores these blocks.
     pub runs: usize,
     /// Blocks that wait for an unknown parent.
     pub orphans: usize,
     /// Namespaces in use.
     pub namespaces: usize,
-    /// Memory in bytes, accurate to a few per cent; see [`KvIndex::bytes`](crate::KvIndex::bytes).
+    /// Memory in bytes, accurate to a few per cent.
     pub bytes: usize,
 }
 

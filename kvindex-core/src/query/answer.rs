@@ -11,31 +11,53 @@ use crate::index::workers::stream::{STANDARD_TIERS, StreamStamp};
 use crate::tree::owner_set::{FIRST_TIER, LAST_TIER, StreamNumber, Word};
 use crate::worker::WorkerSpec;
 
-/// Result of [`KvIndex::find`](crate::KvIndex::find).
+/// The result of [`KvIndex::find`](crate::KvIndex::find), in two views.
+///
+/// [`workers`](Self::workers) describes the best streams in full, and is the view that shows whether a match is exact.
+/// [`lengths`](Self::lengths) has only a length for each stream, but costs little even in a large fleet. Both are empty
+/// if no worker serves the model. The [module's page](crate::query) has an example.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Matches {
     /// Number of tokens in the prompt; with hashes, blocks times block size.
     pub prompt_tokens: usize,
-    /// The best [`top_k`](crate::Query::top_k) streams. Sorted by matched tokens, most first, then by worker id and
-    /// rank.
+    /// The best streams: [`top_k`](crate::Query::with_top_k) of them, or by default all, even those that hold nothing.
+    /// Sorted by matched tokens, most first, then by worker id and rank.
     pub workers: Vec<WorkerMatch>,
     /// The length of the match of every stream that the query selects.
     pub lengths: Lengths,
 }
 
-/// The prefix that one stream holds.
+/// The prefix of a prompt that one stream holds, and how certain that is.
+///
+/// ```
+/// use kvindex_core::{Coverage, Query, Tier};
+///
+#[doc = include_str!("two_workers.txt")]
+/// // `vllm-0` has cached the tokens 1 to 8, and `vllm-1` the tokens 1 to 4, in blocks of four.
+/// let matches = index.find(&Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]))?;
+/// let best = &matches.workers[0];
+/// assert_eq!(best.worker.id.as_str(), "vllm-0");
+/// assert_eq!(best.matched_blocks, 2);
+/// assert_eq!(matches.prompt_tokens - best.matched_tokens, 2); // left to compute
+/// assert_eq!(best.tiers[0].tier, Tier::Device);
+///
+/// assert_eq!(best.stream.coverage, Coverage::Complete);
+/// assert!(best.doubts.is_empty());
+/// assert!(best.is_exact_as_of_last_batch());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct WorkerMatch {
-    /// Registration of the worker.
+    /// The worker as it was registered, with its id and address.
     pub worker: Arc<WorkerSpec>,
     /// Data-parallel rank of the stream.
     pub dp_rank: DpRank,
     /// Tokens per block. In hybrid models, a common divisor of all groups' block sizes. 0 if the stream has not
     /// announced any block yet.
     pub block_size: u32,
-    /// Length of the longest prefix held without a gap, in blocks.
+    /// Length of the longest prefix that the stream holds without a gap, on all tiers together, in blocks.
     pub matched_blocks: usize,
     /// Length of the same prefix in tokens.
     pub matched_tokens: usize,
@@ -48,12 +70,15 @@ pub struct WorkerMatch {
 }
 
 /// The part of a match on one tier.
+///
+/// For example, a stream holds the first two blocks on the device, and the next three in host memory. The device then
+/// has `blocks` 2 and `prefix_blocks` 2, and the host has `blocks` 3 and `prefix_blocks` 5.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct TierMatch {
     /// Tier that holds the blocks.
     pub tier: Tier,
-    /// Matched blocks on this tier.
+    /// Number of matched blocks on this tier. A block with copies on several tiers counts on each.
     pub blocks: usize,
     /// Length of the longest prefix on this tier and all faster ones together, in blocks.
     pub prefix_blocks: usize,
@@ -71,8 +96,24 @@ impl TierMatch {
     }
 }
 
-/// The lengths of all matches. Streams with equal lengths are stored together, so a system prompt that all engines hold
-/// takes two bytes for each.
+/// The length of the match of every stream that a query selects, whatever its [`top_k`](crate::Query::with_top_k) is.
+///
+/// Use it to score all engines by a rule of your own. Lengths have no doubts, so they do not show whether a match is
+/// exact.
+///
+/// ```
+/// use std::collections::BTreeMap;
+/// use kvindex_core::Query;
+///
+#[doc = include_str!("two_workers.txt")]
+/// // `vllm-0` has cached the tokens 1 to 8, and `vllm-1` the tokens 1 to 4, in blocks of four.
+/// let query = Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8]).with_top_k(0);
+/// let lengths = index.find(&query)?.lengths;
+/// let tokens_by_worker: BTreeMap<&str, usize> =
+///     lengths.iter().map(|(stream, tokens)| (stream.worker.as_str(), tokens)).collect();
+/// assert_eq!(tokens_by_worker, BTreeMap::from([("vllm-0", 8), ("vllm-1", 4)]));
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, Default)]
 pub struct Lengths {
     pub(super) all: Vec<Length>,
@@ -120,13 +161,13 @@ pub(super) struct Length {
 
 impl Lengths {
     /// Returns each stream with its matched tokens, in no particular order. Leaves out streams with fewer than
-    /// [`min_blocks`](crate::Query::min_blocks).
+    /// [`min_blocks`](crate::Query::min_blocks). O(streams).
     pub fn iter(&self) -> impl Iterator<Item = (&StreamId, usize)> {
         self.of_tier(LAST_TIER, self.min_blocks)
     }
 
     /// Returns each stream with the tokens that it can serve from `tier` and the faster tiers, in no particular order.
-    /// Tiers with unknown names count as external.
+    /// Tiers with unknown names count as external. Ignores [`min_blocks`](crate::Query::min_blocks). O(streams).
     pub fn up_to(&self, tier: &Tier) -> impl Iterator<Item = (&StreamId, usize)> + use<'_> {
         let tier_number = STANDARD_TIERS.iter().position(|known| known == tier);
         self.of_tier(

@@ -3,6 +3,18 @@
 use crate::named_values::named_values;
 
 /// A reason why a match may differ from the engine's actual cache although every event was applied.
+///
+/// A doubt is no error, and the match may well be right. For example, every hit by tokens at an SGLang engine has
+/// [`HiddenIdentity`](Self::HiddenIdentity), unless the worker was registered with
+/// [`HiddenIdentity::Unused`](crate::engine::HiddenIdentity::Unused).
+///
+/// ```
+/// use kvindex_core::Doubt;
+///
+/// let doubt = Doubt::ExternalStore;
+/// assert_eq!(doubt.name(), "external_store");
+/// assert!(doubt.may_be_too_long() && !doubt.may_be_too_short());
+/// ```
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, strum::Display, strum::IntoStaticStr,
 )]

@@ -18,7 +18,22 @@ use crate::index::journal::{Incident, Removal, RemovalCause};
 use crate::index::workers::groups::Required;
 use crate::index::workers::stream::Stream;
 
-/// Result of [`KvIndex::explain`](crate::KvIndex::explain).
+/// The result of [`KvIndex::explain`](crate::KvIndex::explain): where the match of each stream ends, and why.
+///
+/// ```
+/// use kvindex_core::Query;
+/// use kvindex_core::query::Reason;
+///
+#[doc = include_str!("two_workers.txt")]
+/// // `vllm-0` has cached the tokens 1 to 8, in blocks of four.
+/// let prompt: Vec<u32> = (1..=12).collect();
+/// let explanation = index.explain(&Query::tokens("llama", &prompt))?;
+/// let best = &explanation.workers[0];
+/// assert_eq!(best.matched.matched_tokens, 8);
+/// assert_eq!(best.reason, Reason::NeverStored);
+/// assert_eq!(best.reason.to_string(), "never stored");
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Explanation {
@@ -44,7 +59,12 @@ pub struct WorkerExplanation {
     pub reason: Reason,
 }
 
-/// Why a match ends. Times are in milliseconds since the Unix epoch.
+/// Why a match ends. `Display` gives a short text for people.
+///
+/// Past events come from a journal of [limited size](crate::IndexLimits::journal_removals), which snapshots do not
+/// include. Times are in milliseconds since the Unix epoch. The index takes them from its commands; with
+/// [`KvIndex::apply_batch`](crate::KvIndex::apply_batch), that is the batch's
+/// [`engine_time_ms`](crate::EventBatch::engine_time_ms).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Reason {

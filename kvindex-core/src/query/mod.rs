@@ -1,17 +1,32 @@
-//! Queries: which worker holds how long a prefix of a prompt, and why not more.
+//! Queries, and what they return.
 //!
-//! There is one read path. The prompt is hashed once (`hashed.rs`), and each shard then takes three steps under its
-//! read lock, which `steps.rs` calls in this order:
+//! A [`Query`] names a model and a prompt. [`KvIndex::find`](crate::KvIndex::find) returns its [`Matches`]: how long a
+//! prefix of the prompt each stream holds. [`KvIndex::explain`](crate::KvIndex::explain) returns an [`Explanation`],
+//! which also says why each prefix is not longer.
 //!
-//! 1. **Lengths** (`measure.rs`): the length of every stream's match, for all tiers at once, sixteen streams a word.
-//!    Device and host blocks add up in `add_up_tiers` (`tree/lengths.rs`). Only hybrid models and chunked tiers are
-//!    matched one by one (`slow_match.rs`); their tiers add up in `across_tiers` (`hybrid.rs`). A query by engine
-//!    hashes also takes that way for a stream with hashes of its own, or if it does not name the stream's block size.
-//! 2. **Select** (`select.rs`): the query's filter as masks, and the best `top_k` streams of all shards so far.
-//! 3. **Describe** (`describe.rs`): tiers, stamp and doubts of those. The rows are built after the last lock is
-//!    released.
+//! ```
+//! use kvindex_core::Query;
 //!
-//! `explain.rs` takes the same steps and adds the reasons.
+#![doc = include_str!("two_workers.txt")]
+//! // `vllm-0` has cached the tokens 1 to 8, and `vllm-1` the tokens 1 to 4, in blocks of four.
+//! let query = Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8, 9, 10]).with_top_k(1);
+//! let matches = index.find(&query)?;
+//!
+//! // Details for the best stream,
+//! assert_eq!(matches.workers.len(), 1);
+//! assert_eq!(matches.workers[0].matched_tokens, 8);
+//! // and the length of the match for all streams.
+//! assert_eq!(matches.lengths.iter().count(), 2);
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+//!
+//! A query must name everything by which the engine distinguishes cached blocks, or it finds the blocks of another
+//! request:
+//!
+//! | the request has | give it to |
+//! |---|---|
+//! | a LoRA adapter | [`Query::with_lora`] |
+//! | a cache salt, or images | [`Prompt::Tokens`] |
 
 mod answer;
 mod describe;

@@ -11,7 +11,8 @@ use crate::tree::owner_set::LAST_TIER;
 /// Maximum number of models that [`NoMatch::UnknownModel`] lists.
 const MAX_LISTED_MODELS: usize = 10;
 
-/// Why a query cannot match, whatever the content of its prompt is.
+/// Why a query cannot match, whatever the content of its prompt is. [`KvIndex::no_match`](crate::KvIndex::no_match)
+/// returns it, to tell a mistake in the query from an ordinary cache miss.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, strum::IntoStaticStr)]
 #[cfg_attr(test, derive(strum::VariantNames))]
 #[strum(serialize_all = "snake_case")]

@@ -78,7 +78,35 @@ pub struct PromptItem<'a> {
     pub length: u64,
 }
 
-/// A prompt, in one of three forms.
+/// A prompt, as token ids or as hashes of its blocks.
+///
+/// Token ids are the usual form, and [`Query::tokens`] is a shortcut for them. Write the variant out if the request has
+/// a cache salt or images:
+///
+/// ```
+/// use kvindex_core::query::Tokens;
+/// use kvindex_core::{Prompt, Query};
+///
+#[doc = include_str!("two_workers.txt")]
+/// // `vllm-0` has cached these tokens for a request without a salt, so they do not match.
+/// let tokens = Tokens::Ids(&[1, 2, 3, 4, 5, 6, 7, 8]);
+/// let salted = Prompt::Tokens { tokens, salt: Some("customer-7"), items: &[] };
+/// assert_eq!(index.find(&Query::new("llama", salted))?.workers[0].matched_tokens, 0);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+///
+/// Hashes are for callers that do not have the tokens. They need the block size:
+///
+/// ```
+/// use kvindex_core::{EngineBlockHash, Prompt, Query};
+///
+#[doc = include_str!("two_workers.txt")]
+/// // The hashes with which `vllm-0` has announced two blocks of four tokens.
+/// let hashes = [EngineBlockHash(11), EngineBlockHash(12)];
+/// let query = Query::new("llama", Prompt::EngineHashes(&hashes)).with_block_size(Some(4));
+/// assert_eq!(index.find(&query)?.workers[0].matched_tokens, 8);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub enum Prompt<'a> {
@@ -98,7 +126,21 @@ pub enum Prompt<'a> {
     EngineHashes(&'a [EngineBlockHash]),
 }
 
-/// Selects the workers to search. An empty field accepts every worker.
+/// Restricts a query to some workers, or to one tier. A worker must meet all conditions that are set; the default
+/// filter accepts every worker.
+///
+/// ```
+/// use kvindex_core::{Filter, Query};
+///
+#[doc = include_str!("two_workers.txt")]
+/// // `vllm-0` has cached the tokens 1 to 8, and `vllm-1` the tokens 1 to 4, in blocks of four.
+/// let filter = Filter::default().with_candidates(&["vllm-1"]);
+/// let query = Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8]).with_filter(filter);
+/// let matches = index.find(&query)?;
+/// assert_eq!(matches.workers.len(), 1);
+/// assert_eq!(matches.workers[0].matched_tokens, 4);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Filter<'a> {
@@ -116,10 +158,17 @@ pub struct Filter<'a> {
 
 impl<'a> Filter<'a> {
     builder_methods! {
+        /// Accepts only the workers with one of these ids or [addresses](crate::WorkerSpec::address). An empty list
+        /// accepts every worker.
         with_candidates(candidates: &'a [&'a str]),
+        /// Accepts only the workers that were registered with this [role](crate::WorkerSpec::role).
         with_role(role: Option<&'a str>),
+        /// Accepts only the workers of this [prefill-decode group](crate::WorkerSpec::pd_group).
         with_pd_group(pd_group: Option<&'a str>),
+        /// Accepts only the workers that have all of these [labels](crate::WorkerSpec::labels), each given as key and
+        /// value.
         with_labels(labels: &'a [(&'a str, &'a str)]),
+        /// Counts only the blocks on the tier with this [name](crate::Tier::name), such as `device`.
         with_tier(tier: Option<&'a str>),
     }
 }
@@ -135,7 +184,29 @@ pub(crate) struct BlockHashing {
     pub(crate) without_extras: bool,
 }
 
-/// A query for the workers that hold a prefix of a prompt.
+/// A prompt to look up, and the workers to search.
+///
+/// Create it with [`Query::tokens`], adjust it with the `with_*` methods, and pass it to
+/// [`KvIndex::find`](crate::KvIndex::find) or [`KvIndex::explain`](crate::KvIndex::explain), which check it. A query
+/// only borrows its parts, so creating one allocates nothing.
+///
+/// ```
+/// use kvindex_core::Query;
+///
+#[doc = include_str!("two_workers.txt")]
+/// // `vllm-0` has cached the tokens 1 to 8, and `vllm-1` the tokens 1 to 4, in blocks of four.
+/// let query = Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8]);
+/// assert_eq!(index.find(&query)?.workers.len(), 2);
+///
+/// // Only streams that hold both blocks.
+/// let long_matches = query.clone().with_min_blocks(2);
+/// assert_eq!(index.find(&long_matches)?.workers.len(), 1);
+///
+/// // The blocks of the base model are of no use to a request with an adapter.
+/// let with_adapter = query.with_lora(Some("sql"));
+/// assert_eq!(index.find(&with_adapter)?.workers[0].matched_tokens, 0);
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Query<'a> {
@@ -160,7 +231,10 @@ pub struct Query<'a> {
 }
 
 impl<'a> Query<'a> {
-    /// Creates a query for all workers of a model, in the default tenant.
+    /// Creates a query for all workers of a model, in the default tenant. `model` must equal the name that they were
+    /// [registered](crate::WorkerSpec::new) with.
+    ///
+    /// Use it for a prompt with a salt or images, or one that is given as hashes. [`Prompt`] has examples.
     #[must_use]
     pub fn new(model: &'a str, prompt: Prompt<'a>) -> Self {
         Self {
@@ -176,7 +250,9 @@ impl<'a> Query<'a> {
         }
     }
 
-    /// Like [`new`](Self::new), for a prompt that has only token ids.
+    /// Like [`new`](Self::new), for the usual prompt: token ids, without a cache salt or images.
+    ///
+    /// The ids must be those that the engine will compute with, so they include the chat template.
     #[must_use]
     pub fn tokens(model: &'a str, tokens: &'a [u32]) -> Self {
         Self::new(
@@ -190,17 +266,33 @@ impl<'a> Query<'a> {
     }
 
     builder_methods! {
+        /// Searches the workers of this tenant instead of those of the default tenant. A query never sees two tenants.
         with_tenant(tenant: &'a str),
+        /// Searches the workers of another model.
         with_model(model: &'a str),
+        /// Looks for blocks that were computed with this LoRA adapter; `None`, the default, looks for those of the base
+        /// model. vLLM before 0.14 announces only an adapter's number: name it as `lora_id:7` then.
         with_lora(lora: Option<&'a str>),
+        /// Looks up another prompt, with the same workers and options.
         with_prompt(prompt: Prompt<'a>),
+        /// States how many tokens each hash of the prompt covers. A prompt of hashes needs it. A prompt of tokens does
+        /// not, because the index hashes it for each block size in use; if it is given, only blocks of this size match.
         with_block_size(block_size: Option<u32>),
+        /// Searches only the workers and the tier that the filter accepts. By default, all are searched.
         with_filter(filter: Filter<'a>),
+        /// Leaves out the streams that hold fewer leading blocks than this. By default, even streams that hold nothing
+        /// are listed; pass 1 to leave those out.
         with_min_blocks(min_blocks: usize),
+        /// Records the state of every stream with its length, for [`Lengths::stamped`](crate::query::Lengths::stamped).
+        /// This adds O(streams) to the query, so it is off by default.
         with_stamp_lengths(stamp_lengths: bool),
     }
 
-    /// Limits the answer's rows to the best `top_k` streams. With 0, the answer has only the lengths.
+    /// Describes only the best `top_k` streams in [`Matches::workers`](crate::Matches::workers).
+    /// [`Matches::lengths`](crate::Matches::lengths) still has all streams, so 0 asks for lengths only.
+    ///
+    /// By default, every stream is described. That is most of a query's cost in a large fleet, so set a limit such as
+    /// 16 there.
     #[must_use]
     pub fn with_top_k(mut self, top_k: usize) -> Self {
         self.top_k = Some(top_k);
@@ -208,7 +300,10 @@ impl<'a> Query<'a> {
     }
 }
 
-/// Why a query was rejected.
+/// Why a query is invalid.
+///
+/// A query that cannot match, for example because of an unknown model, is no error. It returns no matches or empty
+/// ones, and [`KvIndex::no_match`](crate::KvIndex::no_match) gives the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum QueryError {

@@ -1,6 +1,18 @@
 //! The read path: the three steps of a query in each shard, and the merge of their results.
 //!
 //! `shards` yields a guard for one shard after the other, so a query holds one read lock at a time.
+//!
+//! The prompt is hashed once (`hashed.rs`), and each shard then takes these steps under its read lock:
+//!
+//! 1. **Lengths** (`measure.rs`): the length of every stream's match, for all tiers at once, sixteen streams a word.
+//!    Device and host blocks add up in `add_up_tiers` (`tree/lengths.rs`). Only hybrid models and chunked tiers are
+//!    matched one by one (`slow_match.rs`); their tiers add up in `across_tiers` (`hybrid.rs`). A query by engine
+//!    hashes also takes that way for a stream with hashes of its own, or if it does not name the stream's block size.
+//! 2. **Select** (`select.rs`): the query's filter as masks, and the best `top_k` streams of all shards so far.
+//! 3. **Describe** (`describe.rs`): tiers, stamp and doubts of those. The rows are built after the last lock is
+//!    released.
+//!
+//! `explain.rs` takes the same steps and adds the reasons.
 
 use std::cell::RefCell;
 use std::cmp::Reverse;

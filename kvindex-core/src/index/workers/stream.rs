@@ -31,7 +31,7 @@ pub enum Coverage {
     Suspect,
 }
 
-/// State of a stream.
+/// How far the index has followed a stream, and whether it has missed anything on the way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct StreamStamp {
