@@ -155,8 +155,16 @@ pub(super) struct Length {
     pub(super) tiers: Word,
     pub(super) tokens: u32,
     pub(super) blocks: u32,
-    /// The number of the search that found the prefix; `None` for a stream that was matched by itself.
-    pub(super) search: Option<u32>,
+    pub(super) found_by: FoundBy,
+}
+
+/// What has found a [`Length`], by its number in the shard's [`Measured`](super::measure::Measured).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum FoundBy {
+    /// The tree, along the path of this search.
+    Search(u32),
+    /// This match of streams with the same layout.
+    Layout(u32),
 }
 
 impl Lengths {

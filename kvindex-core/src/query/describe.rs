@@ -4,19 +4,20 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use super::answer::{Length, LengthStamp, Rank, TierMatch, WorkerMatch};
+use super::answer::{FoundBy, Length, LengthStamp, Rank, TierMatch, WorkerMatch};
 use super::doubt::{Doubt, Doubts};
 use super::hashed::HashedQuery;
+use super::layout_match::{LayoutMatch, tokens_by_best_chunks};
 use super::measure::Measured;
 use super::prompt::{Prompt, Query};
+use super::search::Search;
 use super::select::counted_tiers;
-use super::slow_match::{SlowMatch, match_stream};
 use crate::engine::{ClearPolicy, HiddenIdentity};
 use crate::hash::HashScheme;
 use crate::ids::{DpRank, Tier};
 use crate::index::Index;
 use crate::index::workers::models::Model;
-use crate::index::workers::stream::{Owner, STANDARD_TIERS, Stream, StreamStamp};
+use crate::index::workers::stream::{Chunk, Owner, STANDARD_TIERS, Stream, StreamStamp};
 use crate::tree::PrefixTree;
 use crate::tree::lengths::{Path, add_up_tiers};
 use crate::tree::owner_set::{FIRST_TIER, LAST_TIER, StreamNumber, TIERS_PER_STREAM, Word};
@@ -77,60 +78,67 @@ impl Survivor {
         let Some(stream) = stream else {
             return survivor;
         };
-        let masks = model.word_of(stream_number);
-        let bits = stream_number.word().bits;
-        let scheme = match (length.search, masks.whole_chunks & bits) {
-            (Some(_), _) if length.blocks == 0 => None,
-            (Some(search), 0) => {
-                let search = &measured.searches.all[search as usize];
+        let scheme = match length.found_by {
+            FoundBy::Search(_) if length.blocks == 0 => None,
+            FoundBy::Search(number) => {
+                let search = &measured.searches.all[number as usize];
+                let tiers = stream_number.word();
+                let counted = tiers.bits & counted_tiers(&query.filter);
                 let owners = Word {
-                    bits: masks.owners & bits & counted_tiers(&query.filter),
-                    ..stream_number.word()
+                    bits: model.word_of(stream_number).owners & counted,
+                    ..tiers
                 };
                 survivor.tiers =
                     count_tiers(index.blocks.tree(), &search.path, owners, length.blocks);
                 survivor.block_size = search.hashing.block_size;
                 Some(search.hashing.scheme)
             }
-            (Some(_), _) => survivor.set_slow(match_stream(
-                index,
-                hashed,
-                &mut measured.searches.all,
-                stream,
-            )),
-            (None, _) => {
-                let at = measured
-                    .slow
-                    .partition_point(|(other, _)| *other < stream_number);
-                let found = &mut measured.slow[at].1;
-                survivor.set_slow(SlowMatch {
-                    hit: std::mem::take(&mut found.hit),
-                    ..*found
-                })
+            FoundBy::Layout(number) => {
+                let scheme = survivor.set_hit(&measured.by_layout[number as usize], stream, query);
+                survivor.check_guessed_chunks(index, hashed, &mut measured.searches.all, stream);
+                scheme
             }
         };
         survivor.add_doubts(index, query, stream, scheme);
         survivor
     }
 
-    /// Takes over a match, and returns its hash scheme.
-    fn set_slow(
+    /// Takes over the stream's part of a match. Returns the hash scheme of the matched blocks, if there are any.
+    fn set_hit(
         &mut self,
-        SlowMatch {
-            hit,
-            block_size,
-            scheme,
-        }: SlowMatch,
+        found: &LayoutMatch,
+        stream: &Stream,
+        query: &Query<'_>,
     ) -> Option<HashScheme> {
-        if hit.without_drafters > hit.length {
+        if found.hits.cut_by_drafters & found.last_lane(stream) != 0 {
             self.doubts.insert(Doubt::UnknownGroups);
         }
-        if self.worker.offload_chunk.is_none() && hit.by_best_chunks > hit.length {
+        if self.blocks == 0 {
+            self.block_size = found.miss_block_size;
+            return None;
+        }
+        self.block_size = found.hash_block_size;
+        self.tiers = TierCounts::Listed(found.tiers(stream, &query.filter));
+        found.scheme
+    }
+
+    /// Adds a doubt if the size of a tier's chunks is a guess, and another size gives a longer match.
+    fn check_guessed_chunks(
+        &mut self,
+        index: &Index,
+        hashed: &HashedQuery<'_>,
+        searches: &mut [Search],
+        stream: &Stream,
+    ) {
+        let is_guessed =
+            |owner: &Owner| matches!(stream.chunk_of(owner), Chunk::AllListed(_) | Chunk::Unclear);
+        if stream.spec.offload_chunk.is_some() || !stream.owners.iter().any(is_guessed) {
+            return;
+        }
+        let tokens = self.blocks * self.block_size as usize;
+        if tokens_by_best_chunks(index, hashed, searches, stream) > tokens {
             self.doubts.insert(Doubt::GuessedChunk);
         }
-        self.block_size = block_size;
-        self.tiers = TierCounts::Listed(hit.tiers);
-        scheme
     }
 
     /// `scheme` is that of the matched blocks, if there are any.
@@ -254,7 +262,9 @@ impl Survivor {
 /// Adds a stamp for each measured stream that has `min_blocks`. O(streams).
 pub(super) fn stamp_lengths(
     index: &Index,
-    Measured { lengths, slow, .. }: &Measured,
+    Measured {
+        lengths, by_layout, ..
+    }: &Measured,
     min_blocks: usize,
     out: &mut Vec<LengthStamp>,
 ) {
@@ -271,11 +281,9 @@ pub(super) fn stamp_lengths(
     {
         out.extend(length.tiers.stream_numbers(LAST_TIER).map(|stream_number| {
             let stream = index.workers.stream(stream_number);
-            let of_stream = || match slow
-                .binary_search_by_key(&stream_number, |(stream_number, _)| *stream_number)
-            {
-                Ok(at) => slow[at].1.block_size,
-                Err(_) => stream.map_or(0, Stream::block_size),
+            let of_stream = || match length.found_by {
+                FoundBy::Layout(number) => by_layout[number as usize].miss_block_size,
+                FoundBy::Search(_) => stream.map_or(0, Stream::block_size),
             };
             LengthStamp {
                 stamp: stream.map(|stream| stream.stamp).unwrap_or_default(),

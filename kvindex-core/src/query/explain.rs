@@ -7,10 +7,9 @@ use std::fmt;
 use super::answer::WorkerMatch;
 use super::elsewhere::{OtherNamespace, longer_match_elsewhere, other_namespaces};
 use super::hashed::HashedQuery;
-use super::hybrid::{HeldSource, PromptScale, first_lacking};
+use super::layout_match::first_lacking;
 use super::prompt::{BlockHashing, Prompt};
 use super::search::Search;
-use super::slow_match::owners_of;
 use crate::hash::SequenceHash;
 use crate::ids::{BatchSeq, Generation, Group, StreamId, Tier};
 use crate::index::Index;
@@ -212,7 +211,7 @@ pub(super) fn explain_matches(
     hashed.hash();
     searches
         .iter_mut()
-        .for_each(|search| search.continue_over_holes(index, hashed));
+        .for_each(|search| search.skip_holes(index, hashed, usize::MAX));
     let explainer = Explainer {
         index,
         hashed,
@@ -353,22 +352,8 @@ impl Explainer<'_, '_> {
         if !stream.is_hybrid() {
             return None;
         }
-        let shapes = stream.groups.shapes(&stream.spec.groups);
-        let owners = owners_of(stream, |_| true);
-        let steps = [(1, &search.path)];
-        let measure = PromptScale {
-            hash_block_size: search.hashing.block_size,
-            prompt_tokens: self.hashed.query.prompt_tokens(),
-        };
-        let source = HeldSource::Paths(&steps);
-        let lacking = first_lacking(
-            &self.index.blocks,
-            source,
-            measure,
-            &shapes,
-            &owners,
-            matched.matched_blocks,
-        )?;
+        let blocks = matched.matched_blocks;
+        let lacking = first_lacking(self.index, self.hashed, search, stream, blocks)?;
         let need = match lacking.required {
             Required::All => return None,
             Required::Window(tokens) => {

@@ -1,6 +1,7 @@
 //! The longest cached prefix of a prompt: its hashes, where other chains branch off, and how many streams hold how much
 //! of it. Used for statistics about frequently requested prefixes.
 
+use super::answer::FoundBy;
 use super::hashed::HashedQuery;
 use super::measure::Measured;
 use super::prompt::BlockHashing;
@@ -41,11 +42,11 @@ impl FoundPrefixes {
             let tokens = length.tokens as usize;
             let streams = (length.tiers.bits & LAST_TIER).count_ones();
             self.lengths.push((tokens, streams));
-            let search = length
-                .search
-                .map(|number| &measured.searches.all[number as usize]);
-            if let Some(search) =
-                search.or_else(|| searches().max_by_key(|search| search.path.end()))
+            let search = match length.found_by {
+                FoundBy::Search(number) => Some(&measured.searches.all[number as usize]),
+                FoundBy::Layout(_) => searches().max_by_key(|search| search.path.end()),
+            };
+            if let Some(search) = search
                 && self.longest.is_none_or(|(longest, _)| longest < tokens)
             {
                 self.longest = Some((tokens, search.hashing));

@@ -1,39 +1,88 @@
-//! Records which of up to 64 groups hold which part of a prompt, as a list of ranges with constant groups. The cost
-//! depends on the number of changes along the prompt, not on blocks × groups. For example, if group 0 holds hash blocks
-//! 0 to 99 and group 1 holds 90 to 99, there are two ranges: `0..90` with group 0, and `90..100` with both.
+//! Records which [lanes](crate::index::workers::layout::Lanes) hold which part of a prompt, as a list of ranges with
+//! constant lanes. The cost depends on the number of changes along the prompt, not on blocks × lanes. For example, if
+//! lane 0 holds hash blocks 0 to 99 and lane 1 holds 90 to 99, there are two ranges: `0..90` with lane 0, and `90..100`
+//! with both.
 
+use smallvec::SmallVec;
 use std::ops::Range;
 
 use crate::engine::gcd;
 
-/// Adjacent ranges from hash block 0 on. Neighbours are held by different groups.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct HeldRanges(Vec<GroupRange>);
+/// Adjacent ranges from hash block 0 on. Neighbours are held by different lanes. Sixteen streams with different
+/// prefixes need about sixteen ranges, which take no allocation.
+#[derive(Debug, Default)]
+pub(super) struct HeldRanges(SmallVec<[LaneRange; 16]>);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct GroupRange {
+#[derive(Debug, Clone, Copy)]
+struct LaneRange {
     end: usize,
-    /// Bit set of the groups that hold the range.
+    /// The lanes that hold the range.
     held: u64,
 }
 
+/// All hash blocks after the last range.
+const REST: LaneRange = LaneRange {
+    end: usize::MAX,
+    held: 0,
+};
+
+/// Returns the largest multiple of `size` up to `position`. Most sizes are 1, which needs no division.
+#[inline]
+pub(super) fn round_down(position: usize, size: usize) -> usize {
+    if size <= 1 {
+        position
+    } else {
+        position / size * size
+    }
+}
+
+/// Returns the least common multiple, or `usize::MAX` if it is larger.
+#[inline]
+pub(super) fn lcm(a: usize, b: usize) -> usize {
+    if a == b {
+        a
+    } else {
+        (a / gcd(a, b).max(1)).saturating_mul(b)
+    }
+}
+
 impl HeldRanges {
+    /// Returns a list in which the lanes `held` hold all hash blocks before `end`.
+    pub(super) fn uniform(end: usize, held: u64) -> Self {
+        let mut ranges = Self::default();
+        ranges.push(end, held);
+        ranges
+    }
+
+    /// Returns the end of the last range that any lane holds.
+    pub(super) fn held_end(&self) -> usize {
+        let last = self.0.iter().rfind(|range| range.held != 0);
+        last.map_or(0, |last| last.end)
+    }
+
+    /// Returns the lanes that hold the hash block which ends at `end`.
+    pub(super) fn at(&self, end: usize) -> u64 {
+        let at = self.0.partition_point(|range| range.end < end);
+        self.0.get(at).map_or(0, |range| range.held)
+    }
+
     /// Returns the end of the last range. Hash blocks after it are not held.
-    pub(super) fn end(&self) -> usize {
+    fn end(&self) -> usize {
         self.0.last().map_or(0, |last| last.end)
     }
 
     /// Extends the list to `end`. The added hash blocks are held by `held`.
+    #[inline]
     pub(super) fn push(&mut self, end: usize, held: u64) {
         match self.0.last_mut() {
             Some(last) if end <= last.end => {}
             Some(last) if last.held == held => last.end = end,
             None if end == 0 => {}
-            _ => self.0.push(GroupRange { end, held }),
+            _ => self.0.push(LaneRange { end, held }),
         }
     }
 
-    /// Returns the hash blocks and the groups that hold them, for each range.
+    /// Returns the hash blocks and the lanes that hold them, for each range.
     pub(super) fn iter(&self) -> impl DoubleEndedIterator<Item = (Range<usize>, u64)> {
         let start = |i: usize| i.checked_sub(1).map_or(0, |before| self.0[before].end);
         self.0
@@ -42,31 +91,25 @@ impl HeldRanges {
             .map(move |(i, range)| (start(i)..range.end, range.held))
     }
 
-    /// Merges two lists. `combine` computes the groups of each resulting range.
+    /// Merges two lists. `combine` computes the lanes of each resulting range.
     pub(super) fn merge(&self, other: &Self, combine: impl Fn(u64, u64) -> u64) -> Self {
         let mut merged = Self::default();
-        let mut one = self.0.iter();
-        let mut two = other.0.iter();
-        let mut a = one.next();
-        let mut b = two.next();
-        while a.is_some() || b.is_some() {
-            let end = a
-                .into_iter()
-                .chain(b)
-                .map(|range| range.end)
-                .min()
-                .unwrap_or(0);
-            merged.push(
-                end,
-                combine(a.map_or(0, |a| a.held), b.map_or(0, |b| b.held)),
-            );
-            a = a.filter(|a| a.end > end).or_else(|| one.next());
-            b = b.filter(|b| b.end > end).or_else(|| two.next());
+        let ones = self.0.as_slice();
+        let others = other.0.as_slice();
+        let mut in_ones: usize = 0;
+        let mut in_others: usize = 0;
+        while in_ones < ones.len() || in_others < others.len() {
+            let one = ones.get(in_ones).copied().unwrap_or(REST);
+            let other = others.get(in_others).copied().unwrap_or(REST);
+            let end = one.end.min(other.end);
+            merged.push(end, combine(one.held, other.held));
+            in_ones += usize::from(one.end == end);
+            in_others += usize::from(other.end == end);
         }
         merged
     }
 
-    /// Returns the whole blocks of `size` hash blocks. A block is held by the groups that hold its last hash block.
+    /// Returns the whole blocks of `size` hash blocks. A block is held by the lanes that hold its last hash block.
     pub(super) fn blocks(&self, size: usize) -> Self {
         let mut blocks = Self::default();
         self.0
@@ -75,10 +118,10 @@ impl HeldRanges {
         blocks
     }
 
-    /// Returns the last hash block of each whole block of `size` hash blocks, with the groups that hold it.
-    pub(super) fn ends(&self, size: usize) -> Self {
+    /// Returns the last hash block of each whole block of `size` hash blocks, with the lanes that hold it.
+    pub(super) fn ends(self, size: usize) -> Self {
         if size == 1 {
-            return self.clone();
+            return self;
         }
         let mut ends = Self::default();
         for (hash_blocks, held) in self.iter().filter(|(_, held)| *held != 0) {
@@ -91,16 +134,16 @@ impl HeldRanges {
     }
 
     /// Returns the greatest common divisor, in hash blocks, of the ends of all blocks (of `size` hash blocks) that
-    /// `groups` hold.
-    pub(super) fn common_length(&self, groups: u64, size: usize) -> usize {
-        let held = self.iter().filter(|(_, held)| held & groups != 0);
+    /// `lanes` hold.
+    pub(super) fn common_length(&self, lanes: u64, size: usize) -> usize {
+        let held = self.iter().filter(|(_, held)| held & lanes != 0);
         let blocks =
             held.map(|(hash_blocks, _)| hash_blocks.start / size + 1..=hash_blocks.end / size);
         // Two adjacent blocks reduce the divisor to one block, so more need not be checked.
         blocks.fold(0, |common, blocks| blocks.take(2).fold(common, gcd)) * size
     }
 
-    /// Returns the whole chunks of `size` hash blocks. A chunk is held by the groups that hold all of it.
+    /// Returns the whole chunks of `size` hash blocks. A chunk is held by the lanes that hold all of it.
     pub(super) fn chunks(&self, size: usize) -> Self {
         let mut chunks = Self::default();
         let mut open = u64::MAX;
@@ -121,9 +164,9 @@ impl HeldRanges {
         chunks
     }
 
-    /// Returns the number of hash blocks in whole blocks (of `size` hash blocks) that `group` holds before `end`.
-    pub(super) fn held(&self, group: u64, end: usize, size: usize) -> usize {
-        let held = self.iter().filter(|(_, held)| held & group != 0);
+    /// Returns the number of hash blocks in whole blocks (of `size` hash blocks) that `lane` holds before `end`.
+    pub(super) fn held(&self, lane: u64, end: usize, size: usize) -> usize {
+        let held = self.iter().filter(|(_, held)| held & lane != 0);
         held.map(|(hash_blocks, _)| {
             (hash_blocks.end.min(end) / size).saturating_sub(hash_blocks.start / size) * size
         })

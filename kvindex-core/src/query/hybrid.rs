@@ -1,771 +1,316 @@
 //! The hit of a stream: the longest prefix that all its KV-cache groups can serve, by the rule of vLLM's KV cache
-//! coordinator. Full attention needs every block, a sliding window the blocks in the window, a Mamba group the state at
-//! the end. A block counts on whichever tier it is held.
+//! coordinator. Full attention needs every block, a sliding window the blocks in the window, and a Mamba group the
+//! state at the end. A block counts on whichever tier it is held.
 //!
 //! Lengths are measured in hash blocks. Their size, vLLM's `hash_block_size`, is a common divisor of the block sizes. A
-//! block counts as held at its last hash block, so groups, tiers and chunks with different block sizes can be
-//! compared by position. For example, with hash blocks of 16 tokens, a group's first block of 64 tokens counts as held
-//! at the fourth hash block.
+//! block counts as held at its last hash block. For example, with hash blocks of 16 tokens, a group's first block of 64
+//! tokens is held at the fourth hash block.
 //!
-//! Engines choose how many groups they announce, and every query of the model pays for them. To bound the cost, the
-//! search stops at the first block missing from a group that needs every block, and groups are compared as bits of one
-//! word.
+//! # Example
+//!
+//! Engines A and B have a full-attention group, and a group whose window covers two blocks. The prompt has six blocks.
+//!
+//! ```text
+//!                                           engine A       engine B
+//! block, or length of a match             1 2 3 4 5 6    1 2 3 4 5 6
+//!
+//! 1. read      full attention holds       x x x x x .    x x x x x x
+//! 2. test      so it serves the lengths   x x x x x .    x x x x x x
+//! 1. read      the window holds           . . . x x x    x x x . . x
+//! 2. test      so it serves the lengths   . . . . x x    x x x . . .
+//! 3. combine   both serve                 . . . . x .    x x x . . .
+//! 4. choose    the longest                        5          3
+//! ```
+//!
+//! A has dropped the window's first blocks, and does not need them. B holds the window's block 6, but a match of that
+//! length needs block 5 as well.
+//!
+//! The steps are [`GroupReader::usable_blocks`], [`Need::served_lengths`], [`Matcher::hits`] and [`longest_of_lanes`].
+//!
+//! # Cost
+//!
+//! Each `x` above is one bit of a word, a [lane](Lanes), so every step handles all tiers of sixteen streams at once. A
+//! row is stored as [`HeldRanges`], so steps 2 to 4 take time only where a row changes. Step 1 reads each segment of
+//! the tree once for each group, and only up to the longest length that the groups before it serve.
 
-use std::borrow::Cow;
-use std::ops::Range;
+use smallvec::SmallVec;
 
-use super::answer::TierMatch;
-use super::held_ranges::HeldRanges;
-use crate::engine::gcd;
-use crate::hash::EngineBlockHash;
-use crate::ids::{Group, Tier};
-use crate::index::blocks::Blocks;
+use super::group_reader::{ChunkGuess, GroupReader, HeldSource};
+use super::held_ranges::{HeldRanges, lcm, round_down};
 use crate::index::workers::groups::{GroupShape, Required};
-use crate::index::workers::stream::Chunk;
-use crate::limits::MAX_OWNERS_PER_STREAM;
-use crate::tree::lengths::Path;
-use crate::tree::owner_set::{OwnerNumber, OwnerSet};
-
-/// Groups are bits of a word. A group without an owner serves nothing, so the limit on owners also limits the groups.
-const _: () = assert!(MAX_OWNERS_PER_STREAM <= u64::BITS as usize);
-
-/// Source of the information which hash blocks are held.
-#[derive(Clone, Copy)]
-pub(crate) enum HeldSource<'a> {
-    /// Paths through namespaces, which may have different block sizes.
-    Paths(&'a [ScaledPath<'a>]),
-    /// Engine hashes, and their path.
-    Engine(&'a [EngineBlockHash], &'a Path),
-}
-
-/// A path, with the number of hash blocks per block.
-pub(crate) type ScaledPath<'a> = (usize, &'a Path);
+use crate::index::workers::layout::{Lanes, LayoutGroup, LayoutWord};
 
 /// How a prompt is measured.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct PromptScale {
-    /// Tokens per hash block.
-    pub(crate) hash_block_size: u32,
-    pub(crate) prompt_tokens: usize,
+pub(super) struct PromptScale {
+    /// Tokens per hash block; not 0.
+    pub(super) hash_block_size: u32,
+    pub(super) prompt_tokens: usize,
+    /// Whether the request ends after `prompt_tokens`. Hashes do not show the tokens after the last whole block.
+    pub(super) is_whole_request: bool,
 }
 
-/// An owner of the stream.
+/// Matches one prompt against streams that have the same layout.
+#[derive(Clone, Copy)]
+pub(super) struct Matcher<'a> {
+    pub(super) word: &'a LayoutWord,
+    /// The lanes whose blocks count.
+    pub(super) selected: u64,
+    pub(super) source: HeldSource<'a>,
+    pub(super) scale: PromptScale,
+    pub(super) guess: ChunkGuess,
+}
+
+/// Lanes whose hit has the same length. The hit of a lane includes the blocks on the stream's faster tiers.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StreamOwner<'a> {
-    pub(crate) number: OwnerNumber,
-    pub(crate) tier: &'a Tier,
-    pub(crate) group: Group,
-    pub(crate) chunk: Chunk,
+pub(super) struct LaneLength {
+    pub(super) hash_blocks: usize,
+    pub(super) lanes: u64,
 }
 
-/// The KV-cache groups of a stream.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct StreamGroups<'a> {
-    /// Sorted by group.
-    pub(crate) shapes: &'a [GroupShape],
-    /// Bit set of the groups that may belong to a speculative drafter.
-    pub(crate) drafters: u64,
-}
-
-/// The size to assume for chunks whose size is not known for certain.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ChunkGuess {
-    /// The size with which a match is never too long.
-    Cautious,
-    /// The size that serves most.
-    Best,
-}
-
-/// How much of a prompt is read.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Extent {
-    /// Up to the first block that a group lacks and needs at any match length.
-    UpToMissingBlock,
-    WholePrompt,
-}
-
-impl Extent {
-    /// Returns the extent that suffices for one path. A chunk that is listed at its end may follow missing blocks.
-    fn of(members: &[GroupMember<'_>]) -> Self {
-        if members.iter().any(|member| member.chunk.is_listed_at_end()) {
-            Self::WholePrompt
-        } else {
-            Self::UpToMissingBlock
-        }
-    }
-}
-
-/// The part of a prompt that a stream can serve. Lengths are in hash blocks.
+/// The hits of all lanes of a word.
 #[derive(Debug, Default)]
-pub(crate) struct Hit {
-    pub(crate) length: usize,
-    /// The part of the hit on each tier, fastest first; empty if the length is 0.
-    pub(crate) tiers: Vec<TierMatch>,
-    /// Length if chunks of unknown size had the size that serves most.
-    pub(crate) by_best_chunks: usize,
-    /// Length if the groups that may belong to a speculative drafter needed nothing.
-    pub(crate) without_drafters: usize,
+pub(super) struct Hits {
+    /// Longest first. Lanes without a hit are left out.
+    pub(super) lengths: SmallVec<[LaneLength; 4]>,
+    /// Lanes whose hit would be longer if the groups that may belong to a speculative drafter needed nothing.
+    pub(super) cut_by_drafters: u64,
+    /// The usable blocks of the group whose blocks an answer counts for each tier.
+    counted: HeldRanges,
+    /// Hash blocks per block of that group.
+    counted_size: usize,
 }
 
-/// Returns the longest hit. `owners` are sorted by tier.
-pub(crate) fn longest_hit(
-    blocks: &Blocks,
-    source: HeldSource<'_>,
-    scale: PromptScale,
-    groups: StreamGroups<'_>,
-    owners: &[StreamOwner<'_>],
-) -> Hit {
-    let StreamGroups { shapes, drafters } = groups;
-    if shapes.is_empty() || shapes.len() > u64::BITS as usize {
-        return Hit::default();
+impl Hits {
+    /// Returns the length of one lane's hit, in hash blocks.
+    pub(super) fn length(&self, lane: u64) -> usize {
+        let found = self.lengths.iter().find(|length| length.lanes & lane != 0);
+        found.map_or(0, |length| length.hash_blocks)
     }
-    let members: Vec<GroupMember<'_>> = owners
-        .iter()
-        .filter_map(|owner| GroupMember::of(owner, shapes, scale.hash_block_size))
-        .collect();
-    let needs = Requirements::of(shapes, scale);
-    let present = members
-        .iter()
-        .fold(0, |groups, member| groups | member.group);
-    if needs.always_needed() & !(present | drafters) != 0 {
-        return Hit::default();
+
+    /// Returns how many hash blocks of a hit of `length` are on the tier of `lane` itself.
+    pub(super) fn held_on(&self, lane: u64, length: usize) -> usize {
+        self.counted.held(lane, length, self.counted_size)
     }
-    source
-        .held(blocks, &needs, &members)
-        .to_hit(shapes, &needs, drafters)
 }
 
-/// Returns a group that cannot serve the first boundary after `matched`; preferably one that needs every block.
-pub(crate) fn first_lacking(
-    blocks: &Blocks,
-    source: HeldSource<'_>,
-    scale: PromptScale,
-    shapes: &[GroupShape],
-    owners: &[StreamOwner<'_>],
-    matched: usize,
-) -> Option<GroupShape> {
-    if shapes.len() > u64::BITS as usize {
-        return None;
-    }
-    let needs = Requirements::of(shapes, scale);
-    let next = (matched / needs.step)
-        .checked_add(1)?
-        .checked_mul(needs.step);
-    let next = next.filter(|next| *next <= needs.hash_blocks)?;
-    let members: Vec<GroupMember<'_>> = owners
-        .iter()
-        .filter_map(|owner| GroupMember::of(owner, shapes, scale.hash_block_size))
-        .collect();
-    let held = source.held(blocks, &needs, &members);
-    let lacking = needs.lacking(&held.across_tiers(ChunkGuess::Best), next);
-    let lacks = (0..)
-        .zip(shapes)
-        .filter(|(group, _)| lacking >> group & 1 == 1)
-        .map(|(_, shape)| *shape);
-    lacks.min_by_key(|shape| (shape.required != Required::All, shape.group))
-}
-
-impl HeldSource<'_> {
-    fn held<'m>(
-        self,
-        blocks: &Blocks,
-        needs: &Requirements,
-        members: &'m [GroupMember<'m>],
-    ) -> HeldByTier<'m> {
-        match self {
-            Self::Paths(paths) => {
-                let tiers = members.chunk_by(|one, next| one.tier == next.tier);
-                let tiers: Vec<GroupsOfOwners> = tiers.map(GroupsOfOwners::of).collect();
-                // Another path may contain a block that is missing in this one.
-                let extent = if paths.len() > 1 {
-                    Extent::WholePrompt
-                } else {
-                    Extent::of(members)
-                };
-                let held = paths.iter().map(|(size, path)| {
-                    let parts =
-                        in_hash_blocks(blocks.tree().segments(path), *size).map(|(end, owners)| {
-                            let tiers = &tiers;
-                            (end, move |tier: usize, _: &[GroupMember<'_>]| {
-                                owners.map_or(0, |owners| tiers[tier].of_set(owners))
-                            })
-                        });
-                    HeldByTier::of(parts, needs, members, extent)
-                });
-                held.reduce(HeldByTier::add)
-                    .unwrap_or_else(|| HeldByTier::empty(members))
+impl Matcher<'_> {
+    /// Returns the longest hit of each lane.
+    pub(super) fn hits(&self) -> Hits {
+        let step = self.step();
+        let counted_group = self.counted_group();
+        let mut hits = Hits::default();
+        let mut served = HeldRanges::uniform(self.prompt_hash_blocks(), self.lanes_with_owners());
+        let mut without_drafters = None;
+        for alike in self
+            .word
+            .groups
+            .chunk_by(|one, next| one.order() == next.order())
+        {
+            let limit = served.held_end();
+            if limit == 0 {
+                break;
             }
-            Self::Engine(hashes, path) => {
-                let on_path = |member: &GroupMember<'_>| {
-                    !blocks.engine_hashes().off_path().contains(member.number)
-                };
-                let tiers = members
-                    .chunk_by(|one, next| one.tier == next.tier)
-                    .map(|members| {
-                        let (listed, others): (Vec<&GroupMember<'_>>, Vec<_>) =
-                            members.iter().partition(|m| on_path(m));
-                        (GroupsOfOwners::of(listed), others)
-                    });
-                let tiers: Vec<(GroupsOfOwners, Vec<&GroupMember<'_>>)> = tiers.collect();
-                let mut start = 0;
-                let owners = blocks.tree().segments(path).flat_map(|(end, owners)| {
-                    std::iter::repeat_n(owners, end - std::mem::replace(&mut start, end))
-                });
-                let owners = owners.chain(std::iter::repeat(None));
-                let parts = (1..).zip(hashes).zip(owners).map(|((end, hash), owners)| {
-                    let tiers = &tiers;
-                    (end, move |tier: usize, _: &[GroupMember<'_>]| {
-                        let (listed, others) = &tiers[tier];
-                        let listed = owners.map_or(0, |owners| listed.of_set(owners));
-                        let others = others
-                            .iter()
-                            .filter(|other| blocks.holds(other.number, *hash));
-                        others.fold(listed, |groups, other| groups | other.group)
-                    })
-                });
-                HeldByTier::of(parts, needs, members, Extent::of(members))
+            if without_drafters.is_none() && self.may_be_drafter(&alike[0]) {
+                without_drafters = Some(longest_of_lanes(&served, step));
             }
+            // Groups that need the same blocks are tested together, on the blocks that all of them hold.
+            let need = Need::of(&alike[0].shape, self.scale);
+            let mut held_by_all = HeldRanges::uniform(limit, u64::MAX);
+            for group in alike {
+                let usable = self.reader(group, step, limit).usable_blocks();
+                held_by_all = add_group(&held_by_all, &usable, self.word.lanes);
+                if Some(group.shape) == counted_group {
+                    hits.counted = usable;
+                    hits.counted_size = group.shape.hashes_per_block(self.scale.hash_block_size);
+                }
+            }
+            served = served.merge(&need.served_lengths(&held_by_all), |one, other| one & other);
         }
-    }
-}
-
-/// Converts the segments of a path from blocks to hash blocks. A block of several hash blocks is held at its last one.
-fn in_hash_blocks<'a>(
-    segments: impl Iterator<Item = (usize, Option<&'a OwnerSet>)>,
-    size: usize,
-) -> impl Iterator<Item = (usize, Option<&'a OwnerSet>)> {
-    let mut start = 0;
-    segments.flat_map(move |(end, owners)| {
-        let blocks = std::mem::replace(&mut start, end)..end;
-        let whole = (size == 1 || owners.is_none()).then_some((end * size, owners));
-        let single = if whole.is_some() { 0..0 } else { blocks };
-        let ends = single
-            .flat_map(move |block| [((block + 1) * size - 1, None), ((block + 1) * size, owners)]);
-        whole.into_iter().chain(ends)
-    })
-}
-
-/// Maps a set of owners to the groups that they belong to on one tier, with one table lookup per four owners.
-struct GroupsOfOwners(Vec<FourOwners>);
-
-struct FourOwners {
-    word: u32,
-    shift: u32,
-    /// Groups for each subset of the four owners.
-    groups: [u64; 16],
-}
-
-impl GroupsOfOwners {
-    fn of<'m>(members: impl IntoIterator<Item = &'m GroupMember<'m>>) -> Self {
-        let mut all: Vec<FourOwners> = Vec::new();
-        for member in members {
-            let word = member.number.0 / 64;
-            let shift = member.number.0 % 64 / 4 * 4;
-            let known = all
-                .iter()
-                .rposition(|four| (four.word, four.shift) == (word, shift));
-            let at = known.unwrap_or_else(|| {
-                all.push(FourOwners {
-                    word,
-                    shift,
-                    groups: [0; 16],
-                });
-                all.len() - 1
-            });
-            all[at].groups[1 << (member.number.0 % 4)] = member.group;
+        hits.lengths = longest_of_lanes(&served, step);
+        for longer in without_drafters.iter().flatten() {
+            hits.cut_by_drafters |= longer.lanes & !served.at(longer.hash_blocks);
         }
-        for four in &mut all {
-            for set in 1..four.groups.len() {
-                // Combine the subset without its lowest member and that member.
-                four.groups[set] =
-                    four.groups[set & (set - 1)] | four.groups[set & set.wrapping_neg()];
-            }
+        hits
+    }
+
+    /// Returns a group in which no lane serves the next length after `matched` hash blocks; preferably one that needs
+    /// every block.
+    pub(super) fn first_lacking(&self, matched: usize) -> Option<GroupShape> {
+        let step = self.step();
+        let next = (matched / step).checked_add(1)?.checked_mul(step)?;
+        if next > self.prompt_hash_blocks() {
+            return None;
         }
-        Self(all)
-    }
-
-    fn of_set(&self, owners: &OwnerSet) -> u64 {
-        let groups =
-            |four: &FourOwners| four.groups[(owners.bits(four.word) >> four.shift & 15) as usize];
-        self.0.iter().fold(0, |all, four| all | groups(four))
-    }
-}
-
-/// An owner with the needs of its group. Sizes are in hash blocks.
-#[derive(Debug, Clone, Copy)]
-struct GroupMember<'a> {
-    number: OwnerNumber,
-    tier: &'a Tier,
-    /// Bit of its group.
-    group: u64,
-    /// Hash blocks per block.
-    hashes_per_block: usize,
-    chunk: ScaledChunk,
-}
-
-/// [`Chunk`] in hash blocks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum ScaledChunk {
-    Single,
-    /// A chunk of this many hash blocks is usable only if all its blocks are held.
-    AllListed(usize),
-    /// The engine hash of a block stands for this many hash blocks up to the end of the block.
-    LastListed(usize),
-    Unclear,
-}
-
-impl ScaledChunk {
-    fn is_listed_at_end(self) -> bool {
-        matches!(self, Self::LastListed(_) | Self::Unclear)
-    }
-}
-
-impl<'a> GroupMember<'a> {
-    /// Returns `None` if the owner's group is not in `shapes`.
-    fn of(owner: &StreamOwner<'a>, shapes: &[GroupShape], hash_block_size: u32) -> Option<Self> {
-        let at = shapes
-            .binary_search_by_key(&owner.group, |shape| shape.group)
-            .ok()?;
-        let hashes_per_block = shapes[at].hashes_per_block(hash_block_size);
-        let chunk = match owner.chunk {
-            // Mamba states are not stored in chunks.
-            _ if shapes[at].required == Required::State => ScaledChunk::Single,
-            Chunk::AllListed(blocks) if blocks > 1 => {
-                ScaledChunk::AllListed(blocks as usize * hashes_per_block)
-            }
-            Chunk::LastListed(blocks) if blocks > 1 => {
-                ScaledChunk::LastListed(blocks as usize * hashes_per_block)
-            }
-            Chunk::Tokens(tokens) if (tokens / hash_block_size) as usize > hashes_per_block => {
-                ScaledChunk::LastListed((tokens / hash_block_size) as usize)
-            }
-            Chunk::Unclear => ScaledChunk::Unclear,
-            _ => ScaledChunk::Single,
+        let lacks = |group: &&LayoutGroup| {
+            let usable = self.reader(group, step, next).usable_blocks();
+            let everything = HeldRanges::uniform(next, u64::MAX);
+            let held = add_group(&everything, &usable, self.word.lanes);
+            let need = Need::of(&group.shape, self.scale);
+            need.served_lengths(&held).at(next) == 0
         };
-        Some(Self {
-            number: owner.number,
-            tier: owner.tier,
-            group: 1 << at,
-            hashes_per_block,
-            chunk,
-        })
+        let lacking = self.word.groups.iter().filter(lacks);
+        lacking.map(|group| group.shape).min_by_key(precedence)
+    }
+
+    fn prompt_hash_blocks(&self) -> usize {
+        self.scale.prompt_tokens / self.scale.hash_block_size as usize
+    }
+
+    /// Returns the hash blocks between the lengths that a match may have: the least common multiple of all block sizes.
+    /// 1 for models with states, because vLLM then also ends matches at partial blocks.
+    fn step(&self) -> usize {
+        let mut step = 1;
+        for group in &self.word.groups {
+            if group.shape.required == Required::State {
+                return 1;
+            }
+            step = lcm(
+                step,
+                group.shape.hashes_per_block(self.scale.hash_block_size),
+            );
+        }
+        step
+    }
+
+    /// Returns the group whose blocks an answer counts: the one that needs most, because it limits the length.
+    fn counted_group(&self) -> Option<GroupShape> {
+        let shapes = self.word.groups.iter().map(|group| group.shape);
+        shapes.min_by_key(precedence)
+    }
+
+    /// Returns the selected lanes that have an owner, and the slower lanes of their streams.
+    fn lanes_with_owners(&self) -> u64 {
+        let owners = self.word.groups.iter().flat_map(|group| &group.owners);
+        let lanes = owners.fold(0, |lanes, owners| lanes | owners.lanes());
+        self.word.lanes.add_up_tiers(lanes & self.selected)
+    }
+
+    /// Returns true if the group may need fewer blocks than the query assumes.
+    fn may_be_drafter(&self, group: &LayoutGroup) -> bool {
+        match group.shape.required {
+            Required::RequestWindow(_) => !self.scale.is_whole_request,
+            Required::All | Required::Window(_) | Required::State => group.may_be_drafter,
+        }
+    }
+
+    fn reader<'r>(&'r self, group: &'r LayoutGroup, step: usize, limit: usize) -> GroupReader<'r> {
+        GroupReader {
+            group,
+            lanes: self.word.lanes,
+            selected: self.selected,
+            source: self.source,
+            hash_block_size: self.scale.hash_block_size,
+            guess: self.guess,
+            step,
+            limit,
+        }
     }
 }
 
-impl GroupShape {
-    /// Returns the number of hash blocks per block.
-    fn hashes_per_block(&self, hash_block_size: u32) -> usize {
-        self.block_size
-            .checked_div(hash_block_size)
-            .unwrap_or(1)
-            .max(1) as usize
-    }
+/// Returns the key by which the first group that needs every block is the least, or else the first group.
+fn precedence(shape: &GroupShape) -> (bool, u16) {
+    (shape.required != Required::All, shape.group.0)
 }
 
-/// The combined needs of a stream's groups.
-#[derive(Debug)]
-struct Requirements {
-    /// Number of whole hash blocks in the prompt.
-    hash_blocks: usize,
-    /// Hash blocks between boundaries at which a match may end: a common multiple of all block sizes. 1 for models with
-    /// states, because vLLM then also ends matches at partial blocks.
-    step: usize,
-    /// Needs by block size. States count as blocks of one hash block.
-    sizes: Vec<BlockSizeRequirements>,
-    /// Number of hash blocks before a match's end that contain all blocks which the match needs.
+/// Returns the blocks of `held` that one more group can use, each on a lane's own tier or on a faster one.
+fn add_group(held: &HeldRanges, usable: &HeldRanges, lanes: Lanes) -> HeldRanges {
+    held.merge(usable, |held, usable| held & lanes.add_up_tiers(usable))
+}
+
+/// Step 4: returns the longest length that each lane serves, among the multiples of `step`. Longest first.
+fn longest_of_lanes(served: &HeldRanges, step: usize) -> SmallVec<[LaneLength; 4]> {
+    let mut lengths = SmallVec::new();
+    let mut found = 0;
+    for (range, serving) in served.iter().rev() {
+        let lanes = serving & !found;
+        let hash_blocks = round_down(range.end, step);
+        if lanes != 0 && hash_blocks > range.start {
+            lengths.push(LaneLength { hash_blocks, lanes });
+            found |= lanes;
+        }
+    }
+    lengths
+}
+
+/// The blocks that a group needs for a match, in one form for all kinds of groups. All fields are in hash blocks.
+///
+/// A match needs its last block, which may be partial, and each whole block that ends within `reach` of its end. It
+/// needs no block that ends within the first `unneeded` hash blocks of the prompt.
+#[derive(Debug, Clone, Copy)]
+struct Need {
+    block_size: usize,
+    /// At least 1.
     reach: usize,
+    unneeded: usize,
 }
 
-/// Needs of the groups with the same block size.
-#[derive(Debug, Default)]
-struct BlockSizeRequirements {
-    hashes_per_block: usize,
-    /// (length, groups), longest first: `groups` need at least the last `length` hash blocks of a match.
-    reach: Vec<(usize, u64)>,
-    /// (start, groups): `groups` need all blocks that end after hash block `start`, wherever the match ends.
-    request_windows: Vec<(usize, u64)>,
-    /// Groups that need every block.
-    whole: u64,
+/// Lanes that lack a block, which all matches up to the length `until` need.
+#[derive(Debug, Clone, Copy)]
+struct Lacking {
+    until: usize,
+    lanes: u64,
 }
 
-fn lcm(a: usize, b: usize) -> usize {
-    if a == b {
-        a
-    } else {
-        (a / gcd(a, b).max(1)).saturating_mul(b)
-    }
-}
-
-impl Requirements {
-    fn of(
-        shapes: &[GroupShape],
-        PromptScale {
-            hash_block_size,
-            prompt_tokens,
-        }: PromptScale,
-    ) -> Self {
-        let hash_blocks = prompt_tokens / hash_block_size.max(1) as usize;
-        let mut needs = Self {
-            hash_blocks,
-            step: 1,
-            sizes: Vec::new(),
-            reach: 0,
+impl Need {
+    fn of(shape: &GroupShape, scale: PromptScale) -> Self {
+        let hash_block_size = scale.hash_block_size;
+        let every_block = Self {
+            block_size: shape.hashes_per_block(hash_block_size),
+            reach: usize::MAX,
+            unneeded: 0,
         };
-        for (group, shape) in shapes.iter().enumerate() {
-            let hash_blocks = if shape.required == Required::State {
-                1
-            } else {
-                shape.hashes_per_block(hash_block_size)
-            };
-            let at = needs
-                .sizes
-                .iter()
-                .position(|size| size.hashes_per_block == hash_blocks)
-                .unwrap_or_else(|| {
-                    needs.step = lcm(needs.step, hash_blocks);
-                    needs.sizes.push(BlockSizeRequirements {
-                        hashes_per_block: hash_blocks,
-                        ..BlockSizeRequirements::default()
-                    });
-                    needs.sizes.len() - 1
-                });
-            let size = &mut needs.sizes[at];
-            let reach = match shape.required {
-                Required::All => usize::MAX,
-                Required::Window(tokens) => tokens.div_ceil(hash_block_size.max(1)) as usize,
-                Required::State => 1,
-                Required::RequestWindow(tokens) => {
-                    let window_start = prompt_tokens.saturating_sub(tokens as usize)
-                        / hash_block_size.max(1) as usize;
-                    size.request_windows.push((window_start, 1 << group));
-                    needs.reach = usize::MAX;
-                    continue;
+        match shape.required {
+            Required::All => every_block,
+            Required::Window(tokens) => Self {
+                reach: tokens.div_ceil(hash_block_size).max(1) as usize,
+                ..every_block
+            },
+            Required::State => Self {
+                reach: 1,
+                ..every_block
+            },
+            Required::RequestWindow(tokens) => {
+                let before_window = scale.prompt_tokens.saturating_sub(tokens as usize);
+                Self {
+                    unneeded: before_window / hash_block_size as usize,
+                    ..every_block
                 }
-            };
-            size.whole |= if shape.required == Required::All {
-                1 << group
-            } else {
-                0
-            };
-            match size.reach.iter_mut().find(|(known, _)| *known == reach) {
-                Some((_, groups)) => *groups |= 1 << group,
-                None => size.reach.push((reach, 1 << group)),
-            }
-            needs.reach = needs.reach.max(reach);
-        }
-        if shapes.iter().any(|shape| shape.required == Required::State) {
-            needs.step = 1;
-        }
-        for size in &mut needs.sizes {
-            size.reach.sort_unstable_by(|a, b| b.cmp(a));
-            let mut all = 0;
-            for (_, groups) in &mut size.reach {
-                all |= *groups;
-                *groups = all;
             }
         }
-        needs
     }
 
-    /// Returns the groups that need at least one block of every match.
-    fn always_needed(&self) -> u64 {
-        self.sizes
-            .iter()
-            .filter_map(|size| size.reach.last())
-            .fold(0, |all, (_, groups)| all | groups)
-    }
-
-    /// Returns the longest match that all groups can serve.
-    fn longest(&self, held: &HeldRanges) -> usize {
-        let mut length = held.end() / self.step * self.step;
-        let mut ends = vec![length; self.sizes.len()];
-        for (hash_blocks, held_by) in held.iter().rev() {
-            if length.saturating_sub(hash_blocks.end) >= self.reach {
-                break;
-            }
-            while hash_blocks.start < length {
-                let missing = self.missing(&hash_blocks, held_by, length, &mut ends);
-                if missing == 0 {
-                    break;
-                }
-                // A match cannot end in these hash blocks or later, unless it is so short that the missing groups need
-                // nothing of it.
-                length = hash_blocks.start.max(self.unneeded(missing)) / self.step * self.step;
-                ends.fill(length);
-            }
-        }
-        length
-    }
-
-    /// Returns the groups that cannot serve a match of this length.
-    fn lacking(&self, held: &HeldRanges, length: usize) -> u64 {
-        let mut ends = vec![length; self.sizes.len()];
-        let request_windows = if held.end() < length {
-            self.missing(&(held.end()..length), 0, length, &mut ends)
-        } else {
-            0
-        };
-        let before = held
-            .iter()
-            .rev()
-            .filter(|(hash_blocks, _)| hash_blocks.start < length);
-        before.fold(request_windows, |all, (hash_blocks, held_by)| {
-            all | self.missing(&hash_blocks, held_by, length, &mut ends)
-        })
-    }
-
-    /// Returns the groups that lack a block which ends in `hash_blocks` and which they need for a match of `length`.
-    /// `ends` contains, for each block size, the end of the last block that was not checked yet.
-    fn missing(
-        &self,
-        hash_blocks: &Range<usize>,
-        held_by: u64,
-        length: usize,
-        ends: &mut [usize],
-    ) -> u64 {
-        let mut missing = 0;
-        for (size, end) in self.sizes.iter().zip(ends) {
-            if *end > hash_blocks.start {
-                let needing = size
-                    .reach
-                    .partition_point(|(reach, _)| *reach > length - *end);
-                let needing = needing.checked_sub(1).map_or(0, |last| size.reach[last].1);
-                let request_windows = size
-                    .request_windows
-                    .iter()
-                    .filter(|(window_start, _)| *end > *window_start);
-                missing |=
-                    request_windows.fold(needing, |all, (_, groups)| all | groups) & !held_by;
-                *end = hash_blocks.start / size.hashes_per_block * size.hashes_per_block;
-            }
-        }
-        missing
-    }
-
-    /// Returns the number of leading hash blocks that none of these groups needs, wherever the match ends.
-    fn unneeded(&self, groups: u64) -> usize {
-        let request_windows = self
-            .sizes
-            .iter()
-            .flat_map(|size| &size.request_windows)
-            .filter(|(_, group)| groups & group != 0);
-        let (found, window_start) = request_windows
-            .fold((0, usize::MAX), |(found, least), (window_start, group)| {
-                (found | group, least.min(*window_start))
-            });
-        if found == groups { window_start } else { 0 }
-    }
-
-    /// Returns true if a group that needs every block lacks one that ends in these hash blocks.
-    fn breaks(&self, hash_blocks: Range<usize>, held: u64) -> bool {
-        let lacks = |size: &BlockSizeRequirements| size.whole & !held != 0;
-        self.sizes.iter().any(|size| {
-            lacks(size)
-                && hash_blocks.end / size.hashes_per_block * size.hashes_per_block
-                    > hash_blocks.start
-        })
-    }
-}
-
-/// The hash blocks of a prompt that a stream holds, as far as they can affect the result.
-struct HeldByTier<'a>(Vec<HeldOnTier<'a>>);
-
-/// The hash blocks held on one tier.
-struct HeldOnTier<'a> {
-    tier: &'a Tier,
-    members: &'a [GroupMember<'a>],
-    hash_blocks: HeldRanges,
-}
-
-impl<'a> HeldByTier<'a> {
-    fn empty(members: &'a [GroupMember<'a>]) -> Self {
-        let tiers = members.chunk_by(|one, next| one.tier == next.tier);
-        let tier = |members: &'a [GroupMember<'a>]| HeldOnTier {
-            tier: members[0].tier,
-            members,
-            hash_blocks: HeldRanges::default(),
-        };
-        Self(tiers.map(tier).collect())
-    }
-
-    /// Reads the parts of a prompt. Each part comes with its end and a function that returns the groups that hold it on
-    /// a given tier.
-    fn of<H: Fn(usize, &[GroupMember<'_>]) -> u64>(
-        parts: impl Iterator<Item = (usize, H)>,
-        needs: &Requirements,
-        members: &'a [GroupMember<'a>],
-        extent: Extent,
-    ) -> Self {
-        let mut held = Self::empty(members);
-        // A chunk is usable only if all of it is held, including blocks after the match.
-        let chunk = |member: &GroupMember<'_>| {
-            if let ScaledChunk::AllListed(hash_blocks) = member.chunk {
-                hash_blocks
-            } else {
-                0
-            }
-        };
-        let chunk = members.iter().map(chunk).max().unwrap_or(0);
-        let mut start = 0;
-        let mut last = usize::MAX;
-        for (end, holds) in parts {
-            let mut all = 0;
-            for (number, tier) in held.0.iter_mut().enumerate() {
-                let groups = holds(number, tier.members);
-                tier.hash_blocks.push(end, groups);
-                all |= groups;
-            }
-            if last == usize::MAX
-                && extent == Extent::UpToMissingBlock
-                && needs.breaks(start..end, all)
+    /// Step 2: returns the lanes that can serve a match which ends with each hash block.
+    fn served_lengths(&self, held: &HeldRanges) -> HeldRanges {
+        let mut served = HeldRanges::uniform(self.unneeded, u64::MAX);
+        // Ascending by `until`. A lane is listed once, for the last block that it lacks.
+        let mut lacking = SmallVec::<[Lacking; 16]>::new();
+        let mut all_lacking = 0;
+        for (range, holding) in held.iter() {
+            while let Some(first) = lacking.first().copied()
+                && first.until < range.end
             {
-                last = start.saturating_add(chunk);
+                // The window moves past the block that these lanes lack.
+                served.push(first.until, holding & !all_lacking);
+                all_lacking &= !first.lanes;
+                lacking.remove(0);
             }
-            if end >= last {
-                break;
-            }
-            start = end;
-        }
-        // Include hash blocks that no stream holds: groups with a request window may not need them.
-        held.0
-            .iter_mut()
-            .for_each(|tier| tier.hash_blocks.push(needs.hash_blocks, 0));
-        held
-    }
+            served.push(range.end, holding & !all_lacking);
 
-    /// Adds the hash blocks that the same owners hold on another path.
-    fn add(mut self, other: Self) -> Self {
-        for (tier, other) in self.0.iter_mut().zip(other.0) {
-            tier.hash_blocks = tier
-                .hash_blocks
-                .merge(&other.hash_blocks, |one, other| one | other);
-        }
-        self
-    }
-
-    fn to_hit(&self, shapes: &[GroupShape], needs: &Requirements, drafters: u64) -> Hit {
-        let usable: Vec<Cow<'_, HeldRanges>> = self
-            .0
-            .iter()
-            .map(|tier| tier.usable(ChunkGuess::Cautious))
-            .collect();
-        let end = usable.iter().map(|here| here.end()).max().unwrap_or(0) / needs.step * needs.step;
-        let mut together = HeldRanges::default();
-        let mut length = 0;
-        let prefixes = usable.iter().map(|here| {
-            // Slower tiers cannot extend a match that already covers everything held.
-            if length < end {
-                together = together.merge(here, |one, other| one | other);
-                length = needs.longest(&together);
-            }
-            length
-        });
-        let prefixes: Vec<usize> = prefixes.collect();
-        let guesses = |tier: &HeldOnTier<'_>| tier.members.iter().any(|m| m.chunk.is_guessed());
-        let by_best_chunks = if self.0.iter().any(guesses) {
-            needs.longest(&self.across_tiers(ChunkGuess::Best))
-        } else {
-            length
-        };
-        let without_drafters = if drafters == 0 || length == end {
-            length
-        } else {
-            needs.longest(
-                &self
-                    .across_tiers(ChunkGuess::Cautious)
-                    .merge(&HeldRanges::default(), |held, _| held | drafters),
-            )
-        };
-        let mut hit = Hit {
-            length,
-            tiers: Vec::new(),
-            by_best_chunks,
-            without_drafters,
-        };
-        if length > 0 {
-            // Count the blocks of the group that needs most, because it limits the length of a match.
-            let counted = shapes
-                .iter()
-                .position(|shape| shape.required == Required::All)
-                .unwrap_or(0);
-            let hashes_per_block = self
-                .0
-                .iter()
-                .flat_map(|tier| tier.members)
-                .find(|member| member.group == 1 << counted);
-            let hashes_per_block = hashes_per_block.map_or(1, |member| member.hashes_per_block);
-            let tiers =
-                self.0
-                    .iter()
-                    .zip(&usable)
-                    .zip(prefixes)
-                    .map(|((tier, here), prefix_blocks)| {
-                        let blocks = here.held(1 << counted, length, hashes_per_block);
-                        TierMatch {
-                            tier: tier.tier.clone(),
-                            blocks,
-                            prefix_blocks,
-                        }
-                    });
-            hit.tiers = tiers.collect();
-        }
-        hit
-    }
-
-    /// Returns the hash blocks that all tiers serve together.
-    fn across_tiers(&self, guess: ChunkGuess) -> HeldRanges {
-        let add = |all: HeldRanges, tier: &HeldOnTier<'_>| {
-            all.merge(&tier.usable(guess), |one, other| one | other)
-        };
-        self.0.iter().fold(HeldRanges::default(), add)
-    }
-}
-
-impl ScaledChunk {
-    fn is_guessed(self) -> bool {
-        matches!(self, Self::AllListed(_) | Self::Unclear)
-    }
-}
-
-impl HeldOnTier<'_> {
-    /// Returns the hash blocks that the tier's groups can serve in whole chunks.
-    fn usable(&self, guess: ChunkGuess) -> Cow<'_, HeldRanges> {
-        let chunked = self.members.iter().filter_map(|member| {
-            let chunk = match member.chunk {
-                ScaledChunk::AllListed(_) if guess == ChunkGuess::Best => ScaledChunk::Single,
-                ScaledChunk::Unclear if guess == ChunkGuess::Best => ScaledChunk::LastListed(
-                    self.hash_blocks
-                        .common_length(member.group, member.hashes_per_block),
-                ),
-                chunk => chunk,
-            };
-            (chunk != ScaledChunk::Single).then_some((member.hashes_per_block, chunk, member.group))
-        });
-        let mut chunked: Vec<(usize, ScaledChunk, u64)> = chunked.collect();
-        chunked.sort_unstable();
-        let mut usable = Cow::Borrowed(&self.hash_blocks);
-        for same_chunking in chunked.chunk_by(|one, next| (one.0, one.1) == (next.0, next.1)) {
-            let (hashes_per_block, chunk, _) = same_chunking[0];
-            let groups = same_chunking
-                .iter()
-                .fold(0, |groups, (_, _, group)| groups | group);
-            match chunk {
-                ScaledChunk::AllListed(hash_blocks) => {
-                    let whole = self
-                        .hash_blocks
-                        .blocks(hashes_per_block)
-                        .chunks(hash_blocks);
-                    usable =
-                        Cow::Owned(usable.merge(&whole, |held, whole| held & (whole | !groups)));
-                }
-                ScaledChunk::LastListed(hash_blocks) if hash_blocks > hashes_per_block => {
-                    let whole = self.hash_blocks.blocks(hash_blocks).ends(hashes_per_block);
-                    usable = Cow::Owned(usable.merge(&whole, |held, whole| held | whole & groups));
-                }
-                _ => {}
+            let last_block = round_down(range.end, self.block_size);
+            if last_block > range.start.max(self.unneeded) {
+                lacking.retain(|earlier| {
+                    earlier.lanes &= holding;
+                    earlier.lanes != 0
+                });
+                lacking.push(Lacking {
+                    until: last_block.saturating_add(self.reach - 1),
+                    lanes: !holding,
+                });
+                all_lacking |= !holding;
             }
         }
-        usable
+        served
     }
 }
 

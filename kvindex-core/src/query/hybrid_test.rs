@@ -1,9 +1,16 @@
-use std::cell::Cell;
-
 use proptest::collection::vec;
 use proptest::prelude::*;
 
-use super::*;
+use super::{Hits, Matcher, PromptScale};
+use crate::engine::gcd;
+use crate::ids::{Group, Tier};
+use crate::index::workers::groups::{GroupShape, Required};
+use crate::index::workers::layout::{Lanes, LayoutGroup, LayoutWord};
+use crate::index::workers::stream::Chunk;
+use crate::query::group_reader::{ChunkGuess, HeldSource, PathSegment, ScaledPath};
+use crate::query::held_ranges::lcm;
+use crate::tree::owner_set::{OwnerNumber, OwnerSet, Word};
+use crate::visits;
 
 /// Whether each hash block is held.
 type Held = Vec<bool>;
@@ -30,52 +37,91 @@ fn bits(text: &str) -> Held {
     text.chars().map(|c| c == '1').collect()
 }
 
-/// Returns the hit, and the number of times that an owner's hash blocks were checked.
-fn hit(shapes: &[GroupShape], owned: &[Owned]) -> (Hit, usize) {
-    let owners = owned
+/// The windows of every second group may be those of a drafter.
+fn may_be_drafter(shape: &GroupShape) -> bool {
+    matches!(shape.required, Required::Window(_)) && shape.group.0 % 2 == 1
+}
+
+/// Returns the bit of a tier of a stream in each word of owners. The first stream has the last bits.
+fn owner_bit(stream: usize, tier: usize) -> usize {
+    (15 - stream) * 4 + tier
+}
+
+fn lane(lanes: Lanes, stream: usize, tier: usize) -> u64 {
+    match lanes {
+        Lanes::SixteenStreams => 1 << owner_bit(stream, tier),
+        Lanes::OneStream => 1 << tier,
+    }
+}
+
+/// Matches streams with the same groups in one word. Each group has its own word of owners.
+fn hits(shapes: &[GroupShape], streams: &[Vec<Owned>], lanes: Lanes, guess: ChunkGuess) -> Hits {
+    let hash_blocks = streams[0][0].2.len();
+    let mut groups: Vec<LayoutGroup> = shapes
         .iter()
-        .enumerate()
-        .map(|(owner_number, (tier, group, _, chunk))| {
-            let owner_number = OwnerNumber(owner_number as u32);
-            let group = Group(*group as u16);
-            StreamOwner {
-                number: owner_number,
-                tier: &TIERS[*tier],
-                group,
-                chunk: *chunk,
+        .map(|shape| LayoutGroup::new(*shape, may_be_drafter(shape)))
+        .collect();
+    let mut sets = vec![OwnerSet::default(); hash_blocks];
+    for (stream, owned) in streams.iter().enumerate() {
+        for (tier, group, held, chunk) in owned {
+            let number = OwnerNumber((group * 64 + owner_bit(stream, *tier)) as u32);
+            groups[*group].add_owner(number, lane(lanes, stream, *tier), *chunk);
+            for (set, _) in sets.iter_mut().zip(held).filter(|(_, held)| **held) {
+                set.insert(number.word());
             }
-        });
-    let owners: Vec<StreamOwner<'_>> = owners.collect();
-    let members = owners
-        .iter()
-        .filter_map(|owner| GroupMember::of(owner, shapes, HASH_BLOCK_SIZE));
-    let members: Vec<GroupMember<'_>> = members.collect();
-    let hash_blocks = owned
-        .first()
-        .map_or(0, |(_, _, hash_blocks, _)| hash_blocks.len());
-    let measure = PromptScale {
+        }
+    }
+    let mut segments: Vec<PathSegment<'_>> = Vec::new();
+    let mut end = 0;
+    for equal in sets.chunk_by(|one, next| one == next) {
+        end += equal.len();
+        segments.push((end, Some(&equal[0])));
+    }
+    let all_streams = Word {
+        index: 0,
+        bits: u64::MAX,
+    };
+    let word = LayoutWord::new(all_streams, lanes, HASH_BLOCK_SIZE, groups);
+    let paths = [ScaledPath {
+        scale: 1,
+        segments: &segments,
+    }];
+    let scale = PromptScale {
         hash_block_size: HASH_BLOCK_SIZE,
         prompt_tokens: hash_blocks * HASH_BLOCK_SIZE as usize,
+        is_whole_request: true,
     };
-    let needs = Requirements::of(shapes, measure);
-    let asked = Cell::new(0);
-    let holds = |at: usize| {
-        let asked = &asked;
-        move |_: usize, members: &[GroupMember<'_>]| {
-            asked.set(asked.get() + members.len());
-            let held = members
-                .iter()
-                .filter(|member| owned[member.number.0 as usize].2[at]);
-            held.fold(0, |groups, member| groups | member.group)
-        }
+    let matcher = Matcher {
+        word: &word,
+        selected: u64::MAX,
+        source: HeldSource::Paths(&paths),
+        scale,
+        guess,
     };
-    let held = HeldByTier::of(
-        (0..hash_blocks).map(|at| (at + 1, holds(at))),
-        &needs,
-        &members,
-        Extent::of(&members),
-    );
-    (held.to_hit(shapes, &needs, 0), asked.get())
+    matcher.hits()
+}
+
+/// Returns one stream's part of the hits, in the form of [`naive_hit`].
+fn part_of(
+    hits: &Hits,
+    lanes: Lanes,
+    stream: usize,
+    owned: &[Owned],
+) -> (usize, Vec<(usize, usize)>) {
+    let length = hits.length(lane(lanes, stream, 3));
+    let tiers = (0..TIERS.len())
+        .filter(|tier| length > 0 && owned.iter().any(|(at, ..)| at == tier))
+        .map(|tier| lane(lanes, stream, tier))
+        .map(|lane| (hits.held_on(lane, length), hits.length(lane)));
+    (length, tiers.collect())
+}
+
+/// Returns the length of one stream's hit, and the number of segments that were read for it.
+fn hit(shapes: &[GroupShape], owned: &[Owned], guess: ChunkGuess) -> (usize, u64) {
+    let before = visits::total();
+    let found = hits(shapes, &[owned.to_vec()], Lanes::OneStream, guess);
+    let length = found.length(lane(Lanes::OneStream, 0, 3));
+    (length, visits::total() - before)
 }
 
 /// Literal implementation of vLLM's rule: whether a group can continue from a boundary at `hash_blocks`. The last
@@ -136,7 +182,7 @@ fn served(held: &Held, shape: &GroupShape, chunk: Chunk, guess: ChunkGuess) -> H
     served
 }
 
-/// Like [`hit`], computed hash block by hash block. Returns the length, and the blocks and the prefix of each tier.
+/// Matches one stream, hash block by hash block. Returns the length, and the blocks and the prefix of each tier.
 fn naive_hit(
     shapes: &[GroupShape],
     owned: &[Owned],
@@ -233,43 +279,82 @@ fn held(hash_blocks: usize) -> impl Strategy<Value = Held> {
     vec(prop::bool::weighted(0.85), hash_blocks)
 }
 
-fn stream() -> impl Strategy<Value = (Vec<GroupShape>, Vec<Owned>)> {
-    let shapes = vec((need(), 1u32..4), 1..4);
-    (shapes, 1usize..30)
-        .prop_flat_map(|(shapes, hash_blocks)| {
-            let shapes: Vec<GroupShape> = shapes
-                .into_iter()
-                .enumerate()
-                .map(|(i, (need, hashes_per_block))| shape(i, need, hashes_per_block))
-                .collect();
-            let every =
-                (0..TIERS.len()).flat_map(|tier| (0..shapes.len()).map(move |group| (tier, group)));
-            let every: Vec<(usize, usize)> = every.collect();
-            let owned = every.into_iter().map(move |(tier, group)| {
-                let there = prop::bool::weighted(if tier == 0 { 1.0 } else { 0.5 });
-                (there, held(hash_blocks), chunk()).prop_map(move |(there, hash_blocks, chunk)| {
-                    there.then_some((
-                        tier,
-                        group,
-                        hash_blocks,
-                        if tier == 0 { Chunk::Block } else { chunk },
-                    ))
-                })
-            });
-            (Just(shapes), owned.collect::<Vec<_>>())
+fn shapes() -> impl Strategy<Value = Vec<GroupShape>> {
+    // Groups of real models often need the same, so some are repeated.
+    let kinds = vec((need(), 1u32..4, prop::bool::weighted(0.2)), 1..4);
+    kinds.prop_map(|kinds| {
+        let mut shapes = Vec::new();
+        for (need, hashes_per_block, is_repeated) in kinds {
+            for _ in 0..=usize::from(is_repeated) {
+                shapes.push(shape(shapes.len(), need, hashes_per_block));
+            }
+        }
+        shapes
+    })
+}
+
+/// Returns the owners of a stream. Every group has one on the device.
+fn owners(groups: usize, hash_blocks: usize) -> impl Strategy<Value = Vec<Owned>> {
+    let every = (0..TIERS.len()).flat_map(|tier| (0..groups).map(move |group| (tier, group)));
+    let owned = every.map(|(tier, group)| {
+        let there = prop::bool::weighted(if tier == 0 { 1.0 } else { 0.5 });
+        (there, held(hash_blocks), chunk()).prop_map(move |(there, held, chunk)| {
+            let chunk = if tier == 0 { Chunk::Block } else { chunk };
+            there.then_some((tier, group, held, chunk))
         })
-        .prop_map(|(shapes, owned)| (shapes, owned.into_iter().flatten().collect()))
+    });
+    let owned: Vec<_> = owned.collect();
+    owned.prop_map(|owned| owned.into_iter().flatten().collect::<Vec<Owned>>())
+}
+
+/// Returns groups, and this many streams that have them.
+fn fleet(streams: usize) -> impl Strategy<Value = (Vec<GroupShape>, Vec<Vec<Owned>>)> {
+    (shapes(), 1usize..30).prop_flat_map(move |(shapes, hash_blocks)| {
+        let streams = vec(owners(shapes.len(), hash_blocks), streams);
+        (Just(shapes), streams)
+    })
+}
+
+/// Checks the hits of streams that are matched together against the model, stream by stream.
+fn compare(shapes: &[GroupShape], streams: &[Vec<Owned>], lanes: Lanes) {
+    let found = hits(shapes, streams, lanes, ChunkGuess::Cautious);
+    for (stream, owned) in streams.iter().enumerate() {
+        let expected = naive_hit(shapes, owned, ChunkGuess::Cautious);
+        assert_eq!(
+            part_of(&found, lanes, stream, owned),
+            expected,
+            "stream {stream}"
+        );
+
+        let mut with_drafters = owned.clone();
+        for (tier, group, held, _) in &mut with_drafters {
+            if *tier == 0 && may_be_drafter(&shapes[*group]) {
+                held.fill(true);
+            }
+        }
+        let is_cut = naive_hit(shapes, &with_drafters, ChunkGuess::Cautious).0 > expected.0;
+        let cut = found.cut_by_drafters & lane(lanes, stream, 3);
+        assert_eq!(cut != 0, is_cut, "drafters of stream {stream}");
+    }
 }
 
 proptest! {
     #![proptest_config(kvindex_testkit::cases(1_000, 100_000))]
 
     #[test]
-    fn hits_match_the_block_by_block_model((shapes, owned) in stream()) {
-        let (found, _) = hit(&shapes, &owned);
-        let tiers: Vec<(usize, usize)> = found.tiers.iter().map(|t| (t.blocks, t.prefix_blocks)).collect();
-        prop_assert_eq!((found.length, tiers), naive_hit(&shapes, &owned, ChunkGuess::Cautious));
-        prop_assert_eq!(found.by_best_chunks, naive_hit(&shapes, &owned, ChunkGuess::Best).0);
+    fn hits_match_the_block_by_block_model((shapes, streams) in fleet(1)) {
+        compare(&shapes, &streams, Lanes::OneStream);
+        let (by_best_chunks, _) = hit(&shapes, &streams[0], ChunkGuess::Best);
+        prop_assert_eq!(by_best_chunks, naive_hit(&shapes, &streams[0], ChunkGuess::Best).0);
+    }
+}
+
+proptest! {
+    #![proptest_config(kvindex_testkit::cases(300, 30_000))]
+
+    #[test]
+    fn sixteen_streams_match_the_same_model_together((shapes, streams) in fleet(16)) {
+        compare(&shapes, &streams, Lanes::SixteenStreams);
     }
 }
 
@@ -278,7 +363,7 @@ fn hit_of(shapes: &[GroupShape], held: &[&str]) -> usize {
         .iter()
         .enumerate()
         .map(|(group, held)| (0, group, bits(held), Chunk::Block));
-    hit(shapes, &owned.collect::<Vec<_>>()).0.length
+    hit(shapes, &owned.collect::<Vec<_>>(), ChunkGuess::Cautious).0
 }
 
 #[test]
@@ -359,12 +444,11 @@ fn search_stops_at_a_missing_required_block() {
             )
         })
         .collect();
-    assert_eq!(
-        hit(&shapes, &owned).1,
-        64 * 1000,
-        "windows may match anywhere"
-    );
+    // Reads are counted only with debug assertions.
+    let per_segment = u64::from(cfg!(debug_assertions));
+    let (_, read) = hit(&shapes, &owned, ChunkGuess::Cautious);
+    assert!(read >= 1000 * per_segment, "windows may match anywhere");
+    assert!(read <= 64 * 1000, "each group reads a segment once");
     shapes[7].required = Required::All;
-    let (found, asked) = hit(&shapes, &owned);
-    assert_eq!((found.length, asked), (0, 64));
+    assert_eq!(hit(&shapes, &owned, ChunkGuess::Cautious), (0, per_segment));
 }

@@ -1,21 +1,22 @@
-//! Step 1 of a query: the lengths of all selected streams of one shard. The tree measures them word by word
-//! ([`PrefixTree::lengths`](crate::tree::PrefixTree::lengths)); this file decides for which streams that is the answer.
+//! Step 1 of a query: the lengths of all selected streams of one shard. The tree measures those of plain models
+//! ([`PrefixTree::lengths`](crate::tree::PrefixTree::lengths)), and [`PromptPaths`] all others.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 
-use super::answer::Length;
+use super::answer::{FoundBy, Length};
+use super::group_reader::ChunkGuess;
 use super::hashed::HashedQuery;
+use super::layout_match::{LayoutMatch, PromptPaths, SelectedWord};
 use super::prompt::{Prompt, Query};
 use super::search::Searches;
-use super::select::selected;
-use super::slow_match::{SlowMatch, match_stream};
+use super::select::{counted_tiers, selected};
 use crate::index::Index;
+use crate::index::workers::layout::Lanes;
 use crate::index::workers::models::{Model, ModelWord};
-use crate::index::workers::stream::STANDARD_TIERS;
+use crate::index::workers::stream::{STANDARD_TIERS, Stream};
 use crate::tree::lengths::Candidates;
-use crate::tree::owner_set::{
-    LAST_TIER, OwnerSet, StreamNumber, TIERS_PER_STREAM, Word, all_tiers,
-};
+use crate::tree::owner_set::{LAST_TIER, OwnerSet, TIERS_PER_STREAM, Word, all_tiers};
 
 /// The result of step 1 in one shard. Its memory is reused.
 #[derive(Debug, Default)]
@@ -23,8 +24,8 @@ pub(super) struct Measured {
     pub(super) searches: Searches,
     /// Ascending by tokens, then by word.
     pub(super) lengths: Vec<Length>,
-    /// The streams that were matched by themselves, ascending.
-    pub(super) slow: Vec<(StreamNumber, SlowMatch)>,
+    /// The matches of the streams that the tree cannot measure.
+    pub(super) by_layout: Vec<LayoutMatch>,
     candidates: Vec<Candidates>,
 }
 
@@ -33,19 +34,12 @@ impl Measured {
     pub(super) fn measure(&mut self, index: &Index, model: &Model, hashed: &mut HashedQuery<'_>) {
         self.searches.start(index, hashed);
         self.lengths.clear();
-        self.slow.clear();
-        let mut slow = OwnerSet::default();
-        let mut has_chunks = false;
+        self.by_layout.clear();
+        let mut has_unmeasurable = false;
         for (number, search) in (0..).zip(&self.searches.all) {
             for word in selected(model, &hashed.query.filter) {
                 let unmeasurable = unmeasurable(index, model, hashed.query, &word);
-                if unmeasurable != 0 {
-                    slow.insert(Word {
-                        bits: unmeasurable,
-                        ..word.streams
-                    });
-                }
-                has_chunks |= word.whole_chunks != 0;
+                has_unmeasurable |= unmeasurable != 0;
                 let streams = Word {
                     bits: word.streams.bits & !unmeasurable,
                     ..word.streams
@@ -61,38 +55,38 @@ impl Measured {
                 .lengths(&search.path, &mut self.candidates, |blocks, tiers| {
                     let blocks = blocks as u32;
                     let size = search.hashing.block_size;
-                    let search = Some(number);
                     self.lengths.push(Length {
                         tiers,
                         tokens: blocks * size,
                         blocks,
-                        search,
+                        found_by: FoundBy::Search(number),
                     });
                 });
+        }
+        if has_unmeasurable {
+            self.match_layouts(index, model, hashed);
         }
         if self.searches.all.len() > 1 {
             self.keep_best_search();
         }
-        if has_chunks {
-            slow.extend(self.lengthened_by_chunks(model));
-        }
-        if !slow.is_empty() {
-            self.match_slowly(index, hashed, &slow);
-        }
-        if self.searches.all.len() > 1 || !slow.is_empty() {
+        if self.searches.all.len() > 1 || has_unmeasurable {
             self.lengths.retain(|length| length.tiers.bits != 0);
             self.lengths
                 .sort_by_key(|length| (length.tokens, length.tiers.index));
         }
     }
 
-    /// Keeps the lengths of each stream from the first search in which its match is longest.
+    /// Keeps the lengths of each stream from the first search, or the first hash scheme, in which its match is longest.
     fn keep_best_search(&mut self) {
         self.lengths
-            .sort_by_key(|length| (Reverse(length.tokens), length.search));
+            .sort_by_key(|length| (Reverse(length.tokens), length.found_by));
+        let searches = self.searches.all.len();
+        let position = |length: &Length| match length.found_by {
+            FoundBy::Search(number) => number as usize,
+            FoundBy::Layout(number) => searches + number as usize,
+        };
         let mut seen = OwnerSet::default();
-        let mut best_in = vec![OwnerSet::default(); self.searches.all.len()];
-        let search = |length: &Length| length.search.unwrap_or(0) as usize;
+        let mut best_in = vec![OwnerSet::default(); searches + self.by_layout.len()];
         for length in &self.lengths {
             let index = length.tiers.index;
             let unseen = Word {
@@ -100,69 +94,124 @@ impl Measured {
                 bits: all_tiers(length.tiers.bits & LAST_TIER) & !seen.bits(index),
             };
             seen.insert(unseen);
-            best_in[search(length)].insert(unseen);
+            best_in[position(length)].insert(unseen);
         }
         for length in &mut self.lengths {
-            length.tiers.bits &= best_in[search(length)].bits(length.tiers.index);
+            length.tiers.bits &= best_in[position(length)].bits(length.tiers.index);
         }
     }
 
-    /// Returns the streams whose match needs blocks that count only in whole chunks.
-    fn lengthened_by_chunks(&self, model: &Model) -> impl Iterator<Item = Word> {
-        self.lengths.iter().filter_map(|Length { tiers, .. }| {
-            let beyond_device = tiers.bits & LAST_TIER & !(tiers.bits << (TIERS_PER_STREAM - 1));
-            let first = tiers.stream_numbers(beyond_device).next()?;
-            Some(Word {
-                bits: all_tiers(beyond_device) & model.word_of(first).whole_chunks,
-                ..*tiers
-            })
-        })
-    }
-
-    /// Replaces the lengths of these streams by those of [`match_stream`].
-    fn match_slowly(&mut self, index: &Index, hashed: &HashedQuery<'_>, streams: &OwnerSet) {
-        for Length { tiers, .. } in &mut self.lengths {
-            tiers.bits &= !streams.bits(tiers.index);
-        }
-        for stream_number in streams
-            .words()
-            .iter()
-            .flat_map(|word| word.stream_numbers(LAST_TIER))
-        {
-            let stream = index.workers.stream(stream_number);
-            let found = stream
-                .map(|it| match_stream(index, hashed, &mut self.searches.all, it))
-                .unwrap_or_default();
-            for (tier_number, tier) in (0..).zip(&STANDARD_TIERS) {
-                let slowest = found
-                    .hit
-                    .tiers
-                    .iter()
-                    .rfind(|held| held.tier <= *tier || tier_number == TIERS_PER_STREAM - 1);
-                let blocks = slowest.map_or(0, |held| held.prefix_blocks as u32);
-                let tiers = stream_number.owner_on(tier_number).word();
-                match self.lengths.last_mut() {
-                    Some(faster) if tier_number > 0 && faster.blocks == blocks => {
-                        faster.tiers.bits |= tiers.bits;
-                    }
-                    _ => self.lengths.push(Length {
-                        tiers,
-                        tokens: blocks * found.block_size,
+    /// Adds the lengths of the selected streams that the tree cannot measure.
+    fn match_layouts(&mut self, index: &Index, model: &Model, hashed: &HashedQuery<'_>) {
+        let words = self.select_layouts(index, model, hashed.query);
+        let searches = &mut self.searches.all;
+        let paths = PromptPaths::new(index, hashed, searches, &words, ChunkGuess::Cautious);
+        for selected in &words {
+            let first = self.by_layout.len();
+            paths.match_word(selected, &mut self.by_layout);
+            let word = selected.word.streams;
+            for (number, found) in self.by_layout.iter().enumerate().skip(first) {
+                let found_by = FoundBy::Layout(number as u32);
+                let mut add = |bits: u64, blocks: usize| {
+                    let blocks = blocks as u32;
+                    self.lengths.push(Length {
+                        tiers: Word { bits, ..word },
+                        tokens: blocks.saturating_mul(found.hash_block_size),
                         blocks,
-                        search: None,
+                        found_by,
+                    });
+                };
+                match found.lanes {
+                    Lanes::SixteenStreams => lengths_of_word(found, &mut add),
+                    Lanes::OneStream => {
+                        for stream_number in word.stream_numbers(LAST_TIER) {
+                            lengths_of_stream(found, &index.workers[stream_number], &mut add);
+                        }
+                    }
+                }
+            }
+        }
+    }
+
+    /// Returns the selected streams that the tree cannot measure. Adds an empty match for a worker without streams.
+    fn select_layouts<'m>(
+        &mut self,
+        index: &Index,
+        model: &'m Model,
+        query: &Query<'_>,
+    ) -> Vec<SelectedWord<'m>> {
+        let tiers = counted_tiers(&query.filter);
+        let mut words = Vec::with_capacity(model.layouts().count());
+        for word in selected(model, &query.filter) {
+            for layout in model.layouts().of_word(word.streams.index) {
+                let streams = layout.streams.bits & word.streams.bits;
+                if streams != 0 {
+                    words.push(SelectedWord {
+                        word: Cow::Borrowed(layout),
+                        streams,
+                        tiers,
+                    });
+                }
+            }
+            let alone = Word {
+                bits: unmeasurable(index, model, query, &word) & !word.by_layout,
+                ..word.streams
+            };
+            for stream_number in alone.stream_numbers(LAST_TIER) {
+                match index.workers.stream(stream_number) {
+                    Some(stream) => words.push(SelectedWord::alone(stream, &query.filter)),
+                    None => self.lengths.push(Length {
+                        tiers: stream_number.word(),
+                        tokens: 0,
+                        blocks: 0,
+                        found_by: FoundBy::Search(0),
                     }),
                 }
             }
-            self.slow.push((stream_number, found));
         }
+        words
     }
+}
+
+/// Calls `add` with the bits of tiers and their length in hash blocks, for all tiers of a match of sixteen streams.
+fn lengths_of_word(found: &LayoutMatch, add: &mut impl FnMut(u64, usize)) {
+    let mut without_hit = found.streams;
+    for length in &found.hits.lengths {
+        add(length.lanes, length.hash_blocks);
+        without_hit &= !length.lanes;
+    }
+    if without_hit != 0 {
+        add(without_hit, 0);
+    }
+}
+
+/// Like [`lengths_of_word`], for a match of one stream. Tiers with unknown names count for the slowest standard tier.
+fn lengths_of_stream(found: &LayoutMatch, stream: &Stream, add: &mut impl FnMut(u64, usize)) {
+    let mut bits = 0;
+    let mut length = 0;
+    for (tier_number, tier) in (0..).zip(&STANDARD_TIERS) {
+        let is_last = tier_number == TIERS_PER_STREAM - 1;
+        let slowest = Lanes::OneStream
+            .of_tiers(stream)
+            .take_while(|(_, owners)| is_last || owners[0].tier <= *tier)
+            .last();
+        let up_to_tier = slowest.map_or(0, |(lane, _)| found.hits.length(lane));
+        if bits != 0 && up_to_tier != length {
+            add(bits, length);
+            bits = 0;
+        }
+        bits |= stream.number.owner_on(tier_number).word().bits;
+        length = up_to_tier;
+    }
+    add(bits, length);
 }
 
 /// Returns the streams of a word that the tree cannot measure for this query.
 #[inline]
 fn unmeasurable(index: &Index, model: &Model, query: &Query<'_>, word: &ModelWord) -> u64 {
+    let not_plain = word.by_layout | word.alone;
     if !matches!(query.prompt, Prompt::EngineHashes(_)) {
-        return word.hybrid;
+        return not_plain;
     }
     let off_path = all_tiers(
         index
@@ -175,7 +224,5 @@ fn unmeasurable(index: &Index, model: &Model, query: &Query<'_>, word: &ModelWor
         .block_size
         .and_then(|size| model.with_block_size(size));
     word.streams.bits
-        & (word.hybrid
-            | off_path
-            | !same_size.map_or(0, |streams| streams.bits(word.streams.index)))
+        & (not_plain | off_path | !same_size.map_or(0, |streams| streams.bits(word.streams.index)))
 }

@@ -6,7 +6,6 @@ use crate::hash::HashScheme;
 use crate::index::Index;
 use crate::index::engine_hashes::HashDomain;
 use crate::tree::lengths::{AtHole, Path};
-use crate::tree::owner_set::OwnerSet;
 use crate::tree::run::NamespaceId;
 
 /// Where a prompt's blocks are in one namespace.
@@ -16,8 +15,8 @@ pub(super) struct Search {
     namespace: Option<NamespaceId>,
     pub(super) hashing: BlockHashing,
     pub(super) path: Path,
-    /// Whether the path continues after the first block that no engine holds.
-    pub(super) over_holes: bool,
+    /// The path continues after at most this many blocks in a row that no engine holds.
+    pub(super) longest_hole: usize,
 }
 
 /// The searches of one query in one shard. Their memory is reused.
@@ -74,7 +73,7 @@ impl Searches {
             namespace,
             hashing,
             path,
-            over_holes: false,
+            longest_hole: 0,
         });
         &mut self.all[at].path
     }
@@ -85,34 +84,23 @@ impl Search {
         self.namespace.is_some()
     }
 
-    /// Continues after blocks that no engine holds. Done once for all streams that may match there.
-    pub(super) fn continue_over_holes(&mut self, index: &Index, hashed: &HashedQuery<'_>) {
-        if !self.over_holes
+    /// Continues after each hole of at most `longest_hole` blocks that no engine holds.
+    pub(super) fn skip_holes(
+        &mut self,
+        index: &Index,
+        hashed: &HashedQuery<'_>,
+        longest_hole: usize,
+    ) {
+        if longest_hole > self.longest_hole
             && let Some(namespace) = self.namespace
         {
             index.blocks.tree().follow(
                 namespace,
                 hashed.hashes(self.hashing),
-                AtHole::Continue,
+                AtHole::SkipUpTo(longest_hole),
                 &mut self.path,
             );
-            self.over_holes = true;
+            self.longest_hole = longest_hole;
         }
-    }
-
-    /// Returns true if one of `owners` holds blocks in the first `segments` segments of the path.
-    pub(super) fn intersects(&self, index: &Index, owners: &OwnerSet, segments: usize) -> bool {
-        let mut segment_owners = index
-            .blocks
-            .tree()
-            .segments(&self.path)
-            .take(segments)
-            .filter_map(|(_, segment_owners)| segment_owners);
-        segment_owners.any(|segment_owners| {
-            owners
-                .words()
-                .iter()
-                .any(|word| segment_owners.intersects(*word))
-        })
     }
 }

@@ -53,8 +53,8 @@ pub(crate) fn selected<'a>(
         (bits != 0).then_some(ModelWord {
             streams: Word { index, bits },
             owners: word.owners & bits & tiers,
-            whole_chunks: word.whole_chunks & bits,
-            hybrid: word.hybrid & bits,
+            by_layout: word.by_layout & bits,
+            alone: word.alone & bits,
         })
     })
 }

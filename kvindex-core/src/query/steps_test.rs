@@ -1,5 +1,5 @@
 #![allow(clippy::unwrap_used)]
-//! Cost of queries if one engine of the model announces many groups.
+//! Cost of queries for hybrid models, and if one engine of a model announces many groups.
 
 use super::SCRATCH;
 use crate::KvIndex;
@@ -88,7 +88,7 @@ fn looks_for_every_block(index: &KvIndex, candidates: &[&str]) -> bool {
             .searches
             .all
             .iter()
-            .any(|search| search.over_holes)
+            .any(|search| search.longest_hole > 0)
     })
 }
 
@@ -110,4 +110,59 @@ fn search_continues_after_gaps_only_without_full_groups() {
         looks_for_every_block(&index, &[]),
         "its match may be anywhere"
     );
+}
+
+/// Returns the runs, segments and owners that a query for all lengths reads. Checks that every stream has its match.
+#[cfg(debug_assertions)]
+fn work_of_a_query(index: &KvIndex) -> u64 {
+    let chain = chain();
+    let query = Query::new("m", Prompt::SequenceHashes(&chain))
+        .with_block_size(Some(16))
+        .with_top_k(0);
+    let before = crate::visits::total();
+    let found = index.find(&query).unwrap();
+    let work = crate::visits::total() - before;
+    let tokens: Vec<usize> = found.lengths.iter().map(|(_, tokens)| tokens).collect();
+    assert_eq!(tokens, vec![HELD as usize * 16; index.workers().len()]);
+    work
+}
+
+#[test]
+#[cfg(debug_assertions)]
+fn work_of_a_query_grows_by_words_and_not_by_hybrid_streams() {
+    use GroupKind::{Full, Mamba, SlidingWindow};
+    let layouts: [&[GroupKind]; 3] = [
+        &[SlidingWindow, Full],
+        &[SlidingWindow, SlidingWindow, SlidingWindow, Full],
+        &[Mamba, Mamba, Mamba, Full],
+    ];
+    let other_kinds = [SlidingWindow; MAX_OWNERS_PER_STREAM];
+    let other_index = KvIndex::default();
+    engine(&other_index, "other", &other_kinds);
+    let of_other = work_of_a_query(&other_index);
+
+    for kinds in layouts {
+        let fleet = |engines: usize| {
+            let index = KvIndex::default();
+            for number in 0..engines {
+                engine(&index, &format!("w{number}"), kinds);
+            }
+            index
+        };
+        let of_one = work_of_a_query(&fleet(1));
+        assert!(of_one > 0, "nothing was counted");
+        assert_eq!(work_of_a_query(&fleet(16)), of_one, "{kinds:?}");
+
+        let large = fleet(159);
+        let of_large = work_of_a_query(&large);
+        assert!(
+            of_large <= 10 * of_one,
+            "{of_large} and {of_one}, {kinds:?}"
+        );
+
+        // An engine with other groups adds only its own work, also for the streams in its word.
+        engine(&large, "other", &other_kinds);
+        assert!(work_of_a_query(&large) <= of_large + of_other, "{kinds:?}");
+        large.internal().check_invariants().unwrap();
+    }
 }

@@ -150,6 +150,7 @@ impl KvIndex {
     ///
     /// The cost is O(tokens) for hashing, plus O(streams ÷ 16) for each place along the prompt where the set of streams that
     /// hold it changes, plus the rows of the answer. In a large fleet, limit the rows with [`Query::with_top_k`].
+    /// For a hybrid model, the second term applies to each KV-cache group.
     ///
     /// # Errors
     /// Returns a [`QueryError`] if the query is invalid, for example if it has hashes but no block size.

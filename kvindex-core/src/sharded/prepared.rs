@@ -133,15 +133,17 @@ fn costly_streams(index: &Index, query: &Query<'_>) -> usize {
     else {
         return all;
     };
-    let hybrid: u32 = model
+    let alone: u32 = model
         .words()
         .iter()
-        .map(|word| word.hybrid.count_ones() / TIERS_PER_STREAM)
+        .map(|word| word.alone.count_ones() / TIERS_PER_STREAM)
         .sum();
+    // Streams with the same layout cost together about as much as one that is matched alone.
+    let matched = alone as usize + model.layouts().count();
     let stamped = if query.stamp_lengths {
         all / STAMPS_PER_ROW
     } else {
         0
     };
-    all.min(top_k.saturating_add(hybrid as usize + stamped))
+    all.min(top_k.saturating_add(matched + stamped))
 }

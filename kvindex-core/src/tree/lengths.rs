@@ -27,8 +27,8 @@ struct PathRange {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum AtHole {
     Stop,
-    /// Continues to the end of the prompt, at the cost of one lookup per missing block.
-    Continue,
+    /// Continues after at most this many missing blocks in a row, at the cost of one lookup for each.
+    SkipUpTo(usize),
 }
 
 /// Up to sixteen streams whose prefixes are measured.
@@ -88,8 +88,10 @@ impl PrefixTree {
                     path.push(at, head.range(len));
                     at += len;
                 }
-                None if at_hole == AtHole::Continue => at += 1,
-                None => return,
+                None => match at_hole {
+                    AtHole::SkipUpTo(blocks) if at - path.end() < blocks => at += 1,
+                    AtHole::SkipUpTo(_) | AtHole::Stop => return,
+                },
             }
         }
     }

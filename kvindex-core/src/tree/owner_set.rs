@@ -2,8 +2,8 @@
 //!
 //! Each stream has four neighbouring owner numbers, one for each standard tier, fastest first. So a word has sixteen
 //! streams, and a few shifts combine the tiers of all of them. For example, stream 2 has the owners 8 (device),
-//! 9 (host), 10 (disk) and 11 (external). A further owner, such as a second group on the device, gets a number from a
-//! stream number that is set aside for that.
+//! 9 (host), 10 (disk) and 11 (external). A further owner, such as a second group on the device, gets the same bit in
+//! a word that is set aside for that.
 
 use smallvec::SmallVec;
 

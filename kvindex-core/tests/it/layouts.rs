@@ -1,6 +1,6 @@
 //! Compares hybrid model layouts with a simple model of what the engine can reuse. Groups of every kind have different
 //! block sizes and announce all or some of their blocks, in one batch or in several. The host tier stores single
-//! blocks, chunks or larger blocks.
+//! blocks, chunks or larger blocks. An engine is tested alone, and in a fleet whose engines have different layouts.
 
 use std::collections::BTreeMap;
 
@@ -9,13 +9,18 @@ use kvindex_core::ids::Group;
 use kvindex_core::query::Doubts;
 use kvindex_core::{
     BlockRemoved, BlockStored, Command, EngineBlockHash, IndexLimits, KvEvent, KvIndex, Prompt,
-    Query, Tier, WorkerSpec,
+    Query, Tier, WorkerMatch, WorkerSpec,
 };
 use proptest::prelude::*;
 
 use crate::rig::{
     BLOCK, Feed, MODEL, Rig, by_hashes, engine_hash, find_checked, hashes, spec, state, tokens,
 };
+
+/// Engines of a fleet: more than two words of streams.
+const ENGINES: usize = 36;
+
+const FIRST_REQUEST: &[u8] = b"xxxxxxxxxxxxxxxx";
 
 /// A group of the model. `hashes_per_block` is in units of [`BLOCK`] tokens.
 #[derive(Debug, Clone, Copy)]
@@ -49,7 +54,7 @@ struct Layout {
 }
 
 impl Layout {
-    fn spec(&self) -> WorkerSpec {
+    fn spec(&self, worker: &str) -> WorkerSpec {
         let group = |(number, layout): (u16, &GroupLayout)| {
             GroupSpec::new(
                 Group(number),
@@ -64,7 +69,7 @@ impl Layout {
         };
         let if_registered =
             |groups: Vec<GroupSpec>| if self.registered { groups } else { Vec::new() };
-        spec("a")
+        spec(worker)
             .with_groups(if_registered((0..).zip(&self.groups).map(group).collect()))
             .with_offload_chunk(chunk.filter(|_| self.registered))
             .with_engine_version(Some("0.33.0".into()))
@@ -177,6 +182,8 @@ fn step() -> impl Strategy<Value = LayoutStep> {
 type CopiesByPath = BTreeMap<Vec<u8>, u32>;
 
 struct LayoutWorld {
+    /// Id of the engine. All engines compute the same engine hashes.
+    worker: String,
     layout: Layout,
     rig: Rig,
     /// Blocks in device memory, by group.
@@ -196,14 +203,11 @@ fn take(held: &mut CopiesByPath, prefix: &[u8]) {
 }
 
 impl LayoutWorld {
-    fn new(layout: Layout) -> Self {
-        let rig = Rig {
-            index: KvIndex::default(),
-            now_ms: 1000,
-        };
-        rig.index.feed(&Command::register(layout.spec()));
+    fn new(worker: String, layout: Layout) -> Self {
+        let rig = Rig::new(&[]);
         let device = vec![CopiesByPath::new(); layout.groups.len()];
         Self {
+            worker,
             layout,
             rig,
             device,
@@ -211,15 +215,29 @@ impl LayoutWorld {
         }
     }
 
+    /// Registers the engine. As in a real engine, the first request announces every group.
+    fn start(&mut self) {
+        let spec = self.layout.spec(&self.worker);
+        self.rig.index.feed(&Command::register(spec));
+        self.store(FIRST_REQUEST, 0, Kept::All);
+    }
+
+    /// Acts on the index of a fleet in place of the engine's own.
+    fn in_fleet(&mut self, fleet: &mut Rig, action: impl FnOnce(&mut Self)) {
+        std::mem::swap(&mut self.rig, fleet);
+        action(self);
+        std::mem::swap(&mut self.rig, fleet);
+    }
+
     fn send(&mut self, events: Vec<BlockStored>) {
-        let profile = self.layout.spec().profile();
+        let profile = self.layout.spec(&self.worker).profile();
         let events: Vec<KvEvent> = events.into_iter().map(KvEvent::BlockStored).collect();
         if self.layout.apart {
             for event in events {
-                self.rig.send_as("a", vec![event], &profile);
+                self.rig.send_as(&self.worker, vec![event], &profile);
             }
         } else {
-            self.rig.send_as("a", events, &profile);
+            self.rig.send_as(&self.worker, events, &profile);
         }
     }
 
@@ -341,7 +359,8 @@ impl LayoutWorld {
         let removed = BlockRemoved::new(block_hashes)
             .with_group(Group(group as u16))
             .with_tier(tier);
-        self.rig.send("a", vec![KvEvent::BlockRemoved(removed)]);
+        self.rig
+            .send(&self.worker, vec![KvEvent::BlockRemoved(removed)]);
     }
 
     fn step(&mut self, step: LayoutStep) {
@@ -376,7 +395,7 @@ impl LayoutWorld {
             }
             LayoutStep::Clear => {
                 // The event does not clear the host tier.
-                self.rig.send("a", vec![KvEvent::AllBlocksCleared]);
+                self.rig.send(&self.worker, vec![KvEvent::AllBlocksCleared]);
                 self.device.iter_mut().for_each(CopiesByPath::clear);
             }
             LayoutStep::Snapshot => {
@@ -425,7 +444,9 @@ impl LayoutWorld {
     fn ask(&self, prompt: Prompt<'_>, block_size: Option<u32>) -> (usize, Doubts) {
         let query = Query::new(MODEL, prompt).with_block_size(block_size);
         let found = self.rig.index.find(&query).unwrap().workers;
-        (found[0].matched_tokens / BLOCK as usize, found[0].doubts)
+        let is_own = |found: &&WorkerMatch| found.worker.id.as_str() == self.worker;
+        let own = found.iter().find(is_own).unwrap();
+        (own.matched_tokens / BLOCK as usize, own.doubts)
     }
 
     fn compare(&self, path: &[u8]) {
@@ -455,9 +476,46 @@ impl LayoutWorld {
         if self.layout.registered || !matches!(self.layout.host, Host::Named(_) | Host::Ended(_)) {
             assert_eq!(by_name.0, expected, "by engine hash on {shown:?}");
         }
-        find_checked(&self.rig.index, &Query::tokens(MODEL, &tokens));
-        find_checked(&self.rig.index, &by_hashes(&hashes(path), BLOCK));
     }
+}
+
+/// Checks that all forms of the answers for a path agree.
+fn compare_forms(index: &KvIndex, path: &[u8]) {
+    find_checked(index, &Query::tokens(MODEL, &tokens(path)));
+    find_checked(index, &by_hashes(&hashes(path), BLOCK));
+}
+
+impl LayoutStep {
+    fn path(&self) -> Option<Vec<u8>> {
+        match self {
+            Self::Store { path, .. }
+            | Self::Offload { path, .. }
+            | Self::Remove { path, .. }
+            | Self::RemoveFromHost { path } => Some(path.clone()),
+            Self::Clear | Self::Snapshot => None,
+        }
+    }
+
+    /// Moves the step to a prefix of the first request, so that many engines act on the same blocks.
+    fn on_first_request(mut self) -> Self {
+        if let Self::Store { path, .. }
+        | Self::Offload { path, .. }
+        | Self::Remove { path, .. }
+        | Self::RemoveFromHost { path } = &mut self
+        {
+            path.fill(FIRST_REQUEST[0]);
+        }
+        self
+    }
+}
+
+/// Returns the number of an engine, and what the engine does.
+fn fleet_step() -> impl Strategy<Value = (usize, LayoutStep)> {
+    let steps = prop_oneof![
+        7 => step().prop_map(LayoutStep::on_first_request),
+        3 => step(),
+    ];
+    (0..ENGINES, steps)
 }
 
 proptest! {
@@ -469,18 +527,48 @@ proptest! {
         steps in prop::collection::vec(step(), 1..40),
         asked in prop::collection::vec(path(), 4),
     ) {
-        let mut world = LayoutWorld::new(layout);
-        // As in a real engine, the first request announces every group.
-        world.store(b"xxxxxxxxxxxxxxxx", 0, Kept::All);
+        let mut world = LayoutWorld::new("a".to_owned(), layout);
+        world.start();
         for step in steps {
-            let about = match &step {
-                LayoutStep::Store { path, .. } | LayoutStep::Offload { path, .. } => Some(path.clone()),
-                LayoutStep::Remove { path, .. } | LayoutStep::RemoveFromHost { path } => Some(path.clone()),
-                LayoutStep::Clear | LayoutStep::Snapshot => None,
-            };
+            let about = step.path();
             world.step(step);
             world.rig.index.internal().check_invariants().unwrap();
-            asked.iter().chain(&about).for_each(|path| world.compare(path));
+            for path in asked.iter().chain(&about) {
+                world.compare(path);
+                compare_forms(&world.rig.index, path);
+            }
+        }
+    }
+}
+
+proptest! {
+    #![proptest_config(kvindex_testkit::cases(40, 4_000))]
+
+    #[test]
+    fn engines_of_a_mixed_fleet_match_what_they_can_reuse(
+        layouts in prop::collection::vec(layout(), 1..4),
+        rounds in prop::collection::vec(prop::collection::vec(fleet_step(), 80), 3),
+    ) {
+        let mut fleet = Rig::new(&[]);
+        let mut engines: Vec<LayoutWorld> = (0..ENGINES)
+            .map(|number| LayoutWorld::new(format!("w{number}"), layouts[number % layouts.len()].clone()))
+            .collect();
+        for engine in &mut engines {
+            engine.in_fleet(&mut fleet, LayoutWorld::start);
+        }
+        for steps in rounds {
+            let mut asked: Vec<Vec<u8>> = steps.iter().filter_map(|(_, step)| step.path()).take(4).collect();
+            asked.push(FIRST_REQUEST.to_vec());
+            for (number, step) in steps {
+                engines[number].in_fleet(&mut fleet, |engine| engine.step(step));
+            }
+            fleet.index.internal().check_invariants().unwrap();
+            for path in &asked {
+                compare_forms(&fleet.index, path);
+                for engine in &mut engines {
+                    engine.in_fleet(&mut fleet, |engine| engine.compare(path));
+                }
+            }
         }
     }
 }

@@ -237,6 +237,12 @@ impl AnnouncedGroup {
 }
 
 impl GroupShape {
+    /// Returns the number of hash blocks per block; 1 if the block size is unknown.
+    pub(crate) fn hashes_per_block(&self, hash_block_size: u32) -> usize {
+        let hash_blocks = self.block_size.checked_div(hash_block_size).unwrap_or(1);
+        hash_blocks.max(1) as usize
+    }
+
     fn of(spec: &GroupSpec) -> Self {
         let required = required(Some(spec.kind), spec.sliding_window);
         let known = spec.kind != GroupKind::Other;

@@ -1,8 +1,10 @@
 //! Workers, their event streams, and the numbers that streams and owners have in the tree.
 
 pub(crate) mod groups;
+pub(crate) mod layout;
 pub(crate) mod models;
 pub(crate) mod report_mode;
+mod spare_words;
 pub(crate) mod stream;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -16,12 +18,13 @@ use crate::containers::slab::Slab;
 use crate::heap::{allocated, btree_bytes, vec_bytes};
 use crate::ids::{DpRank, Group, Registration, StreamId, Tier, WorkerId};
 use crate::limits::MAX_OWNERS_PER_STREAM;
-use crate::tree::owner_set::{OwnerNumber, StreamNumber};
+use crate::tree::owner_set::{OwnerNumber, StreamNumber, TIERS_PER_STREAM};
 use crate::worker::WorkerSpec;
 use groups::Groups;
 use models::{Models, StreamIds};
 use report_mode::ReportModeDetector;
-use stream::{Owner, Selection, Stream, StreamStamp, standard_owner_number};
+use spare_words::SpareWords;
+use stream::{MatchRule, Owner, Selection, Stream, StreamStamp, standard_owner_number};
 
 #[derive(Debug)]
 pub(crate) struct Worker {
@@ -53,8 +56,8 @@ pub(crate) struct Workers {
     /// Answers refer to this list after the lock is released. A change copies it if one still does.
     ids: Arc<StreamIds>,
     free_numbers: Vec<StreamNumber>,
-    /// Free owner numbers, taken from stream numbers that no stream has. They are for owners without a standard number.
-    spare_owner_numbers: Vec<OwnerNumber>,
+    /// For owners without a standard number.
+    spare_words: SpareWords,
     models: Models,
     /// Streams that may have changed since [`update_masks`](Self::update_masks) ran.
     changed: Vec<StreamNumber>,
@@ -153,7 +156,7 @@ impl Workers {
             + self.streams.heap_bytes(Stream::heap_bytes)
             + vec_bytes::<Option<StreamId>>(self.ids.capacity())
             + vec_bytes::<StreamNumber>(self.free_numbers.capacity() + self.changed.capacity())
-            + vec_bytes::<OwnerNumber>(self.spare_owner_numbers.capacity())
+            + self.spare_words.heap_bytes()
             + self.models.heap_bytes()
     }
 
@@ -161,10 +164,8 @@ impl Workers {
     pub(crate) fn check(&self) -> Result<(), String> {
         let is_current = |stream: &Stream| {
             let model = self.models.get(&stream.spec.tenant, &stream.spec.model);
-            let owners =
-                model.map(|model| model.word_of(stream.number).owners & stream.number.word().bits);
             stream.selection == stream.compute_selection()
-                && owners == Some(stream.selection.owners)
+                && model.is_some_and(|model| model.describes(stream))
         };
         let outdated = self.streams().find(|stream| !is_current(stream));
         outdated.map_or(Ok(()), |stream| {
@@ -294,14 +295,20 @@ impl Workers {
         tier: &Tier,
         group: Group,
     ) -> Option<OwnerNumber> {
-        let owners = &self[stream_number].owners;
+        let owners = &self.streams[stream_number.0].owners;
         if owners.len() >= MAX_OWNERS_PER_STREAM {
             return None;
         }
         let at = owners.partition_point(|other| (&other.tier, other.group) < (tier, group));
-        let standard = standard_owner_number(stream_number, tier)
-            .filter(|owner_number| owners.iter().all(|other| other.number != *owner_number));
-        let owner_number = standard.unwrap_or_else(|| self.take_spare_owner_number());
+        let is_free = |number: &OwnerNumber| owners.iter().all(|other| other.number != *number);
+        let owner_number = match standard_owner_number(stream_number, tier) {
+            Some(standard) if is_free(&standard) => standard,
+            standard => {
+                let like = standard.unwrap_or(stream_number.owner_on(TIERS_PER_STREAM - 1));
+                let stream_numbers = self.ids.len() as u32;
+                self.spare_words.number_like(like, stream_numbers, is_free)
+            }
+        };
         let stream = &mut self[stream_number];
         let tier = tier.clone();
         stream.other_tiers |= tier != Tier::Device;
@@ -325,17 +332,8 @@ impl Workers {
         tier: Option<&Tier>,
     ) -> Vec<Owner> {
         let is_closed = |owner: &mut Owner| tier.is_none_or(|tier| owner.tier == *tier);
-        let closed: Vec<Owner> = self[stream_number]
-            .owners
-            .extract_if(.., is_closed)
-            .collect();
-        self.spare_owner_numbers.extend(
-            closed
-                .iter()
-                .map(|owner| owner.number)
-                .filter(|owner_number| owner_number.stream_number() != stream_number),
-        );
-        closed
+        let owners = &mut self[stream_number].owners;
+        owners.extract_if(.., is_closed).collect()
     }
 
     /// Brings the masks up to date with the streams. Call it before queries run. O(changed streams).
@@ -350,6 +348,9 @@ impl Workers {
                 stream.selection = selection;
                 self.models
                     .set_selection(stream_number, &stream.spec, selection);
+            }
+            if selection.rule == MatchRule::Layout {
+                self.models.set_layout(stream);
             }
         }
     }
@@ -373,17 +374,9 @@ impl Workers {
 
     fn take_stream_number(&mut self) -> StreamNumber {
         self.free_numbers.pop().unwrap_or_else(|| {
-            Arc::make_mut(&mut self.ids).push(None);
-            StreamNumber(self.ids.len() as u32 - 1)
-        })
-    }
-
-    fn take_spare_owner_number(&mut self) -> OwnerNumber {
-        self.spare_owner_numbers.pop().unwrap_or_else(|| {
-            let stream_number = self.take_stream_number();
-            self.spare_owner_numbers
-                .extend(stream_number.word().owners().skip(1));
-            stream_number.owner_on(0)
+            let number = self.spare_words.next_stream_number(self.ids.len() as u32);
+            Arc::make_mut(&mut self.ids).resize(number as usize + 1, None);
+            StreamNumber(number)
         })
     }
 

@@ -3,7 +3,8 @@
 use smallvec::SmallVec;
 use std::collections::BTreeMap;
 
-use super::stream::{MatchRule, Selection};
+use super::layout::{Lanes, LayoutWord, LayoutWords};
+use super::stream::{MatchRule, Selection, Stream};
 use crate::containers::Map;
 use crate::heap::{allocated, vec_bytes};
 use crate::ids::StreamId;
@@ -29,10 +30,10 @@ pub(crate) struct ModelWord {
     pub(crate) streams: Word,
     /// See [`Selection::owners`].
     pub(crate) owners: u64,
-    /// Streams with [`MatchRule::WholeChunks`].
-    pub(crate) whole_chunks: u64,
-    /// Streams with [`MatchRule::Hybrid`].
-    pub(crate) hybrid: u64,
+    /// Streams with [`MatchRule::Layout`].
+    pub(crate) by_layout: u64,
+    /// Streams with [`MatchRule::Alone`].
+    pub(crate) alone: u64,
 }
 
 /// The streams of one tenant's model. A worker without streams counts as one stream of rank 0.
@@ -42,6 +43,8 @@ pub(crate) struct Model {
     ordered: Vec<StreamNumber>,
     /// Ascending.
     words: Vec<ModelWord>,
+    /// The streams with [`MatchRule::Layout`].
+    layouts: LayoutWords,
     by_attribute: Map<Attribute<String>, OwnerSet>,
     by_block_size: SmallVec<[(u32, OwnerSet); 1]>,
 }
@@ -91,6 +94,25 @@ impl Model {
         &self.words
     }
 
+    pub(crate) fn layouts(&self) -> &LayoutWords {
+        &self.layouts
+    }
+
+    /// Returns true if the masks say about a stream what its [`Selection`] and its groups say.
+    pub(super) fn describes(&self, stream: &Stream) -> bool {
+        let Selection { rule, owners, .. } = stream.selection;
+        let word = self.word_of(stream.number);
+        let bits = stream.number.word().bits;
+        let layouts = self.layouts.of_word(word.streams.index).iter();
+        let with_layout = layouts.fold(0, |all, layout| all | layout.streams.bits);
+        let own_layout = || LayoutWord::of(stream, Lanes::SixteenStreams);
+        word.owners & bits == owners
+            && (word.alone & bits != 0) == (rule == MatchRule::Alone)
+            && (word.by_layout & bits != 0) == (rule == MatchRule::Layout)
+            && word.by_layout == with_layout
+            && (rule != MatchRule::Layout || self.layouts.is_current(&own_layout()))
+    }
+
     /// Returns the streams whose worker has an attribute.
     pub(crate) fn with(&self, attribute: Attribute<&str>) -> Option<&OwnerSet> {
         self.by_attribute.get(&attribute)
@@ -125,8 +147,11 @@ impl Model {
         let word = &mut self.words[at];
         let if_rule = |rule| if selection.rule == rule { bits } else { 0 };
         word.owners = word.owners & !bits | selection.owners;
-        word.whole_chunks = word.whole_chunks & !bits | if_rule(MatchRule::WholeChunks);
-        word.hybrid = word.hybrid & !bits | if_rule(MatchRule::Hybrid);
+        word.by_layout = word.by_layout & !bits | if_rule(MatchRule::Layout);
+        word.alone = word.alone & !bits | if_rule(MatchRule::Alone);
+        if selection.rule != MatchRule::Layout {
+            self.layouts.remove(stream_number.word());
+        }
         self.by_block_size
             .retain(|(_, streams)| !(streams.remove(stream_number.word()) && streams.is_empty()));
         match self
@@ -152,6 +177,7 @@ impl Model {
         });
         vec_bytes::<StreamNumber>(self.ordered.capacity())
             + vec_bytes::<ModelWord>(self.words.capacity())
+            + self.layouts.heap_bytes()
             + allocated(self.by_attribute.allocation_size())
             + attributes.sum::<usize>()
     }
@@ -187,8 +213,8 @@ impl Models {
                 ModelWord {
                     streams,
                     owners: 0,
-                    whole_chunks: 0,
-                    hybrid: 0,
+                    by_layout: 0,
+                    alone: 0,
                 },
             ),
         }
@@ -241,6 +267,12 @@ impl Models {
         selection: Selection,
     ) {
         self.model_mut(spec).set_selection(stream_number, selection);
+    }
+
+    /// Brings the layout of a stream with [`MatchRule::Layout`] up to date. O(its groups and owners).
+    pub(super) fn set_layout(&mut self, stream: &Stream) {
+        let own = LayoutWord::of(stream, Lanes::SixteenStreams);
+        self.model_mut(&stream.spec).layouts.set(own);
     }
 
     fn model_mut(&mut self, spec: &WorkerSpec) -> &mut Model {

@@ -96,7 +96,8 @@ pub(crate) struct Stream {
 /// A (worker, dp rank, tier, group) that holds blocks.
 #[derive(Debug)]
 pub(crate) struct Owner {
-    /// The stream's standard number for the tier. A spare number if another group has that, or the tier is not standard.
+    /// The stream's standard number for the tier. A [spare one](super::spare_words) if another group has that, or the
+    /// tier is not standard.
     pub(crate) number: OwnerNumber,
     pub(crate) tier: Tier,
     pub(crate) group: Group,
@@ -127,36 +128,23 @@ pub(crate) enum Chunk {
     Unclear,
 }
 
-impl Chunk {
-    /// Returns true if a block may be held although its own engine hash is not listed. `block_size` is in tokens.
-    pub(crate) fn is_listed_at_end(self, block_size: u32) -> bool {
-        match self {
-            Self::Block | Self::AllListed(_) => false,
-            Self::LastListed(blocks) => blocks > 1,
-            Self::Tokens(tokens) => tokens > block_size,
-            Self::Unclear => true,
-        }
-    }
-}
-
 /// How a query finds the length of a stream's match.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) enum MatchRule {
     /// Every block is needed and counts on any tier. The tree measures that.
     #[default]
     Blocks,
-    /// The same, but offload tiers count only in whole chunks. The tree's result is right if the device holds all of
-    /// it.
-    WholeChunks,
-    /// Several groups, or chunks of which only the end is listed. Each such stream is matched by itself.
-    Hybrid,
+    /// Several groups, or tiers that store chunks. Streams with the same [layout](super::layout) are matched together.
+    Layout,
+    /// A tier has an unknown name, and therefore no bit of its own in the stream's word. The stream is matched alone.
+    Alone,
 }
 
 /// All that queries know about a stream before they select it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Selection {
     pub(crate) rule: MatchRule,
-    /// The bits of its owners in the word of its number; none for [`MatchRule::Hybrid`].
+    /// The bits of its owners in the word of its number; none unless the rule is [`MatchRule::Blocks`].
     pub(crate) owners: u64,
     /// Tokens per block; 0 if unknown.
     pub(crate) block_size: u32,
@@ -226,7 +214,7 @@ impl Stream {
     pub(super) fn compute_selection(&self) -> Selection {
         let rule = self.match_rule();
         let block_size = self.block_size();
-        let owners = self.owners.iter().filter(|_| rule != MatchRule::Hybrid);
+        let owners = self.owners.iter().filter(|_| rule == MatchRule::Blocks);
         Selection {
             rule,
             owners: owners.fold(0, |bits, owner| bits | owner.number.word().bits),
@@ -238,7 +226,12 @@ impl Stream {
         let is_standard =
             |owner: &Owner| standard_owner_number(self.number, &owner.tier) == Some(owner.number);
         if self.is_hybrid() || !self.owners.iter().all(is_standard) {
-            return MatchRule::Hybrid;
+            let has_known_tier = |owner: &Owner| STANDARD_TIERS.contains(&owner.tier);
+            return if self.owners.iter().all(has_known_tier) {
+                MatchRule::Layout
+            } else {
+                MatchRule::Alone
+            };
         }
         if self.owners.iter().all(|owner| owner.tier == Tier::Device) {
             return MatchRule::Blocks;
@@ -246,18 +239,15 @@ impl Stream {
         let needs_less = self
             .groups
             .any(&self.spec.groups, |shape| shape.required != Required::All);
-        if needs_less || !self.groups.has_hash_block_size(self.block_size()) {
-            return MatchRule::Hybrid;
+        let has_chunks = |owner: &Owner| self.chunk_of(owner) != Chunk::Block;
+        if needs_less
+            || !self.groups.has_hash_block_size(self.block_size())
+            || self.owners.iter().any(has_chunks)
+        {
+            MatchRule::Layout
+        } else {
+            MatchRule::Blocks
         }
-        let mut rule = MatchRule::Blocks;
-        for owner in &self.owners {
-            match self.chunk_of(owner) {
-                Chunk::Block => {}
-                Chunk::AllListed(_) => rule = MatchRule::WholeChunks,
-                _ => return MatchRule::Hybrid,
-            }
-        }
-        rule
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {

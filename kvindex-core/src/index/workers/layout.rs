@@ -1,0 +1,330 @@
+//! The masks by which a query matches streams with several KV-cache groups, or with tiers that store chunks.
+//!
+//! The *layout* of a stream is the list of its groups with their shapes. Engines of one model have the same layout, so
+//! one [`LayoutWord`] usually has all sixteen streams of a word. A stream that announces other groups gets a
+//! `LayoutWord` of its own, and the others stay together.
+
+use smallvec::SmallVec;
+use std::ops::Range;
+
+use super::groups::{GroupShape, Required};
+use super::stream::{Chunk, Owner, Stream};
+use crate::engine::gcd;
+use crate::heap::vec_bytes;
+use crate::tree::lengths::add_up_tiers;
+use crate::tree::owner_set::{OwnerNumber, OwnerSet, Word, all_tiers};
+
+/// What the 64 bits of a word stand for while a match is computed. A *lane* is one of them: one tier of one stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lanes {
+    /// The four standard tiers of sixteen streams, as in the tree.
+    SixteenStreams,
+    /// The tiers on which one stream has owners, fastest first. They need not be standard tiers.
+    OneStream,
+}
+
+/// Streams of one word that have the same layout.
+#[derive(Debug, Clone)]
+pub(crate) struct LayoutWord {
+    /// Has all four bits of each stream.
+    pub(crate) streams: Word,
+    pub(crate) lanes: Lanes,
+    /// See [`Stream::block_size`].
+    pub(crate) block_size: u32,
+    /// In the order in which a query tests them; see [`LayoutGroup::order`].
+    pub(crate) groups: Vec<LayoutGroup>,
+    /// Greatest common divisor of the block sizes of all groups but those with states, in tokens.
+    pub(crate) attention_block_size: u32,
+}
+
+/// A KV-cache group, and its owners in all streams of a [`LayoutWord`].
+#[derive(Debug, Clone)]
+pub(crate) struct LayoutGroup {
+    pub(crate) shape: GroupShape,
+    /// Whether it was announced as a sliding window by an engine that announces a drafter's window in the same way.
+    pub(crate) may_be_drafter: bool,
+    pub(crate) owners: SmallVec<[GroupOwners; 2]>,
+}
+
+/// Owners of one group that are in the same word of the tree, and whose tiers have the same chunks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct GroupOwners {
+    pub(crate) word: Word,
+    /// The number of bits from an owner's bit to its lane; 0 for [`Lanes::SixteenStreams`].
+    rotation: u32,
+    pub(crate) chunk: Chunk,
+}
+
+/// The [`LayoutWord`]s of one model, ascending by word.
+#[derive(Debug, Default)]
+pub(crate) struct LayoutWords(Vec<LayoutWord>);
+
+impl Lanes {
+    /// Turns "this tier holds the block" into "this tier or a faster one holds the block".
+    #[inline]
+    pub(crate) fn add_up_tiers(self, lanes: u64) -> u64 {
+        match self {
+            Self::SixteenStreams => add_up_tiers(lanes),
+            Self::OneStream => lanes | lanes.wrapping_neg(),
+        }
+    }
+
+    /// Returns all lanes of the streams that have one of `lanes`.
+    #[inline]
+    pub(crate) fn whole_streams(self, lanes: u64) -> u64 {
+        match self {
+            Self::SixteenStreams => all_tiers(lanes),
+            Self::OneStream if lanes == 0 => 0,
+            Self::OneStream => u64::MAX,
+        }
+    }
+
+    /// Returns the lane and the owners of each tier of a stream, fastest first.
+    pub(crate) fn of_tiers(self, stream: &Stream) -> impl Iterator<Item = (u64, &[Owner])> {
+        let tiers = stream.owners.chunk_by(|one, next| one.tier == next.tier);
+        tiers.enumerate().map(move |(position, owners)| {
+            let lane = match self {
+                Self::SixteenStreams => owners[0].number.word().bits,
+                Self::OneStream => 1 << position,
+            };
+            (lane, owners)
+        })
+    }
+}
+
+impl GroupOwners {
+    /// Returns the bits of the owners in `lanes`.
+    pub(crate) fn in_lanes(&self, lanes: u64) -> Word {
+        Word {
+            bits: self.word.bits & lanes.rotate_right(self.rotation),
+            ..self.word
+        }
+    }
+
+    /// Returns the lanes of the owners that have one of these bits.
+    #[inline]
+    pub(crate) fn lanes_of(&self, bits: u64) -> u64 {
+        (self.word.bits & bits).rotate_left(self.rotation)
+    }
+
+    /// Returns the lanes of all owners.
+    pub(crate) fn lanes(&self) -> u64 {
+        self.lanes_of(u64::MAX)
+    }
+}
+
+impl LayoutGroup {
+    /// Creates a group without owners.
+    pub(crate) fn new(shape: GroupShape, may_be_drafter: bool) -> Self {
+        Self {
+            shape,
+            may_be_drafter,
+            owners: SmallVec::new(),
+        }
+    }
+
+    /// Adds an owner. `lane` has one bit.
+    pub(crate) fn add_owner(&mut self, number: OwnerNumber, lane: u64, chunk: Chunk) {
+        let word = number.word();
+        let rotation = (u64::BITS + lane.trailing_zeros() - word.bits.trailing_zeros()) % u64::BITS;
+        self.add_owners(GroupOwners {
+            word,
+            rotation,
+            chunk,
+        });
+    }
+
+    fn add_owners(&mut self, added: GroupOwners) {
+        let key = |owners: &GroupOwners| (owners.word.index, owners.rotation, owners.chunk);
+        match self
+            .owners
+            .iter()
+            .position(|known| key(known) == key(&added))
+        {
+            Some(at) => self.owners[at].word.bits |= added.word.bits,
+            None => self.owners.push(added),
+        }
+    }
+
+    /// Returns the lanes of the group's owners that are members of `set`.
+    #[inline]
+    pub(crate) fn lanes_in(&self, set: &OwnerSet) -> u64 {
+        self.owners.iter().fold(0, |lanes, owners| {
+            lanes | owners.lanes_of(set.bits(owners.word.index))
+        })
+    }
+
+    /// Returns the key by which groups are sorted. Groups that need every block come first, because they limit how
+    /// much of the others is read. Possible drafters come last, so that the match without them is known on the way.
+    /// Groups with equal keys need the same blocks.
+    pub(crate) fn order(&self) -> (u8, u32, u32) {
+        let size = self.shape.block_size;
+        match self.shape.required {
+            Required::All => (0, 0, size),
+            Required::State => (1, 0, size),
+            Required::Window(tokens) if !self.may_be_drafter => (2, tokens, size),
+            Required::RequestWindow(tokens) => (3, tokens, size),
+            Required::Window(tokens) => (4, tokens, size),
+        }
+    }
+
+    /// Returns true if the group's owners in `lanes` are exactly those of `other`.
+    fn has_owners_of(&self, other: &Self, lanes: u64) -> bool {
+        let mut found = 0;
+        for owners in &self.owners {
+            let word = owners.in_lanes(lanes);
+            if word.bits == 0 {
+                continue;
+            }
+            if !other.owners.contains(&GroupOwners { word, ..*owners }) {
+                return false;
+            }
+            found += 1;
+        }
+        found == other.owners.len()
+    }
+}
+
+impl LayoutWord {
+    /// `groups` must ascend by their numbers.
+    pub(crate) fn new(
+        streams: Word,
+        lanes: Lanes,
+        block_size: u32,
+        mut groups: Vec<LayoutGroup>,
+    ) -> Self {
+        groups.sort_by_key(LayoutGroup::order);
+        let attention_block_size = groups
+            .iter()
+            .filter(|group| group.shape.required != Required::State)
+            .fold(0, |size, group| gcd(size, group.shape.block_size));
+        Self {
+            streams,
+            lanes,
+            block_size,
+            groups,
+            attention_block_size,
+        }
+    }
+
+    /// Returns the masks of one stream. For [`Lanes::SixteenStreams`], it must have only standard tiers.
+    pub(crate) fn of(stream: &Stream, lanes: Lanes) -> Self {
+        let to_group = |shape: GroupShape| {
+            let is_announced_window =
+                shape.learned && matches!(shape.required, Required::Window(_));
+            let may_be_drafter = is_announced_window && stream.profile.may_have_drafter_windows();
+            LayoutGroup::new(shape, may_be_drafter)
+        };
+        let shapes = stream.groups.shapes(&stream.spec.groups);
+        let mut groups: Vec<LayoutGroup> = shapes.into_iter().map(to_group).collect();
+        for (lane, owners) in lanes.of_tiers(stream) {
+            for owner in owners {
+                if let Ok(at) = groups.binary_search_by_key(&owner.group, |group| group.shape.group)
+                {
+                    groups[at].add_owner(owner.number, lane, stream.chunk_of(owner));
+                }
+            }
+        }
+        Self::new(stream.number.word(), lanes, stream.block_size(), groups)
+    }
+
+    /// Returns true if a group needs every block.
+    pub(crate) fn has_full_attention(&self) -> bool {
+        let first = self.groups.first();
+        first.is_some_and(|group| group.shape.required == Required::All)
+    }
+
+    /// Returns the lanes of the owners of any group that are members of `set`.
+    pub(crate) fn lanes_in(&self, set: &OwnerSet) -> u64 {
+        let groups = self.groups.iter();
+        groups.fold(0, |lanes, group| lanes | group.lanes_in(set))
+    }
+
+    fn has_layout_of(&self, other: &Self) -> bool {
+        let key = |group: &LayoutGroup| (group.shape, group.may_be_drafter);
+        let groups = self.groups.iter().map(key);
+        self.block_size == other.block_size && groups.eq(other.groups.iter().map(key))
+    }
+
+    fn heap_bytes(&self) -> usize {
+        let spilled = self.groups.iter().filter(|group| group.owners.spilled());
+        let owners = spilled.map(|group| vec_bytes::<GroupOwners>(group.owners.capacity()));
+        vec_bytes::<LayoutGroup>(self.groups.capacity()) + owners.sum::<usize>()
+    }
+}
+
+impl LayoutWords {
+    /// Returns the number of [`LayoutWord`]s.
+    pub(crate) fn count(&self) -> usize {
+        self.0.len()
+    }
+
+    /// Returns the layouts of the streams in one word.
+    pub(crate) fn of_word(&self, index: u32) -> &[LayoutWord] {
+        &self.0[self.range(index)]
+    }
+
+    fn range(&self, index: u32) -> Range<usize> {
+        let start = self.0.partition_point(|word| word.streams.index < index);
+        let end = self.0.partition_point(|word| word.streams.index <= index);
+        start..end
+    }
+
+    fn position(&self, stream: Word) -> Option<usize> {
+        self.range(stream.index)
+            .find(|at| self.0[*at].streams.bits & stream.bits != 0)
+    }
+
+    /// Returns true if the masks say the same about a stream as its `own` masks.
+    pub(super) fn is_current(&self, own: &LayoutWord) -> bool {
+        self.position(own.streams).is_some_and(|at| {
+            let shared = &self.0[at];
+            let mut groups = shared.groups.iter().zip(&own.groups);
+            shared.has_layout_of(own)
+                && groups.all(|(group, own_group)| group.has_owners_of(own_group, own.streams.bits))
+        })
+    }
+
+    /// Replaces what the masks say about a stream by its `own` masks.
+    pub(super) fn set(&mut self, own: LayoutWord) {
+        if self.is_current(&own) {
+            return;
+        }
+        self.remove(own.streams);
+        let range = self.range(own.streams.index);
+        let Some(at) = range.clone().find(|at| self.0[*at].has_layout_of(&own)) else {
+            self.0.insert(range.end, own);
+            return;
+        };
+        let shared = &mut self.0[at];
+        shared.streams.bits |= own.streams.bits;
+        for (group, own_group) in shared.groups.iter_mut().zip(own.groups) {
+            for owners in own_group.owners {
+                group.add_owners(owners);
+            }
+        }
+    }
+
+    /// Removes a stream, if it has a layout here.
+    pub(super) fn remove(&mut self, stream: Word) {
+        let Some(at) = self.position(stream) else {
+            return;
+        };
+        let shared = &mut self.0[at];
+        shared.streams.bits &= !stream.bits;
+        for group in &mut shared.groups {
+            group.owners.retain(|owners| {
+                owners.word.bits &= !stream.bits;
+                owners.word.bits != 0
+            });
+        }
+        if shared.streams.bits == 0 {
+            self.0.remove(at);
+        }
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        let words: usize = self.0.iter().map(LayoutWord::heap_bytes).sum();
+        vec_bytes::<LayoutWord>(self.0.capacity()) + words
+    }
+}

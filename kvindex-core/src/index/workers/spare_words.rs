@@ -1,0 +1,58 @@
+//! Owner numbers for a stream's further groups and tiers.
+//!
+//! A stream has four owner numbers of its own, one for each standard tier. Any further owner gets the same bit in a
+//! spare word, which the sixteen streams of a word share. For example, if stream 2 holds blocks on the device in two
+//! groups, its owners are bit 8 of word 0 and bit 8 of a spare word. So a query combines the groups of sixteen streams
+//! without moving any bit.
+
+use std::collections::BTreeMap;
+
+use crate::heap::{btree_bytes, vec_bytes};
+use crate::tree::owner_set::{OwnerNumber, TIERS_PER_STREAM};
+
+const STREAMS_PER_WORD: u32 = u64::BITS / TIERS_PER_STREAM;
+
+/// The words of owner numbers in which no stream has its own numbers.
+#[derive(Debug, Default)]
+pub(super) struct SpareWords {
+    /// The indexes of the spare words, by the index of the word whose streams use them.
+    by_word: BTreeMap<u32, Vec<u32>>,
+    /// The index after the last spare word.
+    end: u32,
+}
+
+impl SpareWords {
+    /// Returns a free number with the same bit as `standard`. Sets a new word aside if there is none.
+    /// `stream_numbers` is the number after the highest stream number so far.
+    pub(super) fn number_like(
+        &mut self,
+        standard: OwnerNumber,
+        stream_numbers: u32,
+        is_free: impl Fn(&OwnerNumber) -> bool,
+    ) -> OwnerNumber {
+        let in_word = |index: u32| OwnerNumber(index * u64::BITS + standard.0 % u64::BITS);
+        let words = self.by_word.entry(standard.word().index).or_default();
+        if let Some(free) = words.iter().copied().map(in_word).find(is_free) {
+            return free;
+        }
+        let index = self.end.max(stream_numbers.div_ceil(STREAMS_PER_WORD));
+        self.end = index + 1;
+        words.push(index);
+        in_word(index)
+    }
+
+    /// Returns the first stream number from `stream_numbers` on that is not in a spare word.
+    pub(super) fn next_stream_number(&self, stream_numbers: u32) -> u32 {
+        if stream_numbers.is_multiple_of(STREAMS_PER_WORD) {
+            stream_numbers.max(self.end * STREAMS_PER_WORD)
+        } else {
+            stream_numbers
+        }
+    }
+
+    pub(super) fn heap_bytes(&self) -> usize {
+        let lists = self.by_word.values();
+        let list_bytes: usize = lists.map(|words| vec_bytes::<u32>(words.capacity())).sum();
+        btree_bytes::<u32, Vec<u32>>(self.by_word.len()) + list_bytes
+    }
+}
