@@ -28,6 +28,8 @@ class Library:
     name: str
     # The libraries of this workspace whose documented items its signatures may name.
     siblings: list[str] = field(default_factory=list)
+    # The items and modules that it re-exports from these. rustdoc copies their pages; the listing only names them.
+    reexports: list[str] = field(default_factory=list)
     # The types and traits of other dependencies that its signatures may name. A breaking release of such a dependency
     # is then one of the library too. Only the names are compared, because rustdoc seldom links them to their crate.
     foreign: dict[str, list[str]] = field(default_factory=dict)
@@ -46,18 +48,17 @@ LIBRARIES = [
     Library(
         "kvindex_ingest",
         siblings=["kvindex_core"],
+        reexports=["DpRank", "EngineKind", "Query", "WorkerId", "WorkerSpec"],
         foreign={"futures-util": ["BoxFuture"], "tokio": ["Handle"]},
     ),
     Library("kvindex_scheduler", foreign={"serde": ["Serialize", "Deserialize"]}),
     Library(
         "kvindex_client",
         siblings=["kvindex_proto"],
+        reexports=["v1"],
         foreign={"http": ["HeaderMap"], "tonic": ["Code"]},
     ),
 ]
-
-# Modules that re-export another crate. rustdoc copies their pages, and the listings leave those out.
-REEXPORTED = ("kvindex_client::v1::", "kvindex_ingest::kvindex_core::")
 
 STANDARD_CRATES = {"std", "core", "alloc"}
 
@@ -209,8 +210,15 @@ def read_crate(docs: Path, name: str) -> dict[str, list[str]]:
 
 
 def own_items(docs: Path, library: Library) -> dict[str, list[str]]:
-    items = sorted(read_crate(docs, library.name).items())
-    return {path: lines for path, lines in items if not path.startswith(REEXPORTED)}
+    """Returns the signatures of a library's items, sorted by their paths."""
+    copied = {f"{library.name}::{name}" for name in library.reexports}
+    items = {}
+    for path, lines in sorted(read_crate(docs, library.name).items()):
+        if path in copied:
+            items[path] = ["pub use"]
+        elif not any(path.startswith(f"{module}::") for module in copied):
+            items[path] = lines
+    return items
 
 
 def unlinked_names(signature: str) -> set[str]:
@@ -232,11 +240,13 @@ def leaks(docs: Path, library: Library) -> Iterator[str]:
         for crate in [library.name, *library.siblings]
         for path in read_crate(docs, crate)
     }
+    # rustdoc links to a sibling only if its pages already exist, which depends on the order of Cargo's jobs.
+    of_siblings = {name for crate, name in documented if crate != library.name}
     allowed = {name for names in library.foreign.values() for name in names}
     unused = set(allowed)
     for path, lines in own_items(docs, library).items():
         for signature in lines:
-            names = unlinked_names(signature)
+            names = unlinked_names(signature) - of_siblings
             for crate, name in MARKED.findall(signature):
                 if crate not in STANDARD_CRATES and (crate, name) not in documented:
                     names.add(name)

@@ -69,6 +69,8 @@ step_clippy() {
 }
 
 step_rustdoc() {
+    # rustdoc links to another crate only if that crate's folder exists, and --no-deps documents crates in any order.
+    mkdir -p target/doc/kvindex_{core,proto}
     RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --keep-going
 }
 
