@@ -184,18 +184,19 @@ impl<'a> PromptPaths<'a> {
         words: &[SelectedWord<'_>],
         guess: ChunkGuess,
     ) -> Self {
-        let longest_hole = match &*searches {
-            [search] => {
-                let block_size = search.hashing.block_size;
+        // A stream that mixes namespaces may fill a hole in one of them with blocks in another.
+        let fills_holes =
+            searches.len() > 1 && words.iter().any(|selected| selected.word.mixes_namespaces);
+        for search in searches.iter_mut() {
+            let block_size = search.hashing.block_size;
+            let longest_hole = if fills_holes {
+                usize::MAX
+            } else {
                 let holes = words
                     .iter()
                     .map(|word| word.longest_hole(block_size, guess));
                 holes.max().unwrap_or(0)
-            }
-            // A hole in one namespace may be filled by blocks in another.
-            _ => usize::MAX,
-        };
-        for search in searches.iter_mut() {
+            };
             search.skip_holes(index, hashed, longest_hole);
         }
         let searches: &'a [Search] = searches;

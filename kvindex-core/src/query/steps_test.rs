@@ -24,6 +24,10 @@ fn chain() -> Vec<SequenceHash> {
 
 /// Adds an engine of the same model that stores the first blocks of the chain in groups of these kinds.
 fn engine(index: &KvIndex, name: &str, kinds: &[GroupKind]) {
+    engine_with_scheme(index, name, kinds, HashScheme::default());
+}
+
+fn engine_with_scheme(index: &KvIndex, name: &str, kinds: &[GroupKind], scheme: HashScheme) {
     let worker = WorkerId::new(name).unwrap();
     index
         .register(crate::WorkerSpec::new(worker.clone(), "m"))
@@ -33,7 +37,7 @@ fn engine(index: &KvIndex, name: &str, kinds: &[GroupKind]) {
             lora: None,
             block_size: 16,
             hashes_per_block: 1,
-            scheme: HashScheme::default(),
+            scheme,
             tier: Tier::Device,
             group: Group(group),
             kind: Some(*kind),
@@ -110,6 +114,18 @@ fn search_continues_after_gaps_only_without_full_groups() {
         looks_for_every_block(&index, &[]),
         "its match may be anywhere"
     );
+}
+
+#[test]
+fn namespace_of_another_engine_does_not_make_the_search_continue_after_gaps() {
+    let index = KvIndex::default();
+    let kinds = [GroupKind::SlidingWindow, GroupKind::Full];
+    engine(&index, "hybrid", &kinds);
+    let other_scheme = HashScheme::default().with_salt(true);
+    engine_with_scheme(&index, "upgraded", &kinds, other_scheme);
+    assert!(!looks_for_every_block(&index, &[]));
+    let searches = SCRATCH.with_borrow(|scratch| scratch.measured.searches.all.len());
+    assert_eq!(searches, 2);
 }
 
 /// Returns the runs, segments and owners that a query for all lengths reads. Checks that every stream has its match.

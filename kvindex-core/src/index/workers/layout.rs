@@ -35,6 +35,8 @@ pub(crate) struct LayoutWord {
     pub(crate) groups: Vec<LayoutGroup>,
     /// Greatest common divisor of the block sizes of all groups but those with states, in tokens.
     pub(crate) attention_block_size: u32,
+    /// Whether a stream may hold blocks in namespaces with different block sizes.
+    pub(crate) mixes_namespaces: bool,
 }
 
 /// A KV-cache group, and its owners in all streams of a [`LayoutWord`].
@@ -186,7 +188,7 @@ impl LayoutGroup {
 }
 
 impl LayoutWord {
-    /// `groups` must ascend by their numbers.
+    /// Returns the masks of streams that do not mix namespaces. `groups` must ascend by their numbers.
     pub(crate) fn new(
         streams: Word,
         lanes: Lanes,
@@ -204,6 +206,7 @@ impl LayoutWord {
             block_size,
             groups,
             attention_block_size,
+            mixes_namespaces: false,
         }
     }
 
@@ -225,7 +228,11 @@ impl LayoutWord {
                 }
             }
         }
-        Self::new(stream.number.word(), lanes, stream.block_size(), groups)
+        let block_size = stream.block_size();
+        Self {
+            mixes_namespaces: !stream.groups.has_hash_block_size(block_size),
+            ..Self::new(stream.number.word(), lanes, block_size, groups)
+        }
     }
 
     /// Returns true if a group needs every block.
@@ -243,7 +250,9 @@ impl LayoutWord {
     fn has_layout_of(&self, other: &Self) -> bool {
         let key = |group: &LayoutGroup| (group.shape, group.may_be_drafter);
         let groups = self.groups.iter().map(key);
-        self.block_size == other.block_size && groups.eq(other.groups.iter().map(key))
+        self.block_size == other.block_size
+            && self.mixes_namespaces == other.mixes_namespaces
+            && groups.eq(other.groups.iter().map(key))
     }
 
     fn heap_bytes(&self) -> usize {
