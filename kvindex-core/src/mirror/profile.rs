@@ -33,7 +33,7 @@ impl HashProfile {
     ///
     /// ```
     /// use kvindex_core::engine::Release;
-    /// use kvindex_core::mirror::HashProfile;
+    /// use kvindex_core::internal::mirror::HashProfile;
     /// assert!(HashProfile::parse("sha256", None, None, Some(Release::new(0, 33, 0))).is_ok());
     /// let error = HashProfile::parse("sha256", None, None, Some(Release::new(0, 20, 2))).unwrap_err();
     /// assert_eq!(error.field, "hash_seed");
