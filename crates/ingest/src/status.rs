@@ -44,7 +44,8 @@ pub struct StreamStatus {
     /// Whether the engine's block hashes match its hash profile.
     pub(crate) hash_check: HashCheck,
     /// Age of the oldest batch that is known to exist and is not applied yet. While batches of unknown age are being
-    /// fetched, the time since that began. `None` if the stream is not behind.
+    /// fetched, the time since that began. While they wait in the socket, the time since it was last empty. `None` if the
+    /// stream is not behind.
     pub behind: Option<Duration>,
     /// Current generation. It grows with each detected restart of the engine.
     pub generation: Generation,
@@ -225,6 +226,10 @@ impl SharedStatus {
             .store(now_ms + HALTED_AFTER_MS, Ordering::Relaxed);
     }
 
+    pub(super) fn is_halted(&self, now_ms: u64) -> bool {
+        now_ms >= self.halted_from_ms.load(Ordering::Relaxed)
+    }
+
     pub(super) fn mark_halted(&self) {
         self.halted_from_ms.store(0, Ordering::Relaxed);
     }
@@ -279,7 +284,7 @@ impl SharedStatus {
             binds: self.binds,
             publishers,
             warnings: self.warnings.read(),
-            halted: now_ms >= self.halted_from_ms.load(Ordering::Relaxed),
+            halted: self.is_halted(now_ms),
             hash_check,
             behind: (since != NOT_BEHIND)
                 .then(|| Duration::from_millis(now_ms.saturating_sub(since))),

@@ -90,6 +90,10 @@ pub(crate) struct StreamTask {
     must_lead: bool,
     /// A socket failed since the last wait. It may stay ready, so the next wait is a pause.
     has_socket_error: bool,
+    /// The result of the last read of the subscription.
+    last_read: Inbox,
+    /// When the subscription was last found empty. No unread message is older.
+    drained_ms: u64,
     /// The phase that was logged last.
     phase: SyncPhase,
     /// Start of the current round.
@@ -128,6 +132,8 @@ impl StreamTask {
             replayed_seq: None,
             must_lead: false,
             has_socket_error: false,
+            last_read: Inbox::Drained,
+            drained_ms: shared.clock.now_ms(),
             phase: SyncPhase::Unverified,
             now_ms: shared.clock.now_ms(),
             next_tick_ms: 0,
@@ -220,7 +226,12 @@ impl StreamTask {
         if !self.pending_actions.is_empty() {
             return;
         }
-        let progress = self.buffer.progress();
+        let mut progress = self.buffer.progress();
+        if progress.led && self.last_read == Inbox::MayHaveMore {
+            // Batches wait in the socket too, and their age is not known.
+            let since_ms = progress.behind_since_ms.unwrap_or(u64::MAX);
+            progress.behind_since_ms = Some(since_ms.min(self.drained_ms));
+        }
         self.status.publish(&progress, self.now_ms);
         if progress.phase != std::mem::replace(&mut self.phase, progress.phase) {
             let stream = &self.source.stream;

@@ -41,6 +41,10 @@ impl StreamTask {
     /// Begins a round: processes the connection's events, and reconnects if that is due.
     fn read_connection(&mut self) {
         self.now_ms = self.shared.clock.now_ms();
+        if self.buffer.is_led() && self.status.is_halted(self.now_ms) {
+            // The batches that have come meanwhile are not read yet.
+            self.status.mark_behind(self.drained_ms);
+        }
         self.status.mark_running(self.now_ms);
         self.read_events(0);
         let earlier = if self.buffer.must_drain() {
@@ -109,6 +113,10 @@ impl StreamTask {
     fn read_subscription(&mut self) -> Inbox {
         let was_unread = self.buffer.must_drain();
         let (received, inbox) = self.read_messages();
+        self.last_read = inbox;
+        if inbox == Inbox::Drained {
+            self.drained_ms = self.now_ms;
+        }
         if received > 0 {
             // Some of these may have arrived on a connection that was established meanwhile.
             self.read_events(received);

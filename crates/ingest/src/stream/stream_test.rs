@@ -557,3 +557,38 @@ async fn replay_ends_although_a_batch_arrives_during_every_proposal() {
         (SyncPhase::CaughtUp, 0)
     );
 }
+
+#[tokio::test(start_paused = true)]
+async fn stream_is_behind_as_long_as_its_socket_has_unread_batches() {
+    let rig = Rig::start(1, Duration::ZERO);
+    sleep(SECOND).await;
+    for _ in 0..4 * crate::limits::MESSAGES_PER_ROUND {
+        rig.publish();
+    }
+    let unread = || rig.engine.0.lock().live.len();
+    let published = unread();
+    while unread() > 0 {
+        if unread() < published {
+            assert!(rig.status().behind.is_some(), "{} are unread", unread());
+        }
+        // Unlike yielding, this lets the paused clock reach the sink's timer.
+        tokio::time::advance(Duration::from_millis(1)).await;
+    }
+    sleep(SECOND).await;
+    rig.assert_complete();
+    assert_eq!(rig.status().behind, None);
+}
+
+#[tokio::test(start_paused = true)]
+async fn batches_that_came_during_a_halt_may_be_as_old_as_the_halt() {
+    let rig = Rig::start(1, 10 * SECOND);
+    sleep(20 * SECOND).await;
+    assert_eq!(rig.status().behind, None);
+    rig.publish();
+    // The clock jumps before the stream's task runs again.
+    tokio::time::advance(5 * SECOND).await;
+    sleep(Duration::from_millis(1)).await;
+    let status = rig.status();
+    assert!(!status.halted, "{status:?}");
+    assert!(status.behind >= Some(5 * SECOND), "{status:?}");
+}
