@@ -51,6 +51,8 @@ pub struct StreamStatus {
     pub generation: Generation,
     /// Number of the next batch to apply.
     pub next: BatchSeq,
+    /// What `next` was when the stream last caught up. A match that lacks an earlier batch was computed before that.
+    pub(crate) caught_up_at: BatchSeq,
     /// Number of batches received since the stream is followed, live and by replay.
     pub received: u64,
     /// Number of gaps since the stream is followed. A gap is a range of batches that were lost or unreadable.
@@ -153,6 +155,7 @@ pub(super) struct SharedStatus {
     behind_since_ms: AtomicU64,
     generation: AtomicU64,
     next: AtomicU64,
+    caught_up_at: AtomicU64,
     received: AtomicU64,
     gaps: AtomicU64,
 }
@@ -174,6 +177,7 @@ impl SharedStatus {
             behind_since_ms: AtomicU64::new(NOT_BEHIND),
             generation: AtomicU64::new(0),
             next: AtomicU64::new(0),
+            caught_up_at: AtomicU64::new(0),
             received: AtomicU64::new(0),
             gaps: AtomicU64::new(0),
         }
@@ -190,6 +194,12 @@ impl SharedStatus {
         self.generation
             .store(progress.generation.0, Ordering::Relaxed);
         self.next.store(progress.next.0, Ordering::Relaxed);
+        if self.phase() == SyncPhase::CaughtUp {
+            // A new generation counts from 0 again.
+            self.caught_up_at.fetch_min(progress.next.0, Ordering::Relaxed);
+        } else {
+            self.caught_up_at.store(progress.next.0, Ordering::Relaxed);
+        }
         match progress.behind_since_ms {
             Some(since_ms) => self.behind_since_ms.store(since_ms, Ordering::Relaxed),
             None if progress.phase == SyncPhase::CatchingUp => self.mark_behind(now_ms),
@@ -267,12 +277,16 @@ impl SharedStatus {
         self.gaps.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(super) fn read(&self, now_ms: u64) -> StreamStatus {
-        let phase = match self.phase.load(Ordering::Acquire) {
+    fn phase(&self) -> SyncPhase {
+        match self.phase.load(Ordering::Acquire) {
             0 => SyncPhase::Unverified,
             1 => SyncPhase::CatchingUp,
             _ => SyncPhase::CaughtUp,
-        };
+        }
+    }
+
+    pub(super) fn read(&self, now_ms: u64) -> StreamStatus {
+        let phase = self.phase();
         let since = self.behind_since_ms.load(Ordering::Relaxed);
         let publishers = self.publishers.load(Ordering::Relaxed);
         let state = self.hash_check.load(Ordering::Relaxed);
@@ -290,6 +304,7 @@ impl SharedStatus {
                 .then(|| Duration::from_millis(now_ms.saturating_sub(since))),
             generation: Generation(self.generation.load(Ordering::Relaxed)),
             next: BatchSeq(self.next.load(Ordering::Relaxed)),
+            caught_up_at: BatchSeq(self.caught_up_at.load(Ordering::Relaxed)),
             received: self.received.load(Ordering::Relaxed),
             gaps: self.gaps.load(Ordering::Relaxed),
         }

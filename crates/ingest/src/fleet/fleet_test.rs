@@ -114,11 +114,17 @@ async fn fleet_is_ready_when_the_replay_is_applied_and_names_what_it_waits_for()
     let request = wait::until("a replay request", async || replay.take_request()).await;
     replay.send(&request, 0, &Batch::of(&[stored()]).encode());
     until_unready(&fleet, &[UnreadyCause::Replaying]).await;
+    let during_replay = find(&fleet).remove(0).matched;
+    replay.send(&request, 1, &Batch::of(&[]).encode());
     replay.finish(&request);
     fleet.wait_until_ready(wait::TIMEOUT).await.unwrap();
     assert_eq!(find(&fleet)[0].tokens(), 8);
     let best = until_best(&fleet, 8, TrustState::Live).await;
     assert_eq!(best.to_string(), "a/dp0: 8 tokens, live, exact");
+
+    // The end of the replay does not make an earlier match exact.
+    let outdated = fleet.members.ingest.assess(during_replay);
+    assert!(!outdated.is_exact(), "{outdated}");
 }
 
 #[tokio::test]

@@ -300,11 +300,12 @@ impl FleetIndex {
     /// # Ok(()) }
     /// ```
     pub fn find(&self, query: &Query<'_>) -> Result<Vec<TrustedMatch>, FindError> {
+        // First, so that no engine is replaced between its match and its trust.
+        let trust_of = self.members.ingest.trust_lookup();
         let matches = self.index().find(query)?.workers;
         if matches.is_empty() {
             self.check_model(query)?;
         }
-        let trust_of = self.members.ingest.trust_lookup();
         let trusted = |matched: WorkerMatch| {
             let trust = trust_of(StreamRef::from(&matched), &matched.stream);
             TrustedMatch { matched, trust }
@@ -332,11 +333,11 @@ impl FleetIndex {
     /// # Ok(()) }
     /// ```
     pub fn explain(&self, query: &Query<'_>) -> Result<Vec<ExplainedMatch>, FindError> {
+        let trust_of = self.members.ingest.trust_lookup();
         let explanations = self.index().explain(query)?.workers;
         if explanations.is_empty() {
             self.check_model(query)?;
         }
-        let trust_of = self.members.ingest.trust_lookup();
         let trusted = |explanation: WorkerExplanation| {
             let matched = &explanation.matched;
             let trust = trust_of(StreamRef::from(matched), &matched.stream);
@@ -364,8 +365,9 @@ impl FleetIndex {
     pub fn streams(&self) -> Vec<(StreamId, Trust)> {
         let with_trust = |subscription: Subscription| {
             let stream = subscription.stream;
+            let trust_of = self.members.ingest.trust_lookup();
             let stamp = self.index().stream(&stream).unwrap_or_default();
-            let trust = self.members.ingest.trust_lookup()(StreamRef::from(&stream), &stamp);
+            let trust = trust_of(StreamRef::from(&stream), &stamp);
             (stream, trust)
         };
         self.members

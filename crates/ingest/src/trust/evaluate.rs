@@ -23,7 +23,7 @@
 //! | node: a pushed batch was refused because an earlier one is missing | `Suspect`, until the stream goes on |
 //! | a batch has waited for more than [`MAX_DELAY`] | `Suspect` |
 //! | node: a batch has waited as long in the log, or on another node | `Suspect` |
-//! | *behind*: the phase is `CatchingUp`, or a received batch is not applied | `Rebuilding`, until it is applied |
+//! | *behind*: the phase is `CatchingUp` or was so for the match, or a received batch is not applied | `Rebuilding`, until it is applied |
 //! | *incomplete*: coverage is `Incomplete` | `Rebuilding`, until the engine restarts or clears its cache |
 //! | otherwise | `Live` |
 //!
@@ -68,6 +68,7 @@ const NOT_FOLLOWED: StreamStatus = StreamStatus {
     behind: None,
     generation: Generation(0),
     next: BatchSeq(0),
+    caught_up_at: BatchSeq(0),
     received: 0,
     gaps: 0,
 };
@@ -153,7 +154,7 @@ fn state_and_reason(
     if let Some(reason) = suspect_reason(stamp, status, node) {
         return (TrustState::Suspect, Some(reason));
     }
-    if is_behind(status) {
+    if is_behind(status) || precedes_catching_up(stamp, status) {
         return (TrustState::Rebuilding, Some(TrustReason::Behind));
     }
     if stamp.coverage != Coverage::Complete {
@@ -166,6 +167,14 @@ fn state_and_reason(
 #[inline]
 fn is_behind(status: &StreamStatus) -> bool {
     status.phase == SyncPhase::CatchingUp || status.behind.is_some()
+}
+
+/// Returns true if the match was computed while the stream was still catching up. The status is read after the match,
+/// so it may no longer say so.
+#[inline]
+fn precedes_catching_up(stamp: &StreamStamp, status: &StreamStatus) -> bool {
+    let lacks_batches = |applied: BatchSeq| applied.0.saturating_add(1) < status.caught_up_at.0;
+    status.led && status.generation == stamp.generation && stamp.applied.is_some_and(lacks_batches)
 }
 
 /// Returns why no batch of a stream was applied.

@@ -128,7 +128,7 @@ impl TrustedMatch {
     }
 
     /// Returns true if the engine had exactly this prefix after its [last applied batch](Trust::applied), and no later
-    /// batch is known: the stream is [live](TrustState::Live), and the match has no [doubts](WorkerMatch::doubts).
+    /// batch was waiting: the stream is [live](TrustState::Live), and the match has no [doubts](WorkerMatch::doubts).
     #[must_use]
     pub fn is_exact(&self) -> bool {
         self.trust.state == TrustState::Live && self.matched.is_exact_as_of_last_batch()
