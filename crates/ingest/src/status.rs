@@ -196,7 +196,8 @@ impl SharedStatus {
         self.next.store(progress.next.0, Ordering::Relaxed);
         if self.phase() == SyncPhase::CaughtUp {
             // A new generation counts from 0 again.
-            self.caught_up_at.fetch_min(progress.next.0, Ordering::Relaxed);
+            self.caught_up_at
+                .fetch_min(progress.next.0, Ordering::Relaxed);
         } else {
             self.caught_up_at.store(progress.next.0, Ordering::Relaxed);
         }

@@ -283,7 +283,6 @@ async fn removed_engine_loses_its_blocks_even_if_the_caller_leaves() {
     events.publish(&[stored()]);
     until_best(&fleet, 8, TrustState::Live).await;
 
-    // On this runtime, changes begin in the order of their calls.
     assert!(fleet.remove("a").now_or_never().is_none());
     let error = fleet.remove("a").await.unwrap_err();
     assert!(matches!(error, FleetError::UnknownEngine { .. }), "{error}");
@@ -291,6 +290,23 @@ async fn removed_engine_loses_its_blocks_even_if_the_caller_leaves() {
 
     follow(&fleet, &events).await;
     until_best(&fleet, 0, TrustState::Pending).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+async fn changes_keep_their_order_if_a_caller_leaves() {
+    // A worker thread first runs the task that it has spawned last.
+    let on_worker = tokio::spawn(async {
+        let fleet = fleet();
+        let engine = || Engine::new("a", "llama", NOWHERE);
+        assert!(fleet.add(engine()).now_or_never().is_none());
+        fleet.remove("a").await.unwrap();
+
+        fleet.add(engine()).await.unwrap();
+        assert!(fleet.remove("a").now_or_never().is_none());
+        fleet.add(engine()).await.unwrap();
+        assert_eq!(fleet.streams().len(), 1);
+    });
+    on_worker.await.unwrap();
 }
 
 #[tokio::test]

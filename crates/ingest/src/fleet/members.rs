@@ -3,10 +3,13 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use futures_util::FutureExt;
 use futures_util::future::join_all;
 use kvindex_core::WorkerId;
 use parking_lot::Mutex;
+use tokio::sync::OwnedMutexGuard;
 use tokio::task::JoinError;
+use tokio::task::coop::unconstrained;
 
 use super::capped::{CappedIndex, EvictionThread};
 use super::config::{FleetConfig, MIN_MAX_BYTES};
@@ -23,9 +26,12 @@ pub(super) struct Members {
     pub(super) ingest: Ingest,
     engines: Mutex<BTreeMap<WorkerId, CheckedEngine>>,
     /// Held during a whole addition or removal, so that each sees the result of the previous one.
-    changing: tokio::sync::Mutex<()>,
+    changing: Arc<tokio::sync::Mutex<()>>,
     _eviction: EvictionThread,
 }
+
+/// The right to change the engines of a fleet.
+pub(super) type Turn = OwnedMutexGuard<()>;
 
 impl Members {
     /// Creates a fleet without engines on the current runtime.
@@ -40,14 +46,26 @@ impl Members {
             capped,
             ingest,
             engines: Mutex::default(),
-            changing: tokio::sync::Mutex::new(()),
+            changing: Arc::default(),
             _eviction: eviction,
         })
     }
 
+    /// Takes a place in the queue of changes at once, and returns a future that waits for it. Tasks do not start in the
+    /// order in which they were spawned, so a change must take its place before.
+    pub(super) fn queue_change(&self) -> impl Future<Output = Turn> + Send + use<> {
+        let mut waiting = Box::pin(unconstrained(Arc::clone(&self.changing).lock_owned()));
+        let granted = waiting.as_mut().now_or_never();
+        async move {
+            match granted {
+                Some(turn) => turn,
+                None => waiting.await,
+            }
+        }
+    }
+
     /// Registers an engine and follows its ranks. After an error, nothing of it remains. Must not be cancelled.
-    pub(super) async fn add(&self, engine: CheckedEngine) -> Result<(), FleetError> {
-        let _changing = self.changing.lock().await;
+    pub(super) async fn add(&self, engine: CheckedEngine, _turn: Turn) -> Result<(), FleetError> {
         self.check_unique(&engine)?;
         let id = engine.worker.id.clone();
         let invalid = |problem| FleetError::InvalidEngine {
@@ -70,8 +88,7 @@ impl Members {
     }
 
     /// Stops following an engine and drops its blocks. Must not be cancelled.
-    pub(super) async fn remove(&self, id: String) -> Result<(), FleetError> {
-        let _changing = self.changing.lock().await;
+    pub(super) async fn remove(&self, id: String, _turn: Turn) -> Result<(), FleetError> {
         let worker = WorkerId::new(id.as_str()).ok();
         let engine = worker.and_then(|worker| self.engines.lock().remove(&worker));
         match engine {

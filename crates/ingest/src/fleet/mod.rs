@@ -154,7 +154,7 @@ impl FleetIndex {
     /// [pending](crate::TrustState::Pending) until its first batch has arrived. To wait for that, and to learn of a wrong
     /// host or port, call [`wait_until_ready`](Self::wait_until_ready).
     ///
-    /// If the future is dropped after its first poll, the addition still completes.
+    /// If the future is dropped after its first poll, the addition still completes, before any later change.
     ///
     /// # Errors
     /// Returns an error if a name or an endpoint is malformed, if the fleet has an engine with the same id or endpoint,
@@ -177,7 +177,10 @@ impl FleetIndex {
     pub async fn add(&self, engine: Engine) -> Result<(), FleetError> {
         let engine = engine.check()?;
         let members = Arc::clone(&self.members);
-        let adding = self.runtime.spawn(async move { members.add(engine).await });
+        let turn = members.queue_change();
+        let adding = self
+            .runtime
+            .spawn(async move { members.add(engine, turn.await).await });
         adding.await.map_err(task_failure)?
     }
 
@@ -185,7 +188,7 @@ impl FleetIndex {
     /// other engines wait meanwhile.
     ///
     /// Afterwards no match names the engine, and its id and endpoints can be used again. If the future is dropped after
-    /// its first poll, the removal still completes.
+    /// its first poll, the removal still completes, before any later change.
     ///
     /// # Errors
     /// Returns [`FleetError::UnknownEngine`] if the fleet has no engine with this id.
@@ -204,7 +207,10 @@ impl FleetIndex {
     pub async fn remove(&self, id: &str) -> Result<(), FleetError> {
         let members = Arc::clone(&self.members);
         let id = id.to_owned();
-        let removing = self.runtime.spawn(async move { members.remove(id).await });
+        let turn = members.queue_change();
+        let removing = self
+            .runtime
+            .spawn(async move { members.remove(id, turn.await).await });
         removing.await.map_err(task_failure)?
     }
 
