@@ -77,6 +77,9 @@ const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// least recently stored blocks and logs a warning through `tracing`. Queries continue meanwhile, and events wait without
 /// blocking a thread of the runtime. An engine that has lost blocks is [rebuilding](crate::TrustState::Rebuilding) until
 /// it restarts or clears its cache.
+///
+/// The cap is no limit for the process. The index can exceed it by the events between two checks, an eviction needs
+/// memory for its plan, and waiting events have their own [budget](crate::IngestConfig::budget).
 #[derive(Clone)]
 pub struct FleetIndex {
     members: Arc<Members>,
