@@ -275,6 +275,18 @@ const CHANGE_BYTES: usize = 96;
 const STREAM_BYTES: usize = MAX_NAME_BYTES + 128;
 
 impl Change {
+    /// Creates a [`Change::Removed`]: one copy of each of these blocks has left a tier.
+    #[must_use]
+    pub fn removed(tier: Tier, group: Group, hashes: Column<EngineBlockHash>) -> Self {
+        Self::Removed { tier, group, hashes }
+    }
+
+    /// Creates a [`Change::Cleared`] of one tier, or with `None` of every tier.
+    #[must_use]
+    pub fn cleared(tier: Option<Tier>) -> Self {
+        Self::Cleared { tier }
+    }
+
     /// Returns the number of engine hashes and of local hashes.
     fn hashes(&self) -> (usize, usize) {
         match self {
@@ -307,7 +319,8 @@ impl Change {
 pub enum Change {
     /// Blocks were added to a cache.
     Stored(StoredChain),
-    /// One copy of each block was removed from a cache.
+    /// One copy of each block was removed from a cache. [`Change::removed`] creates it.
+    #[non_exhaustive]
     Removed {
         /// Tier that held the copies.
         tier: Tier,
@@ -321,6 +334,8 @@ pub enum Change {
     /// engine has removed. A clear, a restart or a purge corrects that.
     Unreadable,
     /// One tier, or every tier, was cleared. Its blocks leave the answers at once; freeing them takes O(blocks).
+    /// [`Change::cleared`] creates it.
+    #[non_exhaustive]
     Cleared {
         /// The cleared tier; `None` for every tier.
         tier: Option<Tier>,

@@ -151,11 +151,7 @@ impl BlockHashing {
     /// Returns the sequence hashes of a prompt's whole blocks. `token_ids` are little-endian words. O(tokens).
     #[must_use]
     pub fn hashes(self, token_ids: &[u8], salt: Option<&str>) -> Vec<u64> {
-        let prompt = Prompt::Tokens {
-            tokens: Tokens::LeBytes(token_ids),
-            salt,
-            items: &[],
-        };
+        let prompt = Prompt::tokens(Tokens::LeBytes(token_ids), salt, &[]);
         let query = Query::new("", prompt);
         query
             .block_hashes(self.block_size, self.scheme)

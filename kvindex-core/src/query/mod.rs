@@ -26,7 +26,7 @@
 //! | the request has | give it to |
 //! |---|---|
 //! | a LoRA adapter | [`Query::with_lora`] |
-//! | a cache salt, or images | [`Prompt::Tokens`] |
+//! | a cache salt, or images | [`Prompt::tokens`] |
 
 mod answer;
 mod describe;

@@ -69,6 +69,7 @@ impl<'a> Tokens<'a> {
 
 /// An image or other multimodal item in a prompt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub struct PromptItem<'a> {
     /// Content hash of the item, as computed by the engine.
     pub identifier: &'a str,
@@ -78,9 +79,17 @@ pub struct PromptItem<'a> {
     pub length: u64,
 }
 
+impl<'a> PromptItem<'a> {
+    /// Creates the item that has `length` placeholder tokens, the first of them at position `offset` of the prompt.
+    #[must_use]
+    pub fn new(identifier: &'a str, offset: u64, length: u64) -> Self {
+        Self { identifier, offset, length }
+    }
+}
+
 /// A prompt, as token ids or as hashes of its blocks.
 ///
-/// Token ids are the usual form, and [`Query::tokens`] is a shortcut for them. Write the variant out if the request has
+/// Token ids are the usual form, and [`Query::tokens`] is a shortcut for them. Call [`Prompt::tokens`] if the request has
 /// a cache salt or images:
 ///
 /// ```
@@ -90,7 +99,7 @@ pub struct PromptItem<'a> {
 #[doc = include_str!("two_workers.txt")]
 /// // `vllm-0` has cached these tokens for a request without a salt, so they do not match.
 /// let tokens = Tokens::Ids(&[1, 2, 3, 4, 5, 6, 7, 8]);
-/// let salted = Prompt::Tokens { tokens, salt: Some("customer-7"), items: &[] };
+/// let salted = Prompt::tokens(tokens, Some("customer-7"), &[]);
 /// assert_eq!(index.find(&Query::new("llama", salted))?.workers[0].matched_tokens, 0);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
@@ -110,7 +119,8 @@ pub struct PromptItem<'a> {
 #[derive(Debug, Clone, Copy)]
 #[non_exhaustive]
 pub enum Prompt<'a> {
-    /// Token ids, with everything else that block hashes cover.
+    /// Token ids, with everything else that block hashes cover. [`Prompt::tokens`] creates it.
+    #[non_exhaustive]
     Tokens {
         /// Token ids of the whole prompt.
         tokens: Tokens<'a>,
@@ -124,6 +134,14 @@ pub enum Prompt<'a> {
     SequenceHashes(&'a [SequenceHash]),
     /// The engine's own block hashes, first to last. Requires the query's block size.
     EngineHashes(&'a [EngineBlockHash]),
+}
+
+impl<'a> Prompt<'a> {
+    /// Creates a prompt of token ids, with the request's cache salt and its multimodal items.
+    #[must_use]
+    pub fn tokens(tokens: Tokens<'a>, salt: Option<&'a str>, items: &'a [PromptItem<'a>]) -> Self {
+        Self::Tokens { tokens, salt, items }
+    }
 }
 
 /// Restricts a query to some workers, or to one tier. A worker must meet all conditions that are set; the default

@@ -101,6 +101,7 @@ impl KvIndex {
     /// - [`ApplyError::UnknownWorker`] if the worker is not registered.
     /// - [`ApplyError::RankTooHigh`] if the stream's rank is [`MAX_DP_RANKS`] or more.
     /// - [`ApplyError::OtherRank`] if the batch [states a rank](EventBatch::dp_rank), and the stream has another one.
+    ///   If each data-parallel rank is a worker of its own, its stream still has the rank that the engine states.
     ///
     /// After these, the batch has been applied as far as possible. Report the error and continue with the next batch:
     /// - [`ApplyError::BlocksRefused`] if blocks exceed one of the [limits](crate::limits).

@@ -221,14 +221,10 @@ impl ReplicaPair {
                 .tiers
                 .iter()
                 .flat_map(|tier| groups.iter().map(move |group| (tier, group)));
-            let removals = owners.map(|(tier, group)| Change::Removed {
-                tier: tier.clone(),
-                group: *group,
-                hashes: blocks
+            let removals = owners.map(|(tier, group)| Change::removed(tier.clone(), *group, blocks
                     .iter()
                     .map(|block| engine_hash(worker, *block))
-                    .collect(),
-            });
+                    .collect()));
             self.send(worker, removals.collect());
         }
     }

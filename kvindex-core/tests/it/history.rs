@@ -244,10 +244,8 @@ impl Generator {
 
     fn change(&mut self, worker: usize) -> Change {
         match self.dice.below(100) {
-            0 => Change::Cleared {
-                tier: Some(Tier::Device),
-            },
-            1 => Change::Cleared { tier: None },
+            0 => Change::cleared(Some(Tier::Device)),
+            1 => Change::cleared(None),
             2 => Change::Unreadable,
             3..=40 => {
                 let tier = self.tier();
@@ -257,11 +255,7 @@ impl Generator {
                     let path = self.dice.path();
                     self.name(worker, &path)
                 });
-                Change::Removed {
-                    tier,
-                    group,
-                    hashes: hashes.collect(),
-                }
+                Change::removed(tier, group, hashes.collect())
             }
             _ => {
                 let group = self.group();

@@ -167,7 +167,7 @@ fn changes(seed: u64, below: &mut dyn FnMut(usize) -> usize) -> Vec<Change> {
                 let run = run(seed + u64::from(group), 0, 1).with_group(Group(group));
                 Change::Stored(run)
             });
-            let cleared = (below(100) < 50).then_some(Change::Cleared { tier: None });
+            let cleared = (below(100) < 50).then_some(Change::cleared(None));
             groups.chain(cleared).collect()
         }
         // Each block waits for the previous one, and the first one is sent last.
@@ -187,14 +187,8 @@ fn changes(seed: u64, below: &mut dyn FnMut(usize) -> usize) -> Vec<Change> {
             });
             wait.chain([Change::Stored(run(seed, 0, 1))]).collect()
         }
-        3 => vec![Change::Removed {
-            tier: whole.tier,
-            group: Group(0),
-            hashes: whole.engine_hashes,
-        }],
-        4 => vec![Change::Cleared {
-            tier: Some(Tier::Device),
-        }],
+        3 => vec![Change::removed(whole.tier, Group(0), whole.engine_hashes)],
+        4 => vec![Change::cleared(Some(Tier::Device))],
         // Engine hashes without tokens, or with a wrong number of tokens.
         5 => {
             whole.local_hashes.truncate(below(3) * 300);

@@ -14,11 +14,7 @@ fn blocks(path: &[u8], from: usize) -> BlockStored {
 
 fn asked(index: &KvIndex, path: &[u8], lora: Option<&str>, salt: Option<&str>) -> WorkerMatch {
     let tokens = tokens(path);
-    let prompt = Prompt::Tokens {
-        tokens: Tokens::Ids(&tokens),
-        salt,
-        items: &[],
-    };
+    let prompt = Prompt::tokens(Tokens::Ids(&tokens), salt, &[]);
     let query = Query::tokens(MODEL, &tokens)
         .with_prompt(prompt)
         .with_lora(lora);

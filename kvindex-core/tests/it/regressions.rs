@@ -73,11 +73,7 @@ fn by_engine(index: &KvIndex, path: &[u8]) -> usize {
 
 fn with_salt(index: &KvIndex, path: &[u8], salt: &str) -> WorkerMatch {
     let tokens = tokens(path);
-    let prompt = Prompt::Tokens {
-        tokens: Tokens::Ids(&tokens),
-        salt: Some(salt),
-        items: &[],
-    };
+    let prompt = Prompt::tokens(Tokens::Ids(&tokens), Some(salt), &[]);
     let query = Query::tokens(MODEL, &tokens).with_prompt(prompt);
     index.find(&query).unwrap().workers.remove(0)
 }

@@ -267,11 +267,7 @@ fn all_prompt_forms_give_the_same_match() {
         .collect();
     let engine: Vec<_> = (1..=3).map(|n| engine_hash("a", &b"xyw"[..n])).collect();
     let base = Query::tokens(MODEL, &ids).with_block_size(Some(2));
-    let le = Prompt::Tokens {
-        tokens: Tokens::LeBytes(&packed),
-        salt: None,
-        items: &[],
-    };
+    let le = Prompt::tokens(Tokens::LeBytes(&packed), None, &[]);
     for prompt in [
         base.prompt,
         le,
@@ -301,21 +297,13 @@ fn invalid_queries_return_specific_errors() {
         refused(&base.clone().with_block_size(Some(0))),
         QueryError::BlockSize(0)
     );
-    let torn = Prompt::Tokens {
-        tokens: Tokens::LeBytes(&[1, 2, 3]),
-        salt: None,
-        items: &[],
-    };
+    let torn = Prompt::tokens(Tokens::LeBytes(&[1, 2, 3]), None, &[]);
     assert_eq!(
         refused(&base.clone().with_prompt(torn)),
         QueryError::MisalignedTokens(3)
     );
     let long = vec![0u8; (kvindex_core::limits::MAX_PROMPT_TOKENS + 1) * 4];
-    let long = Prompt::Tokens {
-        tokens: Tokens::LeBytes(&long),
-        salt: None,
-        items: &[],
-    };
+    let long = Prompt::tokens(Tokens::LeBytes(&long), None, &[]);
     assert!(
         refused(&base.with_prompt(long))
             .to_string()

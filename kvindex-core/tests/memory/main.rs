@@ -87,11 +87,7 @@ impl Load {
         let hashes: Column<EngineBlockHash> = vec![name(block, salt)].into();
         self.send(
             number,
-            Change::Removed {
-                tier: Tier::Device,
-                group: Group(0),
-                hashes,
-            },
+            Change::removed(Tier::Device, Group(0), hashes),
         );
     }
 

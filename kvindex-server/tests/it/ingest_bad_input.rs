@@ -53,11 +53,7 @@ fn undecodable_batches_are_declared_lost() {
     rig.wait_live(0, 5);
     let view = rig.view(0);
     assert_eq!(view.lost(), [1, 2, 3]);
-    let expected = Change::Removed {
-        tier: Default::default(),
-        group: Default::default(),
-        hashes: vec![EngineBlockHash(4)].into(),
-    };
+    let expected = Change::removed(Default::default(), Default::default(), vec![EngineBlockHash(4)].into());
     assert_eq!(view.batches[&4], Some(vec![expected].into()));
     let errors: Vec<_> = rig
         .ingest
@@ -91,9 +87,7 @@ fn unusable_events_are_counted_and_the_others_applied() {
     rig.wait_live(0, 2);
     // The unreadable event may have been a removal, so the index is informed.
     let changes = [
-        Change::Cleared {
-            tier: Some(kvindex_core::Tier::Device),
-        },
+        Change::cleared(Some(kvindex_core::Tier::Device)),
         Change::Unreadable,
     ];
     assert_eq!(rig.view(0).batches[&1].as_deref().unwrap(), changes);

@@ -173,11 +173,7 @@ impl IngestNode {
             for (engine, truth) in query.engines.iter().enumerate() {
                 let theirs = truth.expected_tokens() as usize;
                 let salt = query.salt.as_deref();
-                let prompt = Prompt::Tokens {
-                    tokens: Tokens::Ids(&query.tokens),
-                    salt,
-                    items: &[],
-                };
+                let prompt = Prompt::tokens(Tokens::Ids(&query.tokens), salt, &[]);
                 let lora = query.lora.as_ref().map(|lora| lora.name.as_str());
                 let ours = self.matched(engine, &Query::new(MODEL, prompt).with_lora(lora));
                 answers.push(Answered {

@@ -144,11 +144,7 @@ pub(crate) fn stored(
 }
 
 pub(crate) fn removed(hashes: impl Iterator<Item = u64>) -> Change {
-    Change::Removed {
-        tier: Tier::Device,
-        group: Group(0),
-        hashes: hashes.map(EngineBlockHash).collect(),
-    }
+    Change::removed(Tier::Device, Group(0), hashes.map(EngineBlockHash).collect())
 }
 
 impl KvIndex for Kvindex {

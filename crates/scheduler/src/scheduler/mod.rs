@@ -73,6 +73,7 @@ impl Scheduler {
     /// scheduler.set_cache_tokens(engine, Some(400_000));
     /// assert_eq!(scheduler.load(engine).requests, 0);
     /// ```
+    #[must_use = "only this id names the engine"]
     pub fn add_engine(&mut self, now: Duration) -> EngineId {
         let engine = self.ledger.add_engine(now);
         self.estimator.add_engine(engine);

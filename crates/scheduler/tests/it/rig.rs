@@ -25,7 +25,7 @@ impl Rig {
     pub(crate) fn new(engines: usize) -> Self {
         let mut rig = Self::default();
         for _ in 0..engines {
-            rig.scheduler.add_engine(rig.now);
+            let _ = rig.scheduler.add_engine(rig.now);
         }
         rig
     }

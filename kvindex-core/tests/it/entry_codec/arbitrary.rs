@@ -139,13 +139,9 @@ fn stored() -> impl Strategy<Value = Change> {
 fn change() -> impl Strategy<Value = Change> {
     let removed =
         (tier(), group(), prop::collection::vec(hash(), 0..5)).prop_map(|(tier, group, hashes)| {
-            Change::Removed {
-                tier,
-                group,
-                hashes: hashes.into_iter().map(EngineBlockHash).collect(),
-            }
+            Change::removed(tier, group, hashes.into_iter().map(EngineBlockHash).collect())
         });
-    let cleared = prop::option::of(tier()).prop_map(|tier| Change::Cleared { tier });
+    let cleared = prop::option::of(tier()).prop_map(Change::cleared);
     prop_oneof![6 => stored(), 3 => removed, 1 => cleared, 1 => Just(Change::Unreadable)]
 }
 
@@ -291,11 +287,7 @@ pub(super) fn run(blocks: u64) -> StoredChain {
 
 fn removal(hashes: impl IntoIterator<Item = u64>) -> Change {
     let hashes = hashes.into_iter().map(EngineBlockHash).collect();
-    Change::Removed {
-        tier: Tier::Device,
-        group: Group(0),
-        hashes,
-    }
+    Change::removed(Tier::Device, Group(0), hashes)
 }
 
 /// Returns one batch of one stream with these changes.
@@ -362,10 +354,8 @@ pub(super) fn every_form() -> Vec<ShardCommand> {
         removal([16]),
         removal([1001, 1002]),
         removal([]),
-        Change::Cleared { tier: None },
-        Change::Cleared {
-            tier: Some(Tier::Disk),
-        },
+        Change::cleared(None),
+        Change::cleared(Some(Tier::Disk)),
         Change::Unreadable,
     ];
     let batches = [

@@ -250,9 +250,7 @@ impl FleetGenerator {
     fn changes(&mut self, stream: usize) -> Vec<Change> {
         let kept = self.recent(stream);
         match (self.dice.below(100), kept) {
-            (0, _) => vec![Change::Cleared {
-                tier: self.dice.chance(70).then(|| self.tier()),
-            }],
+            (0, _) => vec![Change::cleared(self.dice.chance(70).then(|| self.tier()))],
             (1..=36, Some(kept)) => self.removals(kept),
             (37..=50, Some(kept)) => self.appends(stream, kept),
             (51..=60, Some(kept)) => {
@@ -363,28 +361,16 @@ impl FleetGenerator {
         };
         let group = Group(0);
         if self.dice.chance(50) {
-            return vec![Change::Removed {
-                tier,
-                group,
-                hashes: names.into(),
-            }];
+            return vec![Change::removed(tier, group, names.into())];
         }
-        let one = |name| Change::Removed {
-            tier: tier.clone(),
-            group,
-            hashes: vec![name].into(),
-        };
+        let one = |name| Change::removed(tier.clone(), group, vec![name].into());
         names.into_iter().map(one).collect()
     }
 
     /// Removes a path's engine hashes, and reuses some of them for another path.
     fn moved(&mut self, stream: usize, kept: &RecentPath) -> Vec<Change> {
         let names = kept.naming.names(&kept.path);
-        let removed = Change::Removed {
-            tier: kept.tier.clone(),
-            group: Group(0),
-            hashes: names.clone().into(),
-        };
+        let removed = Change::removed(kept.tier.clone(), Group(0), names.clone().into());
         let mut path = self.dice.path();
         let from = self.dice.below(3);
         path.resize(kept.path.len(), b'y');

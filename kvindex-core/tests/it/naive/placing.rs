@@ -35,7 +35,7 @@ impl Applying<'_> {
             Change::Removed { tier, hashes, .. } => {
                 hashes.iter().for_each(|name| self.remove(tier, *name));
             }
-            Change::Cleared { tier } => {
+            Change::Cleared { tier, .. } => {
                 self.stream.missed_events &= tier.is_some();
                 self.stream.clear(tier.as_ref(), self.outcome);
             }

@@ -204,11 +204,7 @@ impl<'a> ValidatedQuery<'a> {
     }
 
     fn tokens<'b>(&'b self, tokens: Tokens<'b>) -> Prompt<'b> {
-        Prompt::Tokens {
-            tokens,
-            salt: not_empty(self.prompt.cache_salt.as_deref()),
-            items: &self.items,
-        }
+        Prompt::tokens(tokens, not_empty(self.prompt.cache_salt.as_deref()), &self.items)
     }
 }
 
@@ -339,11 +335,7 @@ fn items_of<'a>(
         }
     }
     check_item_coverage(prompt, form)?;
-    let item = |item: &'a v1::PromptItem| PromptItem {
-        identifier: &item.identifier,
-        offset: item.offset,
-        length: item.length,
-    };
+    let item = |item: &'a v1::PromptItem| PromptItem::new(&item.identifier, item.offset, item.length);
     Ok(prompt.items.iter().map(item).collect())
 }
 

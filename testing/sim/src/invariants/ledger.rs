@@ -446,7 +446,7 @@ impl Ledger {
 fn kind_of(change: &Change) -> ChangeKind {
     match change {
         Change::Stored(run) => ChangeKind::Stores(run.tier.clone(), run.engine_hashes.to_vec()),
-        Change::Cleared { tier } => ChangeKind::Clears(tier.clone()),
+        Change::Cleared { tier, .. } => ChangeKind::Clears(tier.clone()),
         _ => ChangeKind::Removes,
     }
 }
