@@ -2,7 +2,17 @@
 
 use std::time::Duration;
 
+use crate::error::IngestError;
+
+/// Shortest time of a setting. Streams count in milliseconds, so a shorter one would be 0.
+const MIN_TIME: Duration = Duration::from_millis(1);
+
+/// Smallest budget in bytes. The batch of one long prompt can have this size.
+const MIN_BUDGET: usize = 1 << 20;
+
 /// Settings of an [`Ingest`](crate::Ingest).
+///
+/// Each time must be at least 1 ms, and the budget at least 1 MiB.
 ///
 /// # Examples
 ///
@@ -67,5 +77,20 @@ impl IngestConfig {
     pub fn with_budget(mut self, bytes: usize) -> Self {
         self.budget = bytes;
         self
+    }
+
+    /// Refuses settings with which streams would poll without a pause, or lose every replay or batch.
+    pub(crate) fn check(&self) -> Result<(), IngestError> {
+        let too_small = |setting, minimum| Err(IngestError::SettingTooSmall { setting, minimum });
+        if self.idle_poll < MIN_TIME {
+            return too_small("idle_poll", "1 ms");
+        }
+        if self.replay_timeout < MIN_TIME {
+            return too_small("replay_timeout", "1 ms");
+        }
+        if self.budget < MIN_BUDGET {
+            return too_small("budget", "1 MiB");
+        }
+        Ok(())
     }
 }

@@ -16,6 +16,14 @@ pub enum IngestError {
         "ingest needs a tokio runtime; call this from async code, or pass a runtime to `Ingest::on_runtime`"
     )]
     NoRuntime,
+    /// A setting of the [`IngestConfig`](crate::IngestConfig) is so small that no stream could work.
+    #[error("{setting} must be at least {minimum}; raise it, or keep the default")]
+    SettingTooSmall {
+        /// Name of the field.
+        setting: &'static str,
+        /// Its smallest value, with the unit.
+        minimum: &'static str,
+    },
     /// The worker of the subscription is not registered in the index.
     #[error("worker {0} is not registered in the index; call `KvIndex::register` first")]
     UnknownWorker(WorkerId),

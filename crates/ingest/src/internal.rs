@@ -87,6 +87,7 @@ pub fn ingest_on_runtime(
     runtime: Handle,
     statuses: Arc<StreamStatuses>,
 ) -> Result<Ingest, IngestError> {
+    config.check()?;
     let zeromq = ZeroMq::start(runtime, config.budget, Arc::clone(statuses.counters()))?;
     Ok(Ingest::in_environment(config, zeromq, statuses))
 }

@@ -89,6 +89,7 @@ impl Ingest {
     /// # Errors
     ///
     /// - [`IngestError::NoRuntime`] if it is called outside a tokio runtime.
+    /// - [`IngestError::SettingTooSmall`] for a time below 1 ms or a budget below 1 MiB.
     /// - [`IngestError::Thread`] if the thread that watches ZeroMQ's memory cannot be started.
     ///
     /// # Panics
@@ -119,7 +120,7 @@ impl Ingest {
     ///
     /// # Errors
     ///
-    /// Returns [`IngestError::Thread`] if the thread that watches ZeroMQ's memory cannot be started.
+    /// Returns the errors of [`new`](Self::new), except [`IngestError::NoRuntime`].
     ///
     /// # Panics
     ///

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use kvindex_core::command::GapPolicy;
 use kvindex_core::ids::{Generation, Registration};
@@ -29,6 +30,23 @@ fn index_with_worker() -> Arc<KvIndex> {
 fn ingest_outside_a_runtime_is_an_error() {
     let error = Ingest::new(IngestConfig::default()).unwrap_err();
     assert!(matches!(error, IngestError::NoRuntime), "{error}");
+}
+
+#[tokio::test]
+async fn settings_with_which_no_stream_works_are_refused() {
+    let default = IngestConfig::default();
+    let cases = [
+        ("idle_poll", default.with_idle_poll(Duration::ZERO)),
+        ("replay_timeout", default.with_replay_timeout(Duration::from_micros(999))),
+        ("budget", default.with_budget(512)),
+    ];
+    for (name, config) in cases {
+        let error = Ingest::new(config).unwrap_err();
+        assert!(
+            matches!(error, IngestError::SettingTooSmall { setting, .. } if setting == name),
+            "{error}"
+        );
+    }
 }
 
 #[test]

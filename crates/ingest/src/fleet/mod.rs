@@ -133,7 +133,8 @@ impl FleetIndex {
     /// Like [`new`](Self::new), with another memory cap or other timeouts.
     ///
     /// # Errors
-    /// Returns the errors of [`new`](Self::new), and [`FleetError::CapTooSmall`] for a cap below 4 MiB.
+    /// Returns the errors of [`new`](Self::new), [`FleetError::CapTooSmall`] for a cap below 4 MiB, and
+    /// [`FleetError::Ingest`] for invalid [settings of the streams](crate::IngestConfig).
     ///
     /// # Examples
     /// ```
