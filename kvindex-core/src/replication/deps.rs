@@ -1,17 +1,24 @@
 //! What a replica runs on: storage, state machine and transport.
 
-use std::path::Path;
+use std::fs;
+use std::io::{ErrorKind, Write};
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use super::atomic_file::replace_file;
 use super::log_store::{LogBackend, LogStore, MemoryBackend, SegmentBackend};
 use super::machine::StateMachine;
-use super::replica::StartError;
+use super::replica::{NodeIdentity, StartError};
 use super::snapshot::{FileSnapshotStore, MemorySnapshotStore, SnapshotStore};
 use super::transport::Transport;
 
 /// Storage, state machine and transport for [`Replica::start`](super::Replica::start).
 #[derive(Debug)]
-pub struct ReplicaDeps(pub(super) ReplicaParts);
+pub struct ReplicaDeps {
+    pub(super) parts: ReplicaParts,
+    /// The file that names the node whose data the stores hold. `None` in memory, and if the host checks that itself.
+    identity_file: Option<PathBuf>,
+}
 
 impl ReplicaDeps {
     /// Keeps the log and the snapshots in memory.
@@ -23,20 +30,21 @@ impl ReplicaDeps {
     /// Panics if called outside a tokio runtime.
     #[must_use]
     pub fn in_memory(machine: Arc<dyn StateMachine>, transport: Arc<dyn Transport>) -> Self {
-        Self(ReplicaParts {
+        let parts = ReplicaParts {
             logs: LogStore::start(Arc::new(MemoryBackend::default())),
             snapshots: Arc::new(MemorySnapshotStore::default()),
             machine,
             transport,
-        })
+        };
+        parts.into_deps()
     }
 
     /// Keeps the log and the snapshots in the folders `log` and `snapshots` of `directory`, and creates them if they
     /// are missing. An entry is flushed to the disk before the node acknowledges it.
     ///
-    /// `machine` must be empty, because the start restores it from these files. The directory does not contain the
-    /// [`NodeIdentity`](super::NodeIdentity): pass the same one to every start. This call reads the whole log, and
-    /// blocks the thread meanwhile.
+    /// `machine` must be empty, because the start restores it from these files. The first start writes its
+    /// [`NodeIdentity`] to the file `identity`, and a later start with another one fails. This call reads the whole
+    /// log, and blocks the thread meanwhile.
     ///
     /// # Errors
     /// Returns [`StartError::Damaged`] if the log is damaged, and [`StartError::Other`] if the directory cannot be
@@ -57,12 +65,54 @@ impl ReplicaDeps {
             StartError::Other(format!("{} cannot be used: {error}", folder.display()))
         })?;
         log.watch_file(folder);
-        Ok(Self(ReplicaParts {
-            logs: LogStore::start(Arc::new(log)),
-            snapshots: Arc::new(snapshots),
-            machine,
-            transport,
-        }))
+        Ok(Self {
+            parts: ReplicaParts {
+                logs: LogStore::start(Arc::new(log)),
+                snapshots: Arc::new(snapshots),
+                machine,
+                transport,
+            },
+            identity_file: Some(directory.join("identity")),
+        })
+    }
+
+    /// Checks that the state machine and the stored data fit the node.
+    pub(super) fn check(&self, identity: NodeIdentity) -> Result<(), StartError> {
+        if let Some(shards) = self.parts.machine.shard_count()
+            && shards != identity.shards
+        {
+            return Err(StartError::Other(format!(
+                "the state machine has {shards} shards and the cluster {}; create the index with as many as the cluster",
+                identity.shards
+            )));
+        }
+        match &self.identity_file {
+            Some(path) => claim_directory(path, identity),
+            None => Ok(()),
+        }
+    }
+}
+
+/// Writes the identity to its file, or compares it with the one that is there. With another node's votes, or another
+/// number of shards, a node would lose acknowledged entries.
+fn claim_directory(path: &Path, identity: NodeIdentity) -> Result<(), StartError> {
+    let own = format!(
+        "node {} of cluster {:x} with {} shards",
+        identity.node.0, identity.cluster.0, identity.shards
+    );
+    let unusable =
+        |error: std::io::Error| StartError::Other(format!("{} cannot be used: {error}", path.display()));
+    match fs::read_to_string(path) {
+        Ok(stored) if stored.trim_end() == own => Ok(()),
+        Ok(stored) => Err(StartError::Other(format!(
+            "{} says that the directory belongs to {}, not to {own}; start with that identity, or use an empty directory",
+            path.display(),
+            stored.trim_end()
+        ))),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            replace_file(path, |file| writeln!(file, "{own}")).map_err(unusable)
+        }
+        Err(error) => Err(unusable(error)),
     }
 }
 
@@ -83,6 +133,9 @@ impl ReplicaParts {
     /// Returns the parts in the form that a replica starts with.
     #[must_use]
     pub fn into_deps(self) -> ReplicaDeps {
-        ReplicaDeps(self)
+        ReplicaDeps {
+            parts: self,
+            identity_file: None,
+        }
     }
 }

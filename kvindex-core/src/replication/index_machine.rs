@@ -19,8 +19,8 @@ use crate::version::Version;
 ///
 /// The answer to a [proposal](super::Replica::propose_as_leader) is empty if all went well. Otherwise it is a text
 /// that says why the first command failed: its worker is not registered, belongs to another shard or has an
-/// unsupported engine, it is a [`Host`](ShardCommand::Host) command, or it has panicked. The entry's other commands
-/// are applied all the same.
+/// unsupported engine, its blocks exceed a [limit](crate::limits), it is a [`Host`](ShardCommand::Host) command, or it
+/// has panicked. The entry's other commands are applied all the same.
 ///
 /// A snapshot of a shard is one piece, so that shard applies no entries while it is exported, about 40 ns for each
 /// block that a worker holds. Queries continue. More shards make this pause shorter.
@@ -48,8 +48,7 @@ impl IndexMachine {
         let own_shard = ShardId(self.index.internal().shard_of(worker));
         if own_shard != shard {
             return Err(format!(
-                "worker {worker} belongs to {own_shard} of the index, not to {shard}; propose the command there, and \
-                 give the index as many shards as the cluster"
+                "worker {worker} belongs to {own_shard} of the index, not to {shard}; propose the command there"
             ));
         }
         let mut writer = self.index.internal().writer(shard.0);
@@ -70,6 +69,12 @@ impl IndexMachine {
         if outcome.unsupported_engine > 0 {
             return Err(format!(
                 "the engine of worker {worker} is too old; upgrade it"
+            ));
+        }
+        if outcome.refused > 0 {
+            return Err(format!(
+                "{} blocks of worker {worker} were not stored; check the limits of the index",
+                outcome.refused
             ));
         }
         Ok(())
@@ -98,6 +103,10 @@ impl StateMachine for IndexMachine {
             first_failure = first_failure.or(applied.err());
         }
         Ok(first_failure.map(Bytes::from).unwrap_or_default())
+    }
+
+    fn shard_count(&self) -> Option<u16> {
+        Some(self.index.shard_count())
     }
 
     fn export(&self, shard: ShardId, _: Option<&StreamId>, _: usize) -> Piece {

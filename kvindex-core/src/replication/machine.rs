@@ -54,6 +54,13 @@ pub trait StateMachine: Debug + Send + Sync + 'static {
         Versions::OWN.oldest
     }
 
+    /// Returns the number of shards that the machine works with, or `None` if it works with any.
+    /// [`Replica::start`](super::Replica::start) fails if the cluster has another number. A machine that wraps another
+    /// one should return that one's.
+    fn shard_count(&self) -> Option<u16> {
+        None
+    }
+
     /// Exports the next streams whose ids are greater than `after`, at least one. The shard applies entries only
     /// between two calls, so a piece should have no more than `max_entries` index entries.
     fn export(&self, shard: ShardId, after: Option<&StreamId>, max_entries: usize) -> Piece;

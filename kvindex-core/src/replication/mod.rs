@@ -59,7 +59,8 @@
 //! // Changes go through the log. Reads go straight to the index.
 //! let register = Command::register(WorkerSpec::new(worker.clone(), "llama"));
 //! let entry = replica.encode(&[register.into()])?;
-//! replica.propose_as_leader(shard, entry, timeout).await?;
+//! let (_, failure) = replica.propose_as_leader(shard, entry, timeout).await?;
+//! assert!(failure.is_empty(), "the index says here why it has ignored a command");
 //! assert!(index.worker(&worker).is_some());
 //!
 //! replica.shutdown().await;

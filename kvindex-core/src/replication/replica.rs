@@ -87,20 +87,21 @@ impl Replica {
     /// [adds](Self::add) it.
     ///
     /// # Errors
-    /// Returns an error if a log or snapshot cannot be read or used, or if the settings are invalid.
+    /// Returns an error if a log or snapshot cannot be read or used, if the settings are invalid, if the
+    /// [directory](ReplicaDeps::on_disk) belongs to another identity, or if the state machine has another
+    /// [number of shards](StateMachine::shard_count).
     pub async fn start(
         identity: NodeIdentity,
         settings: RaftSettings,
         deps: ReplicaDeps,
     ) -> Result<Self, StartError> {
-        let ReplicaDeps(deps) = deps;
         let shards = Vec::with_capacity(usize::from(identity.shards));
         let mut replica = Self {
             identity,
             shards,
             lags: ShardLags::default(),
-            logs: deps.logs.clone(),
-            machine: Arc::clone(&deps.machine),
+            logs: deps.parts.logs.clone(),
+            machine: Arc::clone(&deps.parts.machine),
             proposals: ProposalCounters::default(),
             last_refusal: Default::default(),
         };
@@ -117,14 +118,15 @@ impl Replica {
     async fn start_shards(
         &mut self,
         settings: RaftSettings,
-        deps: ReplicaParts,
+        deps: ReplicaDeps,
     ) -> Result<(), StartError> {
+        deps.check(self.identity)?;
         let ReplicaParts {
             logs,
             snapshots,
             machine,
             transport,
-        } = deps;
+        } = deps.parts;
         let build_lock = Arc::default();
         for shard in (0..self.identity.shards).map(ShardId) {
             let shard_deps = ShardDeps {

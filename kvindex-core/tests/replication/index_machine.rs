@@ -1,8 +1,8 @@
 //! A replicated index that is built only from the public API.
 
 use kvindex_core::replication::{
-    ClusterId, IndexMachine, NodeId, NodeIdentity, ReadLevel, Replica, ReplicaDeps, ShardCommand,
-    ShardId, StateMachine, StreamRange,
+    ClusterId, IndexMachine, NodeId, NodeIdentity, ReadLevel, Replica, ReplicaDeps, Role, ShardCommand,
+    ShardId, StartError, StateMachine, StreamRange,
 };
 use kvindex_core::{Command, IndexLimits, KvIndex, WorkerId, WorkerSpec};
 use kvindex_testkit::wait::{self, TIMEOUT};
@@ -11,7 +11,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::machine::word;
-use super::network::Wire;
+use super::network::{Wire, Wires};
 use super::rig::{address, settings};
 
 const SHARDS: [ShardId; 2] = [ShardId(0), ShardId(1)];
@@ -28,24 +28,31 @@ fn register(number: usize) -> Command {
     Command::register(WorkerSpec::new(worker(number), "m"))
 }
 
-/// Starts a cluster of one node, and waits until it leads.
-async fn start(directory: &Path, index: &Arc<KvIndex>) -> Replica {
+fn identity(node: u64) -> NodeIdentity {
+    NodeIdentity {
+        cluster: ClusterId(7),
+        node: NodeId(node),
+        shards: 2,
+    }
+}
+
+async fn on_disk(directory: &Path, index: &Arc<KvIndex>) -> ReplicaDeps {
     let wire = Arc::new(Wire {
         wires: Arc::default(),
         own: address(1).peer,
     });
     let machine = Arc::new(IndexMachine::new(Arc::clone(index)));
     // The tasks of an earlier replica release the directory shortly after its shutdown.
-    let deps = wait::until("the directory is free", async || {
+    wait::until("the directory is free", async || {
         ReplicaDeps::on_disk(directory, Arc::clone(&machine) as _, Arc::clone(&wire) as _)
     })
-    .await;
-    let identity = NodeIdentity {
-        cluster: ClusterId(7),
-        node: NodeId(1),
-        shards: 2,
-    };
-    let replica = Replica::start(identity, settings(1), deps).await.unwrap();
+    .await
+}
+
+/// Starts a cluster of one node, and waits until it leads.
+async fn start(directory: &Path, index: &Arc<KvIndex>) -> Replica {
+    let deps = on_disk(directory, index).await;
+    let replica = Replica::start(identity(1), settings(1), deps).await.unwrap();
     let voters = BTreeMap::from([(NodeId(1), address(1))]);
     replica.initialize(&voters).await.unwrap();
     let leading = replica.barrier(SHARDS, ReadLevel::Linearizable, TIMEOUT);
@@ -129,4 +136,67 @@ fn import_replaces_the_workers_of_its_shard_and_no_others() {
             .unwrap();
     }
     assert_eq!(target.internal().digest(), source.internal().digest());
+}
+
+async fn refusal(directory: &Path, identity: NodeIdentity, index_shards: u16) -> StartError {
+    let index = Arc::new(KvIndex::with_shards(index_shards, IndexLimits::default()));
+    let deps = on_disk(directory, &index).await;
+    Replica::start(identity, settings(1), deps).await.unwrap_err()
+}
+
+#[tokio::test]
+async fn start_is_refused_with_another_identity_or_number_of_shards() {
+    let directory = tempfile::tempdir().unwrap();
+    let replica = start(directory.path(), &empty_index()).await;
+    replica.shutdown().await;
+    drop(replica);
+
+    let other_cluster = NodeIdentity { cluster: ClusterId(8), ..identity(1) };
+    let fewer_shards = NodeIdentity { shards: 1, ..identity(1) };
+    for other in [identity(2), other_cluster, fewer_shards] {
+        let error = refusal(directory.path(), other, other.shards).await;
+        assert!(error.to_string().contains("belongs to node 1"), "{error}");
+    }
+    let error = refusal(directory.path(), identity(1), 3).await;
+    assert!(error.to_string().contains("has 3 shards"), "{error}");
+
+    start(directory.path(), &empty_index()).await.shutdown().await;
+}
+
+#[tokio::test]
+async fn three_nodes_build_the_same_index() {
+    kvindex_testkit::test_clock::skip_idle_time();
+    let wires = Arc::new(Wires::default());
+    let indexes = [empty_index(), empty_index(), empty_index()];
+    let mut replicas = Vec::new();
+    for (node, index) in (1_u64..).zip(&indexes) {
+        let own = address(node).peer;
+        let wire = Wire { wires: Arc::clone(&wires), own: own.clone() };
+        let machine = IndexMachine::new(Arc::clone(index));
+        let deps = ReplicaDeps::in_memory(Arc::new(machine), Arc::new(wire));
+        let started = Replica::start(identity(node), settings(node), deps).await;
+        let replica = Arc::new(started.unwrap());
+        wires.join(&own, &replica);
+        replicas.push(replica);
+    }
+    let voters = BTreeMap::from([1, 2, 3].map(|node| (NodeId(node), address(node))));
+    replicas[0].initialize(&voters).await.unwrap();
+
+    for number in 0..16 {
+        let shard = replicas[0].shard_of(&worker(number));
+        let leading = replicas[0].barrier([shard], ReadLevel::Linearizable, TIMEOUT);
+        leading.await.unwrap();
+        let leads = |replica: &&Arc<Replica>| replica.shard_status(shard).unwrap().role == Role::Leader;
+        let leader = replicas.iter().find(leads).unwrap();
+        assert_eq!(propose(leader, shard, &[register(number).into()]).await, "");
+    }
+    for (replica, index) in replicas.iter().zip(&indexes) {
+        let applied = replica.barrier(SHARDS, ReadLevel::Linearizable, TIMEOUT);
+        applied.await.unwrap();
+        assert_eq!(index.workers().len(), 16);
+        assert_eq!(index.internal().digest(), indexes[0].internal().digest());
+    }
+    for replica in &replicas {
+        replica.shutdown().await;
+    }
 }
