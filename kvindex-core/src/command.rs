@@ -278,7 +278,11 @@ impl Change {
     /// Creates a [`Change::Removed`]: one copy of each of these blocks has left a tier.
     #[must_use]
     pub fn removed(tier: Tier, group: Group, hashes: Column<EngineBlockHash>) -> Self {
-        Self::Removed { tier, group, hashes }
+        Self::Removed {
+            tier,
+            group,
+            hashes,
+        }
     }
 
     /// Creates a [`Change::Cleared`] of one tier, or with `None` of every tier.

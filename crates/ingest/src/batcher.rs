@@ -160,8 +160,7 @@ mod tests {
 
     fn add(batcher: &mut Batcher, name: &str, generation: u64, seq: u64, blocks: usize) {
         let hashes = (0..blocks as u64).map(EngineBlockHash).collect();
-        let changes = vec![Change::removed(Tier::Device, Group(0), hashes)]
-        .into();
+        let changes = vec![Change::removed(Tier::Device, Group(0), hashes)].into();
         let batch = Batch {
             seq: BatchSeq(seq),
             changes,

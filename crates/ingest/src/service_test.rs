@@ -37,7 +37,10 @@ async fn settings_with_which_no_stream_works_are_refused() {
     let default = IngestConfig::default();
     let cases = [
         ("idle_poll", default.with_idle_poll(Duration::ZERO)),
-        ("replay_timeout", default.with_replay_timeout(Duration::from_micros(999))),
+        (
+            "replay_timeout",
+            default.with_replay_timeout(Duration::from_micros(999)),
+        ),
         ("budget", default.with_budget(512)),
     ];
     for (name, config) in cases {

@@ -83,7 +83,11 @@ impl<'a> PromptItem<'a> {
     /// Creates the item that has `length` placeholder tokens, the first of them at position `offset` of the prompt.
     #[must_use]
     pub fn new(identifier: &'a str, offset: u64, length: u64) -> Self {
-        Self { identifier, offset, length }
+        Self {
+            identifier,
+            offset,
+            length,
+        }
     }
 }
 
@@ -140,7 +144,11 @@ impl<'a> Prompt<'a> {
     /// Creates a prompt of token ids, with the request's cache salt and its multimodal items.
     #[must_use]
     pub fn tokens(tokens: Tokens<'a>, salt: Option<&'a str>, items: &'a [PromptItem<'a>]) -> Self {
-        Self::Tokens { tokens, salt, items }
+        Self::Tokens {
+            tokens,
+            salt,
+            items,
+        }
     }
 }
 

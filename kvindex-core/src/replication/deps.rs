@@ -100,8 +100,9 @@ fn claim_directory(path: &Path, identity: NodeIdentity) -> Result<(), StartError
         "node {} of cluster {:x} with {} shards",
         identity.node.0, identity.cluster.0, identity.shards
     );
-    let unusable =
-        |error: std::io::Error| StartError::Other(format!("{} cannot be used: {error}", path.display()));
+    let unusable = |error: std::io::Error| {
+        StartError::Other(format!("{} cannot be used: {error}", path.display()))
+    };
     match fs::read_to_string(path) {
         Ok(stored) if stored.trim_end() == own => Ok(()),
         Ok(stored) => Err(StartError::Other(format!(

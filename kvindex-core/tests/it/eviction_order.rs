@@ -221,10 +221,16 @@ impl ReplicaPair {
                 .tiers
                 .iter()
                 .flat_map(|tier| groups.iter().map(move |group| (tier, group)));
-            let removals = owners.map(|(tier, group)| Change::removed(tier.clone(), *group, blocks
-                    .iter()
-                    .map(|block| engine_hash(worker, *block))
-                    .collect()));
+            let removals = owners.map(|(tier, group)| {
+                Change::removed(
+                    tier.clone(),
+                    *group,
+                    blocks
+                        .iter()
+                        .map(|block| engine_hash(worker, *block))
+                        .collect(),
+                )
+            });
             self.send(worker, removals.collect());
         }
     }

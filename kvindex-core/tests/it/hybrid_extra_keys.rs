@@ -136,7 +136,9 @@ impl Request {
     /// Returns the match of the first `units`.
     fn ask(self, rig: &Rig, units: usize) -> WorkerMatch {
         let length = u64::from(BLOCK);
-        let image = self.image.map(|unit| PromptItem::new("image", unit as u64 * length, length));
+        let image = self
+            .image
+            .map(|unit| PromptItem::new("image", unit as u64 * length, length));
         let tokens = tokens(&PATH[..units]);
         let prompt = Prompt::tokens(Tokens::Ids(&tokens), self.salt, image.as_slice());
         let query = Query::new(MODEL, prompt).with_lora(self.lora);

@@ -85,10 +85,7 @@ impl Load {
 
     fn remove(&mut self, number: usize, block: u64, salt: u64) {
         let hashes: Column<EngineBlockHash> = vec![name(block, salt)].into();
-        self.send(
-            number,
-            Change::removed(Tier::Device, Group(0), hashes),
-        );
+        self.send(number, Change::removed(Tier::Device, Group(0), hashes));
     }
 
     fn bytes(&self) -> isize {

@@ -1,14 +1,15 @@
 //! A replicated index that is built only from the public API.
 
 use kvindex_core::replication::{
-    ClusterId, IndexMachine, NodeId, NodeIdentity, ReadLevel, Replica, ReplicaDeps, Role, ShardCommand,
-    ShardId, StartError, StateMachine, StreamRange,
+    ClusterId, IndexMachine, NodeId, NodeIdentity, ReadLevel, Replica, ReplicaDeps, Role,
+    ShardCommand, ShardId, StartError, StateMachine, StreamRange,
 };
 use kvindex_core::{Command, IndexLimits, KvIndex, WorkerId, WorkerSpec};
 use kvindex_testkit::wait::{self, TIMEOUT};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::machine::word;
 use super::network::{Wire, Wires};
@@ -52,7 +53,9 @@ async fn on_disk(directory: &Path, index: &Arc<KvIndex>) -> ReplicaDeps {
 /// Starts a cluster of one node, and waits until it leads.
 async fn start(directory: &Path, index: &Arc<KvIndex>) -> Replica {
     let deps = on_disk(directory, index).await;
-    let replica = Replica::start(identity(1), settings(1), deps).await.unwrap();
+    let replica = Replica::start(identity(1), settings(1), deps)
+        .await
+        .unwrap();
     let voters = BTreeMap::from([(NodeId(1), address(1))]);
     replica.initialize(&voters).await.unwrap();
     let leading = replica.barrier(SHARDS, ReadLevel::Linearizable, TIMEOUT);
@@ -141,7 +144,9 @@ fn import_replaces_the_workers_of_its_shard_and_no_others() {
 async fn refusal(directory: &Path, identity: NodeIdentity, index_shards: u16) -> StartError {
     let index = Arc::new(KvIndex::with_shards(index_shards, IndexLimits::default()));
     let deps = on_disk(directory, &index).await;
-    Replica::start(identity, settings(1), deps).await.unwrap_err()
+    Replica::start(identity, settings(1), deps)
+        .await
+        .unwrap_err()
 }
 
 #[tokio::test]
@@ -151,8 +156,14 @@ async fn start_is_refused_with_another_identity_or_number_of_shards() {
     replica.shutdown().await;
     drop(replica);
 
-    let other_cluster = NodeIdentity { cluster: ClusterId(8), ..identity(1) };
-    let fewer_shards = NodeIdentity { shards: 1, ..identity(1) };
+    let other_cluster = NodeIdentity {
+        cluster: ClusterId(8),
+        ..identity(1)
+    };
+    let fewer_shards = NodeIdentity {
+        shards: 1,
+        ..identity(1)
+    };
     for other in [identity(2), other_cluster, fewer_shards] {
         let error = refusal(directory.path(), other, other.shards).await;
         assert!(error.to_string().contains("belongs to node 1"), "{error}");
@@ -160,7 +171,10 @@ async fn start_is_refused_with_another_identity_or_number_of_shards() {
     let error = refusal(directory.path(), identity(1), 3).await;
     assert!(error.to_string().contains("has 3 shards"), "{error}");
 
-    start(directory.path(), &empty_index()).await.shutdown().await;
+    start(directory.path(), &empty_index())
+        .await
+        .shutdown()
+        .await;
 }
 
 #[tokio::test]
@@ -170,8 +184,13 @@ async fn three_nodes_build_the_same_index() {
     let indexes = [empty_index(), empty_index(), empty_index()];
     let mut replicas = Vec::new();
     for (node, index) in (1_u64..).zip(&indexes) {
+        // Nodes whose timers fire at the same instant could split their votes repeatedly.
+        tokio::time::sleep(Duration::from_millis(7)).await;
         let own = address(node).peer;
-        let wire = Wire { wires: Arc::clone(&wires), own: own.clone() };
+        let wire = Wire {
+            wires: Arc::clone(&wires),
+            own: own.clone(),
+        };
         let machine = IndexMachine::new(Arc::clone(index));
         let deps = ReplicaDeps::in_memory(Arc::new(machine), Arc::new(wire));
         let started = Replica::start(identity(node), settings(node), deps).await;
@@ -186,7 +205,8 @@ async fn three_nodes_build_the_same_index() {
         let shard = replicas[0].shard_of(&worker(number));
         let leading = replicas[0].barrier([shard], ReadLevel::Linearizable, TIMEOUT);
         leading.await.unwrap();
-        let leads = |replica: &&Arc<Replica>| replica.shard_status(shard).unwrap().role == Role::Leader;
+        let leads =
+            |replica: &&Arc<Replica>| replica.shard_status(shard).unwrap().role == Role::Leader;
         let leader = replicas.iter().find(leads).unwrap();
         assert_eq!(propose(leader, shard, &[register(number).into()]).await, "");
     }

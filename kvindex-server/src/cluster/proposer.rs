@@ -298,9 +298,15 @@ mod tests {
             worker: WorkerId::new("w").unwrap(),
             dp_rank: DpRank(stream),
         };
-        let removed = |number: usize| Change::removed(Tier::Other(format!("{number}").repeat(20)), Group(0), (0..blocks)
-                .map(|block| EngineBlockHash((number * blocks + block) as u64))
-                .collect());
+        let removed = |number: usize| {
+            Change::removed(
+                Tier::Other(format!("{number}").repeat(20)),
+                Group(0),
+                (0..blocks)
+                    .map(|block| EngineBlockHash((number * blocks + block) as u64))
+                    .collect(),
+            )
+        };
         let batch = Batch {
             seq: BatchSeq(seq),
             changes: (0..removals).map(removed).collect(),

@@ -40,7 +40,12 @@ impl PromptHashes {
         block_size: usize,
         query: &Query<'_>,
     ) -> Result<Self, String> {
-        let Prompt::Tokens { tokens, salt, items, .. } = query.prompt
+        let Prompt::Tokens {
+            tokens,
+            salt,
+            items,
+            ..
+        } = query.prompt
         else {
             return Err("keys cannot be computed from block hashes; query by token ids".into());
         };

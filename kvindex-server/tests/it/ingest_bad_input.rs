@@ -53,7 +53,11 @@ fn undecodable_batches_are_declared_lost() {
     rig.wait_live(0, 5);
     let view = rig.view(0);
     assert_eq!(view.lost(), [1, 2, 3]);
-    let expected = Change::removed(Default::default(), Default::default(), vec![EngineBlockHash(4)].into());
+    let expected = Change::removed(
+        Default::default(),
+        Default::default(),
+        vec![EngineBlockHash(4)].into(),
+    );
     assert_eq!(view.batches[&4], Some(vec![expected].into()));
     let errors: Vec<_> = rig
         .ingest

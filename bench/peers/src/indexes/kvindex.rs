@@ -144,7 +144,11 @@ pub(crate) fn stored(
 }
 
 pub(crate) fn removed(hashes: impl Iterator<Item = u64>) -> Change {
-    Change::removed(Tier::Device, Group(0), hashes.map(EngineBlockHash).collect())
+    Change::removed(
+        Tier::Device,
+        Group(0),
+        hashes.map(EngineBlockHash).collect(),
+    )
 }
 
 impl KvIndex for Kvindex {

@@ -139,7 +139,11 @@ fn stored() -> impl Strategy<Value = Change> {
 fn change() -> impl Strategy<Value = Change> {
     let removed =
         (tier(), group(), prop::collection::vec(hash(), 0..5)).prop_map(|(tier, group, hashes)| {
-            Change::removed(tier, group, hashes.into_iter().map(EngineBlockHash).collect())
+            Change::removed(
+                tier,
+                group,
+                hashes.into_iter().map(EngineBlockHash).collect(),
+            )
         });
     let cleared = prop::option::of(tier()).prop_map(Change::cleared);
     prop_oneof![6 => stored(), 3 => removed, 1 => cleared, 1 => Just(Change::Unreadable)]

@@ -204,7 +204,11 @@ impl<'a> ValidatedQuery<'a> {
     }
 
     fn tokens<'b>(&'b self, tokens: Tokens<'b>) -> Prompt<'b> {
-        Prompt::tokens(tokens, not_empty(self.prompt.cache_salt.as_deref()), &self.items)
+        Prompt::tokens(
+            tokens,
+            not_empty(self.prompt.cache_salt.as_deref()),
+            &self.items,
+        )
     }
 }
 
@@ -335,7 +339,8 @@ fn items_of<'a>(
         }
     }
     check_item_coverage(prompt, form)?;
-    let item = |item: &'a v1::PromptItem| PromptItem::new(&item.identifier, item.offset, item.length);
+    let item =
+        |item: &'a v1::PromptItem| PromptItem::new(&item.identifier, item.offset, item.length);
     Ok(prompt.items.iter().map(item).collect())
 }
 

@@ -124,7 +124,9 @@ impl RecordedQuery<'_> {
         let items: Vec<_> = self.query.mm.iter().map(item).collect();
         let items: Vec<PromptItem<'_>> = items
             .iter()
-            .map(|(identifier, offset, length)| PromptItem::new(identifier, u64::from(*offset), u64::from(*length)))
+            .map(|(identifier, offset, length)| {
+                PromptItem::new(identifier, u64::from(*offset), u64::from(*length))
+            })
             .collect();
         let size = self.header.engines[self.engine].hash_block_size();
         let hashes = self.query.block_hashes_for(size).unwrap_or(&[]);
@@ -134,10 +136,7 @@ impl RecordedQuery<'_> {
             Way::Tokens => {
                 let tokens = Tokens::Ids(&self.query.tokens);
                 let salt = self.query.salt.as_deref();
-                (
-                    Prompt::tokens(tokens, salt, &items),
-                    None,
-                )
+                (Prompt::tokens(tokens, salt, &items), None)
             }
             Way::Hashes => {
                 self.query.block_hashes_for(size)?;
