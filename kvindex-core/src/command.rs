@@ -147,6 +147,7 @@ impl Command {
 
 /// Blocks of one owner to evict from the index, with all their copies.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct EvictedBlocks {
     /// Stream that holds the blocks.
     pub stream: StreamId,
@@ -164,6 +165,33 @@ pub struct EvictedBlocks {
     pub at_ms: u64,
     /// Registration of the worker that the command was created for.
     pub registration: Registration,
+}
+
+impl EvictedBlocks {
+    /// Creates an eviction without a time, for any registration of the stream's worker.
+    #[must_use]
+    pub fn new(
+        stream: StreamId,
+        generation: Generation,
+        tier: Tier,
+        group: Group,
+        hashes: Vec<EngineBlockHash>,
+    ) -> Self {
+        Self {
+            stream,
+            generation,
+            tier,
+            group,
+            hashes,
+            at_ms: 0,
+            registration: Registration::default(),
+        }
+    }
+
+    builder_methods! {
+        with_at_ms(at_ms: u64),
+        with_registration(registration: Registration),
+    }
 }
 
 /// What to do with a worker's blocks when lost events cannot be recovered.
@@ -212,6 +240,7 @@ pub struct StreamEvents {
 
 /// One event batch, with token ids replaced by hashes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[non_exhaustive]
 pub struct Batch {
     /// Sequence number within the generation.
     pub seq: BatchSeq,
@@ -256,6 +285,12 @@ impl StreamEvents {
 }
 
 impl Batch {
+    /// Creates the batch with the number `seq`.
+    #[must_use]
+    pub fn new(seq: BatchSeq, changes: Changes) -> Self {
+        Self { seq, changes }
+    }
+
     /// Returns the number of engine hashes in all changes. O(changes).
     #[must_use]
     pub fn blocks(&self) -> usize {

@@ -50,6 +50,7 @@ impl fmt::Display for Release {
 
 /// Whether an event [carries extra keys](crate::BlockStored::carries_extra_keys).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
 pub enum EventKeys {
     /// The event shows the salts and items that its hashes cover.
     Carried,
@@ -225,6 +226,7 @@ impl EngineProfile {
 )]
 #[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum ClearPolicy {
     /// Only device memory.
     #[default]
@@ -242,6 +244,7 @@ named_values!(ClearPolicy: Device, AllTiers);
 )]
 #[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "snake_case")]
+#[non_exhaustive]
 pub enum HiddenIdentity {
     /// They may. Matches by tokens that could be wrong because of it carry a [`Doubt`](crate::Doubt).
     #[default]

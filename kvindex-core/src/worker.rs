@@ -141,6 +141,7 @@ pub struct PodRef {
 )]
 #[strum(serialize_all = "snake_case")]
 #[serde(rename_all = "lowercase")]
+#[non_exhaustive]
 pub enum CopyPolicy {
     /// Every store adds a copy, every removal removes one. Current behaviour of vLLM and SGLang.
     #[default]

@@ -143,10 +143,7 @@ impl IndexFeed {
                 StreamEvents::new(
                     worker.stream.clone(),
                     Generation(0),
-                    vec![Batch {
-                        seq: BatchSeq(worker.next),
-                        changes,
-                    }]
+                    vec![Batch::new(BatchSeq(worker.next), changes)]
                     .into(),
                 )
                 .with_at_ms((at * 1e3) as u64),

@@ -161,10 +161,7 @@ mod tests {
     fn add(batcher: &mut Batcher, name: &str, generation: u64, seq: u64, blocks: usize) {
         let hashes = (0..blocks as u64).map(EngineBlockHash).collect();
         let changes = vec![Change::removed(Tier::Device, Group(0), hashes)].into();
-        let batch = Batch {
-            seq: BatchSeq(seq),
-            changes,
-        };
+        let batch = Batch::new(BatchSeq(seq), changes);
         batcher.batch(
             registered(&stream(name), 1),
             Generation(generation),
@@ -227,10 +224,7 @@ mod tests {
         let stream = stream("a");
         let generation = Generation(0);
         for (seq, registration) in [(0, 4), (0, 9), (1, 9)] {
-            let batch = Batch {
-                seq: BatchSeq(seq),
-                changes: Vec::new().into(),
-            };
+            let batch = Batch::new(BatchSeq(seq), Vec::new().into());
             batcher.batch(
                 registered(&stream, registration),
                 generation,

@@ -288,6 +288,7 @@ impl Ingest {
     /// # Ok(())
     /// # }
     /// ```
+    #[must_use = "false means that the stream was not followed"]
     pub async fn unfollow(&self, stream: &StreamId) -> bool {
         let Some(orders) = self
             .tasks

@@ -190,7 +190,7 @@ impl KvIndex {
     /// let removed = KvEvent::BlockRemoved(BlockRemoved::new(vec![EngineBlockHash(12)]));
     /// let profile = index.worker(&worker).unwrap().profile();
     /// let changes = EventBatch::new(vec![removed]).hash_tokens(&profile, &mut BlockHasher::new());
-    /// let batch = Batch { seq: BatchSeq(1), changes };
+    /// let batch = Batch::new(BatchSeq(1), changes);
     /// let command = Command::Events(StreamEvents::new(stream, Generation(0), [batch].into()));
     ///
     /// assert_eq!(index.apply(&command).removed, 1);

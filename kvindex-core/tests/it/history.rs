@@ -63,10 +63,7 @@ impl Step {
             Step::Command(command) => command.clone(),
             Step::Batch(worker, changes) => {
                 let (generation, seq) = next(*worker);
-                let batches = vec![Batch {
-                    seq,
-                    changes: changes.clone().into(),
-                }];
+                let batches = vec![Batch::new(seq, changes.clone().into())];
                 Command::Events(
                     StreamEvents::new(stream(WORKERS[*worker]), generation, batches.into())
                         .with_at_ms(5),

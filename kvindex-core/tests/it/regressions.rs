@@ -368,10 +368,7 @@ fn send_runs(rig: &mut Rig, strides: &[u32]) -> Outcome {
             .with_group(Group(group)),
         )
     };
-    let batch = Batch {
-        seq: BatchSeq(0),
-        changes: (0..).zip(strides).map(run).collect(),
-    };
+    let batch = Batch::new(BatchSeq(0), (0..).zip(strides).map(run).collect());
     let events = StreamEvents::new(stream("a"), Generation(0), vec![batch].into()).with_at_ms(1);
     rig.index.apply(&Command::Events(events))
 }

@@ -126,7 +126,7 @@ impl Rig {
             StreamEvents::new(
                 stream(worker),
                 stamp.generation,
-                vec![Batch { seq, changes }].into(),
+                vec![Batch::new(seq, changes)].into(),
             )
             .with_at_ms(self.now_ms),
         )

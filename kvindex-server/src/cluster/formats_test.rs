@@ -56,10 +56,7 @@ fn worker_changes() -> Vec<WorkerChange> {
                 dp_rank: DpRank(1),
             },
             Generation(1),
-            [Batch {
-                seq: BatchSeq(0),
-                changes,
-            }]
+            [Batch::new(BatchSeq(0), changes)]
             .into(),
         )
         .with_at_ms(5)

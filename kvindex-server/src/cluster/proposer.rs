@@ -307,10 +307,7 @@ mod tests {
                     .collect(),
             )
         };
-        let batch = Batch {
-            seq: BatchSeq(seq),
-            changes: (0..removals).map(removed).collect(),
-        };
+        let batch = Batch::new(BatchSeq(seq), (0..removals).map(removed).collect());
         Command::Events(
             StreamEvents::new(stream, Generation(1), [batch].into_iter().collect())
                 .with_at_ms(seq)

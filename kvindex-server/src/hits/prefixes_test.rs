@@ -74,10 +74,7 @@ impl Rig {
                 dp_rank: DpRank(0),
             },
             Generation(0),
-            vec![Batch {
-                seq,
-                changes: batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new()),
-            }]
+            vec![Batch::new(seq, batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new()))]
             .into(),
         )));
     }

@@ -122,7 +122,7 @@ impl PushedBatch {
                 decoded.batch.hash_tokens(&profile, &mut hasher)
             }
         };
-        let batches = vec![Batch { seq, changes }].into();
+        let batches = vec![Batch::new(seq, changes)].into();
         Ok(StreamEvents::new(stream, generation, batches)
             .with_at_ms(unix_ms())
             .with_registration(registration))

@@ -295,10 +295,7 @@ pub(crate) fn snapshots() -> Vec<Vec<u8>> {
                     dp_rank: DpRank(0),
                 },
                 Generation(1),
-                vec![Batch {
-                    seq: BatchSeq(record.seq),
-                    changes,
-                }]
+                vec![Batch::new(BatchSeq(record.seq), changes)]
                 .into(),
             )
             .with_at_ms(1)

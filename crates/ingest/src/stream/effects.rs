@@ -26,7 +26,7 @@ impl StreamTask {
     ) {
         let error = match catch_panic(|| self.decode_changes(payload)) {
             Ok(Ok((changes, engine_ms))) => {
-                let batch = Batch { seq, changes };
+                let batch = Batch::new(seq, changes);
                 let bytes = batch.entry_bytes();
                 if bytes <= MAX_BATCH_BYTES {
                     self.shared.counters.applied.add(1);

@@ -212,10 +212,7 @@ impl MoveGenerator {
             engine.next += 1;
             let changes = EventBatch::new(events);
             let changes = changes.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
-            Batch {
-                seq: BatchSeq(engine.next - 1),
-                changes,
-            }
+            Batch::new(BatchSeq(engine.next - 1), changes)
         };
         let hashed = batches.events.into_iter().map(&mut hash).collect();
         let stream = stream(WORKERS[worker]);

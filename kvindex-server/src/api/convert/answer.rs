@@ -471,6 +471,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         copies: match spec.copies {
             kvindex_core::worker::CopyPolicy::Count => v1::CopyPolicy::Count,
             kvindex_core::worker::CopyPolicy::Set => v1::CopyPolicy::Set,
+            _ => v1::CopyPolicy::Unspecified,
         }
         .into(),
         gap_policy: match gap_policy {
@@ -482,11 +483,13 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         cleared: match spec.cleared {
             kvindex_core::engine::ClearPolicy::Device => v1::ClearPolicy::Device,
             kvindex_core::engine::ClearPolicy::AllTiers => v1::ClearPolicy::AllTiers,
+            _ => v1::ClearPolicy::Unspecified,
         }
         .into(),
         hidden_identity: match spec.hidden_identity {
             kvindex_core::engine::HiddenIdentity::Possible => v1::HiddenIdentity::Possible,
             kvindex_core::engine::HiddenIdentity::Unused => v1::HiddenIdentity::Unused,
+            _ => v1::HiddenIdentity::Unspecified,
         }
         .into(),
         offload_chunk: spec.offload_chunk.unwrap_or(0),

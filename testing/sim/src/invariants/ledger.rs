@@ -125,10 +125,7 @@ impl Ledger {
 
     pub(crate) fn publish(&mut self, stream: &StreamId, publication: &Publication, truth: Truth) {
         let profile = spec(stream.worker.clone()).profile();
-        let batch = Batch {
-            seq: BatchSeq(publication.seq),
-            changes: publication.batch.hash_tokens(&profile, &mut self.hasher),
-        };
+        let batch = Batch::new(BatchSeq(publication.seq), publication.batch.hash_tokens(&profile, &mut self.hasher));
         let stored = self
             .stored
             .entry((stream.clone(), publication.run))
