@@ -446,9 +446,12 @@ fn search_stops_at_a_missing_required_block() {
         .collect();
     // Reads are counted only with debug assertions.
     let per_segment = u64::from(cfg!(debug_assertions));
-    let (_, read) = hit(&shapes, &owned, ChunkGuess::Cautious);
-    assert!(read >= 1000 * per_segment, "windows may match anywhere");
-    assert!(read <= 64 * 1000, "each group reads a segment once");
+    // The 32 even groups are read first, then the possible drafters 1, 3, 5 and 7. Group 7 serves no length.
+    assert_eq!(
+        hit(&shapes, &owned, ChunkGuess::Cautious),
+        (0, (32 + 4) * 1000 * per_segment),
+        "windows may match anywhere, so each of these groups reads all segments"
+    );
     shapes[7].required = Required::All;
     assert_eq!(hit(&shapes, &owned, ChunkGuess::Cautious), (0, per_segment));
 }

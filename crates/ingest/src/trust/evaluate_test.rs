@@ -77,15 +77,39 @@ fn stream_with_delayed_batches_is_suspect_at_any_coverage() {
         assert_eq!(after(too_long).state, TrustState::Suspect);
         assert_eq!(after(too_long).lag, too_long);
 
-        for delay in [ClusterDelay::Log, ClusterDelay::OtherNodes] {
+        for (delay, reason) in [(ClusterDelay::Log, TrustReason::DelayedInLog), (ClusterDelay::OtherNodes, TrustReason::ReceivedOnlyByOtherNodes)] {
             let node = NodeConditions {
                 delay: Some(delay),
                 ..NodeConditions::default()
             };
-            let trust = evaluate_trust(&stamp, &EventSource::Pushed, node);
-            assert_eq!(trust.state, TrustState::Suspect);
+            for source in [EventSource::Pushed, EventSource::Followed(UP_TO_DATE)] {
+                let trust = evaluate_trust(&stamp, &source, node);
+                assert_eq!(trust.state, TrustState::Suspect, "{source:?}");
+                assert_eq!(trust.reason, Some(reason), "{source:?}");
+            }
         }
     }
+}
+
+#[test]
+fn state_of_a_pushed_stream_follows_from_its_stamp() {
+    let pushed = |applied, coverage| {
+        let stamp = stamp(applied, coverage);
+        evaluate_trust(&stamp, &EventSource::Pushed, NodeConditions::default())
+    };
+    let live = pushed(Some(3), Complete);
+    assert_eq!(live.state, TrustState::Live);
+    assert_eq!(live.reason, None);
+
+    let incomplete = pushed(Some(3), Incomplete);
+    assert_eq!(incomplete.state, TrustState::Rebuilding);
+    let text = incomplete.reason_text();
+    assert!(text.contains("until the engine restarts"), "{text}");
+
+    assert_eq!(pushed(Some(3), Suspect).state, TrustState::Suspect);
+    let pending = pushed(None, Complete);
+    assert_eq!(pending.state, TrustState::Pending);
+    assert_eq!(pending.reason, Some(TrustReason::NothingAnnounced));
 }
 
 #[test]

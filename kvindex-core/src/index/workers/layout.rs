@@ -11,8 +11,12 @@ use super::groups::{GroupShape, Required};
 use super::stream::{Chunk, Owner, Stream};
 use crate::engine::gcd;
 use crate::heap::vec_bytes;
+use crate::limits::MAX_OWNERS_PER_STREAM;
 use crate::tree::lengths::add_up_tiers;
 use crate::tree::owner_set::{OwnerNumber, OwnerSet, Word, all_tiers};
+
+/// [`Lanes::OneStream`] gives each tier of a stream one bit of a word, and each owner may be on a tier of its own.
+const _: () = assert!(MAX_OWNERS_PER_STREAM <= u64::BITS as usize);
 
 /// What the 64 bits of a word stand for while a match is computed. A *lane* is one of them: one tier of one stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -214,10 +214,16 @@ impl Stream {
     pub(super) fn compute_selection(&self) -> Selection {
         let rule = self.match_rule();
         let block_size = self.block_size();
-        let owners = self.owners.iter().filter(|_| rule == MatchRule::Blocks);
+        let owners = match rule {
+            MatchRule::Blocks => {
+                let owners = self.owners.iter();
+                owners.fold(0, |bits, owner| bits | owner.number.word().bits)
+            }
+            MatchRule::Layout | MatchRule::Alone => 0,
+        };
         Selection {
             rule,
-            owners: owners.fold(0, |bits, owner| bits | owner.number.word().bits),
+            owners,
             block_size,
         }
     }
