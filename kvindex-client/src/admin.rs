@@ -18,6 +18,19 @@ pub struct Watcher {
 impl Watcher {
     /// Returns the next change, or `None` when the node ends the stream, for example because it shuts down.
     ///
+    /// It waits while there are no changes, and makes no further call to the node.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{CallError, Watcher};
+    /// # async fn example(mut watcher: Watcher) -> Result<(), CallError> {
+    /// while let Some(change) = watcher.next().await? {
+    ///     println!("{}: {}", change.worker_id, change.kind());
+    /// }
+    /// println!("the node has ended the watch");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// If the connection is lost.
     pub async fn next(&mut self) -> Result<Option<v1::WatchResponse>, CallError> {
@@ -30,6 +43,9 @@ impl Watcher {
 
 impl Client {
     /// Returns where each worker's match ends, and why.
+    ///
+    /// One round trip. The node matches the prompt, and also searches its recent removals and the model's other
+    /// namespaces. Use it to diagnose a miss, not for each request.
     ///
     /// ```no_run
     /// use kvindex_client::{CallError, Client, PromptTokens, v1::ExplainRequest};
@@ -63,6 +79,18 @@ impl Client {
     }
 
     /// Converts a request or a text to the prompt for a query, with one of the model's engines. Too slow for routing.
+    ///
+    /// It takes one round trip to a node, which waits for the engine.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, v1};
+    /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
+    /// let request = v1::TokenizeRequest { model: "llama".into(), text: "Hello".into(), ..Default::default() };
+    /// let prompt = client.tokenize(request).await?.prompt;
+    /// let explained = client.explain(v1::ExplainRequest { prompt, ..Default::default() }).await?;
+    /// # Ok(())
+    /// # }
+    /// ```
     ///
     /// # Errors
     /// If no node is reachable, the model is unknown, or its engines do not render the request.
@@ -190,6 +218,15 @@ impl Client {
 
     /// Removes all blocks of a worker whose engine dropped its cache without an event. Returns their number.
     ///
+    /// ```no_run
+    /// # use kvindex_client::Client;
+    /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
+    /// let blocks = client.clear("vllm-0").await?;
+    /// println!("removed {blocks} blocks");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// If no node is reachable, the node does not answer in time, or the worker is not registered.
     pub async fn clear(&self, worker_id: impl Into<String>) -> Result<u64, CallError> {
@@ -251,6 +288,9 @@ impl Client {
     /// Publishes one event batch of an engine that has no ZeroMQ publisher. A batch is applied exactly once, so the
     /// call is retried at another node if one fails.
     ///
+    /// One round trip, which ends when the batch is applied. In a cluster, that includes its replication to a majority
+    /// of the voters.
+    ///
     /// ```no_run
     /// # use kvindex_client::{Client, v1};
     /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
@@ -284,6 +324,8 @@ impl Client {
 
     /// Watches the changes of one node, starting when this call returns. The stream ends with the node;
     /// [`Client::follow`] continues at another one.
+    ///
+    /// Opening takes one round trip. The node then sends one message for each change that the request selects.
     ///
     /// ```no_run
     /// # use kvindex_client::{Client, v1};

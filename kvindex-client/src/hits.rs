@@ -80,6 +80,17 @@ impl Client {
 
     /// Explains the hit rate of each model, for the queries of all nodes.
     ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, v1};
+    /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
+    /// let last_hour = v1::HitsRequest { minutes: 60, ..Default::default() };
+    /// for model in client.hits(last_hour).await?.models {
+    ///     println!("{}: {}", model.model, model.summary);
+    /// }
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
     /// # Errors
     /// If no node is reachable, the node does not answer in time, or `minutes` is too large.
     pub async fn hits(&self, request: v1::HitsRequest) -> Result<v1::HitsResponse, CallError> {

@@ -132,6 +132,9 @@ impl Client {
     /// All queries share one routing timeout. If the call fails, each answer is [`Answer::Unknown`]; an invalid query
     /// affects only its own answer.
     ///
+    /// One round trip. The node takes about as long as for the same queries one by one, so a large batch may need a
+    /// longer routing timeout.
+    ///
     /// ```no_run
     /// # use kvindex_client::{Client, PromptTokens};
     /// # async fn example(client: Client) {

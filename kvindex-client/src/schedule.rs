@@ -62,11 +62,32 @@ impl From<&PromptHashes> for v1::ScheduleRequest {
 ///
 /// The client renews all reservations once a second, in shared calls. If the router dies, its reservations end after 3 s.
 ///
+/// Each method is O(1). Reports are sent in the background, and [`Client::flush`] waits for them.
+///
 /// ```no_run
-/// # fn stream(mut reservation: kvindex_client::Reservation) {
-/// reservation.first_token();
-/// reservation.set_output_tokens(40); // For each chunk.
-/// reservation.end(Some(1024), 250); // With the response's usage; or `cancel`, `fail`, or just drop it.
+/// use kvindex_client::{Client, PromptTokens, ScheduleError, v1};
+///
+/// # struct Response { cached_tokens: Option<u64> }
+/// # impl Response { async fn next_token(&mut self) -> Option<u32> { None } }
+/// # async fn send<E>(_engine: E) -> std::io::Result<Response> { unimplemented!() }
+/// # async fn route(client: Client, prompt: PromptTokens) -> Result<(), ScheduleError> {
+/// let request = v1::ScheduleRequest { streamed: true, ..(&prompt).into() };
+/// let (choice, mut reservation) = client.schedule(request).await?;
+///
+/// // `send` stands for your own call to the engine.
+/// let Ok(mut response) = send(choice.engine).await else {
+///     reservation.fail();
+///     return Ok(());
+/// };
+/// let mut output_tokens = 0;
+/// while let Some(_token) = response.next_token().await {
+///     reservation.first_token();
+///     output_tokens += 1;
+///     reservation.set_output_tokens(output_tokens);
+/// }
+/// // If this future is dropped earlier, dropping the reservation ends the request.
+/// reservation.end(response.cached_tokens, output_tokens);
+/// # Ok(())
 /// # }
 /// ```
 #[derive(Debug)]
@@ -377,11 +398,31 @@ impl Reservation {
     }
 
     /// Counts the time to first token from this moment, not from the call.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, PromptTokens, ScheduleError};
+    /// # async fn example(client: Client) -> Result<(), ScheduleError> {
+    /// let arrived = std::time::Instant::now();
+    /// let prompt = PromptTokens::new("llama", &[101, 102, 103]); // Tokenizing takes time too.
+    /// let (choice, mut reservation) = client.schedule(&prompt).await?;
+    /// reservation.set_arrival(arrived);
+    /// # Ok(())
+    /// # }
+    /// ```
     pub fn set_arrival(&mut self, arrived: Instant) {
         self.arrived = arrived;
     }
 
     /// Reports that the first token of a streamed response has just arrived. Further calls do nothing.
+    ///
+    /// ```no_run
+    /// # fn example(mut reservation: kvindex_client::Reservation, chunks: Vec<String>) {
+    /// for chunk in chunks {
+    ///     reservation.first_token();
+    ///     print!("{chunk}");
+    /// }
+    /// # }
+    /// ```
     pub fn first_token(&mut self) {
         if self.progress.first_token_ms.is_none() {
             self.progress.first_token_ms = Some(self.elapsed_ms());
@@ -390,6 +431,14 @@ impl Reservation {
     }
 
     /// Reports that the prefill engine of a pair has just answered.
+    ///
+    /// ```no_run
+    /// # fn example(mut reservation: kvindex_client::Reservation) {
+    /// reservation.prefilled(); // The prefill engine is free again.
+    /// // Later, when the decode engine's response begins:
+    /// reservation.first_token();
+    /// # }
+    /// ```
     pub fn prefilled(&mut self) {
         self.progress.state = v1::ProgressState::Prefilled.into();
         self.publish(Urgency::Now);
@@ -397,11 +446,27 @@ impl Reservation {
 
     /// Sets the number of tokens that the request has generated so far, in all its answers. It is one atomic store, so
     /// call it for each chunk of a stream. The number is reported once a second.
+    ///
+    /// ```no_run
+    /// # fn example(reservation: kvindex_client::Reservation) {
+    /// reservation.set_output_tokens(16);
+    /// reservation.set_output_tokens(32); // The total, not the size of the chunk.
+    /// # }
+    /// ```
     pub fn set_output_tokens(&self, tokens: u64) {
         self.output_tokens.store(tokens, Ordering::Relaxed);
     }
 
     /// Changes the record, for example because the request went to a fallback.
+    ///
+    /// ```no_run
+    /// # fn example(mut reservation: kvindex_client::Reservation) {
+    /// reservation.update(|record| {
+    ///     record.worker_id = "vllm-1".into();
+    ///     record.cached_tokens = 0;
+    /// });
+    /// # }
+    /// ```
     pub fn update(&mut self, change: impl FnOnce(&mut v1::Reservation)) {
         let request_id = self.record.request_id;
         change(&mut self.record);
@@ -410,6 +475,13 @@ impl Reservation {
     }
 
     /// Ends the request, with its response's `cached_tokens` for [`Client::hits`] and its number of generated tokens.
+    ///
+    /// ```no_run
+    /// # fn example(reservation: kvindex_client::Reservation) {
+    /// // The response's usage says that 1,024 prompt tokens were cached, and that 250 tokens were generated.
+    /// reservation.end(Some(1024), 250);
+    /// # }
+    /// ```
     pub fn end(mut self, cached_tokens: Option<u64>, output_tokens: u64) {
         let first_token_ms = self.progress.first_token_ms.filter(|_| output_tokens > 1);
         self.progress.token_ms = first_token_ms
@@ -420,11 +492,27 @@ impl Reservation {
     }
 
     /// Ends a request that was not sent, or that the engine refused for the request's own fault.
+    ///
+    /// ```no_run
+    /// # fn example(reservation: kvindex_client::Reservation, status: u16) {
+    /// if status == 400 {
+    ///     reservation.cancel(); // For example, the prompt is too long.
+    /// }
+    /// # }
+    /// ```
     pub fn cancel(mut self) {
         self.ending = v1::ProgressState::Cancelled;
     }
 
     /// Ends a request that failed because of its engine. The scheduler avoids that engine for a few seconds.
+    ///
+    /// ```no_run
+    /// # fn example(reservation: kvindex_client::Reservation, status: u16) {
+    /// if status >= 500 {
+    ///     reservation.fail();
+    /// }
+    /// # }
+    /// ```
     pub fn fail(mut self) {
         self.ending = v1::ProgressState::Failed;
     }

@@ -178,6 +178,10 @@ impl Client {
     /// After a resync, some changes may be repeated, because nodes apply them at different times. Compare the change's
     /// `worker_id`, `dp_rank`, `generation` and `seq`.
     ///
+    /// It returns at once: the first [`next`](ReconnectingWatcher::next) opens the watch, which then costs as much as
+    /// [`watch`](Self::watch). After a failed or short watch, the next one waits for 100 ms, doubled each time up to 5
+    /// s.
+    ///
     /// ```no_run
     /// use kvindex_client::{CallError, Client, Followed, v1};
     ///

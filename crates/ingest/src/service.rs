@@ -172,6 +172,8 @@ impl Ingest {
     /// If the sink already has a part of the stream, for example from a snapshot, the stream continues at that
     /// [position](CommandSink::position). Otherwise it fetches all batches that the engine's replay socket still has.
     ///
+    /// It opens the stream's sockets and spawns one task. Its own tables take O(log streams).
+    ///
     /// # Errors
     ///
     /// - [`IngestError::UnknownWorker`] if the worker is not registered in the index, and
@@ -261,6 +263,8 @@ impl Ingest {
     ///
     /// It waits until the sink has applied the commands that it is working on, and no further ones follow. The index
     /// keeps the stream's blocks until you [unregister](kvindex_core::KvIndex::unregister) the worker.
+    ///
+    /// Apart from that wait, O(log streams).
     ///
     /// # Cancel safety
     ///

@@ -180,6 +180,8 @@ impl Replica {
     /// Initializes all shards with these voters, which must include this node. Has no effect on shards that are already
     /// initialized.
     ///
+    /// Writes one entry to the log of each new shard, and does not wait for a leader.
+    ///
     /// # Errors
     /// Returns an error if a shard cannot be initialized. Other shards may already be.
     pub async fn initialize(
@@ -202,6 +204,8 @@ impl Replica {
     }
 
     /// Encodes commands as one log entry, in the cluster's version.
+    ///
+    /// O(size of the commands).
     ///
     /// # Errors
     /// Returns an error if a command cannot be serialized, or if this program does not speak the cluster's version.
@@ -267,6 +271,8 @@ impl Replica {
     ///
     /// `request` is what that node has passed to its [`Transport`](super::Transport). If it is malformed, or meant for
     /// another cluster or node, the response is a refusal, which is also logged.
+    ///
+    /// O(size of the request). A request that appends entries also waits for a flush of this node's log.
     pub async fn handle(&self, request: &[u8]) -> Bytes {
         self.pass_to_shard(request).await.unwrap_or_else(|refusal| {
             self.log_refusal(&refusal);
@@ -304,12 +310,16 @@ impl Replica {
     }
 
     /// Returns the status of all shards as seen by this node.
+    ///
+    /// O(shards × members), without a request to another node.
     #[must_use]
     pub fn status(&self) -> Vec<ShardStatus> {
         self.shards.iter().map(|shard| shard.status()).collect()
     }
 
     /// Returns the status of a shard as seen by this node, or `None` if the shard does not exist.
+    ///
+    /// O(members), without a request to another node.
     #[must_use]
     pub fn shard_status(&self, shard: ShardId) -> Option<ShardStatus> {
         self.shards
@@ -318,6 +328,8 @@ impl Replica {
     }
 
     /// Returns why this node cannot continue: its log failed, or a shard stopped because of an error.
+    ///
+    /// O(shards × members).
     #[must_use]
     pub fn failure(&self) -> Option<String> {
         let log = self.logs.failure().map(|error| error.to_string());
@@ -328,11 +340,16 @@ impl Replica {
     }
 
     /// Returns a future that resolves once leader, term or membership of a shard have changed since the call.
+    ///
+    /// O(shards).
     pub fn watch(&self) -> impl Future<Output = ()> + Send + use<> {
         select_all(self.shards.iter().map(|shard| shard.watch().boxed())).map(|_| ())
     }
 
     /// Adds a node as a learner, or updates the addresses of a member. Only the shard's leader can do this.
+    ///
+    /// Commits one entry, like [`propose_as_leader`](Self::propose_as_leader), but without a timeout. It does not wait
+    /// until the node has received the shard's data.
     ///
     /// # Errors
     /// See [`ProposeError`].
@@ -358,6 +375,8 @@ impl Replica {
     /// Replaces the voters by these members. The other voters become learners. The change needs a majority of both the
     /// old and the new voters. Only the shard's leader can do this.
     ///
+    /// Commits up to two entries, one after the other, and has no timeout.
+    ///
     /// # Errors
     /// See [`ProposeError`].
     pub async fn set_voters(
@@ -372,6 +391,8 @@ impl Replica {
     /// Completes a change of voters that an earlier leader began. Until then, entries need a majority of both the old
     /// and the new voters, and other changes are rejected. Only the shard's leader can do this.
     ///
+    /// Commits one entry, and has no timeout.
+    ///
     /// # Errors
     /// See [`ProposeError`].
     pub async fn finish_change(&self, shard: ShardId) -> Result<(), ProposeError> {
@@ -382,6 +403,8 @@ impl Replica {
 
     /// Removes a learner from the shard. Only the shard's leader can do this.
     ///
+    /// Commits one entry, and has no timeout.
+    ///
     /// # Errors
     /// See [`ProposeError`]. The removal of a voter is refused.
     pub async fn remove_learner(&self, shard: ShardId, node: NodeId) -> Result<(), ProposeError> {
@@ -390,6 +413,8 @@ impl Replica {
     }
 
     /// Starts a transfer of leadership to another voter. Has no effect if this node does not lead the shard.
+    ///
+    /// It does not wait for the new leader. The shard accepts no entries until there is one.
     ///
     /// # Errors
     /// Returns an error if `to` is not another voter, or if the shard does not exist or has stopped.
@@ -415,6 +440,8 @@ impl Replica {
 
     /// Starts a snapshot of a shard, without waiting for it.
     ///
+    /// The snapshot takes O(size of the shard's state) in the background.
+    ///
     /// # Errors
     /// Returns an error if the shard does not exist or has stopped.
     pub async fn snapshot(&self, shard: ShardId) -> Result<(), ProposeError> {
@@ -424,6 +451,8 @@ impl Replica {
 
     /// Takes a snapshot whenever a shard's log has grown by [`RaftSettings::snapshot_after`] bytes and by the size of
     /// its last snapshot, so that the log can drop its older entries. Runs until the future is dropped.
+    ///
+    /// Checks the logs once a second, in O(shards).
     pub async fn compact_logs(&self, settings: RaftSettings) {
         // Size of each log after its last snapshot, in bytes. The entries that are kept can be large.
         let mut baseline = vec![0; self.shards.len()];
@@ -444,6 +473,8 @@ impl Replica {
     }
 
     /// Stops all shards and closes the log.
+    ///
+    /// Stops one shard after the other, and waits for the writes that have begun.
     pub async fn shutdown(&self) {
         self.logs.stop_waiting();
         for shard in &self.shards {

@@ -445,8 +445,9 @@ impl KvIndex {
     }
 
     /// Returns a snapshot of these workers for [`import`](Self::import): their descriptions, their streams' positions, and
-    /// all their blocks. Skips unknown workers. Changes of a shard wait while its workers are read, about 40 ns an entry;
-    /// queries do not.
+    /// all their blocks. Skips unknown workers.
+    ///
+    /// O(exported entries). Changes of a shard wait while its workers are read, about 40 ns an entry; queries do not.
     ///
     /// # Examples
     /// ```
@@ -488,12 +489,31 @@ impl KvIndex {
     /// Imports an [export](Self::export) of an index with any number of shards, and returns its workers. It replaces
     /// everything that this index holds of them; other workers do not change. Queries continue meanwhile.
     ///
-    /// O(entries imported or replaced), and one pass over the block hashes of their shards. [`export`](Self::export) has an
-    /// example.
+    /// O(entries imported or replaced), and one pass over the block hashes of their shards.
     ///
     /// # Errors
     /// Returns a [`SnapshotError`] if the bytes are not a snapshot, have another format version, or are damaged or invalid;
     /// the index is unchanged then. Also returns one if the blocks cannot be added; some of the workers are missing then.
+    ///
+    /// # Examples
+    /// ```
+    /// # use kvindex_core::*;
+    /// # let index = KvIndex::default();
+    /// # let worker = WorkerId::new("vllm-0")?;
+    /// # index.register(WorkerSpec::new(worker.clone(), "llama"))?;
+    /// # let stream = StreamId::new(worker.clone(), DpRank(0));
+    /// # let stored = BlockStored::new(vec![EngineBlockHash(11), EngineBlockHash(12)], (1..=8).collect(), 4);
+    /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
+    /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
+    /// let bytes = index.export(std::slice::from_ref(&worker));
+    ///
+    /// let other = KvIndex::default();
+    /// assert!(other.import(b"no snapshot").is_err());
+    /// assert_eq!(other.import(&bytes)?, [worker]);
+    /// let found = other.find(&Query::tokens("llama", &[1, 2, 3, 4, 5, 6, 7, 8, 9]))?;
+    /// assert_eq!(found.workers[0].matched_tokens, 8);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     pub fn import(&self, bytes: &[u8]) -> Result<Vec<WorkerId>, SnapshotError> {
         let snapshots = Snapshot::read_all(bytes)?;
         for snapshot in &snapshots {

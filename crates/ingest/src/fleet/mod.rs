@@ -111,6 +111,8 @@ impl FleetIndex {
     /// Its tasks run on the current tokio runtime, which needs I/O and timers, as `#[tokio::main]` has them. They decode
     /// and apply events there, so the runtime should have several threads if your own tasks must not wait for that.
     ///
+    /// O(1), but it starts threads, so create one index and share it.
+    ///
     /// # Errors
     /// Returns an error outside of a tokio runtime, or if a thread cannot be started.
     ///
@@ -227,6 +229,9 @@ impl FleetIndex {
     /// - An engine without a replay socket is ready when it is connected.
     /// - An engine that no longer has its first batches is ready after the others, and is
     ///   [rebuilding](crate::TrustState::Rebuilding). So is one that publishes while its replay socket does not answer.
+    ///
+    /// It checks the streams that are not ready yet every 10 ms, each in O(log streams), and sends nothing to the
+    /// engines.
     ///
     /// # Errors
     /// Returns an error that lists the engines which are not ready after `timeout`, each with the cause. They stay in

@@ -65,6 +65,8 @@ impl Scheduler {
     ///
     /// The engine gets requests as soon as an [`Offer`] names it.
     ///
+    /// Amortized O(1).
+    ///
     /// ```
     /// # use kvindex_scheduler::*;
     /// # use std::time::Duration;
@@ -82,6 +84,8 @@ impl Scheduler {
 
     /// Removes an engine. No request goes there any more, whatever its offer says. Its requests stay until they end.
     ///
+    /// Amortized O(1). The requests that wait for it are placed again by [`dispatch`](Self::dispatch).
+    ///
     /// ```
     /// # use kvindex_scheduler::*;
     /// # use std::{sync::Arc, time::Duration};
@@ -98,6 +102,24 @@ impl Scheduler {
 
     /// Sets whether an engine takes new requests. An engine that sleeps does not, for example. Unlike an exclusion in
     /// an offer, this also applies to the requests that wait already.
+    ///
+    /// O(1).
+    ///
+    /// ```
+    /// # use kvindex_scheduler::*;
+    /// # use std::{sync::Arc, time::Duration};
+    /// # let now = Duration::ZERO;
+    /// # let mut scheduler = Scheduler::default();
+    /// let asleep = scheduler.add_engine(now);
+    /// let awake = scheduler.add_engine(now);
+    /// scheduler.set_available(asleep, false);
+    ///
+    /// let offer = Offer::new(Arc::new(Candidates::from_iter([asleep, awake].map(Candidate::new))));
+    /// let _ = scheduler.submit(now, RequestId(1), Request::matched(1000), offer)?;
+    /// assert_eq!(scheduler.load(asleep).requests, 0);
+    /// assert_eq!(scheduler.load(awake).requests, 1);
+    /// # Ok::<(), NoEngine>(())
+    /// ```
     pub fn set_available(&mut self, engine: EngineId, is_available: bool) {
         self.ledger.set_available(engine, is_available);
     }
@@ -387,6 +409,9 @@ impl Scheduler {
     /// The call does nothing if the placement names an unknown engine. [`placement`](Self::placement) tells whether the
     /// request is recorded.
     ///
+    /// A repetition for a recorded request is O(1). Otherwise O(requests at its engines + log waiting requests), plus a
+    /// comparison of its prefix with those of a bounded number of these requests.
+    ///
     /// ```
     /// # use kvindex_scheduler::*;
     /// # use std::{sync::Arc, time::Duration};
@@ -429,6 +454,8 @@ impl Scheduler {
     /// Records how many tokens of a prompt the index shows on its engine's device. The prefill ends with the last block.
     /// Returns false when further calls are of no use.
     ///
+    /// O(requests at the engine).
+    ///
     /// ```
     /// # use kvindex_scheduler::*;
     /// # use std::{sync::Arc, time::Duration};
@@ -461,6 +488,9 @@ impl Scheduler {
     ///
     /// Call it when the first token arrives. The scheduler learns the engine's speed from that time.
     ///
+    /// O(requests at the prefill engine). The release of a pair's engine also compares prefixes, as
+    /// [`finish`](Self::finish) does.
+    ///
     /// ```
     /// # use kvindex_scheduler::*;
     /// # use std::{sync::Arc, time::Duration};
@@ -489,6 +519,26 @@ impl Scheduler {
 
     /// Records the tokens that a request has generated so far, in all its answers. Call it about once a second for a
     /// stream, and just before [`finish`](Self::finish) if the number is known.
+    ///
+    /// O(requests at the engine).
+    ///
+    /// ```
+    /// # use kvindex_scheduler::*;
+    /// # use std::{sync::Arc, time::Duration};
+    /// # let now = Duration::ZERO;
+    /// # let mut scheduler = Scheduler::default();
+    /// # let engine = scheduler.add_engine(now);
+    /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
+    /// scheduler.set_cache_tokens(engine, Some(10_000));
+    /// let _ = scheduler.submit(now, RequestId(1), Request::matched(1000), offer)?;
+    /// scheduler.end_prefill(now + Duration::from_millis(80), RequestId(1));
+    ///
+    /// // Generated tokens take room in the engine's KV cache.
+    /// let before = scheduler.load(engine).occupancy;
+    /// scheduler.record_output(now + Duration::from_secs(2), RequestId(1), 200);
+    /// assert!(scheduler.load(engine).occupancy > before);
+    /// # Ok::<(), NoEngine>(())
+    /// ```
     pub fn record_output(&mut self, now: Duration, id: RequestId, tokens: u32) {
         let Some(flight) = self.ledger.flight(id) else {
             return;
@@ -512,6 +562,9 @@ impl Scheduler {
     ///
     /// Call it once for each request that was assigned, announced or put into the queue. Until then, the request counts as
     /// load and uses memory.
+    ///
+    /// O(requests at its engines + log waiting requests), plus a comparison of its prefix with those of a bounded
+    /// number of these requests.
     ///
     /// ```
     /// # use kvindex_scheduler::*;

@@ -439,6 +439,7 @@ fn group(group: &kvindex_core::engine::GroupSpec) -> v1::KvCacheGroup {
 }
 
 /// Converts a registered worker.
+#[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
     let stream = |stream: crate::node::ListedStream| v1::WorkerStream {
         dp_rank: stream.dp_rank.0,
