@@ -61,8 +61,7 @@ fn commands(
             StreamEvents::new(
                 stream.clone(),
                 Generation(life.0),
-                vec![Batch::new(BatchSeq(record.seq), changes)]
-                .into(),
+                vec![Batch::new(BatchSeq(record.seq), changes)].into(),
             )
             .with_at_ms(record.t_us / 1000),
         ))

@@ -143,8 +143,7 @@ impl IndexFeed {
                 StreamEvents::new(
                     worker.stream.clone(),
                     Generation(0),
-                    vec![Batch::new(BatchSeq(worker.next), changes)]
-                    .into(),
+                    vec![Batch::new(BatchSeq(worker.next), changes)].into(),
                 )
                 .with_at_ms((at * 1e3) as u64),
             );

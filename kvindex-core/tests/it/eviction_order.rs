@@ -98,8 +98,7 @@ impl ReplicaPair {
             StreamEvents::new(
                 stream,
                 Generation(0),
-                vec![Batch::new(seq, changes.into())]
-                .into(),
+                vec![Batch::new(seq, changes.into())].into(),
             )
             .with_at_ms(1),
         ));

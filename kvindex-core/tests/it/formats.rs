@@ -79,7 +79,17 @@ fn commands_version_1() {
 
 #[test]
 fn evict_command_version_1() {
-    let command = Command::Evict(EvictedBlocks::new(stream("a"), Generation(3), Tier::Host, Group(1), vec![EngineBlockHash(0x1122), EngineBlockHash(7)]).with_at_ms(5).with_registration(Registration(0)));
+    let command = Command::Evict(
+        EvictedBlocks::new(
+            stream("a"),
+            Generation(3),
+            Tier::Host,
+            Group(1),
+            vec![EngineBlockHash(0x1122), EngineBlockHash(7)],
+        )
+        .with_at_ms(5)
+        .with_registration(Registration(0)),
+    );
     let bytes = rmp_serde::to_vec(&command).unwrap();
     golden("evict-v1.bin", &bytes);
     assert_eq!(rmp_serde::from_slice::<Command>(&bytes).unwrap(), command);

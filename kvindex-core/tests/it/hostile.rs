@@ -56,8 +56,7 @@ fn events(index: &KvIndex, worker: &str, changes: Vec<Change>) -> Command {
         StreamEvents::new(
             stream(worker),
             stamp.generation,
-            vec![Batch::new(seq, changes.into())]
-            .into(),
+            vec![Batch::new(seq, changes.into())].into(),
         )
         .with_at_ms(5),
     )
@@ -129,11 +128,21 @@ pub(crate) fn next(index: &KvIndex, below: &mut dyn FnMut(usize) -> usize) -> Co
                     .with_model(model.into()),
             )
         }
-        7 => Command::Evict(EvictedBlocks::new(id, generation, Tier::Device, Group(0), run(seed, 0, 20_000)
-                .engine_hashes
-                .into_iter()
-                .rev()
-                .collect()).with_at_ms(6).with_registration(registration)),
+        7 => Command::Evict(
+            EvictedBlocks::new(
+                id,
+                generation,
+                Tier::Device,
+                Group(0),
+                run(seed, 0, 20_000)
+                    .engine_hashes
+                    .into_iter()
+                    .rev()
+                    .collect(),
+            )
+            .with_at_ms(6)
+            .with_registration(registration),
+        ),
         _ => events(
             index,
             HOSTILE,

@@ -37,8 +37,7 @@ fn batch(seq: u64, registration: u64) -> Command {
         StreamEvents::new(
             stream("a"),
             Generation(0),
-            vec![Batch::new(BatchSeq(seq), changes)]
-            .into(),
+            vec![Batch::new(BatchSeq(seq), changes)].into(),
         )
         .with_at_ms(5)
         .with_registration(Registration(registration)),
@@ -70,7 +69,17 @@ fn of_every_kind(registration: u64) -> [Command; 4] {
             at_ms,
             registration: number,
         },
-        Command::Evict(EvictedBlocks::new(stream("a"), generation, Tier::Device, Group(0), vec![EngineBlockHash(0), engine_hash("a", b"x")]).with_at_ms(at_ms).with_registration(number)),
+        Command::Evict(
+            EvictedBlocks::new(
+                stream("a"),
+                generation,
+                Tier::Device,
+                Group(0),
+                vec![EngineBlockHash(0), engine_hash("a", b"x")],
+            )
+            .with_at_ms(at_ms)
+            .with_registration(number),
+        ),
     ]
 }
 

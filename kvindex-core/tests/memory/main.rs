@@ -60,8 +60,7 @@ impl Load {
             worker: worker(number),
             dp_rank: DpRank(0),
         };
-        let batches = vec![Batch::new(seq, vec![change].into())]
-        .into();
+        let batches = vec![Batch::new(seq, vec![change].into())].into();
         let events = StreamEvents::new(stream, Generation(0), batches).with_at_ms(1);
         _ = self.index.apply(&Command::Events(events));
     }

@@ -56,8 +56,7 @@ fn worker_changes() -> Vec<WorkerChange> {
                 dp_rank: DpRank(1),
             },
             Generation(1),
-            [Batch::new(BatchSeq(0), changes)]
-            .into(),
+            [Batch::new(BatchSeq(0), changes)].into(),
         )
         .with_at_ms(5)
         .with_payload_digest(Some(6))

@@ -74,7 +74,10 @@ impl Rig {
                 dp_rank: DpRank(0),
             },
             Generation(0),
-            vec![Batch::new(seq, batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new()))]
+            vec![Batch::new(
+                seq,
+                batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new()),
+            )]
             .into(),
         )));
     }

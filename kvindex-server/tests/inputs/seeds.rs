@@ -295,8 +295,7 @@ pub(crate) fn snapshots() -> Vec<Vec<u8>> {
                     dp_rank: DpRank(0),
                 },
                 Generation(1),
-                vec![Batch::new(BatchSeq(record.seq), changes)]
-                .into(),
+                vec![Batch::new(BatchSeq(record.seq), changes)].into(),
             )
             .with_at_ms(1)
             .with_registration(index.internal().registration(&worker).unwrap_or_default());

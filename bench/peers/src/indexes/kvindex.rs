@@ -109,8 +109,7 @@ pub(crate) fn command(stream: &StreamId, seq: u64, change: Change) -> Command {
         StreamEvents::new(
             stream.clone(),
             Generation(0),
-            [Batch::new(BatchSeq(seq), [change].into())]
-            .into(),
+            [Batch::new(BatchSeq(seq), [change].into())].into(),
         )
         .with_at_ms(1),
     )

@@ -77,7 +77,13 @@ fn stream_with_delayed_batches_is_suspect_at_any_coverage() {
         assert_eq!(after(too_long).state, TrustState::Suspect);
         assert_eq!(after(too_long).lag, too_long);
 
-        for (delay, reason) in [(ClusterDelay::Log, TrustReason::DelayedInLog), (ClusterDelay::OtherNodes, TrustReason::ReceivedOnlyByOtherNodes)] {
+        for (delay, reason) in [
+            (ClusterDelay::Log, TrustReason::DelayedInLog),
+            (
+                ClusterDelay::OtherNodes,
+                TrustReason::ReceivedOnlyByOtherNodes,
+            ),
+        ] {
             let node = NodeConditions {
                 delay: Some(delay),
                 ..NodeConditions::default()

@@ -151,7 +151,8 @@ fn change() -> impl Strategy<Value = Change> {
 
 fn events_of_any_kind() -> impl Strategy<Value = Command> {
     let batch = || {
-        (number(), prop::collection::vec(change(), 0..5)).prop_map(|(seq, changes)| Batch::new(BatchSeq(seq), changes.into()))
+        (number(), prop::collection::vec(change(), 0..5))
+            .prop_map(|(seq, changes)| Batch::new(BatchSeq(seq), changes.into()))
     };
     let batches = prop_oneof![
         2 => prop::collection::vec(batch(), 1..=1),
@@ -226,7 +227,11 @@ pub(super) fn command() -> impl Strategy<Value = ShardCommand> {
     )
         .prop_map(|(stream, generation, tier, group, hashes, at_ms)| {
             let hashes = hashes.into_iter().map(EngineBlockHash).collect();
-            Command::Evict(EvictedBlocks::new(stream, Generation(generation), tier, group, hashes).with_at_ms(at_ms).with_registration(Registration(at_ms / 2)))
+            Command::Evict(
+                EvictedBlocks::new(stream, Generation(generation), tier, group, hashes)
+                    .with_at_ms(at_ms)
+                    .with_registration(Registration(at_ms / 2)),
+            )
         });
     let host = prop::collection::vec(any::<u8>(), 0..20)
         .prop_map(|bytes| ShardCommand::Host(bytes.into()));
@@ -285,8 +290,7 @@ fn removal(hashes: impl IntoIterator<Item = u64>) -> Change {
 
 /// Returns one batch of one stream with these changes.
 pub(super) fn events(changes: Vec<Change>) -> ShardCommand {
-    let batches = vec![Batch::new(BatchSeq(7), changes.into())]
-    .into();
+    let batches = vec![Batch::new(BatchSeq(7), changes.into())].into();
     let stream = stream("a", 0);
     let generation = Generation(3);
     let at_ms = 1_760_000_000_000;
@@ -390,7 +394,17 @@ pub(super) fn every_form() -> Vec<ShardCommand> {
         .into(),
         gap(GapPolicy::Purge).into(),
         gap(GapPolicy::KeepAsSuspect).into(),
-        Command::Evict(EvictedBlocks::new(b, Generation(1), Tier::Host, Group(2), vec![EngineBlockHash(17), EngineBlockHash(16)]).with_at_ms(at_ms).with_registration(registration))
+        Command::Evict(
+            EvictedBlocks::new(
+                b,
+                Generation(1),
+                Tier::Host,
+                Group(2),
+                vec![EngineBlockHash(17), EngineBlockHash(16)],
+            )
+            .with_at_ms(at_ms)
+            .with_registration(registration),
+        )
         .into(),
         ShardCommand::Host(Bytes::from_static(b"of the host")),
         Command::Unregister {

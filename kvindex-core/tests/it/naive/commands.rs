@@ -19,7 +19,9 @@ impl FleetStep {
         let progress = |stream: usize| progress(&streams[stream]).unwrap_or_default();
         let next = |stream: usize| progress(stream).1.map_or(0, |applied| applied.0 + 1);
         let events = |stream: usize, generation, seq: u64, batches: &[Vec<Change>]| {
-            let batch = |(seq, changes): (u64, &Vec<Change>)| Batch::new(BatchSeq(seq), changes.clone().into());
+            let batch = |(seq, changes): (u64, &Vec<Change>)| {
+                Batch::new(BatchSeq(seq), changes.clone().into())
+            };
             let batches = (seq..).zip(batches).map(batch).collect();
             Command::Events(
                 StreamEvents::new(streams[stream].clone(), generation, batches).with_at_ms(5),

@@ -35,7 +35,7 @@ pub(super) fn check(case: &str, pinned: Pinned) {
             ClearPolicy::Device => bar.by_hash,
             ClearPolicy::AllTiers if bar.clearing_all.is_some() => bar.clearing_all,
             ClearPolicy::AllTiers => continue,
-_ => unreachable!("no case is replayed with {cleared:?}"),
+            _ => unreachable!("no case is replayed with {cleared:?}"),
         };
         for (view, row) in replay(
             case,
@@ -73,7 +73,7 @@ fn name_of(case: &str, view: View, cleared: ClearPolicy) -> String {
     let cleared = match cleared {
         ClearPolicy::AllTiers => ", `cleared = \"all_tiers\"`",
         ClearPolicy::Device => "",
-_ => unreachable!("no case is replayed with {cleared:?}"),
+        _ => unreachable!("no case is replayed with {cleared:?}"),
     };
     format!("{case}{view}{cleared}")
 }

@@ -70,8 +70,7 @@ impl Replayed {
         let events = StreamEvents::new(
             self.streams[engine].clone(),
             Generation(self.generations[engine]),
-            vec![Batch::new(BatchSeq(record.seq), changes)]
-            .into(),
+            vec![Batch::new(BatchSeq(record.seq), changes)].into(),
         )
         .with_at_ms(record.t_us / 1000);
         let outcome = self.index.apply(&Command::Events(events));

@@ -125,7 +125,10 @@ impl Ledger {
 
     pub(crate) fn publish(&mut self, stream: &StreamId, publication: &Publication, truth: Truth) {
         let profile = spec(stream.worker.clone()).profile();
-        let batch = Batch::new(BatchSeq(publication.seq), publication.batch.hash_tokens(&profile, &mut self.hasher));
+        let batch = Batch::new(
+            BatchSeq(publication.seq),
+            publication.batch.hash_tokens(&profile, &mut self.hasher),
+        );
         let stored = self
             .stored
             .entry((stream.clone(), publication.run))
