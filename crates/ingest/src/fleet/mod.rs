@@ -230,8 +230,7 @@ impl FleetIndex {
     /// - An engine that no longer has its first batches is ready after the others, and is
     ///   [rebuilding](crate::TrustState::Rebuilding). So is one that publishes while its replay socket does not answer.
     ///
-    /// It checks the streams that are not ready yet every 10 ms, each in O(log streams), and sends nothing to the
-    /// engines.
+    /// It checks the streams that are not ready yet every 10 ms, each in O(1), and sends nothing to the engines.
     ///
     /// # Errors
     /// Returns an error that lists the engines which are not ready after `timeout`, each with the cause. They stay in
