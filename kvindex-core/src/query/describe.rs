@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use super::answer::{FoundBy, Length, LengthStamp, Rank, TierMatch, WorkerMatch};
 use super::doubt::{Doubt, Doubts};
+use super::group_reader::ChunkGuess;
 use super::hashed::HashedQuery;
-use super::layout_match::{LayoutMatch, tokens_by_best_chunks};
+use super::layout_match::{LayoutMatch, match_alone};
 use super::measure::Measured;
 use super::prompt::{Prompt, Query};
 use super::search::Search;
@@ -78,14 +79,22 @@ impl Survivor {
         let Some(stream) = stream else {
             return survivor;
         };
+        let masks = model.word_of(stream_number);
+        let has_chunks = masks.whole_chunks & stream_number.word().bits != 0;
         let scheme = match length.found_by {
             FoundBy::Search(_) if length.blocks == 0 => None,
+            // The length is right, but only whole chunks count for the slower tiers.
+            FoundBy::Search(_) if has_chunks => {
+                let searches = &mut measured.searches.all;
+                let found = match_alone(index, hashed, searches, stream, ChunkGuess::Cautious);
+                survivor.set_hit(&found, stream, query)
+            }
             FoundBy::Search(number) => {
                 let search = &measured.searches.all[number as usize];
                 let tiers = stream_number.word();
                 let counted = tiers.bits & counted_tiers(&query.filter);
                 let owners = Word {
-                    bits: model.word_of(stream_number).owners & counted,
+                    bits: masks.owners & counted,
                     ..tiers
                 };
                 survivor.tiers =
@@ -136,7 +145,8 @@ impl Survivor {
             return;
         }
         let tokens = self.blocks * self.block_size as usize;
-        if tokens_by_best_chunks(index, hashed, searches, stream) > tokens {
+        let best = match_alone(index, hashed, searches, stream, ChunkGuess::Best);
+        if best.tokens(stream) > tokens {
             self.doubts.insert(Doubt::GuessedChunk);
         }
     }

@@ -1,7 +1,7 @@
 //! Step 1 of [`hybrid`](super::hybrid): reads which blocks of a prompt one KV-cache group holds, and which of them it
 //! can use if its tiers store chunks.
 
-use smallvec::SmallVec;
+use smallvec::{SmallVec, smallvec};
 
 use super::held_ranges::{HeldRanges, lcm, round_down};
 use crate::engine::gcd;
@@ -187,9 +187,19 @@ impl GroupReader<'_> {
 
     fn read_path(&self, path: &ScaledPath<'_>, extent: Extent) -> HeldRanges {
         let parts = path.segments.iter().copied();
-        self.read(parts, path.scale, extent, |owners, lanes| {
+        let owners = self.group.owners.as_slice();
+        let mut positions: SmallVec<[usize; 2]> = smallvec![0; owners.len()];
+        let positions = positions.as_mut_slice();
+        self.read(parts, path.scale, extent, |segment_owners, lanes| {
             visits::count();
-            owners.map_or(0, |owners| self.group.lanes_in(owners) & lanes)
+            let Some(segment_owners) = segment_owners else {
+                return 0;
+            };
+            let mut holding = 0;
+            for (owners, position) in owners.iter().zip(&mut *positions) {
+                holding |= owners.lanes_of(segment_owners.bits_near(owners.word.index, position));
+            }
+            holding & lanes
         })
     }
 
@@ -213,11 +223,11 @@ impl GroupReader<'_> {
         parts: impl Iterator<Item = (usize, P)>,
         scale: usize,
         extent: Extent,
-        holders: impl Fn(P, u64) -> u64,
+        mut holders: impl FnMut(P, u64) -> u64,
     ) -> HeldRanges {
         // The distance between the hash blocks that both matter and can be held on this path.
         let stride = lcm(extent.granularity, scale);
-        let mut held = HeldRanges::default();
+        let mut held = HeldRanges::new();
         let mut lanes = self.selected;
         let mut start: usize = 0;
         for (blocks, part) in parts {

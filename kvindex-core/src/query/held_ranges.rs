@@ -3,17 +3,18 @@
 //! lane 0 holds hash blocks 0 to 99 and lane 1 holds 90 to 99, there are two ranges: `0..90` with lane 0, and `90..100`
 //! with both.
 
-use smallvec::SmallVec;
 use std::ops::Range;
 
 use crate::engine::gcd;
 
-/// Adjacent ranges from hash block 0 on. Neighbours are held by different lanes. Sixteen streams with different
-/// prefixes need about sixteen ranges, which take no allocation.
-#[derive(Debug, Default)]
-pub(super) struct HeldRanges(SmallVec<[LaneRange; 16]>);
+/// Ranges for which a new list has room. Sixteen streams with different prefixes and windows need about as many.
+const USUAL_RANGES: usize = 64;
 
-#[derive(Debug, Clone, Copy)]
+/// Adjacent ranges from hash block 0 on.
+#[derive(Debug, Default, Clone, PartialEq, Eq)]
+pub(super) struct HeldRanges(Vec<LaneRange>);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct LaneRange {
     end: usize,
     /// The lanes that hold the range.
@@ -47,9 +48,14 @@ pub(super) fn lcm(a: usize, b: usize) -> usize {
 }
 
 impl HeldRanges {
+    /// Returns an empty list that is about to be filled.
+    pub(super) fn new() -> Self {
+        Self(Vec::with_capacity(USUAL_RANGES))
+    }
+
     /// Returns a list in which the lanes `held` hold all hash blocks before `end`.
     pub(super) fn uniform(end: usize, held: u64) -> Self {
-        let mut ranges = Self::default();
+        let mut ranges = Self::new();
         ranges.push(end, held);
         ranges
     }
@@ -72,7 +78,7 @@ impl HeldRanges {
     }
 
     /// Extends the list to `end`. The added hash blocks are held by `held`.
-    #[inline]
+    #[inline(always)]
     pub(super) fn push(&mut self, end: usize, held: u64) {
         match self.0.last_mut() {
             Some(last) if end <= last.end => {}
@@ -91,9 +97,17 @@ impl HeldRanges {
             .map(move |(i, range)| (start(i)..range.end, range.held))
     }
 
+    /// Replaces the lanes of each range by what `change` makes of them.
+    pub(super) fn map(mut self, change: impl Fn(u64) -> u64) -> Self {
+        for range in &mut self.0 {
+            range.held = change(range.held);
+        }
+        self
+    }
+
     /// Merges two lists. `combine` computes the lanes of each resulting range.
     pub(super) fn merge(&self, other: &Self, combine: impl Fn(u64, u64) -> u64) -> Self {
-        let mut merged = Self::default();
+        let mut merged = Self::new();
         let ones = self.0.as_slice();
         let others = other.0.as_slice();
         let mut in_ones: usize = 0;

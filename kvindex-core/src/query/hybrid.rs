@@ -33,8 +33,6 @@
 //! row is stored as [`HeldRanges`], so steps 2 to 4 take time only where a row changes. Step 1 reads each segment of
 //! the tree once for each group, and only up to the longest length that the groups before it serve.
 
-use smallvec::SmallVec;
-
 use super::group_reader::{ChunkGuess, GroupReader, HeldSource};
 use super::held_ranges::{HeldRanges, lcm, round_down};
 use crate::index::workers::groups::{GroupShape, Required};
@@ -72,7 +70,7 @@ pub(super) struct LaneLength {
 #[derive(Debug, Default)]
 pub(super) struct Hits {
     /// Longest first. Lanes without a hit are left out.
-    pub(super) lengths: SmallVec<[LaneLength; 4]>,
+    pub(super) lengths: Vec<LaneLength>,
     /// Lanes whose hit would be longer if the groups that may belong to a speculative drafter needed nothing.
     pub(super) cut_by_drafters: u64,
     /// The usable blocks of the group whose blocks an answer counts for each tier.
@@ -116,15 +114,16 @@ impl Matcher<'_> {
             }
             // Groups that need the same blocks are tested together, on the blocks that all of them hold.
             let need = Need::of(&alike[0].shape, self.scale);
-            let mut held_by_all = HeldRanges::uniform(limit, u64::MAX);
+            let mut held_by_all = None;
             for group in alike {
                 let usable = self.reader(group, step, limit).usable_blocks();
-                held_by_all = add_group(&held_by_all, &usable, self.word.lanes);
                 if Some(group.shape) == counted_group {
-                    hits.counted = usable;
+                    hits.counted = usable.clone();
                     hits.counted_size = group.shape.hashes_per_block(self.scale.hash_block_size);
                 }
+                held_by_all = Some(add_group(held_by_all, usable, self.word.lanes));
             }
+            let held_by_all = held_by_all.unwrap_or_default();
             served = served.merge(&need.served_lengths(&held_by_all), |one, other| one & other);
         }
         hits.lengths = longest_of_lanes(&served, step);
@@ -144,8 +143,7 @@ impl Matcher<'_> {
         }
         let lacks = |group: &&LayoutGroup| {
             let usable = self.reader(group, step, next).usable_blocks();
-            let everything = HeldRanges::uniform(next, u64::MAX);
-            let held = add_group(&everything, &usable, self.word.lanes);
+            let held = add_group(None, usable, self.word.lanes);
             let need = Need::of(&group.shape, self.scale);
             need.served_lengths(&held).at(next) == 0
         };
@@ -214,13 +212,20 @@ fn precedence(shape: &GroupShape) -> (bool, u16) {
 }
 
 /// Returns the blocks of `held` that one more group can use, each on a lane's own tier or on a faster one.
-fn add_group(held: &HeldRanges, usable: &HeldRanges, lanes: Lanes) -> HeldRanges {
-    held.merge(usable, |held, usable| held & lanes.add_up_tiers(usable))
+/// `held` is `None` for the first group.
+fn add_group(held: Option<HeldRanges>, usable: HeldRanges, lanes: Lanes) -> HeldRanges {
+    let usable = usable.map(|on_own_tier| lanes.add_up_tiers(on_own_tier));
+    match held {
+        None => usable,
+        // Groups with the same window mostly hold the same blocks.
+        Some(held) if held == usable => held,
+        Some(held) => held.merge(&usable, |held, usable| held & usable),
+    }
 }
 
 /// Step 4: returns the longest length that each lane serves, among the multiples of `step`. Longest first.
-fn longest_of_lanes(served: &HeldRanges, step: usize) -> SmallVec<[LaneLength; 4]> {
-    let mut lengths = SmallVec::new();
+fn longest_of_lanes(served: &HeldRanges, step: usize) -> Vec<LaneLength> {
+    let mut lengths = Vec::with_capacity(16);
     let mut found = 0;
     for (range, serving) in served.iter().rev() {
         let lanes = serving & !found;
@@ -284,7 +289,7 @@ impl Need {
     fn served_lengths(&self, held: &HeldRanges) -> HeldRanges {
         let mut served = HeldRanges::uniform(self.unneeded, u64::MAX);
         // Ascending by `until`. A lane is listed once, for the last block that it lacks.
-        let mut lacking = SmallVec::<[Lacking; 16]>::new();
+        let mut lacking = Vec::<Lacking>::with_capacity(16);
         let mut all_lacking = 0;
         for (range, holding) in held.iter() {
             while let Some(first) = lacking.first().copied()
@@ -299,7 +304,7 @@ impl Need {
 
             let last_block = round_down(range.end, self.block_size);
             if last_block > range.start.max(self.unneeded) {
-                lacking.retain(|earlier| {
+                lacking.retain_mut(|earlier| {
                     earlier.lanes &= holding;
                     earlier.lanes != 0
                 });

@@ -3,6 +3,7 @@
 
 use smallvec::SmallVec;
 use std::borrow::Cow;
+use std::cmp::Reverse;
 
 use super::answer::TierMatch;
 use super::group_reader::{ChunkGuess, Chunking, HeldSource, PathSegment, ScaledPath};
@@ -116,6 +117,11 @@ impl LayoutMatch {
             Lanes::OneStream => u64::MAX,
         };
         1 << lanes.ilog2()
+    }
+
+    /// Returns the length of a stream's hit, in tokens.
+    pub(super) fn tokens(&self, stream: &Stream) -> usize {
+        self.hits.length(self.last_lane(stream)) * self.hash_block_size as usize
     }
 
     /// Returns the part of a stream's hit on each tier, fastest first. The stream must have a hit.
@@ -340,21 +346,22 @@ impl<'a> PromptPaths<'a> {
     }
 }
 
-/// Returns the tokens that a stream would match if its chunks of unknown size had the size that serves most.
-pub(super) fn tokens_by_best_chunks(
+/// Matches one stream, and returns the first of its longest matches.
+pub(super) fn match_alone(
     index: &Index,
     hashed: &HashedQuery<'_>,
     searches: &mut [Search],
     stream: &Stream,
-) -> usize {
+    guess: ChunkGuess,
+) -> LayoutMatch {
     let words = [SelectedWord::alone(stream, &hashed.query.filter)];
-    let paths = PromptPaths::new(index, hashed, searches, &words, ChunkGuess::Best);
+    let paths = PromptPaths::new(index, hashed, searches, &words, guess);
     let mut matches = Vec::new();
     paths.match_word(&words[0], &mut matches);
-    let tokens = |found: &LayoutMatch| {
-        found.hits.length(found.last_lane(stream)) * found.hash_block_size as usize
-    };
-    matches.iter().map(tokens).max().unwrap_or(0)
+    matches
+        .into_iter()
+        .min_by_key(|found| Reverse(found.tokens(stream)))
+        .expect("a stream has at least one match")
 }
 
 /// Returns a group of a stream that cannot serve the next length after `matched` blocks of a search; preferably one

@@ -36,10 +36,17 @@ impl Measured {
         self.lengths.clear();
         self.by_layout.clear();
         let mut has_unmeasurable = false;
+        let mut with_chunks = OwnerSet::default();
         for (number, search) in (0..).zip(&self.searches.all) {
             for word in selected(model, &hashed.query.filter) {
                 let unmeasurable = unmeasurable(index, model, hashed.query, &word);
                 has_unmeasurable |= unmeasurable != 0;
+                if word.whole_chunks != 0 {
+                    with_chunks.insert(Word {
+                        bits: word.whole_chunks,
+                        ..word.streams
+                    });
+                }
                 let streams = Word {
                     bits: word.streams.bits & !unmeasurable,
                     ..word.streams
@@ -63,8 +70,10 @@ impl Measured {
                     });
                 });
         }
+        let needs_chunks = self.take_beyond_device(&with_chunks);
+        has_unmeasurable |= !needs_chunks.is_empty();
         if has_unmeasurable {
-            self.match_layouts(index, model, hashed);
+            self.match_layouts(index, model, hashed, &needs_chunks);
         }
         if self.searches.all.len() > 1 {
             self.keep_best_search();
@@ -74,6 +83,30 @@ impl Measured {
             self.lengths
                 .sort_by_key(|length| (length.tokens, length.tiers.index));
         }
+    }
+
+    /// Returns those of `streams` whose match is longer than its part on the device, and discards their lengths.
+    fn take_beyond_device(&mut self, streams: &OwnerSet) -> OwnerSet {
+        let mut taken = OwnerSet::default();
+        if streams.is_empty() {
+            return taken;
+        }
+        for Length { tiers, .. } in &self.lengths {
+            let ends_on_device = tiers.bits << (TIERS_PER_STREAM - 1);
+            let beyond_device = tiers.bits & LAST_TIER & !ends_on_device;
+            if beyond_device != 0 {
+                taken.insert(Word {
+                    bits: all_tiers(beyond_device) & streams.bits(tiers.index),
+                    ..*tiers
+                });
+            }
+        }
+        if !taken.is_empty() {
+            for Length { tiers, .. } in &mut self.lengths {
+                tiers.bits &= !taken.bits(tiers.index);
+            }
+        }
+        taken
     }
 
     /// Keeps the lengths of each stream from the first search, or the first hash scheme, in which its match is longest.
@@ -101,9 +134,15 @@ impl Measured {
         }
     }
 
-    /// Adds the lengths of the selected streams that the tree cannot measure.
-    fn match_layouts(&mut self, index: &Index, model: &Model, hashed: &HashedQuery<'_>) {
-        let words = self.select_layouts(index, model, hashed.query);
+    /// Adds the lengths of the selected streams that the tree cannot measure, and of those in `needs_chunks`.
+    fn match_layouts(
+        &mut self,
+        index: &Index,
+        model: &Model,
+        hashed: &HashedQuery<'_>,
+        needs_chunks: &OwnerSet,
+    ) {
+        let words = self.select_layouts(index, model, hashed.query, needs_chunks);
         let searches = &mut self.searches.all;
         let paths = PromptPaths::new(index, hashed, searches, &words, ChunkGuess::Cautious);
         for selected in &words {
@@ -133,18 +172,22 @@ impl Measured {
         }
     }
 
-    /// Returns the selected streams that the tree cannot measure. Adds an empty match for a worker without streams.
+    /// Returns the streams that [`Self::match_layouts`] matches. Adds an empty match for a worker without streams.
     fn select_layouts<'m>(
         &mut self,
         index: &Index,
         model: &'m Model,
         query: &Query<'_>,
+        needs_chunks: &OwnerSet,
     ) -> Vec<SelectedWord<'m>> {
         let tiers = counted_tiers(&query.filter);
         let mut words = Vec::with_capacity(model.layouts().count());
         for word in selected(model, &query.filter) {
+            let mut left =
+                unmeasurable(index, model, query, &word) | needs_chunks.bits(word.streams.index);
             for layout in model.layouts().of_word(word.streams.index) {
-                let streams = layout.streams.bits & word.streams.bits;
+                let streams = layout.streams.bits & left;
+                left &= !streams;
                 if streams != 0 {
                     words.push(SelectedWord {
                         word: Cow::Borrowed(layout),
@@ -154,7 +197,7 @@ impl Measured {
                 }
             }
             let alone = Word {
-                bits: unmeasurable(index, model, query, &word) & !word.by_layout,
+                bits: left,
                 ..word.streams
             };
             for stream_number in alone.stream_numbers(LAST_TIER) {

@@ -53,6 +53,7 @@ pub(crate) fn selected<'a>(
         (bits != 0).then_some(ModelWord {
             streams: Word { index, bits },
             owners: word.owners & bits & tiers,
+            whole_chunks: word.whole_chunks & bits,
             by_layout: word.by_layout & bits,
             alone: word.alone & bits,
         })

@@ -5,10 +5,10 @@
 //! The prompt is hashed once (`hashed.rs`), and each shard then takes these steps under its read lock:
 //!
 //! 1. **Lengths** (`measure.rs`): the length of every stream's match, for all tiers at once, sixteen streams a word.
-//!    The tree measures plain models, and their tiers add up in `add_up_tiers` (`tree/lengths.rs`). Hybrid models and
-//!    tiers that store chunks are matched by `hybrid.rs`, sixteen streams with the same groups at once. The same code
-//!    matches a stream alone if it has a tier with an unknown name. In a query by engine hashes, it does so too for a
-//!    stream of a plain model that has hashes of its own or another block size.
+//!    The tree measures plain models, and their tiers add up in `add_up_tiers` (`tree/lengths.rs`). Hybrid models, and
+//!    matches that may need a tier's chunks, are left to `hybrid.rs`, sixteen streams with the same groups at once. The
+//!    same code matches a stream alone if it has a tier with an unknown name. In a query by engine hashes, it does so
+//!    too for a stream of a plain model that has hashes of its own or another block size.
 //! 2. **Select** (`select.rs`): the query's filter as masks, and the best `top_k` streams of all shards so far.
 //! 3. **Describe** (`describe.rs`): tiers, stamp and doubts of those. The rows are built after the last lock is
 //!    released.

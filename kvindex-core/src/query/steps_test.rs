@@ -182,3 +182,33 @@ fn work_of_a_query_grows_by_words_and_not_by_hybrid_streams() {
         large.internal().check_invariants().unwrap();
     }
 }
+
+#[test]
+fn plain_engine_with_a_chunked_tier_is_matched_by_layout_only_beyond_the_device() {
+    for (on_device, needs_layout) in [(8, false), (4, true)] {
+        let index = KvIndex::default();
+        let worker = WorkerId::new("w").unwrap();
+        let spec = crate::WorkerSpec::new(worker.clone(), "m");
+        index.register(spec).unwrap();
+        let tokens: Vec<u32> = (0..8 * 16).collect();
+        let stored = |tier: Tier, blocks: usize| {
+            let hashes = (1..=blocks as u64).map(EngineBlockHash).collect();
+            let stored = crate::BlockStored::new(hashes, tokens[..blocks * 16].to_vec(), 16);
+            crate::KvEvent::BlockStored(stored.with_tier(tier))
+        };
+        // The host's only event has eight blocks, so its chunks are taken to be that long.
+        let events = vec![stored(Tier::Device, on_device), stored(Tier::Host, 8)];
+        let stream = StreamId::new(worker, DpRank(0));
+        let batch = crate::EventBatch::new(events);
+        index.apply_batch(&stream, BatchSeq(0), &batch).unwrap();
+
+        let found = index.find(&Query::tokens("m", &tokens)).unwrap();
+        assert_eq!(found.workers[0].matched_blocks, 8);
+        let layouts = SCRATCH.with_borrow(|scratch| scratch.measured.by_layout.len());
+        assert_eq!(
+            layouts > 0,
+            needs_layout,
+            "{on_device} blocks on the device"
+        );
+    }
+}

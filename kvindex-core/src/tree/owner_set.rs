@@ -136,6 +136,21 @@ impl OwnerSet {
         self.search(index).map_or(0, |at| self.0[at].bits)
     }
 
+    /// Like [`bits`](Self::bits), but looks at `position` first, and leaves the word's position there. Neighbouring
+    /// segments mostly have the same words, so this saves the search along a path.
+    #[inline]
+    pub(crate) fn bits_near(&self, index: u32, position: &mut usize) -> u64 {
+        let words = self.words();
+        match words.get(*position) {
+            Some(word) if word.index == index => word.bits,
+            _ => {
+                *position = words.partition_point(|word| word.index < index);
+                let found = words.get(*position).filter(|word| word.index == index);
+                found.map_or(0, |word| word.bits)
+            }
+        }
+    }
+
     #[inline]
     pub(crate) fn intersects(&self, word: Word) -> bool {
         self.bits(word.index) & word.bits != 0

@@ -24,7 +24,7 @@ use groups::Groups;
 use models::{Models, StreamIds};
 use report_mode::ReportModeDetector;
 use spare_words::SpareWords;
-use stream::{MatchRule, Owner, Selection, Stream, StreamStamp, standard_owner_number};
+use stream::{Owner, Selection, Stream, StreamStamp, standard_owner_number};
 
 #[derive(Debug)]
 pub(crate) struct Worker {
@@ -349,7 +349,7 @@ impl Workers {
                 self.models
                     .set_selection(stream_number, &stream.spec, selection);
             }
-            if selection.rule == MatchRule::Layout {
+            if selection.rule.has_layout() {
                 self.models.set_layout(stream);
             }
         }

@@ -30,6 +30,8 @@ pub(crate) struct ModelWord {
     pub(crate) streams: Word,
     /// See [`Selection::owners`].
     pub(crate) owners: u64,
+    /// Streams with [`MatchRule::WholeChunks`].
+    pub(crate) whole_chunks: u64,
     /// Streams with [`MatchRule::Layout`].
     pub(crate) by_layout: u64,
     /// Streams with [`MatchRule::Alone`].
@@ -43,7 +45,7 @@ pub(crate) struct Model {
     ordered: Vec<StreamNumber>,
     /// Ascending.
     words: Vec<ModelWord>,
-    /// The streams with [`MatchRule::Layout`].
+    /// The streams with [`MatchRule::WholeChunks`] or [`MatchRule::Layout`].
     layouts: LayoutWords,
     by_attribute: Map<Attribute<String>, OwnerSet>,
     by_block_size: SmallVec<[(u32, OwnerSet); 1]>,
@@ -109,8 +111,9 @@ impl Model {
         word.owners & bits == owners
             && (word.alone & bits != 0) == (rule == MatchRule::Alone)
             && (word.by_layout & bits != 0) == (rule == MatchRule::Layout)
-            && word.by_layout == with_layout
-            && (rule != MatchRule::Layout || self.layouts.is_current(&own_layout()))
+            && (word.whole_chunks & bits != 0) == (rule == MatchRule::WholeChunks)
+            && word.by_layout | word.whole_chunks == with_layout
+            && (!rule.has_layout() || self.layouts.is_current(&own_layout()))
     }
 
     /// Returns the streams whose worker has an attribute.
@@ -147,9 +150,10 @@ impl Model {
         let word = &mut self.words[at];
         let if_rule = |rule| if selection.rule == rule { bits } else { 0 };
         word.owners = word.owners & !bits | selection.owners;
+        word.whole_chunks = word.whole_chunks & !bits | if_rule(MatchRule::WholeChunks);
         word.by_layout = word.by_layout & !bits | if_rule(MatchRule::Layout);
         word.alone = word.alone & !bits | if_rule(MatchRule::Alone);
-        if selection.rule != MatchRule::Layout {
+        if !selection.rule.has_layout() {
             self.layouts.remove(stream_number.word());
         }
         self.by_block_size
@@ -213,6 +217,7 @@ impl Models {
                 ModelWord {
                     streams,
                     owners: 0,
+                    whole_chunks: 0,
                     by_layout: 0,
                     alone: 0,
                 },

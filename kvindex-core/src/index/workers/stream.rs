@@ -134,17 +134,27 @@ pub(crate) enum MatchRule {
     /// Every block is needed and counts on any tier. The tree measures that.
     #[default]
     Blocks,
-    /// Several groups, or tiers that store chunks. Streams with the same [layout](super::layout) are matched together.
+    /// Like `Blocks`, but a slower tier serves only whole chunks of its blocks. The tree's length holds if the device
+    /// has all of it. Otherwise the stream is matched by its layout.
+    WholeChunks,
+    /// Several groups, or tiers that list only the last block of a chunk. Streams with the same [layout](super::layout) are matched together.
     Layout,
     /// A tier has an unknown name, and therefore no bit of its own in the stream's word. The stream is matched alone.
     Alone,
+}
+
+impl MatchRule {
+    /// Returns true if the model keeps the stream's [layout](super::layout).
+    pub(super) fn has_layout(self) -> bool {
+        matches!(self, Self::WholeChunks | Self::Layout)
+    }
 }
 
 /// All that queries know about a stream before they select it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Selection {
     pub(crate) rule: MatchRule,
-    /// The bits of its owners in the word of its number; none unless the rule is [`MatchRule::Blocks`].
+    /// The bits of its owners in the word of its number; none if the tree does not measure the stream.
     pub(crate) owners: u64,
     /// Tokens per block; 0 if unknown.
     pub(crate) block_size: u32,
@@ -215,7 +225,7 @@ impl Stream {
         let rule = self.match_rule();
         let block_size = self.block_size();
         let owners = match rule {
-            MatchRule::Blocks => {
+            MatchRule::Blocks | MatchRule::WholeChunks => {
                 let owners = self.owners.iter();
                 owners.fold(0, |bits, owner| bits | owner.number.word().bits)
             }
@@ -245,15 +255,20 @@ impl Stream {
         let needs_less = self
             .groups
             .any(&self.spec.groups, |shape| shape.required != Required::All);
-        let has_chunks = |owner: &Owner| self.chunk_of(owner) != Chunk::Block;
-        if needs_less
-            || !self.groups.has_hash_block_size(self.block_size())
-            || self.owners.iter().any(has_chunks)
-        {
-            MatchRule::Layout
-        } else {
-            MatchRule::Blocks
+        if needs_less || !self.groups.has_hash_block_size(self.block_size()) {
+            return MatchRule::Layout;
         }
+        let mut rule = MatchRule::Blocks;
+        for owner in &self.owners {
+            match self.chunk_of(owner) {
+                Chunk::Block => {}
+                Chunk::AllListed(_) => rule = MatchRule::WholeChunks,
+                Chunk::LastListed(_) | Chunk::Tokens(_) | Chunk::Unclear => {
+                    return MatchRule::Layout;
+                }
+            }
+        }
+        rule
     }
 
     pub(crate) fn heap_bytes(&self) -> usize {
