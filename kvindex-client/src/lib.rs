@@ -48,8 +48,8 @@
 //! The types in [`v1`] are generated from the protocol, and later releases add fields and enum values to them. Build
 //! messages with `..Default::default()`, and give each `match` a wildcard arm.
 //!
-//! [`tonic`], [`prost`] and [`http`] are public dependencies: their types, such as [`tonic::Code`] and
-//! [`http::HeaderMap`], appear in this crate's API. They are re-exported, so that you need not match their versions.
+//! `tonic`, `prost` and `http` are public dependencies: their types, such as `tonic::Code` and
+//! `http::HeaderMap`, appear in this crate's API. They are re-exported, so that you need not match their versions.
 
 mod address;
 mod admin;

@@ -311,6 +311,9 @@ impl Client {
     /// Tells the scheduler about a request whose engine the caller has chosen. The record needs the model, the worker and
     /// the prompt's length.
     ///
+    /// Two types have the same name here. `record` is the protocol's message, `v1::Reservation`. The result is this
+    /// crate's [`Reservation`], a guard: keep it while the request runs, because dropping it ends the request.
+    ///
     /// Returns at once, and sends the record in the background. [`flush`](Self::flush) tells whether it has
     /// reached a node.
     ///

@@ -96,8 +96,10 @@ pub enum KvEvent {
 
 /// Consecutive blocks of one prompt that were added to a cache. [`KvEvent`] has an example.
 ///
-/// For a plain model, the hashes, the tokens, the block size and the parent are enough. The other fields carry what
-/// engines announce about tiers, adapters, salts, images and hybrid models.
+/// For a plain model, the hashes, the tokens, the block size and the parent are enough to find the blocks. An exact
+/// match also needs [`with_carries_extra_keys(true)`](Self::with_carries_extra_keys), which states that the event
+/// omits no salt or image. The other fields carry what engines announce about tiers, adapters, salts, images and hybrid
+/// models.
 #[derive(Debug, Clone, PartialEq, Default)]
 #[non_exhaustive]
 pub struct BlockStored {

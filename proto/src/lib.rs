@@ -22,7 +22,7 @@
 //! [`v1`] has a client for each service: [queries](v1::query_service_client::QueryServiceClient),
 //! [scheduling](v1::schedule_service_client::ScheduleServiceClient),
 //! [workers and events](v1::ingest_service_client::IngestServiceClient), and the
-//! [cluster](v1::cluster_service_client::ClusterServiceClient). A call fails with a [`tonic::Status`]. It has no
+//! [cluster](v1::cluster_service_client::ClusterServiceClient). A call fails with a `tonic::Status`. It has no
 //! deadline unless you set one, and is not retried.
 //!
 //! ```no_run
@@ -57,7 +57,7 @@
 //! Later releases add fields to messages and values to enums, and that does not count as a breaking change. Build
 //! messages with `..Default::default()`, and give each `match` a wildcard arm.
 //!
-//! [`prost`], [`tonic`] and [`bytes`] are public dependencies. They are re-exported, so that you need not match their
+//! `prost`, `tonic` and `bytes` are public dependencies. They are re-exported, so that you need not match their
 //! versions.
 //!
 //! The feature `server` is for kvindex's own node. It adds implementations of serde's and utoipa's traits, which are not

@@ -49,6 +49,10 @@
 //! An engine caches whole blocks, in vLLM usually of 16 tokens, and only of prompts that it has computed. So the example
 //! prints 32 tokens after the engine has completed its prompt of 40, and 0 before.
 //!
+//! A match counts the tokens that are cached, not those that the engine will reuse. An engine always computes a prompt's
+//! last token, so for a completely cached prompt it reports one block less: for a prompt of 256 tokens, the match has
+//! 256, and vLLM reports `cached_tokens` of 240.
+//!
 //! # Is a match exact?
 //!
 //! Events can be late or lost, and engines die. Each [`TrustedMatch`] therefore has a [`TrustState`] and a

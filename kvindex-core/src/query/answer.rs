@@ -60,6 +60,9 @@ pub struct WorkerMatch {
     /// Length of the longest prefix that the stream holds without a gap, on all tiers together, in blocks.
     pub matched_blocks: usize,
     /// Length of the same prefix in tokens.
+    ///
+    /// If the whole prompt is cached, the engine reports one block less as its `cached_tokens`, because it always
+    /// computes the last token.
     pub matched_tokens: usize,
     /// The part of the match on each tier, fastest tier first.
     pub tiers: Vec<TierMatch>,

@@ -1,5 +1,7 @@
 //! Doubts: ambiguities in an engine's events that can make a match too long or too short.
 
+use std::fmt;
+
 use crate::named_values::named_values;
 
 /// A reason why a match may differ from the engine's actual cache although every event was applied.
@@ -108,7 +110,7 @@ impl Doubt {
 }
 
 /// A set of [`Doubt`]s.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Default)]
 pub struct Doubts(u16);
 
 impl Doubts {
@@ -141,6 +143,12 @@ impl Doubts {
     }
 }
 
+impl fmt::Debug for Doubts {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.iter()).finish()
+    }
+}
+
 impl FromIterator<Doubt> for Doubts {
     fn from_iter<I: IntoIterator<Item = Doubt>>(doubts: I) -> Self {
         Self(
@@ -162,6 +170,7 @@ mod tests {
         doubts.insert(Doubt::RepeatedReports);
         let names: Vec<&str> = doubts.iter().map(Doubt::name).collect();
         assert_eq!(names, ["repeated_reports", "silent_clear"]);
+        assert_eq!(format!("{doubts:?}"), "{RepeatedReports, SilentClear}");
         assert!(!doubts.contains(Doubt::UnknownGroups) && !doubts.is_empty());
     }
 }

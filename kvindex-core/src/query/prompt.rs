@@ -233,6 +233,20 @@ pub(crate) struct BlockHashing {
 /// assert_eq!(index.find(&with_adapter)?.workers[0].matched_tokens, 0);
 /// # Ok::<(), Box<dyn std::error::Error>>(())
 /// ```
+///
+/// # Cache salt
+///
+/// A request's `cache_salt` is part of the [`Prompt`]. `kvindex-ingest` re-exports this crate as
+/// `kvindex_ingest::kvindex_core`.
+///
+/// ```
+/// use kvindex_core::query::Tokens;
+/// use kvindex_core::{Prompt, Query};
+///
+/// let prompt = Prompt::tokens(Tokens::Ids(&[1, 2, 3, 4]), Some("customer-7"), &[]);
+/// let query = Query::new("llama", prompt);
+/// assert_eq!(query.prompt_tokens(), 4);
+/// ```
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Query<'a> {
@@ -279,6 +293,7 @@ impl<'a> Query<'a> {
     /// Like [`new`](Self::new), for the usual prompt: token ids, without a cache salt or images.
     ///
     /// The ids must be those that the engine will compute with, so they include the chat template.
+    /// For a request with a salt, see [this example](Self#cache-salt).
     #[must_use]
     pub fn tokens(model: &'a str, tokens: &'a [u32]) -> Self {
         Self::new(
@@ -298,6 +313,10 @@ impl<'a> Query<'a> {
         with_model(model: &'a str),
         /// Looks for blocks that were computed with this LoRA adapter; `None`, the default, looks for those of the base
         /// model. vLLM before 0.14 announces only an adapter's number: name it as `lora_id:7` then.
+        ///
+        /// By default, hits with an adapter have the doubt [`HiddenIdentity`](crate::Doubt::HiddenIdentity), so they are
+        /// not exact: vLLM 0.31 and later also hashes the adapter's path, which its events do not show. If each name
+        /// always has the same path, declare that with [`with_hidden_identity`](crate::WorkerSpec::with_hidden_identity).
         with_lora(lora: Option<&'a str>),
         /// Looks up another prompt, with the same workers and options.
         with_prompt(prompt: Prompt<'a>),
@@ -315,7 +334,9 @@ impl<'a> Query<'a> {
     }
 
     /// Describes only the best `top_k` streams in [`Matches::workers`](crate::Matches::workers).
-    /// [`Matches::lengths`](crate::Matches::lengths) still has all streams, so 0 asks for lengths only.
+    /// [`Matches::lengths`](crate::Matches::lengths) still has all streams, so with 0,
+    /// [`KvIndex::find`](crate::KvIndex::find) returns only lengths. `FleetIndex::find` of `kvindex-ingest` has no
+    /// lengths, so with 0 it returns nothing.
     ///
     /// By default, every stream is described. That is most of a query's cost in a large fleet, so set a limit such as
     /// 16 there.

@@ -210,9 +210,13 @@ impl KvIndex {
     /// so the affected streams are [incomplete](crate::Coverage::Incomplete) from then on: their matches may be too short.
     /// The index reads no clock, so [`explain`](Self::explain) dates an eviction by the stream's last batch.
     ///
-    /// If the index fits, this costs as much as `bytes`. Otherwise it takes up to ten rounds of O(entries), and ends somewhat
-    /// below `max_bytes`. Queries continue meanwhile, and changes of one shard at a time wait. In an async program, call it
+    /// If the index fits, this costs as much as `bytes`. Otherwise it takes up to ten rounds of O(entries), and usually ends
+    /// somewhat below `max_bytes`. Queries continue meanwhile, and changes of one shard at a time wait. In an async program, call it
     /// on a thread that may block. For an index with replicas, use [`plan_eviction_to`](Self::plan_eviction_to).
+    ///
+    /// Each round that falls short is followed by one that aims as low or lower. The ninth aims at half of `max_bytes`, and
+    /// the tenth evicts all blocks. So the index can end far below `max_bytes`, or empty, if much of its memory cannot be
+    /// evicted, or if other threads store blocks as fast as they are evicted.
     ///
     /// # Errors
     /// Returns an [`EvictError`] if the index is still too large after all its blocks were evicted. Workers and the

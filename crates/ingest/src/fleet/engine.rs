@@ -59,7 +59,7 @@ impl Engine {
     /// - `model` is the name under which you query. Engines with the same name must have the same tokenizer.
     /// - `endpoint` is where the engine publishes: `tcp://host:port` or `ipc://path`. If the engine was started with
     ///   `tcp://*:5557`, put its host in place of the `*`. With a `*`, your program binds the port itself, for an engine
-    ///   that connects to it.
+    ///   that connects to it. `bind+tcp://address:port` does the same on only one IP address of this machine.
     pub fn new(
         id: impl Into<String>,
         model: impl Into<String>,

@@ -205,6 +205,13 @@ async fn explanation_has_the_reason_and_the_trust() {
         "{explained:?}"
     );
     assert_eq!(explained.trust.state, TrustState::Suspect);
+    let text = explained.to_string();
+    assert!(text.starts_with("a/dp0: 4 tokens, suspect ("), "{text}");
+    assert!(text.contains("; removed from "), "{text}");
+
+    let short = fleet.explain(&Query::tokens("llama", &[1])).unwrap();
+    let text = short[0].to_string();
+    assert!(text.ends_with("shorter than one block"), "{text}");
 }
 
 #[tokio::test]

@@ -41,7 +41,7 @@ const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// # Examples
 /// ```no_run
 /// use std::time::Duration;
-/// use kvindex_ingest::{Engine, FleetIndex, Query};
+/// use kvindex_ingest::{Engine, FleetIndex, Query, TrustState};
 ///
 /// # #[tokio::main] async fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let fleet = FleetIndex::new()?;
@@ -53,7 +53,8 @@ const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 ///
 /// # let token_ids = [0; 32];
 /// let matches = fleet.find(&Query::tokens("llama", &token_ids))?;
-/// if let Some(best) = matches.iter().find(|found| found.is_exact()) {
+/// // Route by the state. `is_exact` would also skip matches with a doubt, such as hits with a LoRA adapter.
+/// if let Some(best) = matches.iter().find(|found| found.trust.state != TrustState::Suspect) {
 ///     println!("{} has cached {} tokens", best.worker(), best.tokens());
 /// }
 /// # Ok(()) }
@@ -71,6 +72,19 @@ const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// A live match therefore says what an engine has cached, not that the engine answers requests. A lost connection is
 /// retried until you [remove](Self::remove) the engine.
 ///
+/// There is no notification when a state changes. Each match has the current one; to watch all, poll
+/// [`streams`](Self::streams).
+///
+/// An engine that stays rebuilding is [incomplete](crate::TrustReason::Incomplete). The reason's text is the same for
+/// all these causes:
+///
+/// | cause | remedy |
+/// |---|---|
+/// | the memory cap is too small, and a warning is logged | raise [`FleetConfig::max_bytes`] |
+/// | the engine has no replay socket | start it with a `replay_endpoint`, and pass that to [`Engine::with_replay`] |
+/// | the replay port is wrong | compare it with the engine's `replay_endpoint`, then remove the engine and add it again |
+/// | the engine no longer has its first batches | restart it or clear its cache, while the index follows it |
+///
 /// # Memory
 ///
 /// A thread checks the index ten times a second. Above [`FleetConfig::max_bytes`], 1 GiB by default, it evicts the
@@ -87,6 +101,8 @@ pub struct FleetIndex {
 }
 
 /// Where and why the match of one engine ends. Returned by [`FleetIndex::explain`].
+///
+/// It is displayed as one line, such as `vllm-0/dp0: 32 tokens, live; never stored`.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct ExplainedMatch {
@@ -94,6 +110,19 @@ pub struct ExplainedMatch {
     pub explanation: WorkerExplanation,
     /// The state of the stream when the match was returned.
     pub trust: Trust,
+}
+
+impl fmt::Display for ExplainedMatch {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let explanation = &self.explanation;
+        let stream = explanation.matched.stream_id();
+        let tokens = explanation.matched.matched_tokens;
+        write!(f, "{stream}: {tokens} tokens, {}; ", self.trust)?;
+        if explanation.broke_at.is_none() && explanation.prompt_blocks == 0 {
+            return f.write_str("the prompt is shorter than one block");
+        }
+        write!(f, "{}", explanation.reason)
+    }
 }
 
 impl fmt::Debug for FleetIndex {
@@ -227,8 +256,10 @@ impl FleetIndex {
     /// - An engine that has published nothing is ready when its replay socket has said so. It stays
     ///   [pending](crate::TrustState::Pending).
     /// - An engine without a replay socket is ready when it is connected.
-    /// - An engine that no longer has its first batches is ready after the others, and is
-    ///   [rebuilding](crate::TrustState::Rebuilding). So is one that publishes while its replay socket does not answer.
+    /// - An engine that no longer has its first batches is ready when the batches that it still has are applied. It is
+    ///   then [rebuilding](crate::TrustState::Rebuilding).
+    /// - An engine that publishes while its replay socket does not answer becomes ready too, and is rebuilding if
+    ///   batches are missing.
     ///
     /// It checks the streams that are not ready yet every 10 ms, each in O(1), and sends nothing to the engines.
     ///
@@ -287,7 +318,7 @@ impl FleetIndex {
     ///
     /// The order ignores the trust state, so the first match may be that of a dead engine. Each data-parallel rank has
     /// its own match; a rank that has sent no batch yet may be missing. For a large fleet, ask only for the best with
-    /// [`Query::with_top_k`].
+    /// [`Query::with_top_k`]. With a limit of 0, the result is empty.
     ///
     /// The call does no I/O and needs no runtime. It costs what [`KvIndex::find`] costs, which is mostly the hashing of
     /// the prompt, plus O(1) for each returned match.
@@ -330,6 +361,14 @@ impl FleetIndex {
     /// Like [`find`](Self::find), and says for each engine why its match ends where it does: for example, the next block
     /// was never stored, or the engine has removed it. It costs what [`KvIndex::explain`] costs, so use it to debug.
     ///
+    /// Two [reasons](kvindex_core::query::Reason) are easy to misread:
+    ///
+    /// - "every full block is cached" is also the reason for a prompt that is shorter than one block. Such a prompt always
+    ///   matches 0 tokens.
+    /// - "not stored since … ms" means that the cause is unknown: the journal of removals has a limited size, and reaches
+    ///   back only to that time, in milliseconds since the Unix epoch. The block was never stored, or it was removed
+    ///   before then, by the engine or by the [memory cap](Self#memory).
+    ///
     /// # Errors
     /// Returns the errors of [`find`](Self::find).
     ///
@@ -343,7 +382,7 @@ impl FleetIndex {
     ///
     /// let explained = fleet.explain(&Query::tokens("llama", &[1, 2, 3]))?;
     /// assert_eq!(explained[0].explanation.matched.matched_tokens, 0);
-    /// println!("{}; {}", explained[0].explanation.reason, explained[0].trust);
+    /// println!("{}", explained[0]);
     /// # Ok(()) }
     /// ```
     pub fn explain(&self, query: &Query<'_>) -> Result<Vec<ExplainedMatch>, FindError> {
@@ -361,6 +400,8 @@ impl FleetIndex {
     }
 
     /// Returns every rank of every engine with its trust, ordered by engine id and rank. O(ranks of all engines).
+    ///
+    /// Poll it to notice changes of state, for example once a second.
     ///
     /// # Examples
     /// ```

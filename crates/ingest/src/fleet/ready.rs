@@ -39,7 +39,7 @@ pub struct UnreadyStream {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum UnreadyCause {
-    /// No publisher accepts connections at the endpoint.
+    /// No publisher accepts connections at the endpoint. The engine's replay port and its HTTP port look like a closed one.
     NotConnected,
     /// The endpoint is one to bind, such as `tcp://*:5557`, and no engine has connected to it.
     EngineHasNotConnected,
@@ -82,7 +82,10 @@ impl UnreadyStream {
 impl fmt::Display for UnreadyCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            Self::NotConnected => "not connected: check that the engine runs and publishes KV events on this port",
+            Self::NotConnected => {
+                "not connected: check that the engine runs and publishes KV events on this port, and that this is \
+                 not its replay port or its HTTP port"
+            }
             Self::EngineHasNotConnected => {
                 "no engine has connected to this bound port: if the engine binds it too, give the engine's host"
             }

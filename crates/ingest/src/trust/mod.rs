@@ -122,6 +122,9 @@ impl TrustedMatch {
     }
 
     /// Returns the length of the cached prefix in tokens, on all tiers together.
+    ///
+    /// If the whole prompt is cached, the engine reports one block less as its `cached_tokens`, because it always
+    /// computes the last token.
     #[must_use]
     pub fn tokens(&self) -> usize {
         self.matched.matched_tokens
@@ -129,6 +132,20 @@ impl TrustedMatch {
 
     /// Returns true if the engine had exactly this prefix after its [last applied batch](Trust::applied), and no later
     /// batch was waiting: the stream is [live](TrustState::Live), and the match has no [doubts](WorkerMatch::doubts).
+    ///
+    /// Route by the [state](Trust::state) instead, because some useful matches are never exact. By default, hits at SGLang
+    /// and hits with a LoRA adapter have the doubt [`HiddenIdentity`](kvindex_core::Doubt::HiddenIdentity): events show
+    /// neither SGLang's `extra_key`, nor that vLLM has loaded an adapter's name from another path. If neither happens in
+    /// your fleet, declare that:
+    ///
+    /// ```
+    /// use kvindex_ingest::kvindex_core::engine::HiddenIdentity;
+    /// use kvindex_ingest::{Engine, WorkerId, WorkerSpec};
+    ///
+    /// let worker = WorkerSpec::new(WorkerId::new("vllm-0")?, "llama").with_hidden_identity(HiddenIdentity::Unused);
+    /// let engine = Engine::from_spec(worker, "tcp://10.0.0.7:5557");
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
     #[must_use]
     pub fn is_exact(&self) -> bool {
         self.trust.state == TrustState::Live && self.matched.is_exact_as_of_last_batch()

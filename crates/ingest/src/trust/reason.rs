@@ -38,6 +38,14 @@ pub enum TrustReason {
     /// Rebuilding: batches are queued or being replayed. This ends by itself.
     Behind,
     /// Rebuilding: batches are lost, or blocks were evicted to keep the memory cap.
+    ///
+    /// It lasts until the engine restarts or clears its cache. The usual causes are:
+    ///
+    /// - The memory cap is too small. Raise [`FleetConfig::max_bytes`](crate::FleetConfig::max_bytes).
+    /// - The engine has no replay socket, so earlier and lost batches cannot be fetched. Start it with a
+    ///   `replay_endpoint`, and pass that to [`Engine::with_replay`](crate::Engine::with_replay).
+    /// - The replay port is wrong. Compare it with the engine's `replay_endpoint`.
+    /// - The engine no longer has its first batches. Follow it from its start.
     Incomplete,
     /// Rebuilding: both [`Incomplete`](Self::Incomplete) and [`HashesDiffer`](Self::HashesDiffer) apply.
     IncompleteAndHashesDiffer,

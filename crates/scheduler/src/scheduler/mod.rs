@@ -147,7 +147,7 @@ impl Scheduler {
     }
 
     /// Records the metrics of an engine with these ranks. Call it about once a second, and only with numbers that the
-    /// engine has really published: they correct the ledger.
+    /// engine has really published: they correct the scheduler's own count of the requests at each engine.
     ///
     /// Requests that the scheduler does not know count as load, and no request waits for such an engine. Requests that
     /// the engine does not know stop counting after two readings.
@@ -403,8 +403,11 @@ fn refusal(choice: &Choice) -> Decision {
 
 /// Reports.
 impl Scheduler {
-    /// Records a request that was placed without this scheduler, or moves a known one to other engines. Repeat it once
-    /// a second: an engine ignores it while its metrics contradict such claims.
+    /// Records a request that was placed without this scheduler, or moves a known one to other engines.
+    ///
+    /// Repeat the call once a second while the request runs, because the scheduler may ignore it. If three
+    /// [readings](Self::record_reading) in a row lack the requests that were announced for an engine, it ignores further
+    /// announcements for that engine, until a reading shows requests that may be the announced ones.
     ///
     /// The call does nothing if the placement names an unknown engine. [`placement`](Self::placement) tells whether the
     /// request is recorded.
