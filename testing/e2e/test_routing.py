@@ -120,6 +120,17 @@ def hits(fronts, front, prefix):
     return cached_tokens(read(fronts.send(front, *question(prefix)))) > 200
 
 
+def wait_until_idle(fleet):
+    """Waits until the node counts no request. It learns of a request's end later than the client does."""
+
+    def load():
+        models = fleet.node.call("/v1/schedule")["models"]
+        engines = [engine for model in models for engine in model["engines"]]
+        return sum(engine["requests"] + engine["other_requests"] for engine in engines)
+
+    until("the node counts no request", lambda: load() == 0)
+
+
 def wait_until_used(fleet, fronts, engine):
     for front in FRONTS:
         until(
@@ -357,7 +368,9 @@ def test_a_drained_engine_finishes_its_answers_and_keeps_its_blocks(fleet, front
     assert observer.predict(*question(after["picker"])) > 200
     fleet.node.command("undrain", engine.worker_id)
     fronts.wait("available_endpoints", 4)
-    assert all(hits(fronts, front, after[front]) for front in FRONTS)
+    for front in FRONTS:
+        wait_until_idle(fleet)
+        assert hits(fronts, front, after[front]), front
 
 
 def test_a_long_prefill_ejects_nothing(fleet, fronts, record):
