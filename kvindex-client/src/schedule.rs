@@ -69,7 +69,7 @@ impl From<&PromptHashes> for v1::ScheduleRequest {
 ///
 /// # struct Response { cached_tokens: Option<u64> }
 /// # impl Response { async fn next_token(&mut self) -> Option<u32> { None } }
-/// # async fn send<E>(_engine: E) -> std::io::Result<Response> { unimplemented!() }
+/// # async fn send<E>(_engine: E) -> std::io::Result<Response> { Ok(Response { cached_tokens: None }) }
 /// # async fn route(client: Client, prompt: PromptTokens) -> Result<(), ScheduleError> {
 /// let request = v1::ScheduleRequest { streamed: true, ..(&prompt).into() };
 /// let (choice, mut reservation) = client.schedule(request).await?;

@@ -34,7 +34,8 @@ pub enum StartMode {
     OnStandby,
 }
 
-/// The methods of an [`Ingest`] for a cluster, in which one node leads a stream and the others stand by.
+/// The methods of an [`Ingest`] that only a cluster needs. Every node receives a stream, but only the leader of its
+/// shard proposes the events. The other nodes buffer them for a fail-over.
 #[derive(Debug, Clone, Copy)]
 pub struct IngestInternals<'a>(pub(crate) &'a Ingest);
 
