@@ -13,10 +13,13 @@ from rig import KVINDEX, ROOT, processes, reference, tools
 
 DOCS = ROOT / "docs"
 PAGES = re.findall(r"\]\((.*)\)", (DOCS / "SUMMARY.md").read_text())
-# A block of code, and the quotation before it.
+# A block of code, and the comment before it.
 BLOCK = re.compile(
-    r"(?:^ *> (?P<mark>[^\n]*)\n\n)?^ *```(?P<language>[^\n]*)\n(?P<code>.*?)^ *```$",
+    r"(?:^ *<!-- (?P<mark>[^\n]*) -->\n\n)?^ *```(?P<language>[^\n]*)\n(?P<code>.*?)^ *```$",
     re.M | re.S,
+)
+MAINTAINER_NOTE = re.compile(
+    r"\brun in CI\b|\btest_readme\.py|\bTODO\b|\bFIXME\b", re.I
 )
 START_NODE = (
     "kvindex serve &\nuntil curl -fs 127.0.0.1:9590/readyz; do sleep 0.1; done\n"
@@ -83,14 +86,41 @@ def test_links_in_markdown_files():
     )
 
 
-@pytest.mark.needs(tools.MDBOOK)
-def test_site_builds_with_search_and_without_dead_links():
+@functools.cache
+def built_site():
+    """Returns the folder of the site."""
     log = processes.run(tools.MDBOOK / "bin/mdbook", "build", DOCS).stderr
     assert "WARN" not in log and "ERROR" not in log, log
-    site = (ROOT / "target/site").resolve()
+    return (ROOT / "target/site").resolve()
+
+
+@pytest.mark.needs(tools.MDBOOK)
+def test_site_builds_with_search_and_without_dead_links():
+    site = built_site()
     assert "scheduling.html#waiting" in next(site.glob("searchindex*.js")).read_text()
     files = [file for file in site.rglob("*.html") if file.name != "404.html"]
     assert not (dead := list(dead_links(files, read_html, site))), "\n".join(dead)
+
+
+def visible_text(path):
+    parser = HTMLParser()
+    pieces = []
+    parser.handle_data = pieces.append
+    parser.feed(path.read_text())
+    return "".join(pieces)
+
+
+@pytest.mark.needs(tools.MDBOOK)
+def test_site_shows_no_notes_for_maintainers():
+    notes = [
+        f"{page}: {line}"
+        for page in PAGES
+        for line in visible_text(
+            (built_site() / page).with_suffix(".html")
+        ).splitlines()
+        if MAINTAINER_NOTE.search(line)
+    ]
+    assert not notes, "\n".join(notes)
 
 
 def test_navigation_has_every_page_except_decisions():
@@ -135,6 +165,10 @@ def test_commands_that_do_not_run_here_are_marked():
         .split("\n## ")[0]
     )
     for page in PAGES:
+        marks = re.findall(r"<!-- (.*run in CI.*) -->", (DOCS / page).read_text(), re.I)
+        assert marks == [block["mark"] for block in blocks(page) if block["mark"]], (
+            f"{page}: a mark needs an empty line and then its block"
+        )
         for block in blocks(page):
             assert block["language"] not in ("", "bash", "shell", "console"), (
                 f"{page}: use sh or text"
