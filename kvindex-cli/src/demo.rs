@@ -49,10 +49,7 @@ pub(crate) fn run(args: &DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
     match format {
         Output::Json => output::json_line(&report.json)?,
         Output::Table if is_brief && report.is_good && !args.stay => {
-            output::line(&format!(
-                "The index's answers against those of recorded vLLM engines: {}",
-                report.summary
-            ))?;
+            output::line(&closing_lines(&report.summary))?;
         }
         Output::Table => output::line(&report.text)?,
     }
@@ -65,4 +62,18 @@ pub(crate) fn run(args: &DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
     } else {
         ExitCode::from(1)
     })
+}
+
+/// Returns the result of the check for a first-time user, and the next step.
+fn closing_lines(summary: &str) -> String {
+    let result = format!("Compared with the engines' own answers: {summary}.");
+    [
+        "Does the index know what engines have cached? The demo replayed the events of",
+        "real vLLM engines, and asked the index for the cached length of their prompts.",
+        &result,
+        "",
+        "Next, put the router in front of your own engines:",
+        "  kvindex router HOST:PORT [HOST:PORT...]",
+    ]
+    .join("\n")
 }

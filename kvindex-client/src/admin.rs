@@ -78,16 +78,19 @@ impl Client {
         self.admin(Retry::Always, call).await
     }
 
-    /// Converts a request or a text to the prompt for a query, with one of the model's engines. Too slow for routing.
+    /// Converts a request or a text to the prompt for a query, with one of the model's engines.
     ///
-    /// It takes one round trip to a node, which waits for the engine.
+    /// It takes one round trip to a node, which waits for the engine. A node runs at most eight such calls of one
+    /// account at once, and refuses the others. So a router must be able to schedule a request without its token ids,
+    /// and one with much traffic should ask the engines itself.
     ///
     /// ```no_run
     /// # use kvindex_client::{Client, v1};
-    /// # async fn example(client: Client) -> Result<(), kvindex_client::CallError> {
-    /// let request = v1::TokenizeRequest { model: "llama".into(), text: "Hello".into(), ..Default::default() };
+    /// # async fn example(client: Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let body = r#"{"model": "llama", "messages": [{"role": "user", "content": "Hello"}]}"#;
+    /// let request = v1::TokenizeRequest { request: body.into(), ..Default::default() };
     /// let prompt = client.tokenize(request).await?.prompt;
-    /// let explained = client.explain(v1::ExplainRequest { prompt, ..Default::default() }).await?;
+    /// let (choice, reservation) = client.schedule(v1::ScheduleRequest { prompt, ..Default::default() }).await?;
     /// # Ok(())
     /// # }
     /// ```

@@ -5,6 +5,7 @@ Run with `testing/e2e/run test_python_client.py`, or with KVINDEX_BIN naming the
 """
 
 import asyncio
+import json
 import os
 import re
 import socket
@@ -326,6 +327,37 @@ class WithANode(unittest.TestCase):
             send.call_args.args[0].requests[0].state, v1.PROGRESS_STATE_ENDED
         )
 
+    def test_only_an_error_in_the_block_blames_the_engine(self) -> None:
+        reporter = self.client._scheduling.reporter
+        for error, state in (
+            (ConnectionError, "failed"),
+            (TimeoutError, "failed"),
+            (asyncio.CancelledError, "cancelled"),
+            (GeneratorExit, "cancelled"),
+        ):
+            with mock.patch.object(reporter, "report") as report:
+                reservation = self.client.schedule(prompt_of_tokens("llama", [1]))
+                with self.assertRaises(error), reservation:
+                    raise error
+            self.assertEqual(word(report.call_args.args[0], "state"), state, error)
+
+    def test_both_clients_tokenize_a_body_in_each_form(self) -> None:
+        # Token ids need no engine.
+        body = {"model": "llama", "prompt": list(range(4 * BLOCK))}
+
+        async def tokenize(form: Any) -> v1.TokenizeResponse:
+            async with AsyncClient(self.client.settings) as client:
+                return await client.tokenize(form)
+
+        for form in (body, json.dumps(body), json.dumps(body).encode()):
+            response = self.client.tokenize(form)
+            self.assertEqual(list(response.prompt.token_ids), body["prompt"])
+            self.assertEqual(asyncio.run(tokenize(form)), response)
+        with self.client.schedule(response.prompt) as reservation:
+            self.assertEqual(reservation.engine.cached_tokens, 3 * BLOCK)
+        with self.assertRaisesRegex(CallError, "no workers are registered"):
+            self.client.tokenize(body, tenant="other")
+
     def test_schedule_never_raises(self) -> None:
         self.assertEqual(
             self.client.schedule(prompt_of_tokens("other", [1])).unknown.code,
@@ -541,6 +573,29 @@ class WithoutANode(unittest.TestCase):
                     [bool(one) for one in client.match_batch(batch)], [False] * 3
                 )
             self.assertFalse(client.match_tokens("llama", [1]), "closed")
+
+    def test_only_a_new_client_has_time_to_connect(self) -> None:
+        """The first call fails here: a node that is down must not delay the later ones."""
+        prompt = prompt_of_tokens("llama", [1])
+        channel = mock.Mock()
+        send = channel.unary_unary.return_value
+        send.side_effect = grpc.RpcError
+
+        async def schedule_twice() -> None:
+            client = AsyncClient(nowhere())
+            with mock.patch.object(client, "_channel", channel):
+                for _ in range(2):
+                    await client.schedule(prompt)
+            await client.close()
+
+        with mock.patch("kvindex._deadlines._CONNECT_S", 10 * SOON):
+            asyncio.run(schedule_twice())
+            with Client(nowhere()) as client:
+                with mock.patch.object(client, "_channel", channel):
+                    for _ in range(2):
+                        client.schedule(prompt)
+        is_long = [call.kwargs["timeout"] > SOON for call in send.call_args_list]
+        self.assertEqual(is_long, [True, False, True, False])
 
     def test_async_client_fails_open(self) -> None:
         async def ask() -> None:

@@ -31,9 +31,15 @@ fn last_line(out: &str) -> &str {
 fn scheduler_hits_more_than_round_robin_and_the_bundled_recording_gives_equal_answers() {
     let Finished { code, out, err } = run(&["demo"]);
     assert!(
-        code == 0 && err.is_empty() && out.ends_with(": 7408 of 7408 equal\n"),
+        code == 0 && err.is_empty() && out.contains(": 7408 of 7408 equal.\n"),
         "{out}{err}"
     );
+    assert!(last_line(&out).contains("kvindex router HOST"), "{out}");
+    // The README shows this output. Only the table's figures vary between runs.
+    let readme = include_str!("../../../README.md");
+    for line in out.lines().filter(|line| !line.ends_with(" ms")) {
+        assert!(readme.contains(line), "the README lacks: {line}");
+    }
     let hits = |routing| {
         let row = out
             .lines()

@@ -6,6 +6,8 @@ use axum::extract::{Path, Query, Request};
 use axum::http::{Method, Uri};
 
 use bytes::BytesMut;
+use kvindex_engines::RequestBody;
+use kvindex_proto::v1;
 use serde::de::DeserializeOwned;
 use tokio_stream::StreamExt;
 
@@ -128,6 +130,25 @@ async fn read(body: Body, limit: usize, reason: &str) -> Result<Bytes, ApiError>
 fn parse_bounded<T: DeserializeOwned>(bytes: &[u8], limits: &ApiLimits) -> Result<T, ApiError> {
     check_json(bytes, limits)?;
     parse(bytes)
+}
+
+/// Parses the message of `Tokenize`, whose `request` may be an object as well as a string.
+///
+/// The object is kept as text, because parsing it could reorder its keys or round its numbers, and so change the prompt.
+pub(super) fn parse_tokenize(
+    bytes: &Bytes,
+    limits: &ApiLimits,
+) -> Result<v1::TokenizeRequest, ApiError> {
+    let mut fields =
+        RequestBody::parse(bytes).map_err(|error| ApiError::new(ApiErrorKind::Invalid, error))?;
+    let request = match fields.raw("request") {
+        Some(json) if json.starts_with(b"{") => String::from_utf8_lossy(json).into_owned(),
+        _ => return parse_bounded(bytes, limits),
+    };
+    fields.set("request", r#""""#.to_owned());
+    let mut message: v1::TokenizeRequest = parse_bounded(&fields.to_bytes(), limits)?;
+    message.request = request;
+    Ok(message)
 }
 
 /// Parses a JSON message.

@@ -1,6 +1,7 @@
-//! The HTTP calls that are no plain functions of messages: the stream of changes, metrics and health.
+//! The HTTP calls that are no plain functions of messages: tokenize, the stream of changes, metrics and health.
 
 use axum::Json;
+use axum::body::Bytes;
 use axum::extract::Request;
 use axum::http::{StatusCode, header};
 use axum::response::sse::{Event, KeepAlive, Sse};
@@ -13,10 +14,21 @@ use tokio_stream::{Stream, StreamExt};
 use utoipa::ToSchema;
 
 use super::Api;
-use super::body::parse_parameters;
+use super::body::{parse_parameters, parse_tokenize, read_query_body};
 use super::endpoint::RequestContext;
 use super::error::ApiError;
 use crate::access::Right;
+
+pub(super) async fn tokenize(
+    api: Arc<Api>,
+    request: Request,
+) -> Result<Json<v1::TokenizeResponse>, ApiError> {
+    let context = RequestContext::of(&api, request.extensions())?;
+    let parse = |bytes: &Bytes| parse_tokenize(bytes, &api.limits);
+    let message = read_query_body(&api, request, usize::MAX, parse).await?;
+    let response = api.tokenize(&context.caller, &message).await?;
+    Ok(Json(response))
+}
 
 /// Parameters of [`watch`] in the query string.
 #[derive(Debug, Default, Deserialize, ToSchema)]

@@ -156,6 +156,12 @@ pub(super) fn messages<Q: ToSchema, R: ToSchema>(method: &str, schemas: &mut Sch
     operation
 }
 
+pub(super) fn tokenize(method: &str, schemas: &mut Schemas) -> Value {
+    let operation = messages::<v1::TokenizeRequest, v1::TokenizeResponse>(method, schemas);
+    schemas["TokenizeRequest"]["properties"]["request"]["type"] = json!(["object", "string"]);
+    operation
+}
+
 pub(super) fn watch(_: &str, schemas: &mut Schemas) -> Value {
     json!({
         "parameters": parameters::<WatchParams>("query"),

@@ -56,7 +56,8 @@ fn queries() -> Vec<NativeCall> {
             .rpc("/kvindex.v1.QueryService/Tokenize")
             .route("POST", "/v1/tokenize")
             .large(&shapes::LEAF)
-            .both(|cx, request| async move { cx.api.tokenize(&cx.caller, &request).await }),
+            .protobuf(|cx, request| async move { cx.api.tokenize(&cx.caller, &request).await }, None)
+            .raw_http(http::tokenize, openapi::tokenize),
         call("list_workers", Query)
             .rpc("/kvindex.v1.QueryService/ListWorkers")
             .route("GET", "/v1/workers")

@@ -112,6 +112,40 @@ async fn the_engine_gets_the_whole_request_at_the_route_of_its_api() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_request_as_an_object_reaches_the_engine_like_its_text() {
+    let engine = start_engine();
+    let mut server = TestNode::start().await;
+    register(&mut server, &engine).await;
+    // A template prints these tools, so parsing and writing them would change the prompt.
+    let tools = r#"[{"z": 1.0, "a": 1e400, "m": 123456789012345678901234567890, "e": "\u00e9"}]"#;
+    let request = format!(r#"{{"messages":[],"model":"alias","tools":{tools}}}"#);
+    for form in [request.clone(), json!(request).to_string()] {
+        let body = format!(r#"{{"api": "messages", "request":  {form} }}"#);
+        let before = rendered(&engine).len();
+        let (status, response) = server.http("POST", "/v1/tokenize", body).await;
+        assert_eq!(status, 200, "{response}");
+        assert_eq!(
+            rendered(&engine)[before..],
+            [format!("/v1/messages/render {request}")]
+        );
+    }
+
+    for (body, part) in [
+        (r#"{"request": {"prompt": "a"}, "modle": "m"}"#, "modle"),
+        (r#"{"request": {"prompt": "a"}, "text": "a"}"#, "either"),
+        (r#"{"request": {"prompt": "a"}"#, "EOF"),
+        (r#"{"request": [{"prompt": "a"}]}"#, "request"),
+        (
+            r#"{"request": {"messages": [], "chat_template": "a"}}"#,
+            "remove chat_template",
+        ),
+    ] {
+        let (status, error) = server.http("POST", "/v1/tokenize", body).await;
+        assert!(status == 400 && error.contains(part), "{body}: {error}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_prompt_has_the_indexed_model_the_adapter_and_the_salt() {
     let engine = start_engine();
     let mut server = TestNode::start().await;

@@ -6,8 +6,8 @@ There are three kinds of calls:
 - Routing calls (`match_tokens`, `match_hashes`, `match`, `match_batch`) *fail open*: they end within a deadline (20 ms
   by default) and return an `Answer`, which is `Unknown` if no node answers in time or the query is rejected. They
   never raise, because a user's request must not fail when the index is down.
-- Admin calls (`register`, `unregister`, `clear`, `drain`, `undrain`, `publish`, `list_workers`, `explain`, `watch`,
-  `cluster_status`) raise `CallError`, which tells whether a retry may succeed.
+- Admin calls (`register`, `unregister`, `clear`, `drain`, `undrain`, `publish`, `list_workers`, `tokenize`, `explain`,
+  `watch`, `cluster_status`) raise `CallError`, which tells whether a retry may succeed.
 
 Use `Client` with threads and `AsyncClient` with asyncio.
 """

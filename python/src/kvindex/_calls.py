@@ -39,6 +39,11 @@ EXPLAIN = Call(
     query_pb2.ExplainRequest.SerializeToString,
     query_pb2.ExplainResponse.FromString,
 )
+TOKENIZE = Call(
+    _QUERY + "Tokenize",
+    query_pb2.TokenizeRequest.SerializeToString,
+    query_pb2.TokenizeResponse.FromString,
+)
 LIST_WORKERS = Call(
     _QUERY + "ListWorkers",
     query_pb2.ListWorkersRequest.SerializeToString,

@@ -20,7 +20,15 @@ from ._answer import (
     of_result,
     unknown,
 )
-from ._question import Tokens, best_and_lengths, prompt_of_hashes, prompt_of_tokens
+from ._deadlines import Deadlines
+from ._question import (
+    Body,
+    Tokens,
+    best_and_lengths,
+    prompt_of_hashes,
+    prompt_of_tokens,
+    tokenize_request,
+)
 from ._reports import RouteReports
 from ._retries import Retries
 from ._schedule import Candidates, Reservation, ScheduleCall, Scheduling, announce
@@ -47,6 +55,7 @@ class Client(RouteReports):
         self._token = Token(self.settings)
         self._closed = False
         self._retries = Retries()
+        self._deadlines = Deadlines()
         self._scheduling = Scheduling(self.settings, self._token)
         self._channel = self.settings.channel()
 
@@ -119,6 +128,15 @@ class Client(RouteReports):
             message = f"{len(response.results)} answers to {len(requests)} questions"
             return [Unknown("internal", message)] * len(requests)
         return [of_result(result) for result in response.results]
+
+    def tokenize(self, body: Body, **more: Any) -> query_pb2.TokenizeResponse:
+        """Returns the token ids of a request, such as a chat, as a `prompt` for `schedule`, `question` or `explain`.
+
+        The node waits for an engine, so this is an admin call and may raise `CallError`. `more`: fields of
+        `TokenizeRequest`, such as `tenant`."""
+        request = tokenize_request(body, more)
+        response: query_pb2.TokenizeResponse = self._admin(_calls.TOKENIZE, request)
+        return response
 
     def explain(
         self, prompt: query_pb2.Prompt, **more: Any
@@ -232,19 +250,19 @@ class Client(RouteReports):
         unary = self._channel.unary_unary(call.path, call.serialize, call.parse)
         if self._closed:
             raise closed()
-        until = time.monotonic() + timeout
-        attempt = 1
-        self._retries.earn()
-        while True:
-            left = max(until - time.monotonic(), 0.0)
-            try:
-                return unary(request, timeout=left, metadata=self._token.metadata())
-            except grpc.RpcError as error:
-                if not call.repeatable or not self._retries.may_retry(
-                    error, attempt, until
-                ):
-                    raise
-            attempt += 1
+        with self._deadlines.of_call(timeout) as until:
+            attempt = 1
+            self._retries.earn()
+            while True:
+                left = max(until - time.monotonic(), 0.0)
+                try:
+                    return unary(request, timeout=left, metadata=self._token.metadata())
+                except grpc.RpcError as error:
+                    if not call.repeatable or not self._retries.may_retry(
+                        error, attempt, until
+                    ):
+                        raise
+                attempt += 1
 
     def _admin(self, call: _calls.Call, request: Any) -> Any:
         try:

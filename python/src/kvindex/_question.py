@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import sys
 from array import array
 from typing import Any, Iterable, Literal, Mapping, Optional, Sequence, Union
@@ -10,6 +11,9 @@ from .v1 import query_pb2
 
 #: Token ids, or the same packed as little-endian 32-bit words, such as `numpy.asarray(ids, "<u4").tobytes()`.
 Tokens = Union[Sequence[int], Iterable[int], bytes, bytearray, memoryview]
+
+#: The JSON body of a request for an engine: parsed, or as its text.
+Body = Union[Mapping[str, Any], str, bytes]
 
 
 def packed(tokens: Tokens) -> bytes:
@@ -108,3 +112,14 @@ def question(
 def best_and_lengths(prompt: query_pb2.Prompt) -> query_pb2.MatchRequest:
     """Returns a query for the rows of the best 16 workers, and the lengths of all."""
     return question(prompt, top_k=16, lengths=True)
+
+
+def tokenize_request(body: Body, more: dict[str, Any]) -> query_pb2.TokenizeRequest:
+    """Returns the message of `Tokenize`. Keys keep their order, because a chat template prints them in that order."""
+    if isinstance(body, bytes):
+        text = body.decode()
+    elif isinstance(body, str):
+        text = body
+    else:
+        text = json.dumps(dict(body))
+    return query_pb2.TokenizeRequest(request=text, **more)

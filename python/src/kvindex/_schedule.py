@@ -121,6 +121,9 @@ class Reporter:
 class Reservation:
     """A scheduled request. It counts as load until the end of its `with` block, or until `end`, `cancel` or `fail`.
 
+    An exception that leaves the block counts as the engine's failure, so call `cancel` first if the fault is the
+    request's or its client's. The cancellation of a task blames no engine.
+
     False if no node has chosen an engine: choose one yourself then, and `announce` it. But if `retry_after` is
     set, refuse the request. No method waits.
     """
@@ -186,10 +189,13 @@ class Reservation:
     def __enter__(self) -> Reservation:
         return self
 
-    def __exit__(self, error_type: object, *_: object) -> None:
-        if error_type is None:
+    def __exit__(self, _: object, error: Optional[BaseException], *__: object) -> None:
+        if error is None:
             self.end()
+        elif isinstance(error, Exception):
+            self.fail()
         else:
+            # `CancelledError`, `GeneratorExit` and `KeyboardInterrupt` say nothing about the engine.
             self.cancel()
 
     def __del__(self) -> None:

@@ -27,7 +27,8 @@ class Settings:
     #: One address (`host`, `host:9590` or `http://host:9590`), several of one address family, or one host name, which
     #: includes all its addresses. `https://` needs `ca`.
     servers: Union[str, Sequence[str]] = "127.0.0.1:9590"
-    #: Timeout of routing calls in seconds. A later answer costs more latency than it saves.
+    #: Timeout of routing calls in seconds. A later answer costs more latency than it saves. A new client's
+    #: calls get one more second, in which it connects.
     routing_timeout: float = 0.020
     #: Timeout of admin calls in seconds.
     admin_timeout: float = 5.0
@@ -78,6 +79,8 @@ class Settings:
             # Detect nodes that vanished without closing the connection.
             ("grpc.keepalive_time_ms", 10_000),
             ("grpc.keepalive_timeout_ms", 5_000),
+            # By default gRPC disconnects after 30 idle minutes, and the next call would have to connect again.
+            ("grpc.client_idle_timeout_ms", 2**31 - 1),
             # Reconnect soon after a node recovers.
             ("grpc.initial_reconnect_backoff_ms", 200),
             ("grpc.max_reconnect_backoff_ms", 5_000),
