@@ -9,7 +9,6 @@ use clap::Args;
 use kvindex_client::{Client, v1};
 use std::io::BufRead;
 use std::process::ExitCode;
-use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::connect::{ServerArgs, with_client};
 use crate::output::Output;
@@ -60,11 +59,7 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
                 .is_some_and(|why| why.reason() != v1::NoMatchReason::UnknownAdapter) => {}
         Output::Table if args.table => output::line(&tables::explanations(&response))?,
         Output::Table => {
-            let now = SystemTime::now()
-                .duration_since(UNIX_EPOCH)
-                .unwrap_or_default();
-            let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
-            output::coloured(&tree::draw(&response, &OutputStyle::of_stdout(), now_ms))?;
+            output::coloured(&tree::draw(&response, &OutputStyle::of_stdout()))?;
         }
     }
     failure::check_no_match(response.no_match)

@@ -161,7 +161,7 @@ impl From<v1::EndReason> for MissingReason {
         let name = reason.name();
         let description = match reason {
             v1::EndReason::NeverStored => "never stored",
-            v1::EndReason::BeforeJournal => "not stored recently",
+            v1::EndReason::BeforeJournal => "unknown: new, or removed or evicted long ago",
             v1::EndReason::Removed => "removed by the engine (cache full)",
             v1::EndReason::Evicted => "evicted from the index (limits.max_index)",
             v1::EndReason::Cleared => "cache cleared",

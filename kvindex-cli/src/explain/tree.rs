@@ -12,8 +12,8 @@ use crate::tables;
 /// Maximum lines with worker names per branch. Further workers are only counted.
 const NAME_LINES: usize = 4;
 
-/// Draws the tree. `now_ms` is the current time, in milliseconds since the Unix epoch.
-pub(super) fn draw(response: &v1::ExplainResponse, paint: &OutputStyle, now_ms: u64) -> String {
+/// Draws the tree.
+pub(super) fn draw(response: &v1::ExplainResponse, paint: &OutputStyle) -> String {
     let summary = format!(
         "prompt of {} tokens{}",
         response.prompt_tokens,
@@ -22,7 +22,6 @@ pub(super) fn draw(response: &v1::ExplainResponse, paint: &OutputStyle, now_ms: 
     let tree = Tree {
         prompt: response.prompt_tokens,
         paint,
-        now_ms,
     };
     let mut lines = vec![
         paint.coloured(Colour::Bold, &summary) + &tables::pool_line(response.pool.as_ref()),
@@ -122,7 +121,6 @@ fn tokens_of(worker: &v1::WorkerExplanation) -> u64 {
 struct Tree<'a> {
     prompt: u64,
     paint: &'a OutputStyle,
-    now_ms: u64,
 }
 
 impl Tree<'_> {
@@ -183,7 +181,7 @@ impl Tree<'_> {
         );
         self.text(
             Some(Colour::Bold),
-            &format!("why: {}", self.reason(first)),
+            &format!("why: {}", first.detail),
             lines,
         );
         if let Some(trust) = matched
@@ -260,22 +258,6 @@ impl Tree<'_> {
         }
     }
 
-    /// Returns the reason, with times relative to now.
-    fn reason(&self, worker: &v1::WorkerExplanation) -> String {
-        let Some(at_ms) = worker.at_ms else {
-            return worker.detail.clone();
-        };
-        let Some(past) = self.now_ms.checked_sub(at_ms) else {
-            return worker.detail.clone();
-        };
-        let stamp = format!(" at {at_ms} ms");
-        let since = format!(" since {at_ms} ms");
-        let detail = worker
-            .detail
-            .replace(&stamp, &format!(", {} ago", duration(past)));
-        detail.replace(&since, &format!(" in the last {}", duration(past)))
-    }
-
     fn text(&self, colour: Option<Colour>, text: &str, lines: &mut Vec<String>) {
         for line in wrapped(&printable::name(text), self.text_width()) {
             lines.push(self.trunk_line(&match colour {
@@ -304,17 +286,6 @@ fn match_summary(worker: &v1::WorkerExplanation, matched: &v1::WorkerMatch) -> S
         text += &format!("; {more} more cached, but the block at token {missing} is missing");
     }
     text
-}
-
-/// Formats a duration in its largest suitable unit.
-fn duration(ms: u64) -> String {
-    match ms {
-        0..1_000 => format!("{ms} ms"),
-        1_000..120_000 => format!("{} s", ms / 1_000),
-        120_000..7_200_000 => format!("{} min", ms / 60_000),
-        7_200_000..172_800_000 => format!("{} h", ms / 3_600_000),
-        _ => format!("{} days", ms / 86_400_000),
-    }
 }
 
 /// Wraps a text to lines of at most `max_width` columns. Longer words are split.

@@ -52,7 +52,7 @@ fn answer(workers: Vec<v1::WorkerExplanation>) -> v1::ExplainResponse {
 #[test]
 fn workers_branch_off_where_their_match_ends() {
     let mut deep = worker("a", 4, vec![tier("device", 2, 2), tier("host", 4, 4)], "");
-    deep.detail = "removed from host by batch 9 at 1000000 ms".into();
+    deep.detail = "removed from host by batch 9, 90 s ago".into();
     deep.at_ms = Some(1_000_000);
     deep.held_beyond = 1;
     let of_deep = deep.matched.as_mut().unwrap();
@@ -69,7 +69,6 @@ fn workers_branch_off_where_their_match_ends() {
     let picture = draw(
         &answer(vec![none("d"), behind, deep, none("c")]),
         &PLAIN,
-        1_090_000,
     );
     let expected = "\
 prompt of 100 tokens
@@ -112,7 +111,7 @@ fn no_line_is_wider_than_the_terminal() {
         )])
         .collect::<Vec<_>>();
     for width in [40, 80, 160] {
-        let picture = draw(&answer(workers.clone()), &OutputStyle { width, ..PLAIN }, 0);
+        let picture = draw(&answer(workers.clone()), &OutputStyle { width, ..PLAIN });
         let widest = picture.lines().map(UnicodeWidthStr::width).max().unwrap();
         assert!(widest <= width, "{width}: {widest}\n{picture}");
         assert!(
@@ -131,7 +130,7 @@ fn only_own_colour_codes_reach_the_terminal() {
         "detail\u{1b}]0;title\u{7}",
     );
     evil.matched.as_mut().unwrap().address = Some("\u{9b}2J".into());
-    let plain = draw(&answer(vec![evil.clone()]), &PLAIN, 0);
+    let plain = draw(&answer(vec![evil.clone()]), &PLAIN);
     assert!(
         !plain.contains(|c: char| c.is_control() && c != '\n'),
         "{plain:?}"
@@ -143,7 +142,6 @@ fn only_own_colour_codes_reach_the_terminal() {
             colours: true,
             ..PLAIN
         },
-        0,
     );
     let mut stripped = coloured.clone();
     for code in ["0", "1", "2", "31", "32", "33"] {

@@ -11,6 +11,7 @@ use prost::Message;
 
 use super::descriptions::DescriptionCache;
 use super::fields::FieldWriter;
+use super::reason_text::reason_text;
 use crate::config::PoolConfig;
 use crate::hits::{HotPrefix, HotTenant};
 use crate::node::{
@@ -116,6 +117,7 @@ pub(crate) fn explain_response(
         search_us: explained.search_us,
     };
     let tokens = explained.prompt_tokens;
+    let now_ms = crate::node::unix_ms();
     let worker = |explained: ExplainedWorker| {
         let worker = explained.explanation;
         let ReasonDetails { at_ms, seq, tier } = reason_details(&worker.reason);
@@ -124,7 +126,7 @@ pub(crate) fn explain_response(
             broke_at: worker.broke_at.map(|block| block as u64),
             held_beyond: worker.held_beyond as u64,
             reason: end_reason(&worker.reason).into(),
-            detail: worker.reason.to_string(),
+            detail: reason_text(&worker.reason, now_ms),
             at_ms,
             seq,
             tier,

@@ -7,6 +7,7 @@ mod events;
 mod fields;
 mod query;
 mod readings;
+mod reason_text;
 mod schedule;
 
 pub(crate) use answer::{
