@@ -337,6 +337,7 @@ impl PromptConverter<'_> {
                 text,
                 request,
                 api,
+                with_text: false,
             })
             .await;
         let response = response.map_err(|error| match error {

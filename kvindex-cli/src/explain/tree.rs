@@ -179,11 +179,7 @@ impl Tree<'_> {
             &(match_summary(first, &matched) + &tables::with_pool(&matched)),
             lines,
         );
-        self.text(
-            Some(Colour::Bold),
-            &format!("why: {}", first.detail),
-            lines,
-        );
+        self.text(Some(Colour::Bold), &format!("why: {}", first.detail), lines);
         if let Some(trust) = matched
             .trust
             .as_ref()

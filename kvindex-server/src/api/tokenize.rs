@@ -28,6 +28,9 @@ const MICROS_PER_BYTE: u64 = 2;
 /// Number of models that an error lists.
 const MAX_LISTED_MODELS: usize = 10;
 
+/// The error if there is no engine to ask.
+const NO_ADDRESS: &str = "no worker of this model has an HTTP address";
+
 /// Fields that an engine must not get with the node's API key, each with the reason.
 const REFUSED_FIELDS: [(&str, &str); 3] = [
     (
@@ -103,14 +106,24 @@ impl Api {
             }
         };
         self.take(caller, Resource::AnswerBytes, ids.len())?;
+        let token_ids = Tokens::LeBytes(&ids).to_vec();
+        let mut text = None;
+        if request.with_text {
+            let decoded = self
+                .detokenize(tenant, &model, &token_ids, &engines)
+                .await?;
+            self.take(caller, Resource::AnswerBytes, decoded.len())?;
+            text = Some(decoded);
+        }
         Ok(v1::TokenizeResponse {
+            text,
             estimate: prompt.partial.map_or("", estimate_reason).into(),
             prompt: Some(v1::Prompt {
                 model,
                 tenant: tenant.into(),
                 lora_name: adapter,
                 cache_salt: prompt.cache_salt,
-                token_ids: Tokens::LeBytes(&ids).to_vec(),
+                token_ids,
                 ..v1::Prompt::default()
             }),
         })
@@ -192,23 +205,8 @@ impl Api {
     ) -> Result<Bytes, ApiError> {
         let bytes = prompt.bytes_to_render().unwrap_or(0);
         let timeout = ENGINE_TIMEOUT + Duration::from_micros(MICROS_PER_BYTE * bytes as u64);
-        // A tenant's own model may have the name of the operator's.
-        let service = self
-            .render_services
-            .get(model)
-            .filter(|_| engines.iter().any(|engine| !engine.by_tenant));
-        let targets: Vec<_> = match service {
-            Some(service) => vec![(service.clone(), self.engines.operator_headers())],
-            None => engines
-                .iter()
-                .filter_map(|engine| engine.target.clone())
-                .take(MAX_ATTEMPTS)
-                .collect(),
-        };
-        let mut failure =
-            "no worker of this model has an HTTP address; register one, or use token ids"
-                .to_owned();
-        for (address, headers) in targets {
+        let mut failure = format!("{NO_ADDRESS}; register one, or use token ids");
+        for (address, headers) in self.tokenizers(model, engines) {
             let ids = self
                 .engines
                 .token_ids(tenant, prompt, &address, headers, timeout);
@@ -226,6 +224,50 @@ impl Api {
         }
         // Not `Unavailable`, which would make clients avoid this node.
         Err(ApiError::new(ApiErrorKind::Precondition, failure))
+    }
+
+    /// Returns the text of token ids, from the same servers as [`Self::render`].
+    async fn detokenize(
+        &self,
+        tenant: &str,
+        model: &str,
+        token_ids: &[u32],
+        engines: &[RenderingEngine],
+    ) -> Result<String, ApiError> {
+        let bytes = size_of_val(token_ids) as u64;
+        let timeout = ENGINE_TIMEOUT + Duration::from_micros(MICROS_PER_BYTE * bytes);
+        let mut failure = NO_ADDRESS.to_owned();
+        for (address, headers) in self.tokenizers(model, engines) {
+            let text = self
+                .engines
+                .text(tenant, token_ids, &address, headers, timeout);
+            match text.await {
+                Ok(text) => return Ok(text),
+                Err(error) => failure = format!("{address}: {error}"),
+            }
+        }
+        Err(ApiError::new(ApiErrorKind::Precondition, failure))
+    }
+
+    /// Returns the servers to try, each with its headers: the model's render service, or else some of its engines.
+    fn tokenizers(
+        &self,
+        model: &str,
+        engines: &[RenderingEngine],
+    ) -> Vec<(EngineAddress, HeaderMap)> {
+        // A tenant's own model may have the name of the operator's.
+        let service = self
+            .render_services
+            .get(model)
+            .filter(|_| engines.iter().any(|engine| !engine.by_tenant));
+        match service {
+            Some(service) => vec![(service.clone(), self.engines.operator_headers())],
+            None => engines
+                .iter()
+                .filter_map(|engine| engine.target.clone())
+                .take(MAX_ATTEMPTS)
+                .collect(),
+        }
     }
 }
 

@@ -11,8 +11,8 @@ use arc_swap::ArcSwap;
 use axum::http::{HeaderMap, HeaderValue, header};
 use bytes::Bytes;
 use kvindex_engines::{
-    AskedEngine, DescribeError, EngineAddress, EngineClient, EngineReader, PromptError,
-    PromptRequest, Renderer,
+    AskedEngine, DescribeError, DetokenizeError, EngineAddress, EngineClient, EngineReader,
+    PromptError, PromptRequest, Renderer, detokenize,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -43,6 +43,21 @@ pub struct Engines {
     key_file: Option<PathBuf>,
     /// The header with the key; empty without one.
     credentials: ArcSwap<HeaderMap>,
+}
+
+/// Returns what the reader needs for one call on behalf of a tenant.
+fn asked_for(
+    tenant: &str,
+    address: &EngineAddress,
+    headers: HeaderMap,
+    turn: &CallTurn,
+) -> AskedEngine {
+    AskedEngine {
+        address: address.clone(),
+        headers,
+        owner: NameOwner::Tenant(tenant.into()),
+        meter: Arc::clone(turn.meter()),
+    }
 }
 
 impl Engines {
@@ -77,12 +92,7 @@ impl Engines {
         address: &EngineAddress,
         turn: &CallTurn,
     ) -> AskedEngine {
-        AskedEngine {
-            address: address.clone(),
-            headers: self.headers_for(worker),
-            owner: NameOwner::Tenant(worker.spec.tenant.clone()),
-            meter: Arc::clone(turn.meter()),
-        }
+        asked_for(&worker.spec.tenant, address, self.headers_for(worker), turn)
     }
 
     /// Reloads the API key whenever its file changes.
@@ -131,12 +141,7 @@ impl Engines {
         time_limit: Duration,
     ) -> Result<Bytes, PromptError> {
         let turn = self.turns.take(tenant, CallQueue::Registration).await;
-        let engine = AskedEngine {
-            address: address.clone(),
-            headers,
-            owner: NameOwner::Tenant(tenant.into()),
-            meter: Arc::clone(turn.meter()),
-        };
+        let engine = asked_for(tenant, address, headers, &turn);
         let ids = self
             .renderer
             .metered_token_ids(prompt, &self.reader, &engine);
@@ -147,6 +152,29 @@ impl Engines {
             )))
         };
         tokio::time::timeout(time_limit, ids)
+            .await
+            .unwrap_or_else(timed_out)
+    }
+
+    /// Has an engine convert token ids to text for a tenant. `time_limit` begins with the tenant's turn.
+    pub(crate) async fn text(
+        &self,
+        tenant: &str,
+        token_ids: &[u32],
+        address: &EngineAddress,
+        headers: HeaderMap,
+        time_limit: Duration,
+    ) -> Result<String, DetokenizeError> {
+        let turn = self.turns.take(tenant, CallQueue::Registration).await;
+        let engine = asked_for(tenant, address, headers, &turn);
+        let text = detokenize(token_ids, &self.reader, &engine);
+        let timed_out = |_| {
+            let seconds = time_limit.as_secs();
+            Err(DetokenizeError::Failed(format!(
+                "no response within {seconds} s"
+            )))
+        };
+        tokio::time::timeout(time_limit, text)
             .await
             .unwrap_or_else(timed_out)
     }

@@ -50,6 +50,7 @@ pub(super) fn routes(
     };
     Router::new()
         .route("/tokenize", post(tokenize))
+        .route("/detokenize", post(detokenize))
         .route("/v1/models", get(models))
         .route("/v1/{*call}", post(complete))
         .route("/health", get(async || ""))
@@ -97,6 +98,19 @@ async fn tokenize(Json(request): Json<Value>) -> Response {
     };
     Json(json!({"count": tokens.len(), "max_model_len": 1_048_576, "tokens": tokens}))
         .into_response()
+}
+
+/// Reverses [`tokens_of`]. A token that stands for no byte becomes a question mark.
+async fn detokenize(Json(request): Json<Value>) -> Response {
+    let Some(tokens) = request.get("tokens").and_then(Value::as_array) else {
+        return bad_request("tokens is required");
+    };
+    let byte_of = |token: &Value| {
+        let byte = token.as_u64()?.checked_sub(u64::from(BYTE_TOKEN_OFFSET))?;
+        u8::try_from(byte).ok()
+    };
+    let bytes = Vec::from_iter(tokens.iter().map(|token| byte_of(token).unwrap_or(b'?')));
+    Json(json!({"prompt": String::from_utf8_lossy(&bytes)})).into_response()
 }
 
 async fn complete(

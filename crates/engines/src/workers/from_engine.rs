@@ -185,8 +185,8 @@ fn told_streams(
             format!("the engine publishes no KV events; start it with {}", events_flag(told.kind.unwrap_or_default()))
         }
         Some([_, _, ..]) if told.machines.is_some_and(|machines| machines > 1) => {
-            "the engine's ranks run on several machines, whose addresses it does not tell; list the ranks in `streams` \
-             (docs/engines.md)"
+            "the engine's ranks run on several machines, whose addresses it does not tell; list each rank with its \
+             endpoint in the worker's `streams`"
                 .into()
         }
         Some(ranks) => {

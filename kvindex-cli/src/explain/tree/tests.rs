@@ -66,10 +66,7 @@ fn workers_branch_off_where_their_match_ends() {
     });
     let none = |id| worker(id, 0, Vec::new(), "never stored");
     // Not sorted by match length, unlike a node's response.
-    let picture = draw(
-        &answer(vec![none("d"), behind, deep, none("c")]),
-        &PLAIN,
-    );
+    let picture = draw(&answer(vec![none("d"), behind, deep, none("c")]), &PLAIN);
     let expected = "\
 prompt of 100 tokens
 left: tokens, D device, H host, . not cached

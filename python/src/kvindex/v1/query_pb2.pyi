@@ -632,26 +632,30 @@ class WorkerExplanation(_message.Message):
     def __init__(self, matched: _Optional[_Union[WorkerMatch, _Mapping]] = ..., prompt_blocks: _Optional[int] = ..., broke_at: _Optional[int] = ..., held_beyond: _Optional[int] = ..., reason: _Optional[_Union[EndReason, str]] = ..., detail: _Optional[str] = ..., at_ms: _Optional[int] = ..., seq: _Optional[int] = ..., tier: _Optional[str] = ...) -> None: ...
 
 class TokenizeRequest(_message.Message):
-    __slots__ = ("model", "tenant", "text", "request", "api")
+    __slots__ = ("model", "tenant", "text", "request", "api", "with_text")
     MODEL_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
     REQUEST_FIELD_NUMBER: _ClassVar[int]
     API_FIELD_NUMBER: _ClassVar[int]
+    WITH_TEXT_FIELD_NUMBER: _ClassVar[int]
     model: str
     tenant: str
     text: str
     request: str
     api: RequestApi
-    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., text: _Optional[str] = ..., request: _Optional[str] = ..., api: _Optional[_Union[RequestApi, str]] = ...) -> None: ...
+    with_text: bool
+    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., text: _Optional[str] = ..., request: _Optional[str] = ..., api: _Optional[_Union[RequestApi, str]] = ..., with_text: bool = ...) -> None: ...
 
 class TokenizeResponse(_message.Message):
-    __slots__ = ("prompt", "estimate")
+    __slots__ = ("prompt", "estimate", "text")
     PROMPT_FIELD_NUMBER: _ClassVar[int]
     ESTIMATE_FIELD_NUMBER: _ClassVar[int]
+    TEXT_FIELD_NUMBER: _ClassVar[int]
     prompt: Prompt
     estimate: str
-    def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., estimate: _Optional[str] = ...) -> None: ...
+    text: str
+    def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., estimate: _Optional[str] = ..., text: _Optional[str] = ...) -> None: ...
 
 class ListWorkersRequest(_message.Message):
     __slots__ = ("model", "tenant", "with_engine_states")
