@@ -24,6 +24,7 @@
 mod api;
 mod body;
 mod client;
+mod client_name;
 mod demand;
 mod describe;
 mod detokenize;
@@ -37,6 +38,7 @@ mod meter;
 mod metrics;
 mod models;
 mod outline;
+mod parts;
 mod prompt;
 mod reader;
 mod render;
@@ -47,6 +49,7 @@ pub mod workers;
 pub use api::Api;
 pub use body::{MAX_MODEL_BYTES, RequestBody, TRANSFER};
 pub use client::{EngineAddress, EngineCall, EngineClient, EngineError};
+pub use client_name::ClientName;
 pub use demand::{Demand, Truncation, VLLM_PRIORITY_HEADER};
 pub use describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList};
 pub use detokenize::{DetokenizeError, detokenize};
@@ -60,6 +63,7 @@ pub use models::{
     EngineModel, ModelSelection, NameListing, ServedModels, UnknownModel, select_model,
 };
 pub use outline::{Outline, PrefixKey};
+pub use parts::{Edit, PartChange, PartKind, PartPath, RequestPart, Section, changes};
 pub use prompt::{
     HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest, TOO_SHORT,
 };

@@ -3,15 +3,19 @@
 //!
 //! The order is that of chat templates: settings, tools, system prompt, messages. Long texts are hashed in pieces. The
 //! hashes have no secret key, so that all replicas of a gateway get the same ones.
+//!
+//! The same pass lists the request's parts, each with a hash of its own (`parts.rs`). Each text is hashed once for both.
 
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use kvindex_core::EngineKind;
+use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::body::RequestBody;
 use crate::json::{for_each_field, for_each_item};
+use crate::parts::{PartField, PartKind, PartList, PartText, RequestPart};
 
 /// Fields besides the text that select a cache or change the rendered prompt. A field that is missing here makes an
 /// estimate worse, but no rendered prompt wrong.
-const SETTINGS: [&str; 18] = [
+pub(crate) const SETTINGS: [&str; 18] = [
     "model",
     "cache_salt",
     "extra_key",
@@ -32,7 +36,7 @@ const SETTINGS: [&str; 18] = [
     "previous_response_id",
 ];
 /// The system prompts of Messages and of Responses.
-const SYSTEM_PROMPTS: [&str; 2] = ["system", "instructions"];
+pub(crate) const SYSTEM_PROMPTS: [&str; 2] = ["system", "instructions"];
 /// The fields in which a message or a part has its text, or further parts.
 const CONTENT_FIELDS: [&str; 3] = ["content", "output", "text"];
 /// The roles of the messages that the model has not written, as JSON.
@@ -40,6 +44,10 @@ const CLIENT_ROLES: [&str; 4] = [r#""system""#, r#""developer""#, r#""user""#, T
 const TOOL_ROLE: &str = r#""tool""#;
 /// A part is media if its type or the name of a field contains one of these. An engine may download such a part.
 const MEDIA_WORDS: [&str; 6] = ["image", "audio", "video", "file", "document", "embeds"];
+/// The fields of an answer, or of a part of one, that have the model's thoughts.
+const THOUGHT_FIELDS: [&str; 3] = ["reasoning", "reasoning_content", "thinking"];
+/// Occurs in the tag that ends thoughts within an answer's text, however the tag's brackets are escaped.
+const THOUGHT_END: &[u8] = b"/think";
 /// Claude Code starts its system prompt with a part that changes in every request. vLLM removes it.
 const BILLING_PART: &str = "\"x-anthropic-billing-header";
 
@@ -108,30 +116,43 @@ pub struct Outline {
     pub first_turn: PrefixKey,
     /// The key before the last answer of the model, where the previous request ended. In a first turn, it is `end`.
     pub previous_turn: PrefixKey,
+    /// Its settings, tools, system prompts and messages; empty if it has more than 4,096.
+    pub parts: Vec<RequestPart>,
     pub(crate) media: Option<MediaPosition>,
 }
 
 impl Outline {
-    /// Outlines a request. `prompt` is the JSON text of its messages, or of a text or token ids. O(bytes × depth).
-    pub(crate) fn new(body: &RequestBody, prompt: &str, form: PromptForm) -> Self {
-        let mut builder = OutlineBuilder::default();
-        for (name, value) in SETTINGS
-            .iter()
-            .filter_map(|name| Some((name, body.raw(name)?)))
-        {
-            builder.mix(name.as_bytes());
-            builder.add_text(value);
+    /// Outlines a request for engines of one kind. `prompt` is the JSON text of its messages, or of a text or token ids:
+    /// all of `field`, or its first item. O(bytes × depth).
+    pub(crate) fn new(
+        body: &RequestBody,
+        field: PartField<'_>,
+        prompt: &str,
+        form: PromptForm,
+        kind: EngineKind,
+    ) -> Self {
+        let mut builder = OutlineBuilder {
+            listed: PartList::new(body.fields().map(|(_, json)| json.len()).sum()),
+            removes_billing_line: kind == EngineKind::Vllm,
+            ..OutlineBuilder::default()
+        };
+        for name in SETTINGS {
+            if let Some(json) = body.text(name) {
+                builder.add_setting(name, json);
+            }
         }
-        for system in SYSTEM_PROMPTS.iter().filter_map(|name| body.text(name)) {
-            // Not depth 1, at which the parts of a message are counted.
-            builder.add_content(system, 2);
+        for name in SYSTEM_PROMPTS {
+            if let Some(json) = body.text(name) {
+                builder.add_system_prompt(PartField::new(name, json));
+            }
         }
         builder.push_key();
         if form == PromptForm::Messages && prompt.starts_with('[') {
-            for_each_item(prompt, |message| builder.add_message(message));
+            for_each_item(prompt, |message| builder.add_message(field, message));
         } else {
             builder.user_start = Some(builder.outline.end.bytes);
             builder.add_text(prompt.as_bytes());
+            builder.list_part(field, prompt, PartKind::User);
         }
         builder.finish()
     }
@@ -159,18 +180,89 @@ struct OutlineBuilder {
     has_close_key: bool,
     /// Whether the last message is the model's. One answer may have several, such as a thought and two calls.
     is_in_answer: bool,
+    listed: PartList,
+    /// The text since the last listed part.
+    unlisted: PartText,
+    /// Whether the current message has thoughts of the model.
+    has_thoughts: bool,
+    removes_billing_line: bool,
 }
 
 impl OutlineBuilder {
     /// Hashes bytes that are no text of the prompt.
     fn mix(&mut self, bytes: &[u8]) {
-        self.outline.end.hash = xxh3_64_with_seed(bytes, self.outline.end.hash);
+        let hash = xxh3_64(bytes).to_le_bytes();
+        self.outline.end.hash = xxh3_64_with_seed(&hash, self.outline.end.hash);
+        self.unlisted.hash = xxh3_64_with_seed(&hash, self.unlisted.hash);
+    }
+
+    fn count_bytes(&mut self, bytes: usize) {
+        self.outline.end.bytes += bytes;
+        self.unlisted.bytes += bytes;
+    }
+
+    /// Lists the text since the last listed part as a part.
+    fn list_part(&mut self, field: PartField<'_>, json: &str, kind: PartKind) {
+        let text = std::mem::take(&mut self.unlisted);
+        self.listed.push(field, json, kind, text);
+    }
+
+    fn add_setting(&mut self, name: &str, json: &str) {
+        let field = PartField::new(name, json);
+        if name == "tools" && json.starts_with('[') {
+            for_each_item(json, |tool| self.add_tool(field, tool));
+            return;
+        }
+        self.mix(name.as_bytes());
+        self.add_text(json.as_bytes());
+        self.list_part(field, json, PartKind::Setting);
+    }
+
+    fn add_tool(&mut self, tools: PartField<'_>, tool: &str) {
+        let is_object = for_each_field(tool, |name, value| {
+            if name != "cache_control" {
+                // Templates print the names too.
+                self.add_text(name.as_bytes());
+                self.add_text(value.as_bytes());
+            }
+        });
+        if !is_object {
+            self.add_text(tool.as_bytes());
+        }
+        self.list_part(tools, tool, PartKind::Tool);
+        let keyed_bytes = self.outline.keys.last().map_or(0, |key| key.bytes);
+        if self.outline.end.bytes >= keyed_bytes + PIECE_BYTES {
+            self.push_key();
+        }
+    }
+
+    fn add_system_prompt(&mut self, field: PartField<'_>) {
+        let mut add = |part: &str| {
+            // Not depth 1, at which the parts of a message are counted.
+            self.add_part(part, 2);
+            self.list_part(field, part, PartKind::System);
+        };
+        if field.json.starts_with('[') {
+            for_each_item(field.json, add);
+        } else {
+            add(field.json);
+        }
+    }
+
+    /// Hashes what the engine keeps of a text that begins with the billing line. Only the part's own hash has it.
+    fn add_billing_text(&mut self, text: &str) {
+        let kept = if self.removes_billing_line {
+            text.split_once(r"\n").map_or("", |(_, rest)| rest)
+        } else {
+            text
+        };
+        self.unlisted.hash = xxh3_64_with_seed(kept.as_bytes(), self.unlisted.hash);
     }
 
     fn add_text(&mut self, text: &[u8]) {
         for piece in text.chunks(PIECE_BYTES) {
             self.mix(piece);
-            self.outline.end.bytes += piece.len();
+            self.count_bytes(piece.len());
             if piece.len() == PIECE_BYTES {
                 self.push_key();
             }
@@ -196,11 +288,29 @@ impl OutlineBuilder {
         }
     }
 
-    fn add_message(&mut self, message: &str) {
+    fn kind_of_message(&self, message: &str, role: Option<&str>) -> PartKind {
+        match role {
+            Some(r#""user""#) => PartKind::User,
+            Some(r#""system""# | r#""developer""#) if !self.listed.has_dialogue() => {
+                PartKind::System
+            }
+            Some(role) if CLIENT_ROLES.contains(&role) => PartKind::Input,
+            _ if self.has_thoughts => PartKind::Reasoning,
+            _ if memchr::memmem::find(message.as_bytes(), THOUGHT_END).is_some() => {
+                PartKind::Reasoning
+            }
+            _ => PartKind::Answer,
+        }
+    }
+
+    fn add_message(&mut self, field: PartField<'_>, message: &str) {
         let start = self.outline.end;
         self.parts = 0;
         self.text_end = start;
+        self.has_thoughts = false;
         let role = self.add_part(message, 0);
+        let kind = self.kind_of_message(message, role);
+        self.list_part(field, message, kind);
         match role {
             Some(r#""user""#) if self.user_start.is_none() => {
                 self.user_start = Some(start.bytes);
@@ -213,7 +323,7 @@ impl OutlineBuilder {
             }
             _ => {}
         }
-        let is_answer = !role.is_some_and(|role| CLIENT_ROLES.contains(&role));
+        let is_answer = kind.is_answer();
         if is_answer && !self.is_in_answer {
             self.outline.previous_turn = start;
         }
@@ -235,7 +345,10 @@ impl OutlineBuilder {
             // Clients move this marker with every turn.
             _ if value == "null" || name == "cache_control" => {}
             // Not hashed, so that a string and a list with one text part are equal. An escape could hide a word.
-            "type" => is_media |= names_media(value) || value.contains('\\'),
+            "type" => {
+                is_media |= names_media(value) || value.contains('\\');
+                self.has_thoughts |= value == r#""reasoning""#;
+            }
             _ if names_media(name) || name == "source" => is_media = true,
             _ => match CONTENT_FIELDS.iter().position(|field| *field == name) {
                 Some(position) => {
@@ -245,6 +358,7 @@ impl OutlineBuilder {
                 }
                 None => {
                     role = role.or((name == "role").then_some(value));
+                    self.has_thoughts |= THOUGHT_FIELDS.contains(&name);
                     self.add_text(value.as_bytes());
                 }
             },
@@ -256,7 +370,9 @@ impl OutlineBuilder {
                 .into_iter()
                 .flatten()
                 .for_each(|content| self.add_content(content, depth + 1));
-        } else if !part.starts_with(BILLING_PART) {
+        } else if part.starts_with(BILLING_PART) {
+            self.add_billing_text(part);
+        } else {
             self.add_text(part.as_bytes());
         }
         role
@@ -284,11 +400,12 @@ impl OutlineBuilder {
         };
         self.outline.media.get_or_insert(position);
         self.mix(part.as_bytes());
-        self.outline.end.bytes += MEDIA_BYTES;
+        self.count_bytes(MEDIA_BYTES);
     }
 
     fn finish(self) -> Outline {
         let mut outline = self.outline;
+        outline.parts = self.listed.finish();
         if !outline.has_history {
             outline.first_turn = outline.end;
             outline.previous_turn = outline.end;
@@ -321,7 +438,15 @@ mod tests {
 
     fn outline(request: &Value) -> Outline {
         let body = RequestBody::parse(&request.to_string().into()).unwrap();
-        Outline::new(&body, body.text("messages").unwrap(), PromptForm::Messages)
+        let messages = body.text("messages").unwrap();
+        let field = PartField::new("messages", messages);
+        Outline::new(
+            &body,
+            field,
+            messages,
+            PromptForm::Messages,
+            EngineKind::Vllm,
+        )
     }
 
     fn chat(contents: &[Value]) -> Value {

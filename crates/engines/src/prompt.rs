@@ -9,6 +9,7 @@ use crate::body::RequestBody;
 use crate::demand::Truncation;
 use crate::json::{first_items, item_at};
 use crate::outline::{MediaPosition, Outline, PromptForm};
+use crate::parts::PartField;
 use crate::render::unless_truncated;
 
 /// Maximum size of a request that is rendered, without its media: two million tokens.
@@ -145,7 +146,7 @@ impl PromptRequest {
             PromptForm::Messages => json,
             PromptForm::Plain => first_of_batch(json),
         };
-        let outline = Outline::new(body, first, form);
+        let outline = Outline::new(body, PartField::new(field, json), first, form, kind);
         let rest = json.len().saturating_sub(first.len() + "[]".len());
         let is_batch = rest > 0 && item_at(json, 1).is_some();
         let source = if has_hidden_identity(body) {

@@ -280,6 +280,7 @@ fn model_hits(
         recomputed_tokens: total.computed.recomputed as u64,
         samples: total.samples as u64,
         checks: total.checks as u64,
+        losses: Vec::new(),
         requests: total
             .requests
             .iter()

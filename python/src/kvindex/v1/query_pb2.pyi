@@ -126,6 +126,26 @@ class RequestKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     REQUEST_KIND_ESTIMATED: _ClassVar[RequestKind]
     REQUEST_KIND_UNMATCHED: _ClassVar[RequestKind]
 
+class LossCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    LOSS_CAUSE_UNSPECIFIED: _ClassVar[LossCause]
+    LOSS_CAUSE_TOOLS_CHANGED: _ClassVar[LossCause]
+    LOSS_CAUSE_SYSTEM_CHANGED: _ClassVar[LossCause]
+    LOSS_CAUSE_MESSAGE_CHANGED: _ClassVar[LossCause]
+    LOSS_CAUSE_SETTING_CHANGED: _ClassVar[LossCause]
+    LOSS_CAUSE_EVICTED: _ClassVar[LossCause]
+    LOSS_CAUSE_DETOUR: _ClassVar[LossCause]
+    LOSS_CAUSE_ENGINE_UNAVAILABLE: _ClassVar[LossCause]
+    LOSS_CAUSE_UNEXPLAINED: _ClassVar[LossCause]
+
+class PartEdit(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    PART_EDIT_UNSPECIFIED: _ClassVar[PartEdit]
+    PART_EDIT_CHANGED: _ClassVar[PartEdit]
+    PART_EDIT_ADDED: _ClassVar[PartEdit]
+    PART_EDIT_REMOVED: _ClassVar[PartEdit]
+    PART_EDIT_REORDERED: _ClassVar[PartEdit]
+
 class TokenFate(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     TOKEN_FATE_UNSPECIFIED: _ClassVar[TokenFate]
@@ -227,6 +247,20 @@ REQUEST_KIND_UNSPECIFIED: RequestKind
 REQUEST_KIND_MATCHED: RequestKind
 REQUEST_KIND_ESTIMATED: RequestKind
 REQUEST_KIND_UNMATCHED: RequestKind
+LOSS_CAUSE_UNSPECIFIED: LossCause
+LOSS_CAUSE_TOOLS_CHANGED: LossCause
+LOSS_CAUSE_SYSTEM_CHANGED: LossCause
+LOSS_CAUSE_MESSAGE_CHANGED: LossCause
+LOSS_CAUSE_SETTING_CHANGED: LossCause
+LOSS_CAUSE_EVICTED: LossCause
+LOSS_CAUSE_DETOUR: LossCause
+LOSS_CAUSE_ENGINE_UNAVAILABLE: LossCause
+LOSS_CAUSE_UNEXPLAINED: LossCause
+PART_EDIT_UNSPECIFIED: PartEdit
+PART_EDIT_CHANGED: PartEdit
+PART_EDIT_ADDED: PartEdit
+PART_EDIT_REMOVED: PartEdit
+PART_EDIT_REORDERED: PartEdit
 TOKEN_FATE_UNSPECIFIED: TokenFate
 TOKEN_FATE_REUSED: TokenFate
 TOKEN_FATE_UNUSED: TokenFate
@@ -967,7 +1001,7 @@ class HitsResponse(_message.Message):
     def __init__(self, models: _Optional[_Iterable[_Union[ModelHits, _Mapping]]] = ..., minutes: _Optional[int] = ..., period_ms: _Optional[int] = ..., missing_nodes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ModelHits(_message.Message):
-    __slots__ = ("tenant", "model", "summary", "findings", "hit_rate", "prompt_tokens", "bins", "periods", "curve", "breaks", "computed_tokens", "recomputed_tokens", "samples", "checks", "requests", "engines")
+    __slots__ = ("tenant", "model", "summary", "findings", "hit_rate", "prompt_tokens", "bins", "periods", "curve", "breaks", "computed_tokens", "recomputed_tokens", "samples", "checks", "requests", "engines", "losses")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
@@ -984,6 +1018,7 @@ class ModelHits(_message.Message):
     CHECKS_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
     ENGINES_FIELD_NUMBER: _ClassVar[int]
+    LOSSES_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     model: str
     summary: str
@@ -1000,7 +1035,60 @@ class ModelHits(_message.Message):
     checks: int
     requests: _containers.RepeatedCompositeFieldContainer[RequestGroup]
     engines: EngineHits
-    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., summary: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[HitFinding, _Mapping]]] = ..., hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., bins: _Optional[_Iterable[_Union[TokenBin, _Mapping]]] = ..., periods: _Optional[_Iterable[_Union[HitPeriod, _Mapping]]] = ..., curve: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., breaks: _Optional[_Iterable[_Union[PrefixBreak, _Mapping]]] = ..., computed_tokens: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., samples: _Optional[int] = ..., checks: _Optional[int] = ..., requests: _Optional[_Iterable[_Union[RequestGroup, _Mapping]]] = ..., engines: _Optional[_Union[EngineHits, _Mapping]] = ...) -> None: ...
+    losses: _containers.RepeatedCompositeFieldContainer[CacheLoss]
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., summary: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[HitFinding, _Mapping]]] = ..., hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., bins: _Optional[_Iterable[_Union[TokenBin, _Mapping]]] = ..., periods: _Optional[_Iterable[_Union[HitPeriod, _Mapping]]] = ..., curve: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., breaks: _Optional[_Iterable[_Union[PrefixBreak, _Mapping]]] = ..., computed_tokens: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., samples: _Optional[int] = ..., checks: _Optional[int] = ..., requests: _Optional[_Iterable[_Union[RequestGroup, _Mapping]]] = ..., engines: _Optional[_Union[EngineHits, _Mapping]] = ..., losses: _Optional[_Iterable[_Union[CacheLoss, _Mapping]]] = ...) -> None: ...
+
+class CacheLoss(_message.Message):
+    __slots__ = ("cause", "requests", "tokens", "estimated_tokens", "message", "remedy", "sources")
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    ESTIMATED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    REMEDY_FIELD_NUMBER: _ClassVar[int]
+    SOURCES_FIELD_NUMBER: _ClassVar[int]
+    cause: LossCause
+    requests: int
+    tokens: int
+    estimated_tokens: int
+    message: str
+    remedy: str
+    sources: _containers.RepeatedCompositeFieldContainer[LossSource]
+    def __init__(self, cause: _Optional[_Union[LossCause, str]] = ..., requests: _Optional[int] = ..., tokens: _Optional[int] = ..., estimated_tokens: _Optional[int] = ..., message: _Optional[str] = ..., remedy: _Optional[str] = ..., sources: _Optional[_Iterable[_Union[LossSource, _Mapping]]] = ...) -> None: ...
+
+class LossSource(_message.Message):
+    __slots__ = ("part", "edit", "client", "requests", "tokens", "estimated_tokens", "message")
+    PART_FIELD_NUMBER: _ClassVar[int]
+    EDIT_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    ESTIMATED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    part: str
+    edit: PartEdit
+    client: str
+    requests: int
+    tokens: int
+    estimated_tokens: int
+    message: str
+    def __init__(self, part: _Optional[str] = ..., edit: _Optional[_Union[PartEdit, str]] = ..., client: _Optional[str] = ..., requests: _Optional[int] = ..., tokens: _Optional[int] = ..., estimated_tokens: _Optional[int] = ..., message: _Optional[str] = ...) -> None: ...
+
+class LostPrefix(_message.Message):
+    __slots__ = ("cause", "part", "edit", "client", "tokens", "estimated")
+    CAUSE_FIELD_NUMBER: _ClassVar[int]
+    PART_FIELD_NUMBER: _ClassVar[int]
+    EDIT_FIELD_NUMBER: _ClassVar[int]
+    CLIENT_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    ESTIMATED_FIELD_NUMBER: _ClassVar[int]
+    cause: LossCause
+    part: str
+    edit: PartEdit
+    client: str
+    tokens: int
+    estimated: bool
+    def __init__(self, cause: _Optional[_Union[LossCause, str]] = ..., part: _Optional[str] = ..., edit: _Optional[_Union[PartEdit, str]] = ..., client: _Optional[str] = ..., tokens: _Optional[int] = ..., estimated: bool = ...) -> None: ...
 
 class RequestGroup(_message.Message):
     __slots__ = ("kind", "reason", "requests", "tokens")
