@@ -32,8 +32,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .build_server(cfg!(feature = "server"))
         .compile_fds(others)?;
 
-    let files =
-        ["query", "schedule", "ingest", "cluster"].map(|name| format!("kvindex/v1/{name}.proto"));
+    let files = ["query", "schedule", "traffic", "ingest", "cluster"]
+        .map(|name| format!("kvindex/v1/{name}.proto"));
     let descriptors = protox::compile(files, ["."])?;
     let folder = PathBuf::from(std::env::var("OUT_DIR")?);
     std::fs::write(folder.join("kvindex.v1.bin"), descriptors.encode_to_vec())?;

@@ -26,7 +26,8 @@ impl Client {
     /// Waits until each report made before this call has been accepted by a node or is lost.
     ///
     /// The reports are those of [`served`](Self::served), [`report_route`](Self::report_route),
-    /// [`announce`](Self::announce) and each [`Reservation`](crate::Reservation), from this client and its clones.
+    /// [`announce`](Self::announce), each [`Reservation`](crate::Reservation) and each
+    /// [`RequestReporter`](crate::RequestReporter), from this client and its clones.
     /// They are sent in the background, so a process that exits at once loses them. Call this when a router shuts
     /// down, after its last reservation is dropped:
     ///
@@ -40,8 +41,9 @@ impl Client {
     /// ```
     ///
     /// The wait always ends, because it adds no retries and ignores reports that are made after its first poll. If no
-    /// node answers, it takes up to the [admin timeout](crate::ClientConfig::admin_timeout) for route reports, and
-    /// about four times the [progress timeout](crate::ClientConfig::progress_timeout) for the others.
+    /// node answers, it takes up to the [admin timeout](crate::ClientConfig::admin_timeout) for route reports, twice
+    /// that for those of a reporter, and about four times the
+    /// [progress timeout](crate::ClientConfig::progress_timeout) for the others.
     ///
     /// In a cluster, the node that accepts a report may have to pass it on to another one. A failure of that second
     /// step is not detected.
@@ -54,6 +56,7 @@ impl Client {
     /// # Cancel safety
     /// Dropping the future changes nothing: the reports are still sent, and the next flush returns their loss.
     pub async fn flush(&self) -> Result<(), FlushError> {
+        self.balancer().finished_requests.hurry();
         tokio::select! {
             biased;
             flushed = self.balancer().deliveries.flush() => flushed,

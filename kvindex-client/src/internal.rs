@@ -1,4 +1,4 @@
-//! What only kvindex's own command line needs. It may change in any release.
+//! What only kvindex's own command line and gateways need. It may change in any release.
 
 use crate::config::ClientConfig;
 
@@ -8,4 +8,10 @@ pub use crate::address::{Scheme, server_url};
 #[must_use]
 pub fn with_server(config: ClientConfig, server: impl Into<String>) -> ClientConfig {
     config.with_server(server)
+}
+
+/// Returns the number of a client's requests that wait in a node's queue.
+#[must_use]
+pub fn queued_requests(client: &crate::Client) -> usize {
+    client.balancer().reports.queued_count()
 }

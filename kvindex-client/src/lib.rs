@@ -28,6 +28,7 @@
 //! | let kvindex choose the engine, by caches and the load of all routers | [`schedule`](Client::schedule) | 20 to 500 ms, and up to 30 s in the queue | [`ScheduleError`] |
 //! | choose by yourself, and need the cached lengths | [`match_tokens`](Client::match_tokens), [`match_hashes`](Client::match_hashes), [`match_prompt`](Client::match_prompt), [`match_batch`](Client::match_batch) | 20 ms | [`Answer::Unknown`] |
 //! | know why a prompt misses | [`explain`](Client::explain), [`hits`](Client::hits) | 5 s | [`CallError`] |
+//! | see the last minutes: hit rate, time to first token, errors | [`traffic`](Client::traffic) | 5 s | [`CallError`] |
 //! | manage engines | [`register`](Client::register), [`list_workers`](Client::list_workers), [`drain`](Client::drain), [`unregister`](Client::unregister) | 5 s | [`CallError`] |
 //! | keep a copy of the index's state | [`follow`](Client::follow) | none | continues at another node |
 //!
@@ -72,6 +73,7 @@ mod schedule;
 mod stats;
 mod tls;
 mod token;
+mod traffic;
 mod waiting;
 mod watch;
 
@@ -90,6 +92,7 @@ pub use prompt::{PromptHashes, PromptTokens};
 pub use routing::Client;
 pub use schedule::{Reservation, ScheduleError};
 pub use stats::{ClientStats, EndpointState, EndpointStats, LATENCY_BOUNDS};
+pub use traffic::RequestReporter;
 pub use watch::{Followed, ReconnectingWatcher, ResyncReason};
 pub use {http, tonic};
 

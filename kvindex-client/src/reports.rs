@@ -179,6 +179,10 @@ impl Reports {
         self.has_changes.notify_one();
     }
 
+    pub(crate) fn queued_count(&self) -> usize {
+        self.table().queued_requests
+    }
+
     pub(crate) fn open_count(&self) -> usize {
         self.table().open.len()
     }
@@ -291,6 +295,7 @@ async fn send(
         let mut service = ScheduleServiceClient::new(endpoint.call_channel(Some(timeout)));
         let call = service.report_progress(v1::ReportProgressRequest {
             requests: batch.to_vec(),
+            skip_traffic: balancer.finished_requests.has_reporter(),
         });
         let Err((error, verdict)) = with_timeout(timeout, call).await else {
             return Ok(());

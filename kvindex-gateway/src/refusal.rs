@@ -57,6 +57,12 @@ impl RefusalReason {
         self.into()
     }
 
+    /// Returns true if the request would be refused whatever the state of the gateway and its engines.
+    pub(crate) fn is_fault_of_request(self) -> bool {
+        let status = self.status();
+        status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS
+    }
+
     fn status(self) -> StatusCode {
         match self {
             Self::InvalidBody => StatusCode::BAD_REQUEST,

@@ -21,6 +21,7 @@
 //!
 //! [`v1`] has a client for each service: [queries](v1::query_service_client::QueryServiceClient),
 //! [scheduling](v1::schedule_service_client::ScheduleServiceClient),
+//! [the last minutes of requests](v1::traffic_service_client::TrafficServiceClient),
 //! [workers and events](v1::ingest_service_client::IngestServiceClient), and the
 //! [cluster](v1::cluster_service_client::ClusterServiceClient). A call fails with a `tonic::Status`. It has no
 //! deadline unless you set one, and is not retried.

@@ -26,6 +26,7 @@ use crate::flush::Deliveries;
 use crate::prefill_speeds::PrefillSpeeds;
 use crate::reports::{self, Reports};
 use crate::stats::ClientStats;
+use crate::traffic::{self, FinishedRequests};
 use crate::waiting::{self, WaitLists};
 
 /// Retries per hundred calls, as in gRPC and Finagle clients.
@@ -45,6 +46,7 @@ pub(crate) struct Balancer {
     pub(crate) hedges: Budget,
     pub(crate) counts: Counts,
     pub(crate) reports: Reports,
+    pub(crate) finished_requests: FinishedRequests,
     pub(crate) wait_lists: WaitLists,
     pub(crate) prefill_speeds: PrefillSpeeds,
     pub(crate) deliveries: Deliveries,
@@ -94,6 +96,7 @@ impl BalancerHandle {
             hedges: Budget::percent(HEDGE_PERCENT),
             counts: Counts::default(),
             reports: Reports::new(deliveries.clone()),
+            finished_requests: FinishedRequests::default(),
             wait_lists: WaitLists::new(),
             prefill_speeds: PrefillSpeeds::default(),
             deliveries,
@@ -108,6 +111,10 @@ impl BalancerHandle {
         tasks.spawn(
             "progress reports",
             reports::run(Arc::clone(&balancer), config.progress_timeout),
+        );
+        tasks.spawn(
+            "request reports",
+            traffic::run(Arc::clone(&balancer), config.admin_timeout),
         );
         tasks.spawn(
             "polls of waiting requests",

@@ -105,6 +105,7 @@ async fn more_requests_wait_than_a_connection_has_streams() {
     };
     let reports = v1::ReportProgressRequest {
         requests: vec![end],
+        ..Default::default()
     };
     direct.report_progress(reports).await.unwrap();
     let next = wait::within_timeout("a request has an engine", calls.join_next()).await;

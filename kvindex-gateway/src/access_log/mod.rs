@@ -1,11 +1,13 @@
-//! The access log: one line, and one count in the metrics, for each request.
+//! The access log: one line, one count in the metrics, and one report to a node for each request.
 //!
 //! A front creates a [`RequestRecord`] when a request begins, and each step adds what it learns. The record is written
 //! when its last handle is dropped, so no way of ending can skip that or do it twice. A record never has a prompt, a
 //! path or a credential. See docs/decisions/0061-ends-of-requests.md.
 
 mod metrics;
+mod traffic;
 
+use kvindex_client::Client;
 use kvindex_engines::EngineFault;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -14,7 +16,8 @@ use std::time::{Duration, Instant};
 use crate::budget::Lease;
 use crate::refusal::{Refusal, RefusalReason};
 use crate::status::PickRecord;
-pub(crate) use metrics::ResponseMetrics;
+use metrics::ResponseMetrics;
+use traffic::ReplicaTraffic;
 
 /// The header that names a request in the logs of client, gateway and engine.
 pub(crate) const REQUEST_ID: &str = "x-request-id";
@@ -70,13 +73,29 @@ pub(crate) struct TokenUsage {
     pub(crate) output: Option<u64>,
 }
 
+/// Everything that counts the requests that have ended.
+#[derive(Debug)]
+pub(crate) struct EndedRequests {
+    pub(crate) metrics: ResponseMetrics,
+    pub(crate) traffic: ReplicaTraffic,
+}
+
+impl EndedRequests {
+    pub(crate) fn new(client: &Client) -> Self {
+        Self {
+            metrics: ResponseMetrics::default(),
+            traffic: ReplicaTraffic::new(client),
+        }
+    }
+}
+
 /// A handle to the record of one request.
 #[derive(Debug, Clone)]
 pub(crate) struct RequestRecord(Arc<OpenRecord>);
 
 #[derive(Debug)]
 struct OpenRecord {
-    metrics: Arc<ResponseMetrics>,
+    ended: Arc<EndedRequests>,
     /// The lease of the request's connection or stream. It tells why a request was dropped without an end.
     lease: Arc<Lease>,
     began: Instant,
@@ -96,6 +115,10 @@ struct RequestFacts {
     pick: Option<PickRecord>,
     /// The address of the engine of the last attempt.
     engine: Option<String>,
+    /// Its worker; empty if it has none.
+    worker: String,
+    /// Whether the request asks an engine to compute.
+    computes: bool,
     attempts: u32,
     /// The status that the client has got.
     status: Option<u16>,
@@ -108,13 +131,13 @@ struct RequestFacts {
 
 impl RequestRecord {
     /// Begins the record of a request, with a random id.
-    pub(crate) fn begin(metrics: &Arc<ResponseMetrics>, lease: &Arc<Lease>) -> Self {
+    pub(crate) fn begin(ended: &Arc<EndedRequests>, lease: &Arc<Lease>) -> Self {
         let facts = RequestFacts {
             id: format!("{:032x}", fastrand::u128(..)),
             ..RequestFacts::default()
         };
         Self(Arc::new(OpenRecord {
-            metrics: Arc::clone(metrics),
+            ended: Arc::clone(ended),
             lease: Arc::clone(lease),
             began: Instant::now(),
             facts: Mutex::new(facts),
@@ -161,6 +184,16 @@ impl RequestRecord {
         let mut facts = self.0.facts.lock();
         facts.engine = Some(engine.to_owned());
         facts.attempts += 1;
+    }
+
+    /// Records the worker of the last attempt.
+    pub(crate) fn set_worker(&self, worker: &str) {
+        worker.clone_into(&mut self.0.facts.lock().worker);
+    }
+
+    /// Records that the request asks an engine to compute.
+    pub(crate) fn mark_computing(&self) {
+        self.0.facts.lock().computes = true;
     }
 
     /// Records that a request without an end need not have been cancelled.
@@ -210,7 +243,8 @@ impl Drop for OpenRecord {
         let duration = self.began.elapsed();
         // First, so that the log has every request that the metrics show.
         facts.log(end, duration);
-        self.metrics.count(facts, end, duration);
+        self.ended.metrics.count(facts, end, duration);
+        self.ended.traffic.count(facts, end);
     }
 }
 

@@ -193,6 +193,7 @@ impl InFlight {
         record.set_pick(PickRecord::new(request, matched, route));
         record.set_model(prefill.engine.model.indexed.clone());
         record.add_attempt(&route.responder().engine.address.authority);
+        record.set_worker(&route.responder().engine.worker);
         Self {
             pipeline: Arc::clone(pipeline),
             record,
@@ -481,6 +482,7 @@ impl InFlight {
             unconfirmed.prefill = stage.destination();
         }
         self.record.add_attempt(&engine.address.authority);
+        self.record.set_worker(&engine.worker);
         self.stages = vec![stage];
     }
 

@@ -36,7 +36,7 @@ use std::time::Duration;
 
 use crate::budget::{Budget, DEFAULT_MEMORY_BUDGET_BYTES};
 use crate::fleet::{AddressForm, Fleet, ProbeKey, Rules, probe_loop};
-use crate::status::GatewayStatus;
+use crate::status::{GatewayStatus, sample_waiting};
 use affinity::LastRoutes;
 pub(crate) use caller::CREDENTIAL_HEADERS;
 use caller::Callers;
@@ -146,9 +146,9 @@ impl Pipeline {
     ) -> Arc<Self> {
         let fleet = Fleet::new(client.clone(), form, &options.engine_trust, options.rules);
         Arc::new(Self {
+            status: GatewayStatus::new(front, &client),
             client,
             budget: Budget::new(options.memory_budget_bytes),
-            status: GatewayStatus::new(front),
             objectives: Objectives::new(options.queue.objectives.clone()),
             options: options.clone(),
             callers: Callers::new(),
@@ -175,6 +175,9 @@ impl Pipeline {
         tasks.spawn("engine monitor", Arc::clone(&self.fleet).monitor_loop());
         let probes = probe_loop(Arc::clone(&self.fleet), self.options.probe_key.clone());
         tasks.spawn("engine probes", probes);
+        let ended = Arc::clone(&self.status.responses);
+        let samples = sample_waiting(ended, self.client.clone(), Arc::clone(&self.fleet));
+        tasks.spawn("samples of waiting requests", samples);
         tasks
     }
 }

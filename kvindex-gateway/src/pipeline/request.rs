@@ -239,6 +239,9 @@ impl ClientRequest {
             span,
             body,
         };
+        if request.computes {
+            request.record.mark_computing();
+        }
         // `/v1/responses/render` names no stored response.
         let path = head.path.filter(|_| !head.is_for_tokenizer());
         if let Some(name) = &request.model {

@@ -103,6 +103,15 @@ pub(super) static PROGRESS: MessageShape = MessageShape {
     )],
 };
 
+pub(super) static REQUESTS: MessageShape = MessageShape {
+    fields: &[repeated::<v1::FinishedRequest>(
+        2,
+        "requests",
+        Limit::Fixed(MAX_REPORTS),
+        &LEAF,
+    )],
+};
+
 pub(super) static BATCH: MessageShape = MessageShape {
     fields: &[repeated::<v1::MatchRequest>(
         1,

@@ -24,6 +24,7 @@ mod schedule;
 mod stream;
 mod table;
 mod tokenize;
+mod traffic;
 mod waiting;
 mod wire_scanner;
 

@@ -17,6 +17,7 @@ use super::cost::Cost;
 use super::error::{ApiError, ApiErrorKind};
 use super::hits::{capped, check_reason};
 use super::observe::CallName;
+use super::traffic::finished_request;
 use super::waiting::{CallPatience, WaitingCall};
 use crate::access::{Caller, Right};
 use crate::cluster::schedule::call_scheduler;
@@ -181,7 +182,10 @@ impl Api {
                 .reservation
                 .as_ref()
                 .ok_or_else(|| within(ApiError::invalid("reservation", "is required")))?;
-            let report = convert::report(progress, reservation).map_err(within)?;
+            let mut report = convert::report(progress, reservation).map_err(within)?;
+            if !message.skip_traffic {
+                report.finished = finished_request(progress, reservation).map(Box::new);
+            }
             by_name
                 .entry((&reservation.tenant, &reservation.model))
                 .or_default()

@@ -14,10 +14,17 @@ use super::{grpc, http, openapi};
 
 /// Requests are looked up in this order.
 pub(super) static CALLS: LazyLock<Vec<NativeCall>> = LazyLock::new(|| {
-    [queries(), schedule(), ingest(), cluster(), operations()]
-        .into_iter()
-        .flatten()
-        .collect()
+    [
+        queries(),
+        schedule(),
+        traffic(),
+        ingest(),
+        cluster(),
+        operations(),
+    ]
+    .into_iter()
+    .flatten()
+    .collect()
 });
 
 /// Returns the call with this name in metrics.
@@ -109,6 +116,22 @@ fn schedule() -> Vec<NativeCall> {
                     .schedule_status(&cx.caller, &request, cx.arrived)
                     .await
             }),
+    ]
+}
+
+fn traffic() -> Vec<NativeCall> {
+    vec![
+        call("report_requests", Progress)
+            .rpc("/kvindex.v1.TrafficService/ReportRequests")
+            .route("POST", "/v1/report_requests")
+            .small(&shapes::REQUESTS)
+            .both(|cx, request| async move { cx.api.report_requests(&cx.caller, &request).await }),
+        call("traffic", Query)
+            .rpc("/kvindex.v1.TrafficService/Traffic")
+            .route("GET", "/v1/traffic")
+            .both(
+                |cx, request| async move { cx.api.traffic(&cx.caller, &request, cx.arrived).await },
+            ),
     ]
 }
 

@@ -35,7 +35,7 @@ fn assert_limited(type_name: &str, shape: &shapes::MessageShape) {
 #[test]
 fn every_rpc_has_a_row_with_a_right_and_limits() {
     let services = Vec::from_iter(PROTOCOL.file.iter().flat_map(|file| &file.service));
-    assert_eq!(services.len(), 4);
+    assert_eq!(services.len(), 5);
     for service in services {
         for method in &service.method {
             let path = format!("/kvindex.v1.{}/{}", service.name(), method.name());

@@ -17,6 +17,7 @@ use crate::compat;
 use crate::config::{Config, LiveConfig};
 use crate::engines::{EngineKeyError, Engines, MetricsReader, Poller};
 use crate::node::{Metrics, Node, TenantStreamLimits};
+use crate::schedule::sample_waiting;
 use crate::workers::{StaticWorkers, discovery};
 use cluster::ClusterRuntime;
 pub use cluster::read_data_dir;
@@ -192,6 +193,10 @@ impl App {
             "schedulers",
             async move { scheduling.schedulers.run().await },
         );
+        let sampled = Arc::clone(&cluster);
+        tasks.spawn("samples of waiting requests", async move {
+            sample_waiting(&sampled.schedulers).await;
+        });
         let watching = Arc::clone(&cluster);
         tasks.spawn("waiting calls", async move {
             crate::cluster::waiting_calls::run(&watching).await;

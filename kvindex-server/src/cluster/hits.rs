@@ -1,4 +1,4 @@
-//! Hit statistics in a cluster: reports go to the node that sampled the query, and counts come from all nodes.
+//! Statistics in a cluster: reports of routes go to the node that sampled the query, and counts come from all nodes.
 
 use futures_util::future::join_all;
 use kvindex_core::replication::NodeId;
@@ -7,6 +7,7 @@ use std::time::Duration;
 use super::Cluster;
 use super::messages::{MemberRequest, NodeResponse};
 use crate::hits::{ModelTimeline, RouteReport};
+use crate::node::{TrafficCounts, TrafficKey, TrafficSelection};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -25,22 +26,46 @@ pub(crate) async fn hits_of_peers(
     models: Vec<(String, String)>,
     window_ms: u64,
 ) -> Vec<Result<Vec<ModelTimeline>, NodeId>> {
+    let request = MemberRequest::Hits { models, window_ms };
+    ask_peers(cluster, request, |response| match response {
+        NodeResponse::Hits(timelines) => Some(timelines),
+        _ => None,
+    })
+    .await
+}
+
+/// Returns the last minutes of each other node, or its id if it does not respond.
+pub(crate) async fn traffic_of_peers(
+    cluster: &Cluster,
+    selection: TrafficSelection,
+) -> Vec<Result<Vec<(TrafficKey, TrafficCounts)>, NodeId>> {
+    let request = MemberRequest::Traffic(selection);
+    ask_peers(cluster, request, |response| match response {
+        NodeResponse::Traffic(counts) => Some(counts),
+        _ => None,
+    })
+    .await
+}
+
+/// Sends a request to all other nodes at once. `expected` returns the content of the right kind of response.
+async fn ask_peers<T>(
+    cluster: &Cluster,
+    request: MemberRequest,
+    expected: fn(NodeResponse) -> Option<T>,
+) -> Vec<Result<T, NodeId>> {
     let Some(me) = cluster.replica().map(|replica| replica.identity()) else {
         return Vec::new();
     };
     let directory = cluster.directory();
-    let request = &MemberRequest::Hits { models, window_ms };
+    let request = &request;
     let calls = directory
         .nodes()
         .filter(|(id, _)| *id != me.node)
         .map(|(id, known)| async move {
-            match cluster
+            let response = cluster
                 .call_member(&known.address.peer, request.clone(), TIMEOUT)
-                .await
-            {
-                Ok(NodeResponse::Hits(timelines)) => Ok(timelines),
-                _ => Err(id),
-            }
+                .await;
+            response.ok().and_then(expected).ok_or(id)
         });
     join_all(calls).await
 }

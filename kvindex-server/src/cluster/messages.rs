@@ -14,7 +14,10 @@ use super::eviction::EvictionRequest;
 use super::leader_choice::Candidacy;
 use super::member_commands::CommandProgress;
 use crate::hits::{ModelTimeline, RouteReport};
-use crate::node::{AgedReading, StreamClaim, StreamLimitError, WorkerChange};
+use crate::node::{
+    AgedReading, StreamClaim, StreamLimitError, TrafficCounts, TrafficKey, TrafficSelection,
+    WorkerChange,
+};
 use crate::schedule::{ModelKey, SchedulerCall, SchedulerReply};
 
 /// A node's identity and the cluster that it belongs to or wants to found. Nodes of any version must be able to read it,
@@ -113,6 +116,8 @@ pub(crate) enum MemberRequest {
     ReleaseStreams { ticket: u64 },
     /// Asks for the readings of engines that the receiver has taken after the one with this id.
     Readings { last_id: Option<u64> },
+    /// Asks for the receiver's counts of the last minutes.
+    Traffic(TrafficSelection),
 }
 
 /// Reply to a [`NodeRequest`] or a [`MemberRequest`].
@@ -151,6 +156,7 @@ pub(crate) enum NodeResponse {
     /// The ticket of a granted claim.
     StreamsClaimed(Result<u64, StreamLimitError>),
     Readings(Vec<AgedReading>),
+    Traffic(Vec<(TrafficKey, TrafficCounts)>),
 }
 
 impl NodeResponse {

@@ -92,6 +92,9 @@ async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest)
         MemberRequest::Schedule(model, call) => {
             NodeResponse::Schedule(cluster.schedulers.call(&model, call).await)
         }
+        MemberRequest::Traffic(selection) => {
+            NodeResponse::Traffic(cluster.node.traffic().counts(&selection))
+        }
         MemberRequest::Readings { last_id } => {
             NodeResponse::Readings(cluster.node.readings().own_after(last_id))
         }

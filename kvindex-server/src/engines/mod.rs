@@ -22,7 +22,7 @@ use crate::config::{Config, DescriptorBudget};
 use kvindex_engines::workers::{FieldError, WorkerDefinition};
 use kvindex_net::{ConnectionBudget, FileWatcher, NameOwner, Tasks};
 pub(crate) use poller::Poller;
-pub(crate) use readings::MetricsReader;
+pub(crate) use readings::{MetricsReader, pages_of};
 use turns::{CallQueue, CallTurn, Turns};
 
 /// The file with the engines' API key cannot be used.

@@ -292,7 +292,7 @@ impl MetricsReader {
 }
 
 /// Returns the pages of a worker: that at its address, and one for each rank with a port of its own.
-pub(super) fn pages_of(worker: &WorkerDefinition) -> impl Iterator<Item = PageKey> {
+pub(crate) fn pages_of(worker: &WorkerDefinition) -> impl Iterator<Item = PageKey> {
     let streams = worker.streams.iter();
     let of_ranks = streams.filter_map(|stream| worker.rank_address(stream.dp_rank));
     let addresses = worker.spec.address.clone().into_iter().chain(of_ranks);

@@ -293,20 +293,23 @@ impl ModelHits {
         self.state.lock().engines.remove(worker);
     }
 
-    /// Records a reading of an engine's counters. The readings of one address must arrive in order.
+    /// Records a reading of an engine's counters, and returns the increase that counts. The readings of one address
+    /// must arrive in order.
     pub(crate) fn read_counters(
         &self,
         worker: &WorkerSpec,
         address: &str,
         counters: PromptCounters,
         now_ms: u64,
-    ) {
+    ) -> Option<super::engines::EngineTokens> {
         let state = &mut *self.state.lock();
-        let increase = state.engines.read(&worker.id, address, counters, now_ms);
+        let increase = state.engines.read(&worker.id, address, counters, now_ms)?;
         // A decode worker counts each prompt a second time, and as cached.
-        if let Some(increase) = increase.filter(|_| !is_decoder(worker)) {
-            state.timeline.at(now_ms).engines.merge(increase);
+        if is_decoder(worker) {
+            return None;
         }
+        state.timeline.at(now_ms).engines.merge(increase);
+        Some(increase)
     }
 
     /// Counts a request that had no query.

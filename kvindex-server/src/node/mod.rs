@@ -21,6 +21,7 @@ mod registry;
 mod served;
 mod stream_budget;
 mod stream_costs;
+mod traffic;
 mod trust;
 
 use arc_swap::ArcSwap;
@@ -66,6 +67,7 @@ pub use served::{EngineProblem, EngineReport, EngineReports};
 pub use stream_budget::StreamLimitError;
 pub(crate) use stream_budget::{RAISE_OPEN_FILES, StreamClaim, TenantStreamLimits};
 pub(crate) use stream_costs::{StreamCost, USUAL_STREAM_DESCRIPTORS};
+pub(crate) use traffic::{TrafficCounts, TrafficKey, TrafficSelection};
 pub(crate) use trust::{TrustCounts, api_trust_state, lag_ms};
 
 use apply::NodeWriter;
@@ -74,6 +76,7 @@ use feed::Feed;
 use hits::NodeHits;
 use registry::Registry;
 use stream_budget::StreamBudget;
+use traffic::{NodeTraffic, TrafficTable};
 
 /// A node. Shared by reference between the API, ingest and timers.
 #[derive(Debug)]
@@ -90,6 +93,7 @@ pub struct Node {
     metrics: Metrics,
     streams: Arc<StreamStatuses>,
     hits: HitTracker,
+    traffic: TrafficTable,
     /// When this node was created, in milliseconds since the Unix epoch.
     started_ms: u64,
     max_workers: usize,
@@ -118,6 +122,7 @@ impl Node {
             metrics,
             streams: Arc::default(),
             hits: HitTracker::default(),
+            traffic: TrafficTable::default(),
             started_ms: unix_ms(),
             max_workers: config.limits.workers,
             stream_budget,
@@ -247,6 +252,11 @@ impl Node {
     /// Returns the hit statistics and the hot prefixes.
     pub(crate) fn hits(&self) -> NodeHits<'_> {
         NodeHits { node: self }
+    }
+
+    /// Returns the last minutes of each model's requests.
+    pub(crate) fn traffic(&self) -> NodeTraffic<'_> {
+        NodeTraffic { node: self }
     }
 
     /// Returns what the engines have told this node.

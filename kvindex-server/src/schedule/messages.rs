@@ -185,6 +185,8 @@ pub(crate) struct Report {
     pub(crate) lease: Duration,
     pub(crate) first_token: Option<Duration>,
     pub(crate) per_token: Option<Duration>,
+    /// What the call `Traffic` counts; `None` while the request goes on, and if its caller reports its end separately.
+    pub(crate) finished: Option<Box<v1::FinishedRequest>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

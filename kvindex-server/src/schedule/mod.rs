@@ -28,6 +28,7 @@ mod roster;
 mod statistics;
 mod wait_ends;
 mod wait_lists;
+mod waiting_samples;
 
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
@@ -46,6 +47,7 @@ pub(crate) use model::ModelScheduler;
 pub(crate) use progress::{HashBudget, HashCharge, HashUse};
 pub(crate) use wait_ends::WaitWatch;
 pub(crate) use wait_lists::{ClientKey, DecisionPoll};
+pub(crate) use waiting_samples::sample_waiting;
 
 /// Time between two checks of deadlines and of the prefills' progress.
 const TICK: Duration = Duration::from_millis(50);

@@ -16,7 +16,7 @@ use super::reservations::{InterimReply, Reservations, Submitter};
 use super::wait_ends::WaitWatch;
 use super::wait_lists::DecisionPoll;
 use crate::access::Claimant;
-use crate::node::Node;
+use crate::node::{Node, TrafficKey};
 
 /// For this long after a call, a model is shown.
 const ACTIVE_TIME: Duration = Duration::from_secs(300);
@@ -147,14 +147,24 @@ impl ModelScheduler {
         let (mut all, now) = self.lock();
         all.adopt(&fleet);
         let mut ignored = 0;
+        let mut finished = Vec::new();
         for (report, placement) in reports.iter().zip(placements) {
             if all.allow_report(now, claimant, report) {
+                // A repeated or invented end finds no open request, and so does not count.
+                if all.may_be_sent(report.id) {
+                    finished.extend(report.finished.as_deref());
+                }
                 all.report(now, claimant, report, placement);
             } else {
                 ignored += 1;
             }
         }
         all.dispatch(now);
+        drop(all);
+        if !finished.is_empty() {
+            let key = TrafficKey::of_model(&self.key.tenant, &self.key.model);
+            self.node.traffic().add_requests(&key, &finished);
+        }
         match ignored {
             0 => SchedulerReply::Done,
             _ => SchedulerReply::TooManyReports(ignored),

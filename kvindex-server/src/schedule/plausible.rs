@@ -106,6 +106,7 @@ mod tests {
             lease: AGE,
             first_token: Some(time),
             per_token: Some(time),
+            finished: None,
         }
     }
 

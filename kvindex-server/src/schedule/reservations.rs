@@ -620,7 +620,7 @@ impl Reservations {
     }
 
     /// Returns true if a request's caller knows its engine, and so may have sent it.
-    fn may_be_sent(&self, id: RequestId) -> bool {
+    pub(super) fn may_be_sent(&self, id: RequestId) -> bool {
         matches!(
             self.open.get(&id).map(|open| &open.stage),
             Some(RequestStage::Told(_) | RequestStage::Sent | RequestStage::Prefilled)

@@ -139,6 +139,7 @@ impl Rig {
             lease: LEASE,
             first_token: None,
             per_token: None,
+            finished: None,
         };
         let placement = Placement::new(engine);
         let claimant = Claimant::default();

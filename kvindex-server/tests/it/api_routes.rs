@@ -7,7 +7,7 @@ use kvindex_testkit_node::messages::{prompt, stored, tokens};
 use serde_json::Value;
 use tonic::Code;
 
-const ROUTES: [(&str, &str); 26] = [
+const ROUTES: [(&str, &str); 28] = [
     ("post", "/v1/match"),
     ("post", "/v1/match_batch"),
     ("post", "/v1/explain"),
@@ -17,6 +17,8 @@ const ROUTES: [(&str, &str); 26] = [
     ("post", "/v1/report_route"),
     ("post", "/v1/schedule"),
     ("get", "/v1/schedule"),
+    ("post", "/v1/report_requests"),
+    ("get", "/v1/traffic"),
     ("post", "/v1/poll_decisions"),
     ("post", "/v1/report_progress"),
     ("post", "/v1/workers"),

@@ -336,5 +336,6 @@ pub(crate) fn report(
         lease: lease(reservation.lease_ms),
         first_token: time("first_token_ms", progress.first_token_ms)?,
         per_token: time("token_ms", progress.token_ms)?,
+        finished: None,
     })
 }

@@ -6,6 +6,7 @@ use kvindex_proto::v1::cluster_service_client::ClusterServiceClient;
 use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
 use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
+use kvindex_proto::v1::traffic_service_client::TrafficServiceClient;
 use kvindex_server::config::Config;
 use kvindex_testkit::http;
 use kvindex_testkit_node::{TestNode, config};
@@ -131,6 +132,7 @@ impl Guarded {
             "hot_prefixes" => ("GET", query("/v1/hot")),
             "hits" => ("GET", query("/v1/hits")),
             "schedule_status" => ("GET", query("/v1/schedule")),
+            "traffic" => ("GET", query("/v1/traffic")),
             "cluster_status" => ("GET", query("/v1/cluster")),
             "register" => ("POST", "/v1/workers".into()),
             "unregister" => (
@@ -138,7 +140,9 @@ impl Guarded {
                 format!("/v1/workers/{}", request["worker_id"].as_str().unwrap()),
             ),
             "match" | "match_batch" | "explain" | "publish" | "report_route" | "schedule"
-            | "poll_decisions" | "report_progress" => ("POST", format!("/v1/{name}")),
+            | "poll_decisions" | "report_progress" | "report_requests" => {
+                ("POST", format!("/v1/{name}"))
+            }
             _ => ("POST", format!("/v1/cluster/{name}")),
         };
         let body = if method == "POST" {
@@ -235,6 +239,7 @@ async fn grpc(channel: Channel, token: &str, name: &str, request: Value) -> Answ
     let mut query = query(channel.clone(), token);
     let mut ingest = IngestServiceClient::with_interceptor(channel.clone(), bearer.clone());
     let mut scheduler = ScheduleServiceClient::with_interceptor(channel.clone(), bearer.clone());
+    let mut traffic = TrafficServiceClient::with_interceptor(channel.clone(), bearer.clone());
     let mut cluster = ClusterServiceClient::with_interceptor(channel, bearer);
     match name {
         "match" => reply(query.r#match(read::<v1::MatchRequest>(request)).await),
@@ -278,6 +283,12 @@ async fn grpc(channel: Channel, token: &str, name: &str, request: Value) -> Answ
         "schedule_status" => reply(
             scheduler
                 .schedule_status(read::<v1::ScheduleStatusRequest>(request))
+                .await,
+        ),
+        "traffic" => reply(traffic.traffic(read::<v1::TrafficRequest>(request)).await),
+        "report_requests" => reply(
+            traffic
+                .report_requests(read::<v1::ReportRequestsRequest>(request))
                 .await,
         ),
         "register" => reply(ingest.register(read::<v1::RegisterRequest>(request)).await),
@@ -360,6 +371,8 @@ pub(super) fn every_call() -> Vec<(&'static str, Value)> {
         ),
         ("report_progress", json!({})),
         ("schedule_status", json!({})),
+        ("report_requests", json!({})),
+        ("traffic", json!({})),
         ("unregister", json!({"worker_id": "a/w"})),
         ("cluster_status", json!({})),
         ("remove_node", json!({"node_id": 9})),

@@ -66,8 +66,10 @@ async fn each_call_needs_its_own_right() {
         for (call, request) in every_call() {
             let needs = match call {
                 "match" | "match_batch" | "explain" | "list_workers" | "hot_prefixes" | "hits"
-                | "report_route" | "schedule_status" => "reader",
-                "schedule" | "poll_decisions" | "report_progress" => "scheduler",
+                | "report_route" | "schedule_status" | "traffic" => "reader",
+                "schedule" | "poll_decisions" | "report_progress" | "report_requests" => {
+                    "scheduler"
+                }
                 "publish" => "publisher",
                 _ => "admin",
             };

@@ -264,10 +264,12 @@ class Reservation(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., decode_worker_id: _Optional[str] = ..., decode_dp_rank: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., conversation: _Optional[int] = ..., lease_ms: _Optional[int] = ..., sample_id: _Optional[int] = ..., unmatched: _Optional[str] = ..., sequences: _Optional[int] = ...) -> None: ...
 
 class ReportProgressRequest(_message.Message):
-    __slots__ = ("requests",)
+    __slots__ = ("requests", "skip_traffic")
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    SKIP_TRAFFIC_FIELD_NUMBER: _ClassVar[int]
     requests: _containers.RepeatedCompositeFieldContainer[Progress]
-    def __init__(self, requests: _Optional[_Iterable[_Union[Progress, _Mapping]]] = ...) -> None: ...
+    skip_traffic: bool
+    def __init__(self, requests: _Optional[_Iterable[_Union[Progress, _Mapping]]] = ..., skip_traffic: bool = ...) -> None: ...
 
 class Progress(_message.Message):
     __slots__ = ("reservation", "state", "first_token_ms", "token_ms", "cached_tokens", "output_tokens")

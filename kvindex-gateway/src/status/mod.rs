@@ -1,9 +1,12 @@
 //! Shows why requests went where: in headers, as metrics, and on a status page.
 
+mod page;
+
 use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
-use axum::response::{Html, IntoResponse};
+use axum::response::IntoResponse;
 use axum::routing::get;
+use kvindex_client::Client;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -15,15 +18,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use strum::VariantArray;
 
-use crate::access_log::ResponseMetrics;
+use crate::access_log::EndedRequests;
 use crate::budget::Budget;
-use crate::fleet::{Condition, Engine};
+use crate::fleet::{Condition, Engine, Fleet};
 use crate::headers::HeaderList;
 use crate::pipeline::{BlindReason, ClientRequest, Outcome, Pipeline, PreparedPrompt, Route};
 use crate::server::Server;
 
 /// Number of picks on the page.
 const LAST_PICKS: usize = 50;
+/// Time between two samples of the waiting requests. The engines' metrics do not change more often.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 /// Budget of the admin port. It is separate, so that a full budget for requests does not affect probes.
 const ADMIN_BYTES: usize = 16 << 20;
 
@@ -109,26 +114,6 @@ impl PickRecord {
     pub(crate) fn prefill_of_pair(&self) -> Option<&str> {
         self.decode.is_some().then_some(self.engine.as_str())
     }
-
-    fn row(&self) -> [String; 10] {
-        let outcome = self.outcome.name();
-        let outcome = self
-            .outcome
-            .reason()
-            .map_or(outcome.into(), |reason| format!("{outcome} ({reason})"));
-        [
-            format!("{} s ago", self.at.elapsed().as_secs()),
-            self.engine.clone(),
-            self.reason.replace('_', " "),
-            outcome.replace('_', " "),
-            self.tokens.to_string(),
-            self.matched.to_string(),
-            self.best_match.to_string(),
-            self.queued.to_string(),
-            format!("{:.1?}", self.took),
-            format!("{:.1?}", self.waited),
-        ]
-    }
 }
 
 /// The counters and the last picks of a picker or a router.
@@ -141,7 +126,7 @@ pub(crate) struct GatewayStatus {
     matched_tokens: Counter,
     picks: CountsByLabel,
     blind: CountsByLabel,
-    pub(crate) responses: Arc<ResponseMetrics>,
+    pub(crate) responses: Arc<EndedRequests>,
     served: CountsByLabel,
     reports: Counter,
     skipped_queue: Counter,
@@ -151,7 +136,7 @@ pub(crate) struct GatewayStatus {
 }
 
 impl GatewayStatus {
-    pub(crate) fn new(front: &'static str) -> Self {
+    pub(crate) fn new(front: &'static str, client: &Client) -> Self {
         let status = Self {
             front,
             requests: Family::default(),
@@ -159,7 +144,7 @@ impl GatewayStatus {
             matched_tokens: Counter::default(),
             picks: Family::default(),
             blind: Family::default(),
-            responses: Arc::default(),
+            responses: Arc::new(EndedRequests::new(client)),
             served: Family::default(),
             reports: Counter::default(),
             skipped_queue: Counter::default(),
@@ -220,7 +205,7 @@ impl GatewayStatus {
 
     pub(crate) fn registry(&self) -> Registry {
         let mut registry = Registry::with_prefix(format!("kvindex_{}", self.front));
-        self.responses.register(&mut registry);
+        self.responses.metrics.register(&mut registry);
         for (name, help, counts) in [
             (
                 "requests",
@@ -289,10 +274,24 @@ fn labels(outcome: Outcome) -> [(&'static str, &'static str); 2] {
     ]
 }
 
+/// Samples the waiting requests for the page: this replica's in a node's queue, and all at the engines. Never returns.
+pub(crate) async fn sample_waiting(ended: Arc<EndedRequests>, client: Client, fleet: Arc<Fleet>) {
+    loop {
+        let in_queue = kvindex_client::internal::queued_requests(&client) as u64;
+        let at_engines: u64 = fleet
+            .all()
+            .iter()
+            .map(|engine| engine.state.waiting_requests())
+            .sum();
+        ended.traffic.set_waiting(in_queue + at_engines);
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    }
+}
+
 /// Returns the server of the admin port: the status page, the metrics, and `routes`.
 pub(crate) fn admin_server(pipeline: &Arc<Pipeline>, routes: axum::Router) -> Server {
     let own = axum::Router::new()
-        .route("/", get(page))
+        .route("/", get(page::page))
         .route("/metrics", get(metrics));
     Server {
         routes: routes.merge(own.with_state(Arc::clone(pipeline))),
@@ -365,80 +364,5 @@ async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
             "application/openmetrics-text; version=1.0.0; charset=utf-8",
         )],
         text,
-    )
-}
-
-/// Returns the status page. It has no script, and reloads itself.
-async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> {
-    let mut engines = pipeline.fleet.all();
-    engines.sort_by(|one, other| one.address.authority.cmp(&other.address.authority));
-    let engine_row = |engine: &Arc<Engine>| {
-        [
-            engine.address.authority.clone(),
-            if engine.worker.is_empty() {
-                "not in the index"
-            } else {
-                &engine.worker
-            }
-            .into(),
-            engine.role.name().to_owned(),
-            engine.condition_name().replace('_', " "),
-            engine.state.own_requests().to_string(),
-            engine.state.waiting_requests().to_string(),
-        ]
-    };
-    let engine_panel = panel(
-        "Engines",
-        [
-            "engine",
-            "worker",
-            "role",
-            "condition",
-            "requests of this replica",
-            "waiting at the engine",
-        ],
-        engines.iter().map(engine_row),
-    );
-    let picks = panel(
-        "Last picks",
-        [
-            "when",
-            "engine",
-            "why",
-            "outcome",
-            "prompt tokens",
-            "matched",
-            "best match",
-            "queued tokens",
-            "took",
-            "waited",
-        ],
-        pipeline
-            .status
-            .last_picks
-            .lock()
-            .iter()
-            .map(PickRecord::row),
-    );
-    let front = pipeline.status.front;
-    let style = kvindex_net::PAGE_STYLE;
-    Html(format!(
-        "<!doctype html><html lang=en data-theme=auto><meta charset=utf-8><meta http-equiv=refresh content=3>\
-         <title>kvindex {front}</title><style>{style}</style><header class=top><h1>kvindex {front}</h1></header>\
-         <main>{picks}{engine_panel}</main>"
-    ))
-}
-
-fn panel<const N: usize>(
-    title: &str,
-    headings: [&str; N],
-    rows: impl Iterator<Item = [String; N]>,
-) -> String {
-    let cell = |text: String| format!("<td>{}", text.replace('&', "&amp;").replace('<', "&lt;"));
-    let rows: Vec<String> = rows.map(|row| row.map(cell).concat()).collect();
-    let headings = headings.join("<th>");
-    let rows = rows.join("<tr>");
-    format!(
-        "<section class=panel><h2>{title}</h2><table><thead><tr><th>{headings}<tbody><tr>{rows}</table></section>"
     )
 }

@@ -1,0 +1,72 @@
+//! The counts of one engine. They have no histogram, because a node keeps them for thousands of engines.
+
+use kvindex_proto::v1;
+use serde::{Deserialize, Serialize};
+
+use crate::log::{TokenSums, first_token_ms, is_error};
+use crate::steps::{Step, StepRing, Window};
+
+/// What one engine did in some time.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
+pub struct EngineSums {
+    /// Requests that have ended there.
+    pub requests: u64,
+    /// The part of them whose client got an error.
+    pub errors: u64,
+    /// Prompt tokens by its own counters.
+    pub tokens: TokenSums,
+    first_token_requests: u64,
+    first_token_sum_ms: f64,
+}
+
+impl EngineSums {
+    /// Adds the requests of `other`, but not its tokens, which every node has.
+    pub fn add_requests(&mut self, other: &Self) {
+        self.requests += other.requests;
+        self.errors += other.errors;
+        self.first_token_requests += other.first_token_requests;
+        self.first_token_sum_ms += other.first_token_sum_ms;
+    }
+
+    /// Returns the mean time to first token; `None` if no request was streamed.
+    #[must_use]
+    pub fn first_token_mean_ms(&self) -> Option<f64> {
+        let requests = self.first_token_requests;
+        (requests > 0).then(|| self.first_token_sum_ms / requests as f64)
+    }
+}
+
+/// The last minutes of one engine.
+#[derive(Debug, Default)]
+pub struct EngineLog(StepRing<EngineSums>);
+
+impl EngineLog {
+    /// Counts a request that has ended at the engine.
+    pub fn add_request(&mut self, step: Step, request: &v1::FinishedRequest) {
+        let sums = self.0.at(step);
+        sums.requests += 1;
+        if is_error(request) {
+            sums.errors += 1;
+        }
+        if let Some(time_ms) = first_token_ms(request) {
+            sums.first_token_requests += 1;
+            sums.first_token_sum_ms += time_ms;
+        }
+    }
+
+    /// Adds the increase of the engine's own counters.
+    pub fn add_tokens(&mut self, step: Step, increase: TokenSums) {
+        self.0.at(step).tokens.merge(increase);
+    }
+
+    /// Returns the sums over a window.
+    #[must_use]
+    pub fn sums(&self, window: Window) -> EngineSums {
+        let mut whole = EngineSums::default();
+        for (_, sums) in self.0.within(window) {
+            whole.add_requests(sums);
+            whole.tokens.merge(sums.tokens);
+        }
+        whole
+    }
+}

@@ -1,0 +1,240 @@
+//! The four figures in words, so that `kvindex top` and a gateway's page say the same.
+
+use kvindex_proto::v1::{self, HitRateOrigin};
+
+/// Stands for a value that was not measured.
+pub const NOT_MEASURED: &str = "-";
+
+/// The plot of errors reaches at least this share, so that one error in thousands does not look like an outage.
+const MIN_ERROR_SCALE: f64 = 0.05;
+/// The same for waiting requests.
+const MIN_WAITING_SCALE: f64 = 4.0;
+
+/// One figure at the top of a screen.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Headline {
+    /// Such as `hit rate`.
+    pub name: &'static str,
+    /// Such as `82 %`.
+    pub value: String,
+    /// What the value rests on, or why there is none.
+    pub note: String,
+    /// The height of each step from 0 to 1, oldest first; `None` where nothing was measured.
+    pub plot: Vec<Option<f64>>,
+    /// The value at the height 1, such as `100 %`; empty if the plot is.
+    pub scale: String,
+}
+
+/// Returns hit rate, time to first token, errors and waiting requests.
+#[must_use]
+pub fn headlines(series: &v1::TrafficSeries) -> [Headline; 4] {
+    let summary = series.summary.unwrap_or_default();
+    [
+        hit_rate(series, &summary),
+        first_token(series, &summary),
+        errors(series, &summary),
+        waiting(series, &summary),
+    ]
+}
+
+/// The values of one figure, step by step.
+struct Curve {
+    values: Vec<Option<f64>>,
+    /// The value at the height 1.
+    top: f64,
+}
+
+impl Curve {
+    fn new(
+        series: &v1::TrafficSeries,
+        min_top: f64,
+        value: impl Fn(&v1::TrafficFigures) -> Option<f64>,
+    ) -> Self {
+        let values = Vec::from_iter(series.steps.iter().map(value));
+        let top = values.iter().flatten().copied().fold(min_top, f64::max);
+        Self { values, top }
+    }
+
+    fn heights(&self) -> Vec<Option<f64>> {
+        let height = |value: &Option<f64>| value.map(|value| value / self.top);
+        self.values.iter().map(height).collect()
+    }
+
+    fn scale(&self, text: impl Fn(Option<f64>) -> String) -> String {
+        if self.values.iter().all(Option::is_none) {
+            return String::new();
+        }
+        text(Some(self.top))
+    }
+}
+
+fn hit_rate(series: &v1::TrafficSeries, summary: &v1::TrafficFigures) -> Headline {
+    let note = match series.hit_rate_origin() {
+        HitRateOrigin::Engines => "by the engines' counters",
+        HitRateOrigin::Responses => "by the responses' usage",
+        HitRateOrigin::Mixed => "by counters and responses",
+        HitRateOrigin::Unspecified if summary.requests == 0 => "no requests",
+        HitRateOrigin::Unspecified => "no cached tokens reported",
+    };
+    let curve = Curve::new(series, 1.0, |step| step.hit_rate);
+    Headline {
+        name: "hit rate",
+        value: share_text(summary.hit_rate),
+        note: note.to_owned(),
+        plot: curve.heights(),
+        scale: curve.scale(share_text),
+    }
+}
+
+fn first_token(series: &v1::TrafficSeries, summary: &v1::TrafficFigures) -> Headline {
+    let note = if summary.first_token_requests > 0 {
+        let p95 = time_text(summary.first_token_p95_ms);
+        format!(
+            "median; p95 {p95}; {} streams",
+            summary.first_token_requests
+        )
+    } else if summary.requests > 0 {
+        "measured only in streams".to_owned()
+    } else {
+        "no requests".to_owned()
+    };
+    let curve = Curve::new(series, f64::MIN_POSITIVE, |step| step.first_token_p50_ms);
+    Headline {
+        name: "time to first token",
+        value: time_text(summary.first_token_p50_ms),
+        note,
+        plot: curve.heights(),
+        scale: curve.scale(time_text),
+    }
+}
+
+fn errors(series: &v1::TrafficSeries, summary: &v1::TrafficFigures) -> Headline {
+    let errors = summary.errors;
+    let requests = summary.requests;
+    let note = if requests == 0 {
+        "no requests".to_owned()
+    } else if summary.error_rate.is_none() {
+        "the gateway hides responses".to_owned()
+    } else if summary.invalid_requests > 0 {
+        let invalid = summary.invalid_requests;
+        format!("{errors} of {requests}; {invalid} invalid")
+    } else {
+        format!("{errors} of {requests} requests")
+    };
+    let curve = Curve::new(series, MIN_ERROR_SCALE, |step| step.error_rate);
+    Headline {
+        name: "errors",
+        value: share_text(summary.error_rate),
+        note,
+        plot: curve.heights(),
+        scale: curve.scale(share_text),
+    }
+}
+
+fn waiting(series: &v1::TrafficSeries, summary: &v1::TrafficFigures) -> Headline {
+    let count_text = |count: Option<f64>| {
+        count.map_or_else(|| NOT_MEASURED.to_owned(), |count| format!("{count:.0}"))
+    };
+    let note = match summary.waiting {
+        Some(peak) => format!("now; the peak was {peak}"),
+        None => "no queue is known".to_owned(),
+    };
+    let curve = Curve::new(series, MIN_WAITING_SCALE, |step| {
+        step.waiting.map(|count| count as f64)
+    });
+    Headline {
+        name: "waiting requests",
+        value: count_text(series.waiting_now.map(|count| count as f64)),
+        note,
+        plot: curve.heights(),
+        scale: curve.scale(count_text),
+    }
+}
+
+/// Returns a share of 0 to 1 as a percentage. Only 0 is `0 %`.
+#[must_use]
+pub fn share_text(share: Option<f64>) -> String {
+    let Some(percent) = share.map(|share| share * 100.0) else {
+        return NOT_MEASURED.to_owned();
+    };
+    if percent == 0.0 || percent >= 9.95 {
+        format!("{percent:.0} %")
+    } else if percent < 0.1 {
+        "<0.1 %".to_owned()
+    } else {
+        format!("{percent:.1} %")
+    }
+}
+
+/// Returns a time in milliseconds as text, with a unit that suits it.
+#[must_use]
+pub fn time_text(time_ms: Option<f64>) -> String {
+    match time_ms {
+        None => NOT_MEASURED.to_owned(),
+        Some(time_ms) if time_ms < 9.95 => format!("{time_ms:.1} ms"),
+        Some(time_ms) if time_ms < 999.5 => format!("{time_ms:.0} ms"),
+        Some(time_ms) => format!("{:.1} s", time_ms / 1000.0),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn texts(summary: v1::TrafficFigures) -> [String; 4] {
+        let series = v1::TrafficSeries {
+            summary: Some(summary),
+            ..v1::TrafficSeries::default()
+        };
+        headlines(&series).map(|headline| format!("{} {}", headline.value, headline.note))
+    }
+
+    #[test]
+    fn missing_figure_is_a_dash_with_its_reason() {
+        assert_eq!(
+            texts(v1::TrafficFigures::default()),
+            [
+                "- no requests",
+                "- no requests",
+                "- no requests",
+                "- no queue is known"
+            ]
+        );
+        let hidden = v1::TrafficFigures {
+            requests: 3,
+            ..v1::TrafficFigures::default()
+        };
+        assert_eq!(
+            texts(hidden)[..3],
+            [
+                "- no cached tokens reported",
+                "- measured only in streams",
+                "- the gateway hides responses"
+            ]
+        );
+    }
+
+    #[test]
+    fn plot_has_gaps_and_names_its_scale() {
+        let step = |first_token_p50_ms| v1::TrafficFigures {
+            first_token_p50_ms,
+            ..v1::TrafficFigures::default()
+        };
+        let series = v1::TrafficSeries {
+            steps: [Some(500.0), None, Some(2000.0)].map(step).to_vec(),
+            ..v1::TrafficSeries::default()
+        };
+        let [hit_rate, first_token, ..] = headlines(&series);
+        assert_eq!(first_token.plot, [Some(0.25), None, Some(1.0)]);
+        assert_eq!(
+            (first_token.scale.as_str(), hit_rate.scale.as_str()),
+            ("2.0 s", "")
+        );
+    }
+
+    #[test]
+    fn small_share_is_not_rounded_to_zero() {
+        let texts = [0.0, 0.0001, 0.004, 0.824].map(|share| share_text(Some(share)));
+        assert_eq!(texts, ["0 %", "<0.1 %", "0.4 %", "82 %"]);
+    }
+}

@@ -1,0 +1,24 @@
+//! The last minutes of requests, with which every screen begins: hit rate, time to first token, errors and waiting
+//! requests. A node counts them for each model, and a gateway for its own requests.
+//!
+//! | module | content |
+//! |---|---|
+//! | `steps.rs` | time in steps of 10 s, and a ring with a value for each recent step |
+//! | `log.rs` | the counts of a model or a gateway, and the figures that follow from them |
+//! | `engine.rs` | the counts of one engine |
+//! | `times.rs` | a histogram of times |
+//! | `headline.rs` | the figures in words, for a screen |
+//!
+//! Nothing here reads a clock, and nothing is estimated: a figure without a measurement is absent, not 0. See
+//! docs/decisions/0073-the-last-minutes.md.
+
+mod engine;
+mod headline;
+mod log;
+mod steps;
+mod times;
+
+pub use engine::{EngineLog, EngineSums};
+pub use headline::{Headline, NOT_MEASURED, headlines, share_text, time_text};
+pub use log::{TokenSums, TrafficLog, TrafficSum};
+pub use steps::{MAX_MINUTES, STEP_MS, Step, Window};

@@ -1,0 +1,275 @@
+//! The counts of a model or of a gateway, step by step, and the figures that follow from them.
+
+use kvindex_proto::v1::{self, HitRateOrigin, RequestResult};
+use serde::{Deserialize, Serialize};
+
+use crate::steps::{Step, StepRing, Window};
+use crate::times::TimeHistogram;
+
+/// A usage with more prompt tokens is invented, and would outweigh all true ones.
+const MAX_PROMPT_TOKENS: u64 = 1 << 24;
+/// A longer time to first token is invented: no client waits for a day.
+const MAX_FIRST_TOKEN_MS: f64 = 86_400_000.0;
+
+/// Prompt tokens, and the part of them that was not computed again.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TokenSums {
+    /// All prompt tokens.
+    pub prompt: u64,
+    /// The cached ones.
+    pub cached: u64,
+}
+
+impl TokenSums {
+    /// Returns the usage of a request, if it is complete and can be true.
+    fn of_usage(request: &v1::FinishedRequest) -> Option<Self> {
+        let prompt = request.prompt_tokens?;
+        let cached = request.cached_tokens?;
+        (cached <= prompt && prompt <= MAX_PROMPT_TOKENS).then_some(Self { prompt, cached })
+    }
+
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.prompt = self.prompt.saturating_add(other.prompt);
+        self.cached = self.cached.saturating_add(other.cached);
+    }
+
+    /// Returns the share of cached tokens; `None` if there are no tokens.
+    #[must_use]
+    pub fn hit_rate(self) -> Option<f64> {
+        share(self.cached, self.prompt)
+    }
+}
+
+fn share(part: u64, whole: u64) -> Option<f64> {
+    (whole > 0).then(|| part.min(whole) as f64 / whole as f64)
+}
+
+/// Returns a request's time to first token, if it has one that can be true.
+pub(crate) fn first_token_ms(request: &v1::FinishedRequest) -> Option<f64> {
+    let is_possible = |time_ms: &f64| (0.0..=MAX_FIRST_TOKEN_MS).contains(time_ms);
+    request.first_token_ms.filter(is_possible)
+}
+
+/// Returns true if the client of a request got an error.
+pub(crate) fn is_error(request: &v1::FinishedRequest) -> bool {
+    matches!(
+        request.result(),
+        RequestResult::Invalid | RequestResult::Failed
+    )
+}
+
+/// The requests that have ended in some time.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct RequestCounts {
+    all: u64,
+    with_known_result: u64,
+    errors: u64,
+    invalid: u64,
+    first_token: TimeHistogram,
+    usage: TokenSums,
+}
+
+impl RequestCounts {
+    fn add(&mut self, request: &v1::FinishedRequest) {
+        self.all += 1;
+        if request.result() != RequestResult::Unknown {
+            self.with_known_result += 1;
+        }
+        if is_error(request) {
+            self.errors += 1;
+        }
+        if request.result() == RequestResult::Invalid {
+            self.invalid += 1;
+        }
+        if let Some(time_ms) = first_token_ms(request) {
+            self.first_token.add(time_ms);
+        }
+        if let Some(usage) = TokenSums::of_usage(request) {
+            self.usage.merge(usage);
+        }
+    }
+
+    fn merge(&mut self, other: &Self) {
+        self.all += other.all;
+        self.with_known_result += other.with_known_result;
+        self.errors += other.errors;
+        self.invalid += other.invalid;
+        self.first_token.merge(&other.first_token);
+        self.usage.merge(other.usage);
+    }
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct StepCounts {
+    requests: RequestCounts,
+    /// By the engines' own counters.
+    engine_tokens: TokenSums,
+    /// The highest sample.
+    waiting: Option<u64>,
+}
+
+/// The last minutes of one model, or of one gateway.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub struct TrafficLog {
+    steps: StepRing<StepCounts>,
+    waiting_now: Option<u64>,
+}
+
+impl TrafficLog {
+    /// Counts a request that has ended. Ignores those of its numbers that cannot be true.
+    pub fn add_request(&mut self, step: Step, request: &v1::FinishedRequest) {
+        self.steps.at(step).requests.add(request);
+    }
+
+    /// Adds the increase of an engine's own counters.
+    pub fn add_engine_tokens(&mut self, step: Step, increase: TokenSums) {
+        self.steps.at(step).engine_tokens.merge(increase);
+    }
+
+    /// Records how many requests wait now; `None` if that is unknown.
+    pub fn set_waiting(&mut self, step: Step, waiting: Option<u64>) {
+        self.waiting_now = waiting;
+        if waiting.is_some() {
+            let counts = self.steps.at(step);
+            counts.waiting = counts.waiting.max(waiting);
+        }
+    }
+
+    /// Adds another node's log of the same model.
+    ///
+    /// Each request is reported to one node, so requests are added. Every node has all readings of the engines, so
+    /// their tokens are not. Only one node has the queue, so the number of waiting requests is the highest of any node.
+    pub fn add_node(&mut self, other: &Self, window: Window) {
+        for (step, theirs) in other.steps.within(window) {
+            let ours = self.steps.at(step);
+            ours.requests.merge(&theirs.requests);
+            ours.waiting = ours.waiting.max(theirs.waiting);
+        }
+        self.waiting_now = self.waiting_now.max(other.waiting_now);
+    }
+
+    /// Returns true if a request has ended within the window.
+    #[must_use]
+    pub fn has_requests(&self, window: Window) -> bool {
+        let mut steps = self.steps.within(window);
+        steps.any(|(_, counts)| counts.requests.all > 0)
+    }
+
+    /// Returns the figures of a window.
+    #[must_use]
+    pub fn series(&self, window: Window) -> v1::TrafficSeries {
+        let mut sum = TrafficSum::new(window);
+        sum.add(self);
+        sum.series()
+    }
+
+    /// Returns the one source of all hit rates in a window, so that a plot compares like with like.
+    fn hit_rate_origin(&self, window: Window) -> HitRateOrigin {
+        let mut origin = HitRateOrigin::Unspecified;
+        for (_, counts) in self.steps.within(window) {
+            if counts.engine_tokens.prompt > 0 {
+                return HitRateOrigin::Engines;
+            }
+            if counts.requests.usage.prompt > 0 {
+                origin = HitRateOrigin::Responses;
+            }
+        }
+        origin
+    }
+}
+
+/// The counts of some time, with the tokens that the hit rate rests on.
+#[derive(Debug, Clone, Default)]
+struct RatedCounts {
+    requests: RequestCounts,
+    tokens: TokenSums,
+    waiting: Option<u64>,
+}
+
+impl RatedCounts {
+    fn figures(&self) -> v1::TrafficFigures {
+        let requests = &self.requests;
+        v1::TrafficFigures {
+            hit_rate: self.tokens.hit_rate(),
+            prompt_tokens: self.tokens.prompt,
+            first_token_p50_ms: requests.first_token.percentile_ms(50),
+            first_token_p95_ms: requests.first_token.percentile_ms(95),
+            first_token_requests: requests.first_token.count(),
+            requests: requests.all,
+            errors: requests.errors,
+            invalid_requests: requests.invalid,
+            error_rate: share(requests.errors, requests.with_known_result),
+            waiting: self.waiting,
+        }
+    }
+}
+
+/// The logs of several models together.
+#[derive(Debug)]
+pub struct TrafficSum {
+    window: Window,
+    /// One for each step of the window.
+    steps: Vec<RatedCounts>,
+    origin: HitRateOrigin,
+    waiting_now: Option<u64>,
+}
+
+impl TrafficSum {
+    /// Creates a sum of no models.
+    #[must_use]
+    pub fn new(window: Window) -> Self {
+        Self {
+            window,
+            steps: window.steps().map(|_| RatedCounts::default()).collect(),
+            origin: HitRateOrigin::Unspecified,
+            waiting_now: None,
+        }
+    }
+
+    /// Adds a model.
+    pub fn add(&mut self, log: &TrafficLog) {
+        let origin = log.hit_rate_origin(self.window);
+        for (step, sum) in self.window.steps().zip(&mut self.steps) {
+            let Some(counts) = log.steps.get(step) else {
+                continue;
+            };
+            sum.requests.merge(&counts.requests);
+            sum.tokens.merge(match origin {
+                HitRateOrigin::Engines => counts.engine_tokens,
+                _ => counts.requests.usage,
+            });
+            sum.waiting = sum_of_known(sum.waiting, counts.waiting);
+        }
+        self.waiting_now = sum_of_known(self.waiting_now, log.waiting_now);
+        if self.origin == HitRateOrigin::Unspecified {
+            self.origin = origin;
+        } else if origin != HitRateOrigin::Unspecified && origin != self.origin {
+            self.origin = HitRateOrigin::Mixed;
+        }
+    }
+
+    /// Returns the figures of each step, and of the whole window.
+    #[must_use]
+    pub fn series(&self) -> v1::TrafficSeries {
+        let mut whole = RatedCounts::default();
+        for step in &self.steps {
+            whole.requests.merge(&step.requests);
+            whole.tokens.merge(step.tokens);
+            whole.waiting = whole.waiting.max(step.waiting);
+        }
+        v1::TrafficSeries {
+            summary: Some(whole.figures()),
+            steps: self.steps.iter().map(RatedCounts::figures).collect(),
+            hit_rate_origin: self.origin.into(),
+            waiting_now: self.waiting_now,
+        }
+    }
+}
+
+fn sum_of_known(one: Option<u64>, other: Option<u64>) -> Option<u64> {
+    one.into_iter().chain(other).reduce(u64::saturating_add)
+}
+
+#[cfg(test)]
+#[path = "log_test.rs"]
+mod tests;

@@ -1,0 +1,86 @@
+//! Counts each request that has ended for this replica's page, and reports it to a node for the cluster's screens.
+
+use kvindex_client::v1::{self, RequestResult};
+use kvindex_client::{Client, RequestReporter};
+use kvindex_traffic::{MAX_MINUTES, Step, TrafficLog, Window};
+use parking_lot::Mutex;
+use std::time::SystemTime;
+
+use super::{RequestEnd, RequestFacts, milliseconds};
+use crate::refusal::RefusalReason;
+
+/// The last minutes of this replica's requests.
+#[derive(Debug)]
+pub(crate) struct ReplicaTraffic {
+    log: Mutex<TrafficLog>,
+    reporter: RequestReporter,
+}
+
+impl ReplicaTraffic {
+    pub(super) fn new(client: &Client) -> Self {
+        Self {
+            log: Mutex::default(),
+            // A gateway serves the default tenant of its token.
+            reporter: client.request_reporter(""),
+        }
+    }
+
+    pub(super) fn count(&self, facts: &mut RequestFacts, end: RequestEnd) {
+        if !is_inference(facts, end) {
+            return;
+        }
+        let request = finished_request(facts, end);
+        let step = Step::at(SystemTime::now());
+        self.log.lock().add_request(step, &request);
+        self.reporter.report(request);
+    }
+
+    /// Records how many requests wait now.
+    pub(crate) fn set_waiting(&self, waiting: u64) {
+        let step = Step::at(SystemTime::now());
+        self.log.lock().set_waiting(step, Some(waiting));
+    }
+
+    /// Returns the figures of the last [`MAX_MINUTES`].
+    pub(crate) fn series(&self) -> v1::TrafficSeries {
+        let window = Window::ending_with(Step::at(SystemTime::now()), MAX_MINUTES);
+        let log = self.log.lock().clone();
+        log.series(window)
+    }
+
+    /// Returns the number of requests that no node has been told about.
+    pub(crate) fn lost_reports(&self) -> u64 {
+        self.reporter.lost_reports()
+    }
+}
+
+/// Returns true if a request asks an engine to compute, or was refused before that could be known. Lists of models and
+/// a browser's request for its icon would only dilute the figures.
+fn is_inference(facts: &RequestFacts, end: RequestEnd) -> bool {
+    match end {
+        RequestEnd::Refused(reason) => facts.computes || reason != RefusalReason::OtherRoute,
+        _ => facts.computes,
+    }
+}
+
+/// Returns the report about a request. Takes the names out of `facts`.
+fn finished_request(facts: &mut RequestFacts, end: RequestEnd) -> v1::FinishedRequest {
+    let result = match end {
+        RequestEnd::Served => RequestResult::Served,
+        RequestEnd::Cancelled => RequestResult::Cancelled,
+        RequestEnd::EngineRefused => RequestResult::Invalid,
+        RequestEnd::Refused(reason) if reason.is_fault_of_request() => RequestResult::Invalid,
+        RequestEnd::EngineFailed | RequestEnd::Refused(_) => RequestResult::Failed,
+        // The status of an error would have ended the request.
+        RequestEnd::Unreported if facts.status.is_some() => RequestResult::Served,
+        RequestEnd::Unreported => RequestResult::Unknown,
+    };
+    v1::FinishedRequest {
+        model: facts.model.take().unwrap_or_default(),
+        worker_id: std::mem::take(&mut facts.worker),
+        result: result.into(),
+        first_token_ms: facts.first_token.map(milliseconds),
+        prompt_tokens: facts.usage.prompt,
+        cached_tokens: facts.usage.cached,
+    }
+}

@@ -1,0 +1,253 @@
+//! The calls `ReportRequests` and `Traffic`.
+
+use kvindex_core::worker::DEFAULT_TENANT;
+use kvindex_engines::workers::WorkerDefinition;
+use kvindex_proto::v1::{self, EngineStatus};
+use kvindex_traffic::{EngineSums, MAX_MINUTES, STEP_MS, Step, TrafficSum, Window};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::SystemTime;
+
+use super::Api;
+use super::arrived::Arrived;
+use super::convert::MAX_REPORTS;
+use super::error::ApiError;
+use crate::access::{Caller, Right};
+use crate::cluster::hits::traffic_of_peers;
+use crate::engines::pages_of;
+use crate::node::{Node, PageOutcome, TrafficCounts, TrafficKey, TrafficSelection};
+
+/// Work of one report, in the unit of `cost.rs`: a quarter of that of a report to the scheduler.
+const REPORT_WORK: usize = 256;
+
+impl Api {
+    pub(super) async fn report_requests(
+        &self,
+        caller: &Caller,
+        message: &v1::ReportRequestsRequest,
+    ) -> Result<v1::ReportRequestsResponse, ApiError> {
+        let tenant = caller.tenant(Right::Schedule, &message.tenant)?;
+        let count = message.requests.len();
+        if count > MAX_REPORTS {
+            return Err(ApiError::over_limit(
+                "requests",
+                "reports",
+                count,
+                MAX_REPORTS,
+            ));
+        }
+        caller.budget().expect_work(count * REPORT_WORK).await;
+        let mut by_name = BTreeMap::<&str, Vec<&v1::FinishedRequest>>::new();
+        for (position, request) in message.requests.iter().enumerate() {
+            check_request(request)
+                .map_err(|error| error.within(&format!("requests[{position}]")))?;
+            by_name.entry(&request.model).or_default().push(request);
+        }
+        let traffic = self.node.traffic();
+        let mut of_unknown_models = Vec::new();
+        for (name, requests) in by_name {
+            let model = self.model_key(caller, tenant, name)?.model;
+            if traffic.has_workers(tenant, &model) {
+                traffic.add_requests(&TrafficKey::of_model(tenant, &model), &requests);
+            } else {
+                of_unknown_models.extend(requests);
+            }
+        }
+        if !of_unknown_models.is_empty() && self.is_known_tenant(caller, tenant) {
+            let key = TrafficKey {
+                tenant: tenant.to_owned(),
+                model: None,
+            };
+            traffic.add_requests(&key, &of_unknown_models);
+        }
+        Ok(v1::ReportRequestsResponse {})
+    }
+
+    /// Returns false if the caller may have invented the tenant. A token that lists its tenants cannot.
+    fn is_known_tenant(&self, caller: &Caller, tenant: &str) -> bool {
+        tenant == DEFAULT_TENANT
+            || !caller.has_all_tenants()
+            || self.node.tenant_worker_count(tenant) > 0
+    }
+
+    pub(super) async fn traffic(
+        &self,
+        caller: &Caller,
+        request: &v1::TrafficRequest,
+        arrived: Arrived,
+    ) -> Result<v1::TrafficResponse, ApiError> {
+        let minutes = checked_minutes(request.minutes)?;
+        let window = Window::ending_with(Step::at(SystemTime::now()), minutes);
+        let selection = TrafficSelection {
+            tenants: selected_tenants(caller, request.tenant.as_deref())?,
+            model: request.model.clone(),
+            window,
+        };
+        // Before the slot is taken, because a frozen node must not occupy it.
+        let of_peers = traffic_of_peers(&self.cluster, selection.clone()).await;
+        let _slot = self.report_slot(caller, arrived).await?;
+        let mut counts = BTreeMap::from_iter(self.node.traffic().counts(&selection));
+        let mut missing_nodes = Vec::new();
+        for answer in of_peers {
+            missing_nodes.extend(answer.as_ref().err().map(|node| node.0));
+            for (key, theirs) in answer.unwrap_or_default() {
+                counts.entry(key).or_default().add_node(theirs, window);
+            }
+        }
+        let mut engines = self.engines_by_model(&selection, &mut counts);
+        let mut total = TrafficSum::new(window);
+        let mut models = Vec::new();
+        for (key, of_model) in counts {
+            total.add(&of_model.log);
+            let engines = engines.remove(&key).unwrap_or_default();
+            if let Some(model) = key.model
+                && (!engines.is_empty() || of_model.log.has_requests(window))
+            {
+                models.push(v1::ModelTraffic {
+                    tenant: key.tenant,
+                    model,
+                    series: Some(of_model.log.series(window)),
+                    engines,
+                });
+            }
+        }
+        Ok(v1::TrafficResponse {
+            total: Some(total.series()),
+            models,
+            minutes,
+            step_ms: STEP_MS,
+            start_ms: window.start_ms(),
+            missing_nodes,
+        })
+    }
+
+    /// Describes the selected workers, and gives each of their models an entry in `counts`. O(workers).
+    fn engines_by_model(
+        &self,
+        selection: &TrafficSelection,
+        counts: &mut BTreeMap<TrafficKey, TrafficCounts>,
+    ) -> BTreeMap<TrafficKey, Vec<v1::EngineTraffic>> {
+        let mut engines = BTreeMap::<_, Vec<_>>::new();
+        for worker in self.node.registered_workers() {
+            let spec = &worker.definition.spec;
+            let key = TrafficKey::of_model(&spec.tenant, &spec.model);
+            if !selection.contains(&key) {
+                continue;
+            }
+            let of_model = counts.entry(key.clone()).or_default();
+            let sums = of_model.engines.get(spec.id.as_str()).copied();
+            let mut engine =
+                engine_traffic(&self.node, &worker.definition, sums.unwrap_or_default());
+            if worker.drained {
+                engine.set_status(EngineStatus::Drained);
+            }
+            engines.entry(key).or_default().push(engine);
+        }
+        engines
+    }
+}
+
+fn check_request(request: &v1::FinishedRequest) -> Result<(), ApiError> {
+    if request.result() == v1::RequestResult::Unspecified {
+        let rule = "must be one of served, cancelled, invalid, failed, unknown";
+        return Err(ApiError::invalid("result", rule));
+    }
+    let is_time = |time_ms: f64| time_ms.is_finite() && time_ms >= 0.0;
+    if !request.first_token_ms.is_none_or(is_time) {
+        let rule = "must be a finite number, 0 or greater";
+        return Err(ApiError::invalid("first_token_ms", rule));
+    }
+    Ok(())
+}
+
+fn checked_minutes(minutes: u32) -> Result<u32, ApiError> {
+    match minutes {
+        0 => Ok(MAX_MINUTES),
+        1..=MAX_MINUTES => Ok(minutes),
+        _ => {
+            let rule = format!("is {minutes}, but nodes keep only {MAX_MINUTES}");
+            Err(ApiError::invalid("minutes", rule))
+        }
+    }
+}
+
+/// Returns the tenants that a caller has named or may read; `None` for all.
+fn selected_tenants(caller: &Caller, named: Option<&str>) -> Result<Option<Vec<String>>, ApiError> {
+    caller.require(Right::Read)?;
+    if let Some(named) = named {
+        let tenant = caller.tenant(Right::Read, named)?;
+        return Ok(Some(vec![tenant.to_owned()]));
+    }
+    let allowed = caller.tenants();
+    Ok(allowed.map(|tenants| tenants.map(str::to_owned).collect()))
+}
+
+/// Describes a worker by its counts, and by the last readings of its pages of metrics.
+fn engine_traffic(node: &Node, worker: &WorkerDefinition, sums: EngineSums) -> v1::EngineTraffic {
+    let mut engine = v1::EngineTraffic {
+        worker_id: worker.spec.id.to_string(),
+        status: EngineStatus::Unknown.into(),
+        hit_rate: sums.tokens.hit_rate(),
+        requests: sums.requests,
+        errors: sums.errors,
+        first_token_mean_ms: sums.first_token_mean_ms(),
+        ..v1::EngineTraffic::default()
+    };
+    let add = |sum: Option<u64>, more: Option<u64>| {
+        sum.into_iter().chain(more).reduce(u64::saturating_add)
+    };
+    for page in BTreeSet::from_iter(pages_of(worker)) {
+        let Some(reading) = node.readings().get(&page) else {
+            continue;
+        };
+        // One rank that is asleep or unreachable is worth showing.
+        if matches!(engine.status(), EngineStatus::Unknown | EngineStatus::Up) {
+            engine.set_status(status_of(&reading.outcome));
+        }
+        let Some(metrics) = reading.metrics() else {
+            continue;
+        };
+        engine.running = add(engine.running, metrics.running);
+        engine.waiting = add(engine.waiting, metrics.waiting);
+        let of_ranks = metrics
+            .load
+            .ranks()
+            .iter()
+            .filter_map(|rank| rank.reading.kv_usage);
+        engine.cache_use = of_ranks.chain(engine.cache_use).reduce(f64::max);
+    }
+    engine
+}
+
+fn status_of(outcome: &PageOutcome) -> EngineStatus {
+    match outcome {
+        PageOutcome::Read(metrics) if metrics.is_asleep => EngineStatus::Asleep,
+        PageOutcome::Read(_) => EngineStatus::Up,
+        PageOutcome::NoResponse => EngineStatus::Unreachable,
+        PageOutcome::Refused(_) | PageOutcome::OverLimit(_) => EngineStatus::Unknown,
+    }
+}
+
+/// Returns what a report of progress tells about the end of a request; `None` if the request goes on.
+pub(super) fn finished_request(
+    progress: &v1::Progress,
+    reservation: &v1::Reservation,
+) -> Option<v1::FinishedRequest> {
+    let result = match progress.state() {
+        v1::ProgressState::Ended => v1::RequestResult::Served,
+        v1::ProgressState::Cancelled => v1::RequestResult::Cancelled,
+        v1::ProgressState::Failed => v1::RequestResult::Failed,
+        _ => return None,
+    };
+    let mut request = v1::FinishedRequest {
+        worker_id: reservation.worker_id.clone(),
+        result: result.into(),
+        first_token_ms: progress.first_token_ms,
+        ..v1::FinishedRequest::default()
+    };
+    // The length of an unmatched prompt is an estimate.
+    if reservation.unmatched.is_empty() {
+        request.prompt_tokens = Some(reservation.prompt_tokens);
+        request.cached_tokens = progress.cached_tokens;
+    }
+    Some(request)
+}

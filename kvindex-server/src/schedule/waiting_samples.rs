@@ -1,0 +1,38 @@
+//! Samples the number of waiting requests of each model, for the call `Traffic`.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::Schedulers;
+use crate::node::TrafficKey;
+
+/// Time between two samples. The engines' metrics are not read more often.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Never returns.
+pub(crate) async fn sample_waiting(schedulers: &Schedulers) {
+    loop {
+        let waiting = waiting_requests(schedulers);
+        schedulers.node.traffic().record_waiting(&waiting);
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
+    }
+}
+
+/// Returns the requests in this node's queues and at the engines. Omits a model if neither is known.
+fn waiting_requests(schedulers: &Schedulers) -> BTreeMap<TrafficKey, u64> {
+    let mut waiting = BTreeMap::new();
+    for model in schedulers.all() {
+        let key = TrafficKey::of_model(&model.key.tenant, &model.key.model);
+        let (reservations, _) = model.lock();
+        waiting.insert(key, reservations.scheduler.queue_load().requests as u64);
+    }
+    for aged in schedulers.node.readings().list(|_| true) {
+        let reading = aged.reading;
+        if let Some(at_engine) = reading.metrics().and_then(|metrics| metrics.waiting) {
+            let key = TrafficKey::of_model(&reading.page.tenant, &reading.page.model);
+            let sum: &mut u64 = waiting.entry(key).or_default();
+            *sum = sum.saturating_add(at_engine);
+        }
+    }
+    waiting
+}
