@@ -1,6 +1,7 @@
 """The documentation: its site, links, generated pages and commands."""
 
 import functools
+import json
 import os
 import re
 import runpy
@@ -209,3 +210,18 @@ def test_benchmark_tables_and_plots_are_current(assert_current):
     report = runpy.run_path(str(ROOT / "bench/report.py"))
     for path, text in report["rendered_files"]():
         assert_current(path, text)
+
+
+def test_readme_has_the_measured_gains():
+    results = (ROOT / "bench/results/arena.json").read_text()
+    rows = map(json.loads, re.findall(r'^\{"load".*"best peer".*\}', results, re.M))
+    ratios = {
+        row["load"]: row["first token ÷ best"]
+        for row in rows
+        if row["router"] == "kvindex"
+    }
+    assert len(ratios) == 4
+    readme = (ROOT / "README.md").read_text()
+    for load, ratio in ratios.items():
+        change = f"{abs(1 - ratio) * 100:.0f} % {'lower' if ratio < 1 else 'higher'}"
+        assert re.search(rf"^\| {load}\b.* \| {change} \|$", readme, re.M), load

@@ -7,16 +7,18 @@ import functools
 import itertools
 import json
 import random
+import re
 from collections import defaultdict
 
 import pytest
 
-from rig import processes, requests, tools, web
+from rig import pages, processes, requests, tools, web
 from rig.embedder import Embedder
-from rig.engines import BLOCK_SIZE, Sglang, VisionVllm, Vllm
+from rig.engines import BLOCK_SIZE, MODEL, Sglang, VisionVllm, Vllm
 from rig.gateway import PATIENT, Fronts
 from rig.kubefake import Kubefake
 from rig.node import Node
+from rig.own_router import OwnRouter
 from rig.processes import until
 from rig.requests import MATCHED_WORDS, chat, completion, image, message, text
 from rig.truth import (
@@ -543,6 +545,37 @@ def test_match_request_equals_cached_tokens(deployment, new_request, kind):
     assert_equals_cached_tokens(
         output["workers"][0]["matched_tokens"], deployment.observer.send(path, body)
     )
+
+
+@needs_envoy
+@on_engines("vllm")
+@pytest.mark.parametrize("heading", ["The OpenAI SDK", "The Anthropic SDK"])
+def test_the_example_of_an_sdk_prints_what_its_page_shows(deployment, heading):
+    section = pages.section("docs/clients.md", heading)
+    (code,) = pages.code_blocks(section, "python")
+    code = code.replace("127.0.0.1:8080", deployment.fronts.router.address)
+    code = code.replace("Qwen/Qwen3-8B", MODEL)
+    done = processes.run(tools.VLLM / "bin/python", "-c", code, env={"no_proxy": "*"})
+    assert [done.stdout] == pages.code_blocks(section, "text")
+
+
+@needs_envoy
+@on_engines("vllm")
+@pytest.mark.parametrize("fields", [{}, requests.STREAMED], ids=["whole", "streamed"])
+def test_the_example_of_an_own_router_expects_and_reports_cached_tokens(
+    engine, deployment, new_request, fields
+):
+    router = OwnRouter(deployment.node, MODEL, [engine])
+    path, body = deployment.cache(*new_request("tools"))
+    answer = web.call(router.address, path, body | fields)
+    (end,) = router.ends(1)
+    assert end == {
+        "state": "ended",
+        "has_first_token": bool(fields),
+        "cached_tokens": cached_tokens(answer),
+    }
+    expected = re.search(r"should have (\d+) tokens", router.process.log.read_text())
+    assert_equals_cached_tokens(int(expected[1]), answer)
 
 
 @needs_envoy

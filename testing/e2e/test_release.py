@@ -4,13 +4,12 @@ import hashlib
 import json
 import os
 import platform
-import re
 import sys
 import tarfile
 
 import pytest
 
-from rig import ROOT, chart, processes, release, tools, web
+from rig import ROOT, chart, pages, processes, release, tools, web
 from rig.processes import ports, until
 
 pytestmark = pytest.mark.needs(*release.TOOLS)
@@ -59,9 +58,7 @@ def server(release_files, venv):
 
 
 def code_blocks(page, language, address):
-    blocks = re.findall(
-        rf"^```{language}\n(.*?)^```$", (ROOT / page).read_text(), re.M | re.S
-    )
+    blocks = pages.code_blocks((ROOT / page).read_text(), language)
     return "".join(blocks).replace("127.0.0.1:9590", address)
 
 
