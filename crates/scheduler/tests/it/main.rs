@@ -11,6 +11,7 @@ mod beginnings;
 mod capacity;
 mod choice;
 mod claims;
+mod documented_timeline;
 mod engines;
 mod large_fleets;
 mod pairs;

@@ -6,7 +6,6 @@ use kvindex_scheduler::{
 };
 use std::time::Duration;
 
-use crate::fleet::{Fleet, Job, USUAL};
 use crate::rig::{Prompt, Rig, SECOND, TICK, cached, empty, only, request};
 
 /// A prompt that keeps an engine busy for longer than any queue timeout of these tests.
@@ -262,37 +261,6 @@ fn each_set_of_candidates_counts_once_in_the_queue_whoever_else_has_it() {
         rig.finish(RequestId(id), Ending::Cancelled);
     }
     assert_eq!(rig.scheduler.queue_load().bytes, 0);
-}
-
-/// The timeline in `docs/scheduling.md`.
-#[test]
-fn documented_timeline_holds() {
-    let mut fleet = Fleet::new(&[USUAL; 2]);
-    for (milliseconds, tokens) in [
-        (0, 40_000),
-        (0, 20_000),
-        (500, 30_000),
-        (1000, 10_000),
-        (1500, 200),
-    ] {
-        fleet.run(Duration::from_millis(milliseconds) - fleet.rig.now);
-        let prompt = fleet.prompt(tokens);
-        fleet.submit(Job::new(prompt, 10));
-    }
-    fleet.drain();
-    let tenths = |time: Duration| (time.as_secs_f64() * 10.0).round() as u32;
-    let outcome = |job: &Job| {
-        (
-            job.engine.unwrap(),
-            tenths(job.waited),
-            tenths(job.first_token.unwrap()),
-        )
-    };
-    let outcomes = Vec::from_iter(fleet.jobs.iter().map(outcome));
-    assert_eq!(
-        outcomes,
-        [(0, 0, 40), (1, 0, 20), (1, 25, 61), (1, 10, 31), (1, 0, 21)]
-    );
 }
 
 #[test]
