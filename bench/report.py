@@ -13,10 +13,14 @@ from pathlib import Path
 BENCH = Path(__file__).parent
 RESULTS = BENCH / "results"
 SUMMARY = BENCH.parent / "docs/benchmarks.md"
+TARGETS = BENCH / "targets.md"
 MARKED = re.compile(
     r"(?P<mark><!-- (?P<file>\S+\.json): (?P<name>[^\n]+?) -->).*?<!-- end -->", re.S
 )
 MARKED_TARGETS = re.compile(r"(?<=<!-- targets.toml -->).*?(?=<!-- end -->)", re.S)
+MARKED_SUMMARY = re.compile(
+    r"(?P<mark><!-- summary: (?P<name>[^\n]+?) -->).*?<!-- end -->", re.S
+)
 
 
 def print_results(conditions, tables):
@@ -109,7 +113,7 @@ def target_row(target):
     page = page_of(sources[0]["file"])
     return {
         "figure": target["figure"],
-        "measured": f"[{show(worst)}](../bench/results/{page})",
+        "measured": f"[{show(worst)}](results/{page})",
         "at most": target["at_most"],
         "reached": None if worst is None else worst <= target["at_most"],
         "reason": target["reason"],
@@ -119,6 +123,99 @@ def target_row(target):
 def targets_table():
     targets = tomllib.loads((BENCH / "targets.toml").read_text())["target"]
     return table([target_row(target) for target in targets])
+
+
+def find_row(file, name, wanted):
+    """Returns the one row of a table that has the wanted values."""
+    [row] = [row for row in load(file)["tables"][name] if wanted.items() <= row.items()]
+    return row
+
+
+def first_token_rows():
+    def seconds(ratio, router):
+        wanted = {"load": ratio["load"], "router": ratio[router]}
+        return f"{find_row('arena.json', 'routers', wanted)['mean, s']:.2f} s"
+
+    for ratio in load("arena.json")["tables"]["ratios"]:
+        change = ratio["first token ÷ best"] - 1
+        yield {
+            "load": ratio["load"],
+            "kvindex": seconds(ratio, "router"),
+            "best other router": f"{seconds(ratio, 'best peer')} ({ratio['best peer']})",
+            "with kvindex, the first token comes": f"{abs(change) * 100:.0f} % "
+            + ("sooner" if change < 0 else "**later**"),
+        }
+
+
+def policy_rows():
+    rows = load("routing-scenarios.json")["tables"]["policies"]
+    for row in sorted(rows, key=lambda row: row["mean TTFT"]):
+        # An earlier version of kvindex is no choice that a user has.
+        if "before decision" not in row["policy"]:
+            yield {
+                "policy": row["policy"],
+                "time to first token, in the median scenario": f"{row['mean TTFT']:.2f} ×",
+                "scenarios lost": f"{row['lost']} of {row['of']}",
+            }
+
+
+def gateway_rows():
+    gateways = {
+        "envoy": "Envoy alone, with round robin",
+        "smg": "SMG",
+        "router": "kvindex's router and node",
+        "picker": "kvindex's picker and node, with Envoy",
+    }
+    loads = {"short-chat": "short chat", "turn-400kB": "long turn"}
+    for gateway, title in gateways.items():
+        row = {"through": title}
+        for name, load_title in loads.items():
+            result = find_row("gateway-cost.json", name, {"gateway": gateway})
+            row[f"{load_title}: delay"] = f"{result['added latency, ms']:.1f} ms"
+            row[f"{load_title}: CPU"] = f"{result['CPU in all, µs'] / 1000:.1f} ms"
+        yield row
+
+
+def fault_rows():
+    for row in load("routing-faults.json")["tables"]["faults"]:
+        if row["fault"] != "none":
+            yield {
+                "fault": row["fault"],
+                "requests": f"{row['requests']:,}",
+                "failed with a plain balancer": f"{row['failed by the balancer']:,}",
+                "failed with kvindex": f"{row['failed by kvindex']:,}",
+            }
+
+
+def schedule_rows():
+    models = {
+        "plain": "full attention",
+        "window (gpt-oss)": "one sliding window (gpt-oss)",
+        "windows (Gemma 3)": "five sliding windows (Gemma 3)",
+        "Mamba": "Mamba layers",
+    }
+    for model, title in models.items():
+        row = {"model with": title}
+        for engines in (64, 1000, 4000):
+            wanted = {"model": model, "engines": engines, "prefixes": "different"}
+            result = find_row("node-cost.json", "Schedule", wanted)
+            row[f"{engines:,} engines"] = f"{result['µs'] / 1000:.1f} ms"
+        yield row
+
+
+# The tables of the page for users, by the names in its marks.
+SUMMARY_TABLES = {
+    "first token": first_token_rows,
+    "policies": policy_rows,
+    "gateways": gateway_rows,
+    "faults": fault_rows,
+    "schedule": schedule_rows,
+}
+
+
+def fill_summary(marked):
+    rows = list(SUMMARY_TABLES[marked["name"]]())
+    return f"{marked['mark']}\n\n{table(rows)}\n\n<!-- end -->"
 
 
 def svg(width, height, font_size, parts):
@@ -226,10 +323,9 @@ def rendered_files():
     """Yields the path and the up-to-date text of each page and plot."""
     for page in RESULTS.glob("*.md"):
         yield page, MARKED.sub(fill, page.read_text())
-    yield (
-        SUMMARY,
-        MARKED_TARGETS.sub(lambda _: f"\n\n{targets_table()}\n\n", SUMMARY.read_text()),
-    )
+    yield SUMMARY, MARKED_SUMMARY.sub(fill_summary, SUMMARY.read_text())
+    targets = MARKED.sub(fill, TARGETS.read_text())
+    yield TARGETS, MARKED_TARGETS.sub(lambda _: f"\n\n{targets_table()}\n\n", targets)
     yield RESULTS / "arena.svg", arena_plot(load("arena.json")["tables"]["routers"])
     yield RESULTS / "ratios.svg", ratios_plot(load("indexes.json")["tables"]["figures"])
 
