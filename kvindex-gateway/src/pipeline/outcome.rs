@@ -1,4 +1,4 @@
-//! How well the gateway knows where a request's prompt is cached, and why. docs/routing.md explains each reason.
+//! How well the gateway knows where a request's prompt is cached, and why. docs/reference/routing.md has each reason.
 
 use kvindex_engines::{PartialPrompt, PromptError, TOO_SHORT};
 

@@ -86,7 +86,7 @@ mod tests {
         DescriptorBudget::of(&config)
     }
 
-    /// docs/limits.md has these numbers.
+    /// docs/reference/limits.md has these numbers.
     #[test]
     fn documented_examples_are_true() {
         let parts = |budget: DescriptorBudget| {

@@ -351,7 +351,7 @@ pub(crate) fn follow_with(
 /// Plays up to position `end`. An engine restarts only after the services have received all messages.
 ///
 /// A test that counts gaps or generations needs this: a message that is read after the disconnect may start a
-/// generation of its own (docs/consistency.md).
+/// generation of its own (docs/reference/consistency.md).
 pub(crate) fn play_without_unread_messages(publisher: &Publisher, end: usize, services: &[Handle]) {
     for start in
         (publisher.position()..end).filter(|at| publisher.recording().records[*at].seq == 0)

@@ -14,12 +14,12 @@ const PROMPT_TOKENS: u32 = 12_000;
 /// The prompt's match at each engine.
 const CACHED_TOKENS: [u32; 3] = [10_000, 8000, 0];
 const ROWS: [&str; 7] = [
-    "backlog",
-    "place",
-    "work",
-    "delay to others",
-    "answer",
-    "balance",
+    "waiting for earlier prompts",
+    "waiting for a place",
+    "computing the prompt",
+    "delaying others",
+    "generating the answer",
+    "keeping the load even",
     "**cost**",
 ];
 
@@ -104,7 +104,7 @@ fn documented_example_has_the_schedulers_numbers() {
     let page = std::fs::read_to_string(path).expect("the page is in the repository");
     assert!(
         page.contains(&table),
-        "put these rows into docs/scheduling.md:\n{table}"
+        "put these rows into docs/scheduling.md, and update its text and picture:\n{table}"
     );
 
     let offer = Offer {
