@@ -225,3 +225,11 @@ def test_readme_has_the_measured_gains():
     for load, ratio in ratios.items():
         change = f"{abs(1 - ratio) * 100:.0f} % {'lower' if ratio < 1 else 'higher'}"
         assert re.search(rf"^\| {load}\b.* \| {change} \|$", readme, re.M), load
+
+
+def test_benchmarks_page_has_the_totals_of_the_recordings():
+    recordings = (DOCS / "reference/tested-engines.md").read_text()
+    totals = re.search(r"^\| \*\*all\*\* \| (\d+) \| (\d+) \|", recordings, re.M)
+    answers, exact = map(int, totals.groups())
+    sentence = f"Of {answers:,} matches by tokens, {exact:,} equal"
+    assert sentence in (DOCS / "benchmarks.md").read_text()
