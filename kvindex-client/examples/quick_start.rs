@@ -1,4 +1,4 @@
-//! The example in the README: `cargo run -p kvindex-client --example quick_start -- 127.0.0.1:9590`
+//! Prints the matches of a prompt: `cargo run -p kvindex-client --example quick_start -- 127.0.0.1:9590`
 
 use kvindex_client::{Client, ClientConfig, PromptTokens};
 

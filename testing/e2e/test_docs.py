@@ -10,7 +10,7 @@ from urllib.parse import unquote, urlsplit
 
 import pytest
 
-from rig import KVINDEX, ROOT, processes, reference, tools
+from rig import KVINDEX, ROOT, pages, processes, reference, tools
 
 DOCS = ROOT / "docs"
 PAGES = re.findall(r"\]\((.*)\)", (DOCS / "SUMMARY.md").read_text())
@@ -125,12 +125,12 @@ def test_site_shows_no_notes_for_maintainers():
 
 
 def test_navigation_has_every_page_except_decisions():
-    pages = {
+    files = {
         str(path.relative_to(DOCS))
         for path in DOCS.rglob("*.md")
         if path.parent.name != "decisions"
     }
-    assert pages == {*PAGES, "SUMMARY.md"}
+    assert files == {*PAGES, "SUMMARY.md"}
 
 
 def test_pages_name_only_existing_settings_and_metrics():
@@ -210,6 +210,12 @@ def test_benchmark_tables_and_plots_are_current(assert_current):
     report = runpy.run_path(str(ROOT / "bench/report.py"))
     for path, text in report["rendered_files"]():
         assert_current(path, text)
+
+
+def test_start_page_shows_the_demo_like_the_readme():
+    """A test of the command line compares the README with the demo's output."""
+    (output,) = pages.code_blocks(pages.section("README.md", "Try it"), "text")
+    assert output in (DOCS / "laptop.md").read_text()
 
 
 def test_readme_has_the_measured_gains():

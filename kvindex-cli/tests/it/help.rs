@@ -131,19 +131,16 @@ fn manual_pages_name_every_command() {
     );
 }
 
-/// `testing/e2e/test_release.py` runs these files.
+/// `testing/e2e/test_release.py` runs the Python file, and a doctest compiles the examples of the page.
 #[test]
-fn readme_shows_the_client_examples_unchanged() {
+fn readme_shows_the_examples_unchanged() {
     let readme = include_str!("../../../README.md");
     for (language, file) in [
         (
             "python",
             include_str!("../../../python/examples/quick_start.py"),
         ),
-        (
-            "rust",
-            include_str!("../../../kvindex-client/examples/quick_start.rs"),
-        ),
+        ("rust", include_str!("../../../docs/embedding.md")),
     ] {
         let shown = readme
             .split("```")
