@@ -44,6 +44,7 @@ mod reader;
 mod render;
 mod response;
 mod transfer_options;
+mod usage;
 pub mod workers;
 
 pub use api::Api;

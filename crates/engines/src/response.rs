@@ -1,4 +1,4 @@
-//! Reads an engine's response while it passes, without parsing it: its first token, its errors, its id and its usage.
+//! Reads an engine's response while it passes, without keeping it: its first token, its errors, its id and its usage.
 //!
 //! Generated text can contain neither a JSON key nor a line of the stream, because its quotes and line ends are escaped.
 
@@ -6,7 +6,9 @@ use http::StatusCode;
 use memchr::memmem::Finder;
 use std::sync::OnceLock;
 
-/// Number of bytes kept from the start of a response, and from its end. Engines put the id and the usage there.
+use crate::usage::UsageScanner;
+
+/// Number of bytes kept from the start of a response, which has its id, and from its end.
 const HEAD_BYTES: usize = 1024;
 const TAIL_BYTES: usize = 4096;
 /// Streams of Messages and Responses begin with events that an engine sends before it has computed anything.
@@ -26,15 +28,8 @@ static LAST_EVENTS: [Needle; 3] = [
 static END_OF_EVENT: Needle = Needle::new("\n\n");
 /// The keys of generated text.
 static TEXT_KEYS: [Needle; 2] = [Needle::new(r#""choices""#), Needle::new(r#""delta""#)];
-/// The keys of numbers.
+/// The key of an error's status.
 static CODE: Needle = Needle::new(r#""code":"#);
-static PROMPT_TOKENS: Needle = Needle::new(r#""prompt_tokens":"#);
-static INPUT_TOKENS: Needle = Needle::new(r#""input_tokens":"#);
-static CACHED_TOKENS: Needle = Needle::new(r#""cached_tokens":"#);
-static CACHE_READ_INPUT_TOKENS: Needle = Needle::new(r#""cache_read_input_tokens":"#);
-static CACHE_CREATION_INPUT_TOKENS: Needle = Needle::new(r#""cache_creation_input_tokens":"#);
-static COMPLETION_TOKENS: Needle = Needle::new(r#""completion_tokens":"#);
-static OUTPUT_TOKENS: Needle = Needle::new(r#""output_tokens":"#);
 /// The starts of the lines with which a stream reports an error.
 const ERROR_EVENTS: [&str; 4] = [
     r#"data: {"error""#,
@@ -44,13 +39,13 @@ const ERROR_EVENTS: [&str; 4] = [
 ];
 
 /// A text to search for. Its searcher is built once, because that takes longer than the search of a short response.
-struct Needle {
+pub(crate) struct Needle {
     text: &'static str,
     finder: OnceLock<Finder<'static>>,
 }
 
 impl Needle {
-    const fn new(text: &'static str) -> Self {
+    pub(crate) const fn new(text: &'static str) -> Self {
         Self {
             text,
             finder: OnceLock::new(),
@@ -59,6 +54,10 @@ impl Needle {
 
     fn finder(&self) -> &Finder<'static> {
         self.finder.get_or_init(|| Finder::new(self.text))
+    }
+
+    pub(crate) fn is_in(&self, text: &[u8]) -> bool {
+        self.finder().find(text).is_some()
     }
 }
 
@@ -93,12 +92,13 @@ pub struct PromptUsage {
     pub is_final: bool,
 }
 
-/// Follows a response with a 2xx status, in at most 9 KiB.
+/// Follows a response with a 2xx status, in at most 10 KiB.
 #[derive(Debug, Default)]
 pub struct ResponseReader {
     head: Vec<u8>,
     tail: Vec<u8>,
     has_output: bool,
+    counts: UsageScanner,
 }
 
 impl EngineFault {
@@ -135,13 +135,10 @@ fn number_after(text: &[u8], key: &Needle) -> Option<u64> {
     std::str::from_utf8(digits).ok()?.parse().ok()
 }
 
-fn contains(text: &[u8], part: &Needle) -> bool {
-    part.finder().find(text).is_some()
-}
-
 impl ResponseReader {
-    /// Reads the next piece of the body. O(1): only its last 4 KiB are searched.
+    /// Reads the next piece of the body. O(bytes).
     pub fn read(&mut self, piece: &[u8]) -> ResponsePiece {
+        self.counts.read(piece);
         let end = &piece[piece.len().saturating_sub(TAIL_BYTES)..];
         let lines = || {
             end.split(|byte| *byte == b'\n')
@@ -162,8 +159,9 @@ impl ResponseReader {
             let has_opening = OPENING_EVENTS
                 .iter()
                 .any(|event| self.head.starts_with(event.as_bytes()));
-            self.has_output =
-                !has_opening || LATER_EVENTS.iter().any(|event| contains(&self.tail, event));
+            // An event's name may be split between two pieces, or stand far from the end of a large one.
+            let has_event = |event: &Needle| event.is_in(&self.tail) || event.is_in(piece);
+            self.has_output = !has_opening || LATER_EVENTS.iter().any(has_event);
         }
         if self.has_output {
             ResponsePiece::Output
@@ -201,31 +199,22 @@ impl ResponseReader {
         if !self.usage()?.is_final {
             return None;
         }
-        number_after(&self.tail, &COMPLETION_TOKENS)
-            .or_else(|| number_after(&self.tail, &OUTPUT_TOKENS))
+        self.counts.output_tokens()
     }
 
     /// Returns `None` if the engine has not served a prompt: a stream may have only an error, and a client may leave
     /// before the first token.
     #[must_use]
     pub fn usage(&self) -> Option<PromptUsage> {
-        let Self { head, tail, .. } = self;
-        let number = |key: &Needle| number_after(tail, key).or_else(|| number_after(head, key));
-        // Messages does not count these in `input_tokens`.
-        let read = number(&CACHE_READ_INPUT_TOKENS);
-        let created = number(&CACHE_CREATION_INPUT_TOKENS);
-        let with_cache = |tokens: u64| {
-            read.into_iter()
-                .chain(created)
-                .fold(tokens, u64::saturating_add)
-        };
+        let Self { tail, counts, .. } = self;
+        let is_stream = END_OF_EVENT.is_in(tail);
+        let has_last_event = LAST_EVENTS.iter().any(|event| event.is_in(tail));
         let usage = PromptUsage {
-            tokens: number(&PROMPT_TOKENS).or(number(&INPUT_TOKENS).map(with_cache)),
-            cached: number(&CACHED_TOKENS).or(read),
-            is_final: !contains(tail, &END_OF_EVENT)
-                || LAST_EVENTS.iter().any(|event| contains(tail, event)),
+            tokens: counts.prompt_tokens(),
+            cached: counts.cached_tokens(),
+            is_final: !is_stream || has_last_event || counts.has_last_response(),
         };
-        let has_text = TEXT_KEYS.iter().any(|key| contains(tail, key));
+        let has_text = TEXT_KEYS.iter().any(|key| key.is_in(tail));
         (self.has_output && (has_text || usage.tokens.is_some())).then_some(usage)
     }
 }
@@ -248,6 +237,13 @@ mod tests {
     fn usage_of_every_api_is_read() {
         let start = "event: message_start\ndata: {\"usage\":{\"input_tokens\":26,\"cache_read_input_tokens\":64}}\n\n";
         let deltas = "event: content_block_delta\ndata: {\"delta\":{}}\n\n".repeat(1000);
+        // SGLang echoes the tools after the usage.
+        let incomplete = format!(
+            "event: response.created\ndata: {{}}\n\nevent: response.output_item.added\ndata: {{}}\n\n\
+             event: response.incomplete\ndata: {{\"response\":{{\"usage\":{{\"input_tokens\":90,\
+             \"input_tokens_details\":{{\"cached_tokens\":64}}}},\"tools\":\"{}\"}}}}\n\n",
+            "a".repeat(10_000)
+        );
         for pieces in [
             &[r#"{"usage":{"prompt_tokens":90,"prompt_tokens_details":{"cached_tokens": 64}}}"#][..],
             &[r#"{"usage":{"input_tokens":90,"input_tokens_details":{"cached_tokens":64}}}"#],
@@ -259,6 +255,12 @@ mod tests {
                 r#"ens":90,"cached_tokens":64}}"#,
             ],
             &[start, &deltas, "event: message_stop\n\n"],
+            &[&incomplete],
+            // The second piece looks like a comment.
+            &[
+                r#"{"meta_info":{"cached_tokens":64,"prompt_tokens""#,
+                ": 90}}",
+            ],
         ] {
             let expected = PromptUsage {
                 tokens: Some(90),

@@ -3,6 +3,7 @@
 
 mod address;
 mod attempts;
+mod cached_tokens;
 mod closed_port;
 mod engine;
 mod health;
@@ -31,6 +32,7 @@ use tokio::time::timeout;
 pub(crate) use address::AddressForm;
 use address::AddressTable;
 pub(crate) use attempts::{Attempts, AwaitedParty};
+pub(crate) use cached_tokens::{ResponseKind, cached_tokens};
 pub use engine::Engine;
 pub(crate) use kvindex_resilience::{Condition, ResponseForm, Rules};
 pub(crate) use local::{LocalReservation, LocalScheduler};

@@ -10,6 +10,7 @@ use std::time::Instant;
 use tokio::sync::Notify;
 
 use super::attempts::RequestSignals;
+use super::cached_tokens::CachedTokenReports;
 use super::health::Health;
 use crate::budget::LastProgress;
 
@@ -32,6 +33,7 @@ pub(crate) struct LiveState {
     pub(super) scraping: tokio::sync::Mutex<()>,
     /// The calls to the engine's tokenizer.
     pub(crate) renders: Mutex<RenderLoad>,
+    pub(super) cached_token_reports: CachedTokenReports,
 }
 
 #[derive(Debug, Default)]

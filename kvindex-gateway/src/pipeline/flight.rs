@@ -8,7 +8,6 @@ use kvindex_client::Reservation;
 use kvindex_engines::{Api, EngineFault, PromptUsage, RequestBody, ResponsePiece, ResponseReader};
 use kvindex_resilience::{Attempt, Blame, Failure, Outcome, Work};
 use kvindex_scheduler::{Ending, Placement, Request};
-use quick_cache::sync::Cache;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,7 +20,8 @@ use super::request::ClientRequest;
 use super::route::{Reservations, Route, RouteTarget};
 use crate::access_log::{RequestEnd, RequestRecord, TokenUsage};
 use crate::fleet::{
-    Attempts, AwaitedParty, Condition, Effort, Engine, LoadGuard, ResponseForm, Supervisor,
+    Attempts, AwaitedParty, Condition, Effort, Engine, LoadGuard, ResponseForm, ResponseKind,
+    Supervisor, cached_tokens,
 };
 use crate::status::PickRecord;
 
@@ -53,9 +53,11 @@ pub(crate) struct InFlight {
     unconfirmed: Option<Unconfirmed>,
     /// `None` once the request has failed.
     reservations: Option<Reservations>,
-    /// Whether the prompt is at the reserved rank. The hit statistics count only such requests.
+    /// Whether the prompt is at the reserved rank. The hit statistics check only such requests.
     is_rank_known: bool,
     response: ResponseReader,
+    /// See [`Self::prompt_usage`].
+    usage: Option<PromptUsage>,
     /// Events of a stream, each of which has about one token.
     events: u64,
     /// When the local scheduler was last told their number.
@@ -64,8 +66,8 @@ pub(crate) struct InFlight {
     /// What the engine that computes the prompt has to do.
     prompt: Work,
     effort: Effort,
-    /// Whether the response's usage is that of a decode engine, which has loaded the prompt from its peer.
-    is_pair: bool,
+    /// The engine whose `cached_tokens` tell this prompt's hit; `None` if the response has no such number.
+    usage_source: Option<Arc<Engine>>,
     /// Whether the response has an id that later requests may name, until that id is known.
     awaits_id: bool,
 }
@@ -146,7 +148,9 @@ impl InFlight {
         attempts: Arc<Attempts>,
     ) -> Self {
         let prefill = &route.prefill;
-        let is_pair = route.decode.is_some();
+        // A decode engine has loaded the prompt from its peer. Of several prompts or choices, vLLM tells the hit of
+        // only one, which may have found the blocks of another.
+        let tells_hit = route.decode.is_none() && request.demand.sequences == 1;
         let cached_tokens = prefill.scheduled.cached_tokens.min(matched.tokens);
         let uncached_tokens = matched.tokens - cached_tokens;
         let effort = if request.computes {
@@ -214,12 +218,13 @@ impl InFlight {
             is_rank_known: !prefill.engine.has_ranks()
                 || rank_header == RankHeader::Sent && prefill.rank.is_some(),
             response: ResponseReader::default(),
+            usage: None,
             events: 0,
             events_recorded: Instant::now(),
             has_output: false,
             prompt,
             effort,
-            is_pair,
+            usage_source: tells_hit.then(|| Arc::clone(&prefill.engine)),
             awaits_id: request.api == Ok(Api::Responses),
         }
     }
@@ -461,6 +466,9 @@ impl InFlight {
         let mut stage = Stage::new(engine, rank, self.prompt, self.effort, &self.attempts);
         stage.begin(&self.attempts);
         self.is_rank_known = !engine.has_ranks();
+        if let Some(source) = &mut self.usage_source {
+            *source = Arc::clone(engine);
+        }
         let fleet = self.pipeline.fleet.snapshot();
         let ranks = fleet.ranks_at(&engine.address.authority);
         let moved =
@@ -528,14 +536,32 @@ impl InFlight {
         }
     }
 
+    /// Returns the response's usage, in which `cached` is the prompt's hit, or `None` if that is unknown. Only known
+    /// after [`Self::record_response`].
+    fn prompt_usage(&self) -> Option<PromptUsage> {
+        self.usage
+    }
+
+    /// Returns the prompt's hit according to the response's usage.
+    fn resolve_hit(&self, usage: PromptUsage) -> Option<u64> {
+        let engine = self.usage_source.as_ref()?;
+        let Some(api) = self.api else {
+            return usage.cached;
+        };
+        let form = self.prompt.form;
+        cached_tokens(engine, ResponseKind { api, form }, usage)
+    }
+
     /// Adds what the response has shown to the request's record.
     fn record_response(&mut self) {
-        let Some(usage) = self.response.usage() else {
+        let Some(mut usage) = self.response.usage() else {
             return;
         };
+        usage.cached = self.resolve_hit(usage);
+        self.usage = Some(usage);
         self.record.set_usage(TokenUsage {
             prompt: usage.tokens,
-            cached: if self.is_pair { None } else { usage.cached },
+            cached: usage.cached,
             output: self.response.output_tokens(),
         });
         // Many clients leave after the last event, before the body ends.
@@ -547,20 +573,19 @@ impl InFlight {
 
     /// Ends a served request, with what the hit statistics can learn from its response.
     fn report_usage(&self, mut shared: Reservation, output_tokens: u64) {
-        let usage = self.response.usage();
-        let mut cached = None;
+        let usage = self.prompt_usage();
         shared.update(|record| {
-            if usage.is_none() || !self.is_rank_known {
+            record.unverified = usage.is_none() || !self.is_rank_known;
+            match usage {
+                Some(usage) => record.prompt_tokens = usage.tokens.unwrap_or(record.prompt_tokens),
+                None => record.unmatched.clear(),
+            }
+            // The client has left before the first token, so the match has saved nothing.
+            if !self.has_output {
                 record.sample_id = 0;
             }
-            let Some(usage) = usage else {
-                return record.unmatched.clear();
-            };
-            record.prompt_tokens = usage.tokens.unwrap_or(record.prompt_tokens);
-            if !self.is_pair {
-                cached = cached_tokens(usage, &record.worker_id, &self.pipeline.reporting_workers);
-            }
         });
+        let cached = usage.and_then(|usage| usage.cached);
         shared.end(cached, output_tokens);
     }
 }
@@ -582,70 +607,5 @@ pub(crate) fn failure_of(fault: EngineFault) -> Failure {
     match fault {
         EngineFault::Error => Failure::Error,
         EngineFault::Refusal => Failure::Refused,
-    }
-}
-
-/// Engines omit `cached_tokens` if it is disabled, and many also if it is 0. So a final usage without it means 0 once the
-/// worker has returned the field.
-fn cached_tokens(
-    usage: PromptUsage,
-    worker: &str,
-    reporting_workers: &Cache<String, ()>,
-) -> Option<u64> {
-    if usage.cached.is_some() {
-        reporting_workers.insert(worker.to_owned(), ());
-        return usage.cached;
-    }
-    (usage.is_final && usage.tokens.is_some() && reporting_workers.get(worker).is_some())
-        .then_some(0)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn missing_field_means_zero_only_in_the_final_usage_of_an_engine_that_has_sent_it() {
-        let known = Cache::new(100);
-        let without = PromptUsage {
-            tokens: Some(90),
-            cached: None,
-            is_final: true,
-        };
-        for (worker, usage, expected) in [
-            ("a", without, None),
-            (
-                "a",
-                PromptUsage {
-                    cached: Some(64),
-                    ..without
-                },
-                Some(64),
-            ),
-            ("a", without, Some(0)),
-            (
-                "a",
-                PromptUsage {
-                    is_final: false,
-                    ..without
-                },
-                None,
-            ),
-            (
-                "a",
-                PromptUsage {
-                    tokens: None,
-                    ..without
-                },
-                None,
-            ),
-            ("b", without, None),
-        ] {
-            assert_eq!(
-                cached_tokens(usage, worker, &known),
-                expected,
-                "{worker}: {usage:?}"
-            );
-        }
     }
 }

@@ -30,7 +30,6 @@ use kvindex_client::Client;
 use kvindex_engines::{EngineAddress, TransferOptions};
 use kvindex_net::{LogThrottle, ServerTrust, Tasks};
 use kvindex_scheduler::Policy;
-use quick_cache::sync::Cache;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -62,8 +61,6 @@ use unknown_prefixes::UnknownPrefixes;
 
 /// Default time for which a prompt waits for its token ids.
 pub const TOKENIZE_TIMEOUT: Duration = Duration::from_millis(150);
-/// Number of remembered workers that report their cache hits.
-const MAX_REPORTING_WORKERS: usize = 65_536;
 
 /// Options that picker and router share.
 #[derive(Debug, Clone)]
@@ -129,8 +126,6 @@ pub(crate) struct Pipeline {
     model_names: Arc<ModelNames>,
     stored_responses: StoredResponses,
     unknown_prefixes: UnknownPrefixes,
-    /// Workers that have returned `cached_tokens`.
-    reporting_workers: Cache<String, ()>,
     refused_calls: LogThrottle,
     removed_transfer_keys: LogThrottle,
     skipped_queue: LogThrottle,
@@ -157,7 +152,6 @@ impl Pipeline {
             model_names: ModelNames::new(Arc::clone(&fleet), options.tokenize_timeout),
             stored_responses: StoredResponses::default(),
             unknown_prefixes: UnknownPrefixes::default(),
-            reporting_workers: Cache::new(MAX_REPORTING_WORKERS),
             refused_calls: LogThrottle::default(),
             removed_transfer_keys: LogThrottle::default(),
             skipped_queue: LogThrottle::default(),

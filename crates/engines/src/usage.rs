@@ -1,0 +1,411 @@
+//! Finds the token counts in a response of any API, while it passes in pieces.
+//!
+//! A search for a key's name is not enough. The counts may stand before megabytes of log probabilities, and a response
+//! may contain JSON that a client or the model has written: an echoed tool, or the input of a tool call. So the scanner
+//! follows the nesting of the JSON text, and reads numbers only at these places:
+//!
+//! ```text
+//! {"usage": {..}}                  chat, completions, whole Responses and Messages, `message_delta`
+//! {"message": {"usage": {..}}}     `message_start`
+//! {"response": {"usage": {..}}}    the last event of Responses
+//! {"meta_info": {..}}              SGLang's /generate, also as the items of a list
+//! ```
+//!
+//! A stream is a series of such texts. The words between them, such as `data:`, mean nothing to the scanner.
+
+use memchr::{memchr, memchr3};
+
+use crate::response::Needle;
+
+/// The longest key that is compared. A longer string is no key of interest.
+const MAX_KEY_BYTES: usize = 32;
+/// Every object with counts has one of these keys.
+static USAGE_KEYS: [Needle; 2] = [Needle::new(r#"usage""#), Needle::new(r#"meta_info""#)];
+
+/// An object or a list on the way to the counts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Container {
+    /// A list of whole answers.
+    Batch,
+    /// A whole answer, or an event.
+    Root,
+    /// The message in the first event of Messages.
+    Message,
+    /// The response in an event of Responses.
+    Response,
+    Usage,
+    /// The part of a usage that divides the prompt.
+    Details,
+}
+
+/// What the last string means if it is a key.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Key {
+    #[default]
+    Other,
+    Opens(Container),
+    Counts(Count),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Count {
+    Input,
+    Cached,
+    CacheRead,
+    CacheCreation,
+    Output,
+}
+
+/// Where the last piece has ended.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Position {
+    /// At the start of a line outside all JSON.
+    #[default]
+    LineStart,
+    Structure,
+    Text,
+    /// After a backslash in a string.
+    Escape,
+    /// In a comment of a stream.
+    Comment,
+}
+
+/// The numbers of one usage, or the last ones of all.
+#[derive(Debug, Clone, Copy, Default)]
+struct Counts {
+    input: Option<u64>,
+    cached: Option<u64>,
+    /// Messages leaves these two out of `input`.
+    cache_read: Option<u64>,
+    cache_creation: Option<u64>,
+    output: Option<u64>,
+}
+
+/// Follows a response in less than 300 bytes.
+#[derive(Debug, Default)]
+pub(crate) struct UsageScanner {
+    position: Position,
+    /// The open containers that may lead to counts; at most five.
+    path: Vec<Container>,
+    /// Number of open containers within the last one of `path` that lead to none.
+    skipped: u64,
+    /// The start of the current string, unless that is within a skipped container.
+    text: Vec<u8>,
+    key: Key,
+    /// The digits since `key`.
+    number: Option<u64>,
+    /// The numbers of the usage that is open.
+    open: Counts,
+    found: Counts,
+    has_last_response: bool,
+}
+
+impl Key {
+    fn of(text: &[u8], container: Container) -> Self {
+        use Container::{Details, Message, Response, Root, Usage};
+        match (container, text) {
+            (Root, b"message") => Self::Opens(Message),
+            (Root, b"response") => Self::Opens(Response),
+            (Root | Message | Response, b"usage") | (Root, b"meta_info") => Self::Opens(Usage),
+            (Usage, b"prompt_tokens_details" | b"input_tokens_details") => Self::Opens(Details),
+            (Usage, b"prompt_tokens" | b"input_tokens") => Self::Counts(Count::Input),
+            (Usage | Details, b"cached_tokens") => Self::Counts(Count::Cached),
+            (Usage, b"cache_read_input_tokens") => Self::Counts(Count::CacheRead),
+            (Usage, b"cache_creation_input_tokens") => Self::Counts(Count::CacheCreation),
+            (Usage, b"completion_tokens" | b"output_tokens") => Self::Counts(Count::Output),
+            _ => Self::Other,
+        }
+    }
+}
+
+impl Counts {
+    fn set(&mut self, count: Count, number: u64) {
+        let field = match count {
+            Count::Input => &mut self.input,
+            Count::Cached => &mut self.cached,
+            Count::CacheRead => &mut self.cache_read,
+            Count::CacheCreation => &mut self.cache_creation,
+            Count::Output => &mut self.output,
+        };
+        *field = Some(number);
+    }
+
+    fn prompt_tokens(self) -> Option<u64> {
+        let of_cache = self.cache_read.into_iter().chain(self.cache_creation);
+        Some(of_cache.fold(self.input?, u64::saturating_add))
+    }
+
+    /// Takes the numbers that a later usage has. Streams may send each number only once.
+    fn update(&mut self, later: Self) {
+        self.output = later.output.or(self.output);
+        // SGLang writes 0 into `message_start` if it does not know the prompt's length yet.
+        if later.prompt_tokens() == Some(0) {
+            return;
+        }
+        self.input = later.input.or(self.input);
+        self.cached = later.cached.or(self.cached);
+        self.cache_read = later.cache_read.or(self.cache_read);
+        self.cache_creation = later.cache_creation.or(self.cache_creation);
+    }
+}
+
+impl UsageScanner {
+    /// Reads the next piece. O(bytes).
+    pub(crate) fn read(&mut self, piece: &[u8]) {
+        // Nearly all pieces of a stream are whole events with a token, which need no closer look.
+        let has_whole_events = self.position == Position::LineStart && piece.ends_with(b"\n\n");
+        if has_whole_events && !USAGE_KEYS.iter().any(|key| key.is_in(piece)) {
+            return;
+        }
+        let mut rest = piece;
+        while let Some(&byte) = rest.first() {
+            let used = match self.position {
+                Position::Text => self.read_text(rest),
+                Position::Comment => self.read_comment(rest),
+                Position::Escape => {
+                    self.position = Position::Text;
+                    1
+                }
+                Position::LineStart | Position::Structure => {
+                    self.read_structure(byte);
+                    1
+                }
+            };
+            rest = &rest[used..];
+        }
+    }
+
+    /// Returns all tokens of the prompt, also the cached ones.
+    pub(crate) fn prompt_tokens(&self) -> Option<u64> {
+        self.found.prompt_tokens()
+    }
+
+    pub(crate) fn cached_tokens(&self) -> Option<u64> {
+        self.found.cached.or(self.found.cache_read)
+    }
+
+    pub(crate) fn output_tokens(&self) -> Option<u64> {
+        self.found.output
+    }
+
+    /// Returns true if a stream of Responses has had its last event, which is the only one with a usage.
+    pub(crate) fn has_last_response(&self) -> bool {
+        self.has_last_response
+    }
+
+    /// Returns the number of bytes that it has read.
+    fn read_comment(&mut self, bytes: &[u8]) -> usize {
+        let Some(end) = memchr(b'\n', bytes) else {
+            return bytes.len();
+        };
+        self.position = Position::LineStart;
+        end + 1
+    }
+
+    /// Reads a string up to its end or its next escape. Returns the number of bytes that it has read.
+    fn read_text(&mut self, bytes: &[u8]) -> usize {
+        let Some(end) = memchr3(b'"', b'\\', b'\n', bytes) else {
+            self.keep_text(bytes);
+            return bytes.len();
+        };
+        match bytes[end] {
+            b'"' => {
+                self.keep_text(&bytes[..end]);
+                self.position = Position::Structure;
+                if let (0, Some(container)) = (self.skipped, self.path.last()) {
+                    self.key = Key::of(&self.text, *container);
+                }
+            }
+            b'\\' => {
+                // With the backslash, the string equals no key.
+                self.keep_text(&bytes[..=end]);
+                self.position = Position::Escape;
+            }
+            // JSON has no line end in a string. The next line may be a sound event.
+            _ => {
+                self.path.clear();
+                self.skipped = 0;
+                self.position = Position::LineStart;
+            }
+        }
+        end + 1
+    }
+
+    fn keep_text(&mut self, bytes: &[u8]) {
+        if self.skipped == 0 {
+            let free = MAX_KEY_BYTES - self.text.len();
+            self.text.extend_from_slice(&bytes[..bytes.len().min(free)]);
+        }
+    }
+
+    /// Reads a byte outside strings.
+    fn read_structure(&mut self, byte: u8) {
+        let is_line_start = self.position == Position::LineStart;
+        self.position = Position::Structure;
+        match byte {
+            b'0'..=b'9' => self.add_digit(byte),
+            b':' if is_line_start => self.position = Position::Comment,
+            b'\n' if self.path.is_empty() => self.position = Position::LineStart,
+            b':' | b' ' | b'\t' | b'\r' | b'\n' => {}
+            b'"' => {
+                self.text.clear();
+                self.position = Position::Text;
+            }
+            b'{' => self.open(self.next_object()),
+            b'[' => self.open(self.path.is_empty().then_some(Container::Batch)),
+            b'}' | b']' => self.close(),
+            _ => self.end_value(),
+        }
+    }
+
+    fn add_digit(&mut self, digit: u8) {
+        if matches!(self.key, Key::Counts(_)) {
+            let tens = self.number.unwrap_or(0).saturating_mul(10);
+            self.number = Some(tens.saturating_add(u64::from(digit - b'0')));
+        }
+    }
+
+    fn end_value(&mut self) {
+        if let (Key::Counts(count), Some(number)) = (self.key, self.number.take()) {
+            self.open.set(count, number);
+        }
+        self.key = Key::Other;
+    }
+
+    /// Returns what an object is that begins here; `None` if it leads to no counts.
+    fn next_object(&self) -> Option<Container> {
+        match (self.path.last(), self.key) {
+            _ if self.skipped > 0 => None,
+            (None | Some(Container::Batch), _) => Some(Container::Root),
+            (_, Key::Opens(container)) => Some(container),
+            _ => None,
+        }
+    }
+
+    fn open(&mut self, container: Option<Container>) {
+        self.key = Key::Other;
+        let Some(container) = container else {
+            self.skipped += 1;
+            return;
+        };
+        if container == Container::Usage {
+            self.open = Counts::default();
+        }
+        self.path.push(container);
+    }
+
+    fn close(&mut self) {
+        self.end_value();
+        if self.skipped > 0 {
+            self.skipped -= 1;
+        } else if self.path.pop() == Some(Container::Usage) {
+            self.found.update(self.open);
+            let has_prompt = self.open.prompt_tokens().is_some_and(|tokens| tokens > 0);
+            self.has_last_response |= has_prompt && self.path.last() == Some(&Container::Response);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// JSON that a client or a model may put into a response.
+    const DECOY: &str = r#"{"usage":{"prompt_tokens":1,"input_tokens":2,"cached_tokens":3,"cache_read_input_tokens":4},
+        "meta_info":{"cached_tokens":5},"response":{"usage":{"input_tokens":6}}}"#;
+
+    /// Returns the prompt, cached and output tokens. Fails if they depend on where the pieces end.
+    fn counts(template: &str) -> [Option<u64>; 3] {
+        let decoy = DECOY.replace('\n', "");
+        let body = template
+            .replace("DECOY", &decoy)
+            .replace("TEXT", &format!("{:?}", format!("{decoy} }}] \\")))
+            .replace("LARGE", &format!("[{}0]", "[1,{\"a\":-0.5}],".repeat(1000)));
+        let read = |pieces: Vec<&[u8]>| {
+            let mut scanner = UsageScanner::default();
+            for piece in pieces {
+                scanner.read(piece);
+                assert!(scanner.path.len() <= 5 && scanner.text.len() <= MAX_KEY_BYTES);
+            }
+            [
+                scanner.prompt_tokens(),
+                scanner.cached_tokens(),
+                scanner.output_tokens(),
+            ]
+        };
+        let by_event = read(body.split_inclusive("\n\n").map(str::as_bytes).collect());
+        for size in [1, 2, 3, 7, 64, 4096, body.len()] {
+            let pieces = body.as_bytes().chunks(size).collect();
+            assert_eq!(read(pieces), by_event, "pieces of {size}: {template}");
+        }
+        by_event
+    }
+
+    fn stream(events: &[&str]) -> String {
+        String::from_iter(events.iter().map(|data| format!("data: {data}\n\n")))
+    }
+
+    #[test]
+    fn usage_is_found_wherever_it_stands_and_nowhere_else() {
+        let chat = r#""usage":{"prompt_tokens":90,"completion_tokens":7,"prompt_tokens_details":{"cached_tokens":64}}"#;
+        let responses = r#""usage":{"input_tokens":90,"input_tokens_details":{"cached_tokens":64,"cached_tokens_per_turn":[1]},
+            "output_tokens":7,"output_tokens_details":{"output_tokens":1}}"#;
+        let start = r#"{"message":{"usage":{"input_tokens":26,"cache_read_input_tokens":64,"output_tokens":0}}}"#;
+        let token = r#"{"choices":[{"delta":{"content":TEXT}}],"usage":null}"#;
+        for body in [
+            format!(r#"{{{chat},"choices":LARGE}}"#),
+            format!(r#"{{"choices":LARGE,{chat},"prompt_token_ids":LARGE,"prompt_text":TEXT}}"#),
+            format!(r#"{{"tools":[DECOY],{responses},"metadata":DECOY,"tools":[DECOY,LARGE]}}"#),
+            format!(r#"{{"type":"usage","extra":DECOY,{chat},"usage\u0021":DECOY}}"#),
+            format!("{{\r\n  {}\n}}\n", chat.replace(':', " : ").replace(',', "\n,\n")),
+            r#"{"content":[{"type":"tool_use","input":DECOY}],"usage":{"input_tokens":0,"output_tokens":7,
+                "cache_read_input_tokens":64,"cache_creation_input_tokens":26}}"#
+                .into(),
+            r#"[{"text":TEXT,"meta_info":{"prompt_tokens":90,"logprobs":LARGE,"completion_tokens":7,"cached_tokens":64}}]"#
+                .into(),
+            stream(&[token, &format!("{{{chat}}}"), token, "[DONE]"]),
+            // vLLM has the details only in the first and the last chunk.
+            stream(&[&format!("{{{chat}}}"), r#"{"usage":{"prompt_tokens":90}}"#]),
+            stream(&[start, token, r#"{"usage":{"output_tokens":7}}"#]),
+            stream(&[start, r#"{"usage":{"input_tokens":0,"output_tokens":7}}"#]),
+            stream(&[
+                r#"{"response":{"usage":null,"tools":[DECOY]}}"#,
+                &format!(r#"{{"response":{{{responses},"tools":[DECOY,LARGE]}}}}"#).replace('\n', ""),
+            ]),
+            format!(": a {{ and a \"\n\ndata: {{\"cut\n\ndata: {{{chat}}}\r\n\r\n"),
+        ] {
+            assert_eq!(counts(&body), [Some(90), Some(64), Some(7)], "{body}");
+        }
+    }
+
+    #[test]
+    fn missing_number_is_not_zero() {
+        for (body, expected) in [
+            (r#"{"choices":[DECOY],"text":TEXT}"#, [None; 3]),
+            (r#"{"usage":[DECOY]}"#, [None; 3]),
+            (r#"{"usage":{"prompt_tokens":90"#, [None; 3]),
+            (
+                r#"{"usage":{"prompt_tokens":-1,"cached_tokens":"7","output_tokens":null}}"#,
+                [None; 3],
+            ),
+            (
+                r#"{"usage":{"prompt_tokens":90,"prompt_tokens_details":null}}"#,
+                [Some(90), None, None],
+            ),
+            (
+                r#"{"usage":{"prompt_tokens":90,"prompt_tokens_details":{"cached_tokens":0}}}"#,
+                [Some(90), Some(0), None],
+            ),
+        ] {
+            assert_eq!(counts(body), expected, "{body}");
+        }
+    }
+
+    #[test]
+    fn nesting_and_numbers_are_bounded() {
+        let nested = r#"[{"response":{"usage":{"prompt_tokens_details":"#.repeat(1000);
+        assert_eq!(counts(&nested), [None; 3]);
+        let huge = format!(r#"{{"usage":{{"input_tokens":{}}}}}"#, "9".repeat(100));
+        assert_eq!(counts(&huge)[0], Some(u64::MAX));
+    }
+}

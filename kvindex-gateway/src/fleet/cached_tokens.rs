@@ -1,0 +1,156 @@
+//! Decides what a usage without `cached_tokens` means: no hit, or no report.
+//!
+//! Engines differ by API. vLLM 0.35 always has the field in Responses, but in the other APIs only with a flag. SGLang's
+//! Messages and older releases of both engines also leave it out if it is 0. So a missing field means 0 only if the same
+//! engine has lately sent the field in the same kind of response, and never with the value 0.
+
+use kvindex_engines::{Api, PromptUsage};
+use kvindex_resilience::ResponseForm;
+use parking_lot::Mutex;
+
+use super::Engine;
+
+/// Responses in a row without the field that count as misses. After that, the engine has probably restarted without its
+/// flag, which nothing else shows if it has no events.
+const MAX_OMISSIONS: u32 = 8;
+
+/// The responses of an engine that have the same fields.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ResponseKind {
+    pub(crate) api: Api,
+    pub(crate) form: ResponseForm,
+}
+
+/// What an engine has shown in one kind of response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Reporting {
+    /// It sends the field even for a miss.
+    Always,
+    /// It has sent the field only for hits, and has left it out so many times since the last one.
+    OnlyHits { omissions: u32 },
+}
+
+/// The kinds of responses in which one engine has sent `cached_tokens` since its start.
+#[derive(Debug, Default)]
+pub(super) struct CachedTokenReports(Mutex<GenerationReports>);
+
+#[derive(Debug, Default)]
+struct GenerationReports {
+    generation: u64,
+    /// At most two entries for each API.
+    kinds: Vec<(ResponseKind, Reporting)>,
+}
+
+/// Returns the cached tokens of a response of `engine`; `None` if it does not tell. Call it once for each response.
+pub(crate) fn cached_tokens(
+    engine: &Engine,
+    kind: ResponseKind,
+    usage: PromptUsage,
+) -> Option<u64> {
+    let reports = &engine.state.cached_token_reports;
+    reports.resolve(engine.generation, kind, usage)
+}
+
+impl CachedTokenReports {
+    fn resolve(&self, generation: u64, kind: ResponseKind, usage: PromptUsage) -> Option<u64> {
+        let reports = &mut *self.0.lock();
+        if reports.generation != generation {
+            reports.generation = generation;
+            reports.kinds.clear();
+        }
+        let known = reports.kinds.iter_mut().find(|(known, _)| *known == kind);
+        let known = known.map(|(_, reporting)| reporting);
+        if let Some(cached) = usage.cached {
+            let shown = match cached {
+                0 => Reporting::Always,
+                _ => Reporting::OnlyHits { omissions: 0 },
+            };
+            match known {
+                Some(Reporting::Always) => {}
+                Some(reporting) => *reporting = shown,
+                None => reports.kinds.push((kind, shown)),
+            }
+            return Some(cached);
+        }
+        if !usage.is_final || usage.tokens.is_none() {
+            return None;
+        }
+        match known {
+            Some(Reporting::OnlyHits { omissions }) if *omissions < MAX_OMISSIONS => {
+                *omissions += 1;
+                Some(0)
+            }
+            // The engine has changed, or has never sent the field.
+            _ => {
+                reports.kinds.retain(|(known, _)| *known != kind);
+                None
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use strum::VariantArray;
+
+    const CHAT: ResponseKind = ResponseKind {
+        api: Api::Chat,
+        form: ResponseForm::Whole,
+    };
+    const WITHOUT: PromptUsage = PromptUsage {
+        tokens: Some(90),
+        cached: None,
+        is_final: true,
+    };
+
+    /// Returns an engine in its generation 1 that has sent these numbers.
+    fn after(kind: ResponseKind, numbers: &[u64]) -> CachedTokenReports {
+        let reports = CachedTokenReports::default();
+        for &number in numbers {
+            let cached = Some(number);
+            let usage = PromptUsage { cached, ..WITHOUT };
+            assert_eq!(reports.resolve(1, kind, usage), cached);
+        }
+        reports
+    }
+
+    #[test]
+    fn one_kind_of_response_says_nothing_about_another() {
+        let forms = [ResponseForm::Whole, ResponseForm::Streamed];
+        let of_api = |&api: &Api| forms.map(|form| ResponseKind { api, form });
+        let kinds = Vec::from_iter(Api::VARIANTS.iter().flat_map(of_api));
+        for &reported in &kinds {
+            for &kind in &kinds {
+                let cached = after(reported, &[64]).resolve(1, kind, WITHOUT);
+                let expected = (kind == reported).then_some(0);
+                assert_eq!(cached, expected, "{kind:?} after {reported:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn only_a_final_usage_can_mean_a_miss() {
+        let early = PromptUsage {
+            is_final: false,
+            ..WITHOUT
+        };
+        let absent = PromptUsage {
+            tokens: None,
+            ..WITHOUT
+        };
+        let reports = after(CHAT, &[64]);
+        let cached = [early, absent, WITHOUT].map(|usage| reports.resolve(1, CHAT, usage));
+        assert_eq!(cached, [None, None, Some(0)]);
+    }
+
+    #[test]
+    fn engine_that_has_lost_its_flag_has_no_misses() {
+        assert_eq!(after(CHAT, &[64]).resolve(2, CHAT, WITHOUT), None);
+        // Without events, the generation stays the same.
+        assert_eq!(after(CHAT, &[0, 64]).resolve(1, CHAT, WITHOUT), None);
+        let reports = after(CHAT, &[64]);
+        let misses = (0..100).filter_map(|_| reports.resolve(1, CHAT, WITHOUT));
+        assert_eq!(misses.count(), MAX_OMISSIONS as usize);
+    }
+}
