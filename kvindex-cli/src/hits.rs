@@ -81,29 +81,42 @@ fn percent(share: f64) -> String {
     format!("{:.0} %", 100.0 * share)
 }
 
+/// Returns a model's report: the hit rate, the causes of lost hits, and then the details.
 fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
-    let mut parts = vec![format!(
-        "{}, last {minutes} min: {} prompt tokens, {} computed; {} queries sampled",
-        model_name(hits),
-        hits.prompt_tokens,
-        hits.computed_tokens,
-        hits.samples
-    )];
+    let title = format!("{}, last {minutes} min", model_name(hits));
+    let mut parts = vec![format!("{title}\n{}", wrap(&hits.summary, width))];
     let finding = |level: &str, found: &v1::HitFinding| {
-        wrap(
-            &format!(
-                "{level} {}: {} {}",
-                found.cause, found.message, found.remedy
-            ),
-            width,
-        )
+        let text = format!(
+            "{level} {}: {} {}",
+            found.cause, found.message, found.remedy
+        );
+        wrap(&text, width)
     };
-    parts.extend(
-        hits.findings
-            .iter()
-            .filter(|found| found.alarm)
-            .map(|found| finding("ALARM", found)),
-    );
+    let (alarms, causes): (Vec<_>, Vec<_>) = hits.findings.iter().partition(|found| found.alarm);
+    parts.extend(alarms.into_iter().map(|found| finding("ALARM", found)));
+    parts.extend(causes.into_iter().map(|found| finding("cause", found)));
+    if hits.prompt_tokens > 0 {
+        parts.push(wrap(&details_title(hits), width));
+        let tables = [bins(hits), requests(hits), breaks(hits), curve(hits)];
+        parts.extend(tables.iter().filter(|table| !table.is_empty()).map(lines));
+    }
+    parts.join("\n\n")
+}
+
+fn details_title(hits: &v1::ModelHits) -> String {
+    let mut causes = hits.findings.iter().map(|found| &found.cause);
+    let subject = if causes.any(|cause| cause == "engines_differ") {
+        "kvindex's own count, which the engines contradict"
+    } else {
+        "Details"
+    };
+    format!(
+        "{subject}: {} prompt tokens, {} queries sampled",
+        hits.prompt_tokens, hits.samples
+    )
+}
+
+fn bins(hits: &v1::ModelHits) -> comfy_table::Table {
     let mut bins = table(&["prompt tokens", ">tokens", ">share", ""]);
     for bin in hits.bins.iter().filter(|bin| bin.tokens > 0) {
         let share = bin.tokens as f64 / hits.prompt_tokens as f64;
@@ -115,6 +128,10 @@ fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
             cell(bar),
         ]);
     }
+    bins
+}
+
+fn breaks(hits: &v1::ModelHits) -> comfy_table::Table {
     let mut breaks = table(&[
         "known prefix ends",
         ">prompts",
@@ -127,6 +144,10 @@ fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
             percent(found.repeated_share),
         ]);
     }
+    breaks
+}
+
+fn curve(hits: &v1::ModelHits) -> comfy_table::Table {
     let mut curve = table(&["cache size", ">today's routing", ">perfect routing"]);
     for point in &hits.curve {
         curve.add_row([
@@ -135,20 +156,7 @@ fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
             percent(point.perfect_hit_rate),
         ]);
     }
-    parts.extend(
-        [requests(hits), bins, breaks, curve]
-            .iter()
-            .filter(|table| !table.is_empty())
-            .map(lines),
-    );
-    parts.push(wrap(&hits.summary, width));
-    parts.extend(
-        hits.findings
-            .iter()
-            .filter(|found| !found.alarm)
-            .map(|found| finding("cause", found)),
-    );
-    parts.join("\n\n")
+    curve
 }
 
 /// Returns the requests by how much of them was queried; an empty table if all were matched.

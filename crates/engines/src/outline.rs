@@ -48,7 +48,7 @@ const MEDIA_WORDS: [&str; 6] = ["image", "audio", "video", "file", "document", "
 const THOUGHT_FIELDS: [&str; 3] = ["reasoning", "reasoning_content", "thinking"];
 /// Occurs in the tag that ends thoughts within an answer's text, however the tag's brackets are escaped.
 const THOUGHT_END: &[u8] = b"/think";
-/// Claude Code starts its system prompt with a part that changes in every request. vLLM removes it.
+/// Claude Code starts its system prompt with a line that changes in every request. vLLM removes it, and SGLang does not.
 const BILLING_PART: &str = "\"x-anthropic-billing-header";
 
 /// Long texts are hashed in pieces of this size.
@@ -186,6 +186,8 @@ struct OutlineBuilder {
     /// Whether the current message has thoughts of the model.
     has_thoughts: bool,
     removes_billing_line: bool,
+    /// Whether the current text belongs to a system prompt.
+    is_in_system: bool,
 }
 
 impl OutlineBuilder {
@@ -237,6 +239,7 @@ impl OutlineBuilder {
     }
 
     fn add_system_prompt(&mut self, field: PartField<'_>) {
+        self.is_in_system = true;
         let mut add = |part: &str| {
             // Not depth 1, at which the parts of a message are counted.
             self.add_part(part, 2);
@@ -249,14 +252,13 @@ impl OutlineBuilder {
         }
     }
 
-    /// Hashes what the engine keeps of a text that begins with the billing line. Only the part's own hash has it.
-    fn add_billing_text(&mut self, text: &str) {
-        let kept = if self.removes_billing_line {
-            text.split_once(r"\n").map_or("", |(_, rest)| rest)
-        } else {
-            text
-        };
-        self.unlisted.hash = xxh3_64_with_seed(kept.as_bytes(), self.unlisted.hash);
+    /// Returns the part of a JSON string that may reach the prompt.
+    fn rendered_text<'a>(&self, text: &'a str) -> &'a str {
+        if !self.removes_billing_line || !self.is_in_system || !text.starts_with(BILLING_PART) {
+            return text;
+        }
+        // A line end is an escape.
+        text.find('\\').map_or("", |line_end| &text[line_end..])
     }
 
     fn add_text(&mut self, text: &[u8]) {
@@ -363,6 +365,9 @@ impl OutlineBuilder {
                 }
             },
         });
+        if depth == 0 {
+            self.is_in_system = role == Some(r#""system""#);
+        }
         if is_media || !is_object && part.starts_with(['{', '[']) {
             self.add_media(part);
         } else if is_object {
@@ -370,10 +375,8 @@ impl OutlineBuilder {
                 .into_iter()
                 .flatten()
                 .for_each(|content| self.add_content(content, depth + 1));
-        } else if part.starts_with(BILLING_PART) {
-            self.add_billing_text(part);
         } else {
-            self.add_text(part.as_bytes());
+            self.add_text(self.rendered_text(part).as_bytes());
         }
         role
     }
@@ -437,16 +440,31 @@ mod tests {
     use serde_json::{Value, json};
 
     fn outline(request: &Value) -> Outline {
+        outline_at(request, EngineKind::Vllm)
+    }
+
+    fn outline_at(request: &Value, kind: EngineKind) -> Outline {
         let body = RequestBody::parse(&request.to_string().into()).unwrap();
         let messages = body.text("messages").unwrap();
         let field = PartField::new("messages", messages);
-        Outline::new(
-            &body,
-            field,
-            messages,
-            PromptForm::Messages,
-            EngineKind::Vllm,
-        )
+        Outline::new(&body, field, messages, PromptForm::Messages, kind)
+    }
+
+    #[test]
+    fn only_text_that_the_engine_removes_is_left_out() {
+        for (kind, role, rests, is_equal) in [
+            (EngineKind::Vllm, "system", ["1\nHelp.", "2\nHelp."], true),
+            (EngineKind::Vllm, "system", ["1\nHelp.", "1\nHarm."], false),
+            (EngineKind::Vllm, "user", ["1", "2"], false),
+            (EngineKind::Sglang, "system", ["1", "2"], false),
+        ] {
+            let [first, second] = rests.map(|rest| {
+                let content = format!("x-anthropic-billing-header: {rest}");
+                let request = json!({"messages": [{"role": role, "content": content}]});
+                outline_at(&request, kind).end
+            });
+            assert_eq!(first == second, is_equal, "{kind:?} {role} {rests:?}");
+        }
     }
 
     fn chat(contents: &[Value]) -> Value {

@@ -174,6 +174,10 @@ async fn hits(client: &Client, findings: &mut Vec<Finding>) {
     };
     for hits in models {
         let subject = crate::hits::model_name(&hits);
+        if hits.hit_rate.is_some() {
+            let message = format!("{subject}: {}", hits.headline);
+            findings.push(Finding::ok("hit rate", message));
+        }
         if hits.checks > 0 && hits.findings.iter().all(|found| !found.alarm) {
             findings.push(Finding::ok(
                 "hit rate",

@@ -237,6 +237,34 @@ async fn retried_request_counts_once_at_the_engine_that_serves_it() {
     assert_eq!((model.prompt_tokens, model.hit_rate), (64, Some(0.75)));
 }
 
+/// Regression test: after one response of another API had `cached_tokens`, every completion counted as a miss.
+#[tokio::test(flavor = "multi_thread")]
+async fn cached_tokens_in_one_api_make_no_misses_in_another() {
+    let stage = Testbed::start(&[], EngineOptions::default()).await.unwrap();
+    let engine = ScriptedEngine::without_routes();
+    let responses =
+        r#"{"usage": {"input_tokens": 100, "input_tokens_details": {"cached_tokens": 48}}}"#;
+    engine.answer("/v1/responses", responses);
+    engine.answer(
+        COMPLETIONS,
+        r#"{"choices": [], "usage": {"prompt_tokens": 64}}"#,
+    );
+    stage.add("a", &engine.address().to_string()).await.unwrap();
+    let completion = ids(&stage);
+    let question = json!({"model": completion["model"], "input": "Why?"});
+    for (path, body) in [("/v1/responses", &question), (COMPLETIONS, &completion)] {
+        let reply = stage.post(path, body).await.unwrap();
+        assert_eq!(reply.status, 200, "{}", reply.text());
+        until_no_load(&stage).await;
+    }
+    let model = wait::until("both requests count", async || {
+        let mut hits = stage.client.hits(v1::HitsRequest::default()).await.unwrap();
+        wait::satisfies(hits.models.remove(0), |model| model.prompt_tokens == 164)
+    })
+    .await;
+    assert_ne!(model.hit_rate_source(), v1::HitRateSource::Responses);
+}
+
 /// Regression test: a request stayed at an engine that had sent the headers of a stream, and nothing else.
 #[tokio::test(flavor = "multi_thread")]
 async fn request_leaves_an_engine_that_hangs_after_its_headers() {

@@ -12,8 +12,8 @@ use super::error::ApiError;
 use crate::access::{Caller, Right};
 use crate::cluster::hits::{forward_report, hits_of_peers};
 use crate::hits::{
-    self, Bin, HitCounts, ModelTimeline, QueryContext, QueryScope, RETENTION_MS, RouteReport,
-    RouteState, Timeline, UnmatchedRequest,
+    self, Bin, HitCounts, HitRate, ModelTimeline, QueryContext, QueryScope, RETENTION_MS,
+    RateSource, RouteReport, RouteState, Timeline, UnmatchedRequest,
 };
 
 const DEFAULT_MINUTES: u32 = 15;
@@ -26,6 +26,7 @@ const MAX_REASON_BYTES: usize = 32;
 pub(super) fn query_context(request: &v1::MatchRequest) -> Option<QueryContext> {
     let context = QueryContext {
         will_report: request.will_report,
+        is_scheduled: false,
         total_tokens: capped(request.total_tokens),
         repeated_tokens: 0,
     };
@@ -101,15 +102,17 @@ impl Api {
         } else {
             RouteState::Chosen
         };
-        self.record_route(caller, request, state).await
+        self.record_route(caller, request, state, None).await
     }
 
-    /// The guard has checked the right: `read` for `ReportRoute`, or `schedule` for a scheduled request.
+    /// The guard has checked the right: `read` for `ReportRoute`, or `schedule` for a scheduled request, which
+    /// has a `request_id`.
     pub(super) async fn record_route(
         &self,
         caller: &Caller,
         request: v1::ReportRouteRequest,
         state: RouteState,
+        request_id: Option<u64>,
     ) -> Result<v1::ReportRouteResponse, ApiError> {
         let unmatched = unmatched_request(&request)?;
         let v1::ReportRouteRequest {
@@ -131,7 +134,9 @@ impl Api {
             return Ok(v1::ReportRouteResponse {});
         }
         if let Some(unmatched) = unmatched {
-            self.node.hits().report_unmatched(&worker, &unmatched);
+            self.node
+                .hits()
+                .report_unmatched(&worker, &unmatched, request_id);
             return Ok(v1::ReportRouteResponse {});
         }
         let report = RouteReport {
@@ -224,17 +229,11 @@ fn model_hits(
     }: ModelTimeline,
 ) -> v1::ModelHits {
     let total = timeline.total();
+    let rate = HitRate::of(&total);
     let bin = |bin: Bin| v1::TokenBin {
         name: v1::TokenFate::from(bin).into(),
         description: bin.description().into(),
         tokens: total.tokens(bin),
-    };
-    let period = |(start_ms, counts): (u64, &HitCounts)| v1::HitPeriod {
-        start_ms,
-        tokens: Bin::VARIANTS
-            .iter()
-            .map(|&bin| counts.tokens(bin))
-            .collect(),
     };
     let prefix_break = |(token, prompts): &(u32, f64)| v1::PrefixBreak {
         token: *token,
@@ -260,15 +259,22 @@ fn model_hits(
             .into_iter()
             .map(finding)
             .collect(),
-        hit_rate: total.hit_rate(),
+        headline: hits::headline(&total),
+        hit_rate: rate.share,
+        hit_rate_source: v1::HitRateSource::from(rate.source).into(),
+        rated_tokens: rate.tokens,
+        routed_hit_rate: total.hit_rate(),
         prompt_tokens: total.prompt_tokens(),
         bins: Bin::VARIANTS.iter().copied().map(bin).collect(),
         periods: timeline
             .periods()
-            .filter(|(_, counts)| counts.prompt_tokens() > 0)
-            .map(period)
+            .filter_map(|(start_ms, counts)| period(start_ms, counts, rate.source))
             .collect(),
-        curve: total.curve().into_iter().map(point).collect(),
+        curve: if rate.is_disputed {
+            Vec::new()
+        } else {
+            total.curve().into_iter().map(point).collect()
+        },
         breaks: total
             .breaks
             .sorted()
@@ -284,6 +290,8 @@ fn model_hits(
         requests: total
             .requests
             .iter()
+            // A group stays behind when its only sample is withdrawn.
+            .filter(|(_, sum)| sum.requests >= 0.5)
             .map(|(scope, sum)| request_group(scope, sum.requests, sum.tokens))
             .collect(),
         engines: total.engines.hit_rate().map(|hit_rate| v1::EngineHits {
@@ -292,6 +300,21 @@ fn model_hits(
             hit_rate,
         }),
     }
+}
+
+/// Returns `None` if the period has no tokens.
+fn period(start_ms: u64, counts: &HitCounts, source: RateSource) -> Option<v1::HitPeriod> {
+    let rate = HitRate::by(source, counts);
+    if counts.prompt_tokens() == 0 && rate.share.is_none() {
+        return None;
+    }
+    let tokens = Bin::VARIANTS.iter().map(|&bin| counts.tokens(bin));
+    Some(v1::HitPeriod {
+        start_ms,
+        tokens: tokens.collect(),
+        hit_rate: rate.share,
+        rated_tokens: rate.tokens,
+    })
 }
 
 fn request_group(scope: &QueryScope, requests: f64, tokens: f64) -> v1::RequestGroup {
@@ -305,6 +328,18 @@ fn request_group(scope: &QueryScope, requests: f64, tokens: f64) -> v1::RequestG
         reason: scope.reason().into(),
         requests: requests.round() as u64,
         tokens: tokens.round() as u64,
+    }
+}
+
+impl From<RateSource> for v1::HitRateSource {
+    fn from(source: RateSource) -> Self {
+        match source {
+            RateSource::Responses => Self::Responses,
+            RateSource::Engines => Self::Engines,
+            RateSource::Estimate => Self::Estimate,
+            RateSource::LowerBound => Self::LowerBound,
+            RateSource::Unknown => Self::Unknown,
+        }
     }
 }
 

@@ -21,7 +21,7 @@ use super::traffic::finished_request;
 use super::waiting::{CallPatience, WaitingCall};
 use crate::access::{Caller, Right};
 use crate::cluster::schedule::call_scheduler;
-use crate::hits::{QueryContext, RouteState};
+use crate::hits::{CALL_REPEATED, QueryContext, RouteState};
 use crate::schedule::{
     CandidateError, ModelKey, ModelScheduler, Report, SchedulerCall, SchedulerReply, Submission,
     SubmittedPrompt,
@@ -153,7 +153,7 @@ impl Api {
         {
             let route = route_of(reservation);
             // The sample is on this node, so this does not wait. An engine that is no worker has no statistics.
-            let _ = Box::pin(self.record_route(caller, route, RouteState::Chosen)).await;
+            let _ = Box::pin(self.record_route(caller, route, RouteState::Chosen, None)).await;
         }
     }
 
@@ -195,7 +195,7 @@ impl Api {
                     cached_tokens: progress.cached_tokens,
                     ..route_of(reservation)
                 };
-                routes.push((route, state));
+                routes.push((route, state, reservation.request_id));
             }
         }
         let deliveries = by_name
@@ -209,11 +209,10 @@ impl Api {
             .into_iter()
             .collect();
         // An error means an engine that is no worker, which has no statistics.
-        let counted = join_all(Vec::from_iter(
-            routes
-                .into_iter()
-                .map(|(route, state)| self.record_route(caller, route, state)),
-        ));
+        let counted =
+            join_all(Vec::from_iter(routes.into_iter().map(
+                |(route, state, id)| self.record_route(caller, route, state, Some(id)),
+            )));
         let _ = tokio::time::timeout(STATISTICS_TIMEOUT, counted).await;
         delivered.map(|()| v1::ReportProgressResponse {})
     }
@@ -327,6 +326,7 @@ impl ScheduleCall<'_> {
         let previous = self.message.previous.as_ref();
         let counted = (!self.message.skip_hits).then_some(QueryContext {
             will_report: true,
+            is_scheduled: true,
             total_tokens: capped(self.message.total_tokens),
             repeated_tokens: previous.map_or(0, |previous| previous.tokens),
         });
@@ -345,6 +345,10 @@ impl ScheduleCall<'_> {
         let mut submission =
             self.validated
                 .submission(key, caller.claimant(), Some(prompt), sample_id);
+        // The first call's sample never counts if the caller gets this reservation instead.
+        if self.message.skip_hits {
+            submission.reservation.unmatched = CALL_REPEATED.into();
+        }
         let lookup = if uses_pool {
             api.pools.prepare(&query)
         } else {
@@ -429,12 +433,17 @@ fn refused(reply: &SchedulerReply) -> ApiError {
 fn final_route_state(progress: &v1::Progress, reservation: &v1::Reservation) -> Option<RouteState> {
     let is_sampled = reservation.sample_id != 0;
     let is_unmatched = !reservation.unmatched.is_empty();
+    if !is_sampled && !is_unmatched {
+        return None;
+    }
+    let has_output = progress.first_token_ms.is_some();
     match progress.state() {
-        v1::ProgressState::Ended if is_sampled || is_unmatched => Some(RouteState::Served),
-        // A sample counts from its query on, but an unmatched request only at its end.
-        v1::ProgressState::Cancelled | v1::ProgressState::Failed
-            if is_sampled && progress.first_token_ms.is_none() =>
-        {
+        v1::ProgressState::Ended if reservation.unverified => Some(RouteState::Unverified),
+        v1::ProgressState::Ended => Some(RouteState::Served),
+        v1::ProgressState::Cancelled | v1::ProgressState::Failed if has_output => {
+            Some(RouteState::Unverified)
+        }
+        v1::ProgressState::Cancelled | v1::ProgressState::Failed if is_sampled => {
             Some(RouteState::Withdrawn)
         }
         _ => None,

@@ -3,6 +3,8 @@
 use kvindex_engines::TOO_SHORT;
 
 use super::counts::{Bin, FailedChecks, HitCounts, ratio};
+use super::rate::{HitRate, MAX_DIFFERENCE, MIN_SHOWN_SHARE, RateSource};
+use super::requests::{CALL_REPEATED, NO_EVENTS, QueryScope};
 
 /// Number of samples below which shares mean little.
 const MIN_SAMPLES: f64 = 20.0;
@@ -17,15 +19,16 @@ const MIN_FAILED_CHECKS: f64 = 5.0;
 const MIN_MISMATCHED_SHARE: f64 = 0.05;
 /// Lower, because one stream of many may fail.
 const MIN_STALE_SHARE: f64 = 0.01;
-/// Difference from the engines' hit rate that sampling does not explain.
-const MAX_DIFFERENCE: f64 = 0.03;
-/// Share of the tokens that rounds to 1 %.
-const MIN_SHOWN_SHARE: f64 = 0.005;
+/// Share of the tokens without `cached_tokens`, or with a known beginning, from which the text says so.
+const MIN_ESTIMATED_SHARE: f64 = 0.1;
+/// How to get `cached_tokens`.
+const ASK_FOR_CACHED_TOKENS: &str = "Start vLLM with --enable-prompt-tokens-details, and SGLang with \
+    --enable-cache-report. A streamed chat or completion also needs \"stream_options\": {\"include_usage\": true}.";
 
 /// A cause of lost hits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HitFinding {
-    /// Name of the cause, as in docs/hit-rate.md.
+    /// Name of the cause, as in docs/reference/hits.md.
     pub cause: &'static str,
     /// Whether the index gives the router wrong matches.
     pub is_alarm: bool,
@@ -39,27 +42,42 @@ fn percent(share: f64) -> String {
     format!("{:.0} %", 100.0 * share)
 }
 
-/// Returns the hit rate and the possible gains in a few sentences.
+/// Returns the hit rate and its source as a sentence. Scripts look for "hit rate is N %" and "is at least N %".
+pub(crate) fn headline(counts: &HitCounts) -> String {
+    let rate = HitRate::of(counts);
+    let Some(share) = rate.share.map(percent) else {
+        if counts.prompt_tokens() == 0 {
+            return "The hit rate is unknown, because no request has been counted yet.".into();
+        }
+        return format!(
+            "The hit rate is unknown, because the router does not report which workers it chooses. Some worker had \
+             cached {} of the prompt tokens.",
+            percent(counts.cached_share())
+        );
+    };
+    match rate.source {
+        RateSource::Responses => {
+            format!("The hit rate is {share}, by the cached_tokens of the responses.")
+        }
+        RateSource::Engines => format!("The hit rate is {share}, by the engines' own counters."),
+        RateSource::LowerBound => format!(
+            "The hit rate is at least {share}; for {} of the tokens there was no match and no cached_tokens.",
+            percent(counts.routed_share(Bin::Unknown))
+        ),
+        RateSource::Estimate | RateSource::Unknown => {
+            format!("The hit rate is {share} by an estimate from the index.")
+        }
+    }
+}
+
+/// Returns the headline, and the possible gains in a few sentences.
 #[must_use]
 pub fn summary(counts: &HitCounts) -> String {
-    let unknown = counts.share(Bin::Unknown);
-    let mut text = match counts.hit_rate() {
-        _ if counts.prompt_tokens() == 0 => "No router has queried this model.".to_owned(),
-        Some(rate) if unknown >= MIN_SHOWN_SHARE => format!(
-            "The hit rate is at least {}; for {} of the tokens there was no query and no cached_tokens.",
-            percent(rate),
-            percent(unknown)
-        ),
-        Some(rate) => format!("The hit rate is {}.", percent(rate)),
-        None => format!(
-            "The hit rate is at most {}; the router does not report which workers it chooses.",
-            percent(counts.cached_share())
-        ),
-    };
-    if let Some(rate) = counts.engines.hit_rate() {
-        text += &format!(" The engines count a hit rate of {}.", percent(rate));
-    }
-    if counts.samples > 0.0 && counts.samples < MIN_SAMPLES {
+    let rate = HitRate::of(counts);
+    let mut text = headline(counts);
+    if rate.is_disputed {
+        text += " kvindex's own count differs, so it gives no causes and no forecast.";
+    } else if counts.samples > 0.0 && counts.samples < MIN_SAMPLES {
         text += " There are too few queries to name causes.";
     } else if !alarms(counts).is_empty() {
         text += " The bins and the curve are unreliable while there is an alarm.";
@@ -85,6 +103,13 @@ pub fn summary(counts: &HitCounts) -> String {
             percent(share)
         );
     }
+    let unmeasured = counts.unmeasured_share();
+    if unmeasured >= MIN_ESTIMATED_SHARE && !rate.is_disputed {
+        text += &format!(
+            " For {} of the tokens, the response did not tell its hit. {ASK_FOR_CACHED_TOKENS}",
+            percent(unmeasured)
+        );
+    }
     text
 }
 
@@ -100,6 +125,15 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     let mut all = alarms(counts);
     all.extend(difference_from_engines(counts));
     all.extend(unmatched_requests(counts));
+    all.extend(prompt_forms(counts));
+    all.extend(missing_router(counts));
+    all.extend(large_bins(counts));
+    all
+}
+
+/// Names the ways in which prompts defeat the cache. They show in the queries, whatever the engines did.
+fn prompt_forms(counts: &HitCounts) -> Vec<HitFinding> {
+    let mut all = Vec::new();
     let mut add = |cause, message, remedy| {
         all.push(HitFinding {
             cause,
@@ -112,11 +146,6 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     let of_prompts = |prompts| {
         ratio(prompts, counts.prompts)
             .filter(|share| has_samples && *share >= MIN_PROMPT_SHARE)
-            .map(percent)
-    };
-    let of_tokens = |bin| {
-        Some(counts.share(bin))
-            .filter(|share| has_samples && *share >= MIN_TOKEN_SHARE)
             .map(percent)
     };
 
@@ -149,49 +178,77 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
             "Engines reuse only whole blocks. If these prompts matter, lower the engines' block size.",
         );
     }
-    let recomputed = recomputed_share(counts).filter(|share| *share >= MIN_TOKEN_SHARE);
-    if let Some(share) = of_tokens(Bin::Elsewhere) {
-        add(
-            "routed_past",
-            format!(
-                "{share} of the prompt tokens were cached at a worker that the router did not choose."
-            ),
-            "Give matches more weight in the router, unless those workers were overloaded.",
-        );
-    } else if let Some(share) = recomputed.filter(|_| !has_samples || counts.hit_rate().is_none()) {
-        add(
-            "routed_past",
-            format!(
-                "{} of the computed tokens were cached at another worker.",
-                percent(share)
-            ),
-            "Route by the matches of kvindex, for example with `kvindex picker`.",
-        );
+    all
+}
+
+/// Names the prefill that routing by matches would save, unless a router reports its routes.
+fn missing_router(counts: &HitCounts) -> Option<HitFinding> {
+    if counts.hit_rate().is_some() || counts.running_tokens >= 1.0 {
+        return None;
     }
-    for (bin, what, remedy) in [
+    let share = recomputed_share(counts).filter(|share| *share >= MIN_TOKEN_SHARE)?;
+    Some(HitFinding {
+        cause: "routed_past",
+        is_alarm: false,
+        message: format!(
+            "{} of the computed tokens were cached at another worker.",
+            percent(share)
+        ),
+        remedy: "Send the requests through `kvindex router` or a gateway with `kvindex picker`, or let your own \
+                 router follow the matches of kvindex.",
+    })
+}
+
+/// Names the large bins of lost hits, unless the engines contradict the bins.
+fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
+    if counts.samples < MIN_SAMPLES || HitRate::of(counts).is_disputed {
+        return Vec::new();
+    }
+    let by_beginning = counts.requests.tokens(&QueryScope::KnownBeginning);
+    let by_beginning = ratio(by_beginning, counts.prompt_tokens() as f64).unwrap_or(0.0);
+    let mut all = Vec::new();
+    for (bin, cause, what, remedy) in [
+        (
+            Bin::Elsewhere,
+            "routed_past",
+            "were cached at a worker that the router did not choose",
+            "kvindex chooses another worker if the one with the match is busy, or if --policy is not cost; add \
+             engines, or remove that flag. If your own router chooses, give matches more weight.",
+        ),
         (
             Bin::Evicted,
+            Bin::Evicted.name(),
             "had been evicted",
             "Enlarge the KV cache, offload it to host memory, or add workers.",
         ),
         (
             Bin::Cleared,
+            Bin::Cleared.name(),
             "were lost when a cache was cleared",
             "Find out why engines restart, sleep or are replaced.",
         ),
         (
             Bin::Unused,
+            Bin::Unused.name(),
             "were cached at the chosen worker, but it computed them again",
             "Look for long queues, in which a request outlasts its blocks.",
         ),
     ] {
-        if let Some(share) = of_tokens(bin) {
-            add(
-                bin.name(),
-                format!("{share} of the prompt tokens {what}."),
-                remedy,
-            );
+        if counts.share(bin) < MIN_TOKEN_SHARE {
+            continue;
         }
+        let share = percent(counts.share(bin));
+        let mut message = format!("{share} of the prompt tokens {what}.");
+        // Only whole prompts count as unused.
+        if by_beginning >= MIN_ESTIMATED_SHARE && bin != Bin::Unused {
+            message += " The share is an estimate, because long conversations were matched by their beginnings.";
+        }
+        all.push(HitFinding {
+            cause,
+            is_alarm: false,
+            message,
+            remedy,
+        });
     }
     all
 }
@@ -220,16 +277,14 @@ pub(crate) fn with_uneven_caches(
     findings
 }
 
-/// Compares the hit rate with the engines' own counters.
+/// Names a hit rate that the engines' own counters contradict, with the likely reason.
 fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
+    if !HitRate::of(counts).is_disputed {
+        return None;
+    }
     let (own, theirs) = counts.hit_rate().zip(counts.engines.hit_rate())?;
     let routed = counts.routed_tokens;
     let served = counts.engines.all;
-    // Counters are read periodically, so they lack the latest requests. These can explain a difference of their share.
-    let unread = ratio(routed - served, routed)?;
-    if (own - theirs).abs() <= MAX_DIFFERENCE + unread {
-        return None;
-    }
     let bypassed = ratio(served - routed, served)?;
     let (cause, remedy) = if bypassed >= MAX_DIFFERENCE {
         (
@@ -237,17 +292,18 @@ fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
                 "No router has reported {} of the engines' prompt tokens.",
                 percent(bypassed)
             ),
-            "Look for clients that call the engines directly, and for routers that do not report their routes.",
+            "Look for clients that call the engines directly, and for routers that do not report their routes. The \
+             engines also count requests that still run, and each choice of a request with n > 1.",
         )
-    } else if counts.share(Bin::AtChosen) + counts.share(Bin::Unknown) >= MAX_DIFFERENCE {
+    } else if counts.unmeasured_share() >= MIN_SHOWN_SHARE {
         (
             "Responses lack cached_tokens, so kvindex estimates their hits.".into(),
-            "Start vLLM with --enable-prompt-tokens-details, and SGLang with --enable-cache-report.",
+            ASK_FOR_CACHED_TOKENS,
         )
     } else {
         (
             "Both have counted the same amount of tokens.".into(),
-            "Trust the engines, and compare a longer time: kvindex samples requests, and counts one with n > 1 once.",
+            "Compare a longer time with --last, because kvindex samples the requests of a busy model.",
         )
     };
     let message = format!(
@@ -267,7 +323,7 @@ fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
 fn unmatched_requests(counts: &HitCounts) -> Option<HitFinding> {
     let blind = || {
         let unmatched = counts.requests.unmatched();
-        unmatched.filter(|(reason, _)| *reason != TOO_SHORT)
+        unmatched.filter(|(reason, _)| ![TOO_SHORT, CALL_REPEATED].contains(reason))
     };
     let tokens = blind().map(|(_, sum)| sum.tokens).sum();
     let share =
@@ -280,8 +336,43 @@ fn unmatched_requests(counts: &HitCounts) -> Option<HitFinding> {
             "{} of the prompt tokens were routed without a match, mostly because of {reason}.",
             percent(share)
         ),
-        remedy: "docs/routing.md explains each reason.",
+        remedy: remedy_without_match(reason),
     })
+}
+
+/// Returns what to do about requests that had no match. Routers choose the reasons; these are the gateway's.
+fn remedy_without_match(reason: &str) -> &'static str {
+    match reason {
+        NO_EVENTS | "not_indexed" => {
+            "The index has no KV events from these engines, so kvindex cannot tell why they miss. `kvindex doctor` \
+             prints the engine command that publishes them."
+        }
+        "no_render_route" => {
+            "The engines do not give the token ids of this API. Start vLLM with --enable-scale-out."
+        }
+        "tokenizer_late" | "tokenizer_skipped" => {
+            "The engines were too slow in giving the token ids. Give them more CPU, or raise the --tokenize-timeout \
+             of the router or picker."
+        }
+        "tokenizer_failed" | "tokenizer_rejected" => {
+            "The engines did not give the token ids. `kvindex explain --request FILE` shows their answer to a request."
+        }
+        "index_unavailable" => {
+            "No node answered in time. Check the nodes with `kvindex doctor`, or raise the --match-timeout of the \
+             router or picker."
+        }
+        "displaced" => {
+            "Too many long prompts arrived at once. Add replicas of the router or picker."
+        }
+        "suspect" => "The event streams were not reliable. `kvindex workers` shows why.",
+        "new_credential" => {
+            "An API key is matched only after an engine has accepted it. Reuse keys between requests."
+        }
+        _ => {
+            "kvindex cannot know the tokens of such requests. It still keeps each conversation at one engine, and \
+             balances the load."
+        }
+    }
 }
 
 fn alarms(counts: &HitCounts) -> Vec<HitFinding> {
@@ -334,7 +425,7 @@ fn alarms(counts: &HitCounts) -> Vec<HitFinding> {
             "Check these streams with `kvindex workers`: each endpoint must belong to the engine at the worker's address.",
         );
     }
-    if counts.block_size == 0 && counts.samples >= MIN_SAMPLES {
+    if counts.block_size == 0 && counts.blockless_samples >= MIN_SAMPLES {
         add(
             "no_blocks",
             "No worker has announced a block: events do not arrive, or all prompts are shorter than one block.".into(),

@@ -47,7 +47,7 @@ impl Bin {
         match self {
             Self::Reused => "reused at the chosen worker",
             Self::Unused => "cached there, but not used",
-            Self::AtChosen => "cached at the chosen worker",
+            Self::AtChosen => "cached at the chosen worker (estimate)",
             Self::Elsewhere => "cached at another worker",
             Self::Unreported => "cached, but no route reported",
             Self::Evicted => "evicted before",
@@ -157,12 +157,18 @@ pub struct HitCounts {
     pub(super) bins: [f64; Bin::VARIANTS.len()],
     /// The part of all bins that belongs to requests with a reported route.
     pub(super) routed_tokens: f64,
+    /// The part of `routed_tokens` whose responses had `cached_tokens`.
+    pub(super) measured_tokens: f64,
+    /// Tokens of scheduled requests whose end has not been reported. They are in no bin.
+    pub(super) running_tokens: f64,
     pub(crate) requests: RequestGroups,
     pub(super) curve: CurveSums,
     pub(crate) samples: f64,
     pub(crate) prompts: f64,
     /// Tokens per block; 0 if no engine has announced a block.
     pub(crate) block_size: u32,
+    /// Samples that found no announced block, although a worker should publish events.
+    pub(super) blockless_samples: f64,
     pub(super) short_prompts: f64,
     /// Prompts that miss from token 0 on, and whose text was seen with another salt.
     pub(super) resalted_prompts: f64,
@@ -193,6 +199,9 @@ impl HitCounts {
             .zip(other.bins)
             .for_each(|(sum, tokens)| *sum += tokens);
         self.routed_tokens += other.routed_tokens;
+        self.measured_tokens += other.measured_tokens;
+        self.running_tokens += other.running_tokens;
+        self.blockless_samples += other.blockless_samples;
         self.requests.merge(&other.requests);
         self.curve.merge(&other.curve);
         self.samples += other.samples;
@@ -209,11 +218,13 @@ impl HitCounts {
         self.engines.merge(other.engines);
     }
 
-    /// Adds a request that had no query. Routers report all of these, so it stands only for itself.
-    pub(super) fn add_unmatched(&mut self, request: &UnmatchedRequest) {
-        let tokens = request.prompt_tokens as f64;
-        let reused = tokens.min(request.cached_tokens.unwrap_or(0) as f64);
+    /// Adds `weight` requests for which the index had no match.
+    pub(super) fn add_unmatched(&mut self, request: &UnmatchedRequest, weight: f64) {
+        let tokens = weight * request.prompt_tokens as f64;
+        let cached = request.cached_tokens.unwrap_or(0);
+        let reused = weight * cached.min(request.prompt_tokens) as f64;
         let rest = if request.cached_tokens.is_some() {
+            self.measured_tokens += tokens;
             Bin::NotQueried
         } else {
             Bin::Unknown
@@ -221,8 +232,8 @@ impl HitCounts {
         self.bins[Bin::Reused as usize] += reused;
         self.bins[rest as usize] += tokens - reused;
         self.routed_tokens += tokens;
-        self.requests
-            .add(QueryScope::Unmatched(request.reason.clone()), 1.0, tokens);
+        let scope = QueryScope::Unmatched(request.reason.clone());
+        self.requests.add(scope, weight, tokens);
     }
 
     /// Returns the tokens in a bin.
@@ -243,6 +254,17 @@ impl HitCounts {
         ratio(self.tokens(bin) as f64, self.prompt_tokens() as f64).unwrap_or(0.0)
     }
 
+    /// Returns a bin's share of the tokens whose route was reported.
+    pub(super) fn routed_share(&self, bin: Bin) -> f64 {
+        ratio(self.bins[bin as usize], self.routed_tokens).unwrap_or(0.0)
+    }
+
+    /// Returns the share of the reported tokens whose responses had no `cached_tokens`.
+    pub(super) fn unmeasured_share(&self) -> f64 {
+        let unmeasured = self.routed_tokens - self.measured_tokens;
+        ratio(unmeasured, self.routed_tokens).unwrap_or(0.0)
+    }
+
     /// Returns the share of the prompt tokens that any worker had cached.
     pub(super) fn cached_share(&self) -> f64 {
         Bin::VARIANTS
@@ -253,15 +275,17 @@ impl HitCounts {
             .sum()
     }
 
-    /// Returns the share of the prompt tokens that were not computed again; `None` if most routes were not reported.
+    /// Returns kvindex's own figure for the share of the prompt tokens that were not computed again; `None` if most
+    /// routes were not reported. It may be an estimate, so users are shown the figure that `rate.rs` selects.
     #[must_use]
     pub fn hit_rate(&self) -> Option<f64> {
         // A query without a report is left out: its request may be running, or be counted as unmatched because the
         // answer came too late.
         let hits = self.bins[Bin::Reused as usize] + self.bins[Bin::AtChosen as usize];
-        let is_reported = self.routed_tokens.round() >= self.tokens(Bin::Unreported) as f64;
-        (self.prompt_tokens() > 0 && is_reported)
-            .then(|| ratio(hits, self.routed_tokens).unwrap_or(0.0))
+        if self.routed_tokens.round() < self.tokens(Bin::Unreported) as f64 {
+            return None;
+        }
+        ratio(hits, self.routed_tokens)
     }
 
     /// Returns the hit rate by cache size; empty while the caches are not full, because their size is unknown.

@@ -1,7 +1,7 @@
 //! What the engines of one model did since this node knows them. Their counters and their replayed events reach
 //! further back, and that part must not count.
 
-use foldhash::HashMap;
+use foldhash::{HashMap, HashSet};
 use kvindex_core::WorkerId;
 use kvindex_engines::PromptCounters;
 use serde::{Deserialize, Serialize};
@@ -39,22 +39,45 @@ struct CounterReading {
     at_ms: u64,
 }
 
+/// Whether a worker's blocks are meant to reach the index.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum EventSupply {
+    Expected,
+    /// The engine publishes no events, so its empty match says nothing about its cache.
+    Absent,
+}
+
 /// The registered workers of a model.
 #[derive(Debug, Default)]
 pub(super) struct KnownEngines {
     /// The time from which each worker's events count.
     since_ms: HashMap<WorkerId, u64>,
+    without_events: HashSet<WorkerId>,
     readings: HashMap<String, CounterReading>,
 }
 
 impl KnownEngines {
-    /// Adds a worker whose events count from `since_ms` on. Has no effect if the worker is known.
-    pub(super) fn add(&mut self, worker: &WorkerId, since_ms: u64) {
+    /// Adds a worker whose events count from `since_ms` on. A known worker keeps its time.
+    pub(super) fn add(&mut self, worker: &WorkerId, since_ms: u64, events: EventSupply) {
         self.since_ms.entry(worker.clone()).or_insert(since_ms);
+        match events {
+            EventSupply::Expected => self.without_events.remove(worker),
+            EventSupply::Absent => self.without_events.insert(worker.clone()),
+        };
+    }
+
+    pub(super) fn lacks_events(&self, worker: &WorkerId) -> bool {
+        self.without_events.contains(worker)
+    }
+
+    /// Returns true if there are workers, and none of them publishes events.
+    pub(super) fn all_lack_events(&self) -> bool {
+        !self.since_ms.is_empty() && self.without_events.len() == self.since_ms.len()
     }
 
     pub(super) fn remove(&mut self, worker: &WorkerId) {
         self.since_ms.remove(worker);
+        self.without_events.remove(worker);
         self.readings.retain(|_, reading| reading.worker != *worker);
     }
 

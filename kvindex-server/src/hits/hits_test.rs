@@ -92,6 +92,7 @@ fn miss_of_beginning(hits: &ModelHits, blocks: Range<u64>, total_tokens: u64, no
     let hashes = hashes(blocks);
     let context = QueryContext {
         will_report: true,
+        is_scheduled: false,
         total_tokens,
         repeated_tokens: 0,
     };
@@ -350,6 +351,7 @@ fn unmatched(hits: &ModelHits, reason: &str, prompt_tokens: u64, cached_tokens: 
             prompt_tokens,
             cached_tokens,
         },
+        None,
         0,
     );
 }
@@ -411,6 +413,9 @@ fn a_match_of_a_beginning_stands_for_the_previous_turn_unless_the_engine_tells_i
         ([500, 0], None, [0, 0, 500, 0]),
         ([1000, 1000], Some(1200), [1200, 0, 0, 0]),
         ([0, 1000], Some(0), [0, 0, 0, 1800]),
+        // The template has rendered the beginning differently, so no worker had this prompt.
+        ([1000, 1000], Some(0), [0, 0, 0, 0]),
+        ([500, 1000], Some(100), [100, 0, 0, 0]),
     ] {
         let hits = ModelHits::new("t", "m", 0);
         let match_at = |(name, tokens): (&str, usize)| matches::FleetMatch {
@@ -429,6 +434,7 @@ fn a_match_of_a_beginning_stands_for_the_previous_turn_unless_the_engine_tells_i
         let query = Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(1));
         let context = QueryContext {
             will_report: true,
+            is_scheduled: false,
             total_tokens: 2000,
             repeated_tokens: 1800,
         };
@@ -460,6 +466,7 @@ fn sampled_and_unmatched_requests_add_up_to_the_true_hit_rate() {
         cached += hit;
         let context = QueryContext {
             will_report: true,
+            is_scheduled: false,
             total_tokens,
             repeated_tokens: 0,
         };
@@ -609,7 +616,8 @@ fn a_difference_from_the_engines_is_named_with_its_cause() {
             Some("80 %, the engines 50 %. No router has reported 50 %"),
         ),
         (Some(800), 1000, 760, Some("the same amount")),
-        (None, 1000, 500, Some("lack cached_tokens")),
+        // A lower bound contradicts nothing above it.
+        (None, 1000, 500, None),
     ] {
         let hits = with_readings("a", &[(0, 0, 0), (1, tokens, cached)]);
         unmatched(&hits, "reason", 1000, own_cached);
@@ -624,5 +632,119 @@ fn a_difference_from_the_engines_is_named_with_its_cause() {
             expected.map(|_| true),
             "{tokens} {cached}: {found:?}"
         );
+    }
+}
+
+#[test]
+fn estimate_that_the_engines_contradict_names_the_flag() {
+    let hits = with_readings("a", &[(0, 0, 0), (1, 10, 5)]);
+    let sample = miss(&hits, 0..10, 0);
+    hits.report(served(sample), &worker("a"), 0);
+    let [finding] = &findings(&all_counts(&hits))[..] else {
+        panic!("{:?}", all_counts(&hits))
+    };
+    assert!(
+        finding.message.contains("lack cached_tokens"),
+        "{finding:?}"
+    );
+    assert!(finding.remedy.contains("--enable-prompt-tokens-details"));
+}
+
+/// Records a `Schedule` call for 10 tokens that no worker matches, and that worker `a` was chosen.
+fn scheduled(hits: &ModelHits) -> u32 {
+    let hashes = hashes(0..10);
+    let query = Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(1));
+    let context = QueryContext {
+        will_report: true,
+        is_scheduled: true,
+        ..QueryContext::default()
+    };
+    let sample = hits.record(10, &query, &FleetMatches::default(), context, 0);
+    let report = RouteReport {
+        state: RouteState::Chosen,
+        ..served(sample.unwrap())
+    };
+    hits.report(report, &worker("a"), 0);
+    sample.unwrap()
+}
+
+#[test]
+fn scheduled_request_counts_once_and_only_at_its_end() {
+    // The sample's last state, which is reported twice after ten minutes; then the counted tokens.
+    for (state, expected) in [
+        (RouteState::Served, 10),
+        (RouteState::Unverified, 10),
+        (RouteState::Withdrawn, 0),
+        // The answer came too late, so the caller never learns the sample's id.
+        (RouteState::Chosen, 0),
+    ] {
+        let hits = ModelHits::new("t", "m", 0);
+        let sample = scheduled(&hits);
+        hits.run_checks(600_000, |_, _| None);
+        assert_eq!(all_counts(&hits).prompt_tokens(), 0);
+        for _ in 0..2 {
+            let report = RouteReport {
+                state,
+                ..served(sample)
+            };
+            hits.report(report, &worker("a"), 600_000);
+        }
+        hits.run_checks(3_600_000, |_, _| None);
+        for counts in [hits.total(), all_counts(&hits)] {
+            let counted = (counts.prompt_tokens(), counts.running_tokens);
+            assert_eq!(counted, (expected, 0.0), "{state:?}");
+        }
+        assert_eq!(hits.state.lock().open_bytes, 0);
+    }
+}
+
+#[test]
+fn engine_without_events_has_no_bins_of_the_index_and_no_alarm() {
+    for has_other_worker in [false, true] {
+        let hits = ModelHits::new("t", "m", 0);
+        hits.add_engine(&worker("a").id, 0, EventSupply::Absent);
+        if has_other_worker {
+            hits.add_engine(&worker("b").id, 0, EventSupply::Expected);
+            apply(&hits, "b stores", 20..21, 0);
+        }
+        for _ in 0..50 {
+            hits.report(served(scheduled(&hits)), &worker("a"), 0);
+        }
+        let empty = StoredPrefix {
+            tokens: 0,
+            is_live: false,
+        };
+        for now_ms in [3_000, 12_000] {
+            hits.run_checks(now_ms, |_, _| Some(empty));
+        }
+        let counts = all_counts(&hits);
+        assert_eq!(counts.tokens(Bin::Unknown), 500);
+        let [finding] = &findings(&counts)[..] else {
+            panic!("{counts:?}")
+        };
+        assert!(finding.message.ends_with("no_events."), "{finding:?}");
+    }
+}
+
+#[test]
+fn few_requests_of_any_size_are_all_sampled_after_a_busy_time() {
+    let hits = ModelHits::new("t", "m", 0);
+    let send = |tokens: u64, now_ms: u64| {
+        let hashes = hashes(0..1);
+        let query = Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(1));
+        let context = QueryContext {
+            total_tokens: tokens,
+            ..QueryContext::default()
+        };
+        let weight = hits.sample(&query, context)?;
+        hits.record(weight, &query, &FleetMatches::default(), context, now_ms);
+        Some(weight)
+    };
+    for request in 0..50_000 {
+        send(2000, request / 5);
+    }
+    hits.read_counters(&worker("a"), "a:1", PromptCounters::default(), 30_000);
+    for (tokens, second) in [20, 90_000, 300, 20_000].repeat(10).into_iter().zip(30..) {
+        assert_eq!(send(tokens, 1000 * second), Some(tokens));
     }
 }

@@ -4,11 +4,12 @@
 //! queries per second, the *samples*. `model.rs` compares each sample with the history and with the router's reports.
 //! `prefixes.rs` counts the most frequent prefixes of the samples.
 //! `requests.rs` groups the requests by how much of them was queried. `engines.rs` follows the engines' own counters.
-//! `counts.rs` adds up the results, `curve.rs` extends them to other cache sizes, and `advice.rs` puts them into words.
+//! `counts.rs` adds up the results, `curve.rs` extends them to other cache sizes, and `rate.rs` decides which hit rate
+//! is shown. `advice.rs` puts all that into words.
 //!
 //! Every node sees all events, but only its own queries. So the bins of a cluster are the sum of its nodes' bins. This
 //! module reads no clock: `now_ms` is always the caller's Unix time in milliseconds. Method and limits:
-//! docs/hit-rate.md.
+//! docs/reference/hits.md.
 
 mod advice;
 mod counts;
@@ -18,6 +19,7 @@ mod history;
 mod matches;
 mod model;
 mod prefixes;
+mod rate;
 mod repeats;
 mod requests;
 mod sampler;
@@ -28,16 +30,18 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-pub(crate) use advice::with_uneven_caches;
 pub use advice::{HitFinding, findings, summary};
+pub(crate) use advice::{headline, with_uneven_caches};
 pub use counts::{Bin, ComputedTokens, HitCounts, Timeline};
 pub use curve::CurvePoint;
+pub(crate) use engines::EventSupply;
 pub use history::BlockChanges;
 use kvindex_net::is_within_fair_share;
 pub use matches::FleetMatches;
 pub use model::{ModelHits, QueryContext, RouteReport, RouteState, StoredPrefix};
 pub use prefixes::{HotPrefix, HotTenant};
-pub(crate) use requests::{QueryScope, UnmatchedRequest};
+pub(crate) use rate::{HitRate, RateSource};
+pub(crate) use requests::{CALL_REPEATED, QueryScope, UnmatchedRequest};
 
 /// How long removed blocks and counts are kept.
 pub const RETENTION_MS: u64 = 24 * 3_600_000;

@@ -1,5 +1,9 @@
 //! Follows the sampled queries of one model: from the answer, through the router's reports, to the check that the
 //! chosen engine has stored the prompt.
+//!
+//! The sample of a `Schedule` call counts only when its caller reports the request's end under the sample's id. If the
+//! answer came too late or got lost, the caller does not know that id, and reports the request as unmatched. So each
+//! request counts once, in whichever order the calls arrive.
 
 use foldhash::HashMap;
 use kvindex_core::hash::HashScheme;
@@ -17,18 +21,20 @@ use std::time::Duration;
 
 use super::counts::{Bin, HitCounts, Timeline};
 use super::curve::CurveSums;
-use super::engines::KnownEngines;
+use super::engines::{EventSupply, KnownEngines};
 use super::history::{
     BlockChanges, BlockHistory, PromptHistory, StreamKey, is_decoder, name_hash, stream_key,
 };
 use super::matches::{FleetMatch, FleetMatches};
 use super::prefixes::{HotPrefix, SampledQuery, Sketch};
 use super::repeats::{RepeatCause, RepeatDetector, SEARCHED_TOKENS};
-use super::requests::{QueryScope, UnmatchedRequest};
+use super::requests::{CountedEnds, NO_EVENTS, QueryScope, UnmatchedRequest};
 use super::sampler::{QuerySampler, SamplingWindow};
 
 /// How long a sample waits for its reports.
 const REPORT_TIMEOUT_MS: u64 = 300_000;
+/// The same for a scheduled request, which would not count at all after that. A model may reason for many minutes.
+const END_TIMEOUT_MS: u64 = 1_800_000;
 /// Time that an engine's events get to arrive after its response.
 const EVENT_DELAY_MS: u64 = 2_000;
 /// Time until a failed check is repeated, because events or this node may lag.
@@ -45,6 +51,8 @@ const OPEN_BYTES_PER_COPY: usize = 64;
 pub struct QueryContext {
     /// The router will report the route if the query is sampled.
     pub will_report: bool,
+    /// The query belongs to a `Schedule` call, so it counts only when its request has ended.
+    pub is_scheduled: bool,
     /// Estimated tokens of the whole request, if the query has only its beginning; otherwise 0.
     pub total_tokens: u64,
     /// Estimated tokens that the request shares with its previous turn; 0 if unknown.
@@ -89,6 +97,8 @@ pub enum RouteState {
     Chosen,
     /// The engine has computed the prompt.
     Served,
+    /// The request is over and counts, but nothing shows that this stream has stored its prompt.
+    Unverified,
     /// The request has failed or was cancelled before its first token. It does not count; a retry has its own query.
     Withdrawn,
 }
@@ -125,6 +135,9 @@ pub(super) struct ModelState {
     open: BTreeMap<u64, QuerySample>,
     pub(super) open_bytes: usize,
     next_number: u64,
+    /// The time at which each open sample is closed at the latest, and its number.
+    deadlines: BTreeSet<(u64, u64)>,
+    counted_ends: CountedEnds,
     /// Time and sample of each pending check.
     checks: BTreeSet<(u64, u64)>,
     evicted_surplus: Surplus,
@@ -157,6 +170,7 @@ struct QuerySample {
     /// Number of queries that it stands for.
     queries: f64,
     scope: QueryScope,
+    is_scheduled: bool,
     /// Length of the request according to the query, and of the part that the query had.
     tokens: f64,
     queried: f64,
@@ -211,6 +225,7 @@ struct ChosenStream {
     report: RouteReport,
     key: StreamKey,
     is_decoder: bool,
+    events: EventSupply,
     /// The stream's clock when it may have released the prompt's blocks.
     clock: u64,
     has_failed_check: bool,
@@ -242,6 +257,8 @@ impl ModelHits {
             open_bytes: 0,
             // So that reports from before a restart match no sample.
             next_number: now_ms,
+            deadlines: BTreeSet::new(),
+            counted_ends: CountedEnds::default(),
             checks: BTreeSet::new(),
             evicted_surplus: Surplus::default(),
             cleared_surplus: Surplus::default(),
@@ -284,8 +301,8 @@ impl ModelHits {
     }
 
     /// Adds a worker. Blocks that it stored before `since_ms` do not count as computed.
-    pub(crate) fn add_engine(&self, worker: &WorkerId, since_ms: u64) {
-        self.state.lock().engines.add(worker, since_ms);
+    pub(crate) fn add_engine(&self, worker: &WorkerId, since_ms: u64, events: EventSupply) {
+        self.state.lock().engines.add(worker, since_ms, events);
     }
 
     /// Removes a worker that has left this model.
@@ -303,6 +320,8 @@ impl ModelHits {
         now_ms: u64,
     ) -> Option<super::engines::EngineTokens> {
         let state = &mut *self.state.lock();
+        // Readings also arrive without requests, so the first requests after a busy time are all sampled again.
+        self.sampler.reset_if_idle(&mut state.window, now_ms);
         let increase = state.engines.read(&worker.id, address, counters, now_ms)?;
         // A decode worker counts each prompt a second time, and as cached.
         if is_decoder(worker) {
@@ -312,11 +331,20 @@ impl ModelHits {
         Some(increase)
     }
 
-    /// Counts a request that had no query.
-    pub(crate) fn record_unmatched(&self, request: &UnmatchedRequest, now_ms: u64) {
+    /// Counts a request that had no query. Routers report all of these, so it stands only for itself. A request with an
+    /// id counts once, also if its report is repeated.
+    pub(crate) fn record_unmatched(
+        &self,
+        request: &UnmatchedRequest,
+        request_id: Option<u64>,
+        now_ms: u64,
+    ) {
         let state = &mut *self.state.lock();
-        state.timeline.at(now_ms).add_unmatched(request);
-        state.total.add_unmatched(request);
+        if request_id.is_some_and(|id| !state.counted_ends.insert(id)) {
+            return;
+        }
+        state.timeline.at(now_ms).add_unmatched(request, 1.0);
+        state.total.add_unmatched(request, 1.0);
     }
 
     /// Forgets which blocks a worker holds, because a snapshot has replaced them.
@@ -352,7 +380,7 @@ impl ModelHits {
     /// Returns the hot prefixes, and the number of queries per second.
     pub(super) fn hot_prefixes(&self, now_ms: u64) -> (Vec<HotPrefix>, f64) {
         self.sampler
-            .reset_if_idle(&self.state.lock().window, now_ms);
+            .reset_if_idle(&mut self.state.lock().window, now_ms);
         self.prefixes
             .lock()
             .list(&self.model, Duration::from_millis(now_ms))
@@ -397,6 +425,7 @@ impl ModelHits {
         let number = state.next_number;
         state.next_number += 1;
         state.open_bytes += sample.bytes();
+        state.deadlines.insert((sample.deadline_ms(), number));
         state.open.insert(number, sample);
         state.close_old(now_ms);
         Some(number as u32)
@@ -409,6 +438,7 @@ impl ModelHits {
         // An id is the lower half of the sample's number.
         let age = (state.next_number as u32).wrapping_sub(report.sample);
         let number = state.next_number.wrapping_sub(age.into());
+        let is_memory_short = state.open_bytes > state.max_open_bytes() / 2;
         let Some(sample) = state.open.get_mut(&number) else {
             return;
         };
@@ -447,19 +477,33 @@ impl ModelHits {
                 .get(&key)
                 .map_or(0, |stream| stream.clock),
         };
-        if report.state == RouteState::Served {
+        if report.state != RouteState::Chosen {
             state.checks.insert((now_ms + EVENT_DELAY_MS, number));
         }
+        let has_sent_events = state.history.streams.contains_key(&key);
+        let events = if state.engines.lacks_events(&report.worker) && !has_sent_events {
+            EventSupply::Absent
+        } else {
+            EventSupply::Expected
+        };
         let counts = state.timeline.at(sample.at_ms);
         sample.count(counts, -1.0);
         sample.route = Some(ChosenStream {
             report,
             key,
             is_decoder,
+            events,
             clock,
             has_failed_check: false,
         });
         sample.count(counts, 1.0);
+        // The other matches count only if the request moves. With them, a long response would outlast its sample.
+        if is_memory_short && sample.is_scheduled {
+            state.open_bytes -= sample.bytes();
+            sample.matches.retain(|(stream, _)| *stream == key);
+            sample.matches.shrink_to_fit();
+            state.open_bytes += sample.bytes();
+        }
     }
 
     /// Checks whether the engines have stored the prompts that they served. `find` answers a query for one rank, or
@@ -509,6 +553,9 @@ impl ModelHits {
             return None;
         }
         let (route, (block_size, _)) = sample.route.as_ref().zip(sample.hashing)?;
+        if route.report.state != RouteState::Served || route.events == EventSupply::Absent {
+            return None;
+        }
         // With speculative decoding, engines may leave out the last block.
         let (_, hashes) = sample
             .hashes
@@ -643,6 +690,7 @@ impl ModelState {
             at_ms: now_ms,
             queries,
             scope,
+            is_scheduled: context.is_scheduled,
             tokens: tokens as f64,
             queried: if is_whole {
                 tokens as f64
@@ -670,6 +718,9 @@ impl ModelState {
         counts.samples += 1.0;
         counts.prompts += queries;
         counts.block_size = counts.block_size.max(block_size);
+        if block_size == 0 && !self.engines.all_lack_events() {
+            counts.blockless_samples += 1.0;
+        }
         counts.short_prompts += if is_whole && blocks == 0 {
             queries
         } else {
@@ -712,26 +763,32 @@ impl ModelState {
     }
 
     fn close_old(&mut self, now_ms: u64) {
-        while let Some((number, oldest)) = self.open.first_key_value()
-            && (oldest.at_ms + REPORT_TIMEOUT_MS < now_ms
-                || self.open_bytes > self.max_open_bytes())
+        while let Some(&(deadline_ms, number)) = self.deadlines.first()
+            && (deadline_ms < now_ms || self.open_bytes > self.max_open_bytes())
         {
-            self.close(*number);
+            self.close(number);
         }
+    }
+
+    fn take_open(&mut self, number: u64) -> Option<QuerySample> {
+        let sample = self.open.remove(&number)?;
+        self.open_bytes -= sample.bytes();
+        self.deadlines.remove(&(sample.deadline_ms(), number));
+        Some(sample)
     }
 
     /// Takes a sample's tokens out of the bins, and forgets the sample.
     fn withdraw(&mut self, number: u64) {
-        if let Some(sample) = self.open.remove(&number) {
-            self.open_bytes -= sample.bytes();
+        if let Some(sample) = self.take_open(number) {
             sample.count(self.timeline.at(sample.at_ms), -1.0);
         }
     }
 
     /// Makes a sample's bins final.
     fn close(&mut self, number: u64) {
-        if let Some(sample) = self.open.remove(&number) {
-            self.open_bytes -= sample.bytes();
+        if self.open.get(&number).is_some_and(QuerySample::is_running) {
+            self.withdraw(number);
+        } else if let Some(sample) = self.take_open(number) {
             sample.count(&mut self.total, 1.0);
         }
     }
@@ -740,6 +797,27 @@ impl ModelState {
 impl QuerySample {
     fn bytes(&self) -> usize {
         size_of::<Self>() + size_of_val(&*self.matches) + size_of_val(&*self.hashes)
+    }
+
+    fn deadline_ms(&self) -> u64 {
+        let timeout_ms = if self.is_scheduled {
+            END_TIMEOUT_MS
+        } else {
+            REPORT_TIMEOUT_MS
+        };
+        self.at_ms + timeout_ms
+    }
+
+    /// Returns true if the sample belongs to a scheduled request whose end has not been reported.
+    fn is_running(&self) -> bool {
+        let state = self.route.as_ref().map(|route| route.report.state);
+        self.is_scheduled && matches!(state, None | Some(RouteState::Chosen))
+    }
+
+    /// Returns true if the engine has certainly got the queried prompt, at the stream that was reported.
+    fn is_match_certain(&self) -> bool {
+        let state = self.route.as_ref().map(|route| route.report.state);
+        self.scope == QueryScope::Whole && state != Some(RouteState::Unverified)
     }
 
     /// Adds the longest and the mean match, with the ages of their blocks.
@@ -768,6 +846,22 @@ impl QuerySample {
     /// Adds everything that depends on the route to `counts`. With a `sign` of -1, takes it back.
     fn count(&self, counts: &mut HitCounts, sign: f64) {
         let weight = sign * self.queries;
+        match &self.route {
+            _ if self.is_running() => counts.running_tokens += weight * self.tokens,
+            Some(route) if route.events == EventSupply::Absent => {
+                let request = UnmatchedRequest {
+                    reason: NO_EVENTS.into(),
+                    prompt_tokens: route.report.prompt_tokens.unwrap_or(self.tokens as u64),
+                    cached_tokens: route.report.cached_tokens,
+                };
+                counts.add_unmatched(&request, weight);
+            }
+            _ => self.count_bins(counts, weight),
+        }
+    }
+
+    /// Divides the tokens of `weight` requests among the bins.
+    fn count_bins(&self, counts: &mut HitCounts, weight: f64) {
         let report = self.route.as_ref().map(|route| &route.report);
         let tokens = report
             .and_then(|report| report.prompt_tokens)
@@ -798,7 +892,14 @@ impl QuerySample {
         };
         if let Some(chosen) = chosen {
             counts.routed_tokens += weight * tokens;
-            extend_to(Bin::Reused, reused.unwrap_or(0.0));
+            if let Some(reused) = reused {
+                counts.measured_tokens += weight * tokens;
+                extend_to(Bin::Reused, reused);
+                // The engine has disproved an estimate, so the matches say nothing about the rest of its prompt.
+                if reused < chosen && !self.is_match_certain() {
+                    extend_to(Bin::NotQueried, tokens);
+                }
+            }
             extend_to(
                 if reused.is_some() {
                     Bin::Unused

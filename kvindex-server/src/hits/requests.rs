@@ -7,6 +7,12 @@ use std::collections::BTreeMap;
 const MAX_GROUPS: usize = 24;
 /// The reason of all further groups.
 const OTHER: &str = "other";
+/// The reason of requests at an engine without KV events.
+pub(super) const NO_EVENTS: &str = "no_events";
+/// The reason of requests for which only a repeated `Schedule` call was answered. Such a call is not analysed.
+pub(crate) const CALL_REPEATED: &str = "call_repeated";
+/// Number of remembered ends of requests. A repeated report follows within a second.
+const REMEMBERED_ENDS: usize = 4096;
 
 /// How much of a request's prompt was queried.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -39,6 +45,19 @@ pub(crate) struct UnmatchedRequest {
     pub(crate) reason: String,
     pub(crate) prompt_tokens: u64,
     pub(crate) cached_tokens: Option<u64>,
+}
+
+/// The ids of requests whose end was counted lately. A new id replaces the one with the same remainder.
+#[derive(Debug, Default)]
+pub(super) struct CountedEnds(Vec<u64>);
+
+impl CountedEnds {
+    /// Remembers a request's id, which is not 0. Returns false if it was known.
+    pub(super) fn insert(&mut self, request_id: u64) -> bool {
+        self.0.resize(REMEMBERED_ENDS, 0);
+        let slot = &mut self.0[request_id as usize % REMEMBERED_ENDS];
+        std::mem::replace(slot, request_id) != request_id
+    }
 }
 
 /// A number of requests, and their prompt tokens.
@@ -75,6 +94,11 @@ impl RequestGroups {
     /// Returns the groups: matched, estimated, and then unmatched ones.
     pub(crate) fn iter(&self) -> impl Iterator<Item = (&QueryScope, RequestSum)> {
         self.0.iter().map(|(scope, sum)| (scope, *sum))
+    }
+
+    /// Returns the tokens of the requests in one group.
+    pub(super) fn tokens(&self, scope: &QueryScope) -> f64 {
+        self.0.get(scope).map_or(0.0, |sum| sum.tokens)
     }
 
     /// Returns the groups of unmatched requests with their reasons.

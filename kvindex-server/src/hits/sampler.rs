@@ -33,6 +33,15 @@ pub(super) struct SamplingWindow {
     queries: u64,
 }
 
+impl SamplingWindow {
+    fn starting_at(start_ms: u64) -> Self {
+        Self {
+            start_ms,
+            ..Self::default()
+        }
+    }
+}
+
 impl QuerySampler {
     /// Counts a query. If it is sampled, returns the number of tokens that it stands for.
     pub(super) fn sample(&self, tokens: u64) -> Option<u64> {
@@ -51,10 +60,12 @@ impl QuerySampler {
     }
 
     /// Samples every query again if the load has fallen so much that a whole window had no sample.
-    pub(super) fn reset_if_idle(&self, window: &SamplingWindow, now_ms: u64) {
+    pub(super) fn reset_if_idle(&self, window: &mut SamplingWindow, now_ms: u64) {
         if now_ms.abs_diff(window.start_ms) >= 2 * WINDOW_MS {
             self.step.store(0, Relaxed);
             self.remaining.store(0, Relaxed);
+            // Otherwise the next sample would derive a step from the past load.
+            *window = SamplingWindow::starting_at(now_ms);
         }
     }
 
@@ -79,10 +90,7 @@ impl QuerySampler {
                 },
                 Relaxed,
             );
-            *window = SamplingWindow {
-                start_ms: now_ms,
-                ..SamplingWindow::default()
-            };
+            *window = SamplingWindow::starting_at(now_ms);
         }
         window.samples += 1;
         window.tokens += weight;
@@ -107,9 +115,9 @@ mod tests {
                 sampler.adapt(&mut window, weight, 1000, 8, query / 5);
             }
         }
-        sampler.reset_if_idle(&window, 20_000);
+        sampler.reset_if_idle(&mut window, 20_000);
         assert!(sampler.step.load(Relaxed) > 100_000);
-        sampler.reset_if_idle(&window, 20_000 + 2 * WINDOW_MS);
+        sampler.reset_if_idle(&mut window, 20_000 + 2 * WINDOW_MS);
         assert_eq!(
             [sampler.sample(10), sampler.sample(20)],
             [Some(10), Some(20)]

@@ -14,7 +14,7 @@ use strum::VariantArray;
 use super::metrics::escape_label;
 use super::{Node, RegisteredWorker, TrustState, unix_ms};
 use crate::hits::{
-    Bin, FleetMatches, HotTenant, ModelHits, ModelTimeline, QueryContext, RouteReport,
+    Bin, EventSupply, FleetMatches, HotTenant, ModelHits, ModelTimeline, QueryContext, RouteReport,
     StoredPrefix, UnmatchedRequest,
 };
 
@@ -36,8 +36,13 @@ impl NodeHits<'_> {
         } else {
             now_ms
         };
+        let events = if spec.address.is_some() && worker.definition.streams.is_empty() {
+            EventSupply::Absent
+        } else {
+            EventSupply::Expected
+        };
         if let Some(hits) = self.node.hits.get(&spec.tenant, &spec.model) {
-            hits.add_engine(&spec.id, since_ms);
+            hits.add_engine(&spec.id, since_ms, events);
         }
     }
 
@@ -89,9 +94,14 @@ impl NodeHits<'_> {
     }
 
     /// Records a router's report about a request that it sent to `worker` without a match.
-    pub(crate) fn report_unmatched(self, worker: &WorkerId, request: &UnmatchedRequest) {
+    pub(crate) fn report_unmatched(
+        self,
+        worker: &WorkerId,
+        request: &UnmatchedRequest,
+        request_id: Option<u64>,
+    ) {
         if let Some((_, hits)) = self.hits_of(worker) {
-            hits.record_unmatched(request, unix_ms());
+            hits.record_unmatched(request, request_id, unix_ms());
         }
     }
 

@@ -149,9 +149,43 @@ async fn the_engines_own_counters_are_read() {
         })
         .await;
     let hits = hits_when(&mut server, |hits| hits.engines.is_some()).await;
-    assert!(
-        hits.summary
-            .contains("The engines count a hit rate of 30 %."),
-        "{hits:?}"
+    assert_eq!(
+        hits.headline,
+        "The hit rate is 30 %, by the engines' own counters."
     );
+    assert!(hits.summary.starts_with(&hits.headline), "{hits:?}");
+    assert_eq!(hits.hit_rate_source(), v1::HitRateSource::Engines);
+    assert_eq!((hits.hit_rate, hits.routed_hit_rate), (Some(0.3), None));
+    assert_eq!(hits.periods[0].hit_rate, Some(0.3));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn scheduled_request_counts_once_if_its_call_was_late_or_repeated() {
+    let mut server = TestNode::start().await;
+    server.register_as(worker("a")).await;
+    server.push("a", 0, vec![stored(2)]).await;
+    let prompt = json!({"model": "llama", "token_ids": tokens(40)});
+    // The caller has got no answer to the calls 1 and 2. It has repeated the calls 2 and 3, of which 3 was lost.
+    let mut reservations = Vec::new();
+    for (request_id, skip_hits) in [(1, false), (2, false), (2, true), (3, true)] {
+        let call = json!({"prompt": prompt, "request_id": request_id, "skip_hits": skip_hits, "queue_timeout_ms": 0});
+        let (status, mut answer) = server.post("/v1/schedule", &call).await;
+        assert_eq!(status, 200, "{answer}");
+        if skip_hits {
+            reservations.push(answer["reservation"].take());
+        }
+    }
+    // In place of the first call, it has chosen an engine itself.
+    reservations.push(json!({
+        "request_id": 4, "model": "llama", "worker_id": "a", "prompt_tokens": 40, "unmatched": "index_unavailable",
+    }));
+    for reservation in reservations.iter().chain(&reservations) {
+        let end = json!({"reservation": reservation, "state": "ended", "cached_tokens": 10});
+        let report = json!({"requests": [end]});
+        let (status, answer) = server.post("/v1/report_progress", &report).await;
+        assert_eq!(status, 200, "{answer}");
+    }
+    let hits = hits_when(&mut server, |_| true).await;
+    assert_eq!((hits.prompt_tokens, hits.hit_rate), (120, Some(0.25)));
+    assert_eq!(hits.hit_rate_source(), v1::HitRateSource::Responses);
 }

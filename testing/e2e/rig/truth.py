@@ -131,9 +131,10 @@ def hits_compared(node, engines, record):
         nonlocal model
         (model,) = node.call("/v1/hits")["models"]
         # Reports follow their responses.
-        return (
-            model["prompt_tokens"] >= 0.9 * total
-            and abs(model.get("hit_rate", -1) - cached / total) <= 0.03
+        # The headline is usually the engines' figure, so kvindex's own is compared too.
+        rates = model.get("hit_rate"), model.get("routed_hit_rate")
+        return model["prompt_tokens"] >= 0.9 * total and all(
+            rate is not None and abs(rate - cached / total) <= 0.03 for rate in rates
         )
 
     try:
@@ -143,7 +144,7 @@ def hits_compared(node, engines, record):
             f"the engines had cached {cached} of {total} tokens; hits: {model}"
         ) from None
     record(
-        f"hits {model['hit_rate']:.1%}, the engines' counters {cached / total:.1%} of {total:.0f} tokens"
+        f"hits {model['routed_hit_rate']:.1%}, the engines' counters {cached / total:.1%} of {total:.0f} tokens"
     )
 
 

@@ -146,6 +146,15 @@ class PartEdit(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     PART_EDIT_REMOVED: _ClassVar[PartEdit]
     PART_EDIT_REORDERED: _ClassVar[PartEdit]
 
+class HitRateSource(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    HIT_RATE_SOURCE_UNSPECIFIED: _ClassVar[HitRateSource]
+    HIT_RATE_SOURCE_RESPONSES: _ClassVar[HitRateSource]
+    HIT_RATE_SOURCE_ENGINES: _ClassVar[HitRateSource]
+    HIT_RATE_SOURCE_ESTIMATE: _ClassVar[HitRateSource]
+    HIT_RATE_SOURCE_LOWER_BOUND: _ClassVar[HitRateSource]
+    HIT_RATE_SOURCE_UNKNOWN: _ClassVar[HitRateSource]
+
 class TokenFate(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     TOKEN_FATE_UNSPECIFIED: _ClassVar[TokenFate]
@@ -261,6 +270,12 @@ PART_EDIT_CHANGED: PartEdit
 PART_EDIT_ADDED: PartEdit
 PART_EDIT_REMOVED: PartEdit
 PART_EDIT_REORDERED: PartEdit
+HIT_RATE_SOURCE_UNSPECIFIED: HitRateSource
+HIT_RATE_SOURCE_RESPONSES: HitRateSource
+HIT_RATE_SOURCE_ENGINES: HitRateSource
+HIT_RATE_SOURCE_ESTIMATE: HitRateSource
+HIT_RATE_SOURCE_LOWER_BOUND: HitRateSource
+HIT_RATE_SOURCE_UNKNOWN: HitRateSource
 TOKEN_FATE_UNSPECIFIED: TokenFate
 TOKEN_FATE_REUSED: TokenFate
 TOKEN_FATE_UNUSED: TokenFate
@@ -1001,7 +1016,7 @@ class HitsResponse(_message.Message):
     def __init__(self, models: _Optional[_Iterable[_Union[ModelHits, _Mapping]]] = ..., minutes: _Optional[int] = ..., period_ms: _Optional[int] = ..., missing_nodes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ModelHits(_message.Message):
-    __slots__ = ("tenant", "model", "summary", "findings", "hit_rate", "prompt_tokens", "bins", "periods", "curve", "breaks", "computed_tokens", "recomputed_tokens", "samples", "checks", "requests", "engines", "losses")
+    __slots__ = ("tenant", "model", "summary", "findings", "hit_rate", "prompt_tokens", "bins", "periods", "curve", "breaks", "computed_tokens", "recomputed_tokens", "samples", "checks", "requests", "engines", "hit_rate_source", "headline", "rated_tokens", "routed_hit_rate", "losses")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
@@ -1018,6 +1033,10 @@ class ModelHits(_message.Message):
     CHECKS_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
     ENGINES_FIELD_NUMBER: _ClassVar[int]
+    HIT_RATE_SOURCE_FIELD_NUMBER: _ClassVar[int]
+    HEADLINE_FIELD_NUMBER: _ClassVar[int]
+    RATED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    ROUTED_HIT_RATE_FIELD_NUMBER: _ClassVar[int]
     LOSSES_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     model: str
@@ -1035,8 +1054,12 @@ class ModelHits(_message.Message):
     checks: int
     requests: _containers.RepeatedCompositeFieldContainer[RequestGroup]
     engines: EngineHits
+    hit_rate_source: HitRateSource
+    headline: str
+    rated_tokens: int
+    routed_hit_rate: float
     losses: _containers.RepeatedCompositeFieldContainer[CacheLoss]
-    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., summary: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[HitFinding, _Mapping]]] = ..., hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., bins: _Optional[_Iterable[_Union[TokenBin, _Mapping]]] = ..., periods: _Optional[_Iterable[_Union[HitPeriod, _Mapping]]] = ..., curve: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., breaks: _Optional[_Iterable[_Union[PrefixBreak, _Mapping]]] = ..., computed_tokens: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., samples: _Optional[int] = ..., checks: _Optional[int] = ..., requests: _Optional[_Iterable[_Union[RequestGroup, _Mapping]]] = ..., engines: _Optional[_Union[EngineHits, _Mapping]] = ..., losses: _Optional[_Iterable[_Union[CacheLoss, _Mapping]]] = ...) -> None: ...
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., summary: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[HitFinding, _Mapping]]] = ..., hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., bins: _Optional[_Iterable[_Union[TokenBin, _Mapping]]] = ..., periods: _Optional[_Iterable[_Union[HitPeriod, _Mapping]]] = ..., curve: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., breaks: _Optional[_Iterable[_Union[PrefixBreak, _Mapping]]] = ..., computed_tokens: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., samples: _Optional[int] = ..., checks: _Optional[int] = ..., requests: _Optional[_Iterable[_Union[RequestGroup, _Mapping]]] = ..., engines: _Optional[_Union[EngineHits, _Mapping]] = ..., hit_rate_source: _Optional[_Union[HitRateSource, str]] = ..., headline: _Optional[str] = ..., rated_tokens: _Optional[int] = ..., routed_hit_rate: _Optional[float] = ..., losses: _Optional[_Iterable[_Union[CacheLoss, _Mapping]]] = ...) -> None: ...
 
 class CacheLoss(_message.Message):
     __slots__ = ("cause", "requests", "tokens", "estimated_tokens", "message", "remedy", "sources")
@@ -1135,12 +1158,16 @@ class TokenBin(_message.Message):
     def __init__(self, name: _Optional[_Union[TokenFate, str]] = ..., description: _Optional[str] = ..., tokens: _Optional[int] = ...) -> None: ...
 
 class HitPeriod(_message.Message):
-    __slots__ = ("start_ms", "tokens")
+    __slots__ = ("start_ms", "tokens", "hit_rate", "rated_tokens")
     START_MS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
+    HIT_RATE_FIELD_NUMBER: _ClassVar[int]
+    RATED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     start_ms: int
     tokens: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, start_ms: _Optional[int] = ..., tokens: _Optional[_Iterable[int]] = ...) -> None: ...
+    hit_rate: float
+    rated_tokens: int
+    def __init__(self, start_ms: _Optional[int] = ..., tokens: _Optional[_Iterable[int]] = ..., hit_rate: _Optional[float] = ..., rated_tokens: _Optional[int] = ...) -> None: ...
 
 class CurvePoint(_message.Message):
     __slots__ = ("cache_size", "hit_rate", "perfect_hit_rate")

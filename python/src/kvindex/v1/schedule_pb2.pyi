@@ -232,7 +232,7 @@ class ScheduledEngine(_message.Message):
     def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., address: _Optional[str] = ..., cached_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[_Union[_query_pb2.TrustState, str]] = ...) -> None: ...
 
 class Reservation(_message.Message):
-    __slots__ = ("request_id", "model", "tenant", "worker_id", "dp_rank", "decode_worker_id", "decode_dp_rank", "prompt_tokens", "cached_tokens", "conversation", "lease_ms", "sample_id", "unmatched", "sequences")
+    __slots__ = ("request_id", "model", "tenant", "worker_id", "dp_rank", "decode_worker_id", "decode_dp_rank", "prompt_tokens", "cached_tokens", "conversation", "lease_ms", "sample_id", "unmatched", "sequences", "unverified")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
@@ -247,6 +247,7 @@ class Reservation(_message.Message):
     SAMPLE_ID_FIELD_NUMBER: _ClassVar[int]
     UNMATCHED_FIELD_NUMBER: _ClassVar[int]
     SEQUENCES_FIELD_NUMBER: _ClassVar[int]
+    UNVERIFIED_FIELD_NUMBER: _ClassVar[int]
     request_id: int
     model: str
     tenant: str
@@ -261,7 +262,8 @@ class Reservation(_message.Message):
     sample_id: int
     unmatched: str
     sequences: int
-    def __init__(self, request_id: _Optional[int] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., decode_worker_id: _Optional[str] = ..., decode_dp_rank: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., conversation: _Optional[int] = ..., lease_ms: _Optional[int] = ..., sample_id: _Optional[int] = ..., unmatched: _Optional[str] = ..., sequences: _Optional[int] = ...) -> None: ...
+    unverified: bool
+    def __init__(self, request_id: _Optional[int] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., decode_worker_id: _Optional[str] = ..., decode_dp_rank: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., conversation: _Optional[int] = ..., lease_ms: _Optional[int] = ..., sample_id: _Optional[int] = ..., unmatched: _Optional[str] = ..., sequences: _Optional[int] = ..., unverified: bool = ...) -> None: ...
 
 class ReportProgressRequest(_message.Message):
     __slots__ = ("requests", "skip_traffic")

@@ -1,0 +1,184 @@
+//! Decides which hit rate a user is shown, and names its source.
+//!
+//! There are two figures. kvindex counts the requests that routers report; that count is measured where responses have
+//! `cached_tokens`, and estimated elsewhere. The engines count all their requests, but up to a second later, and only
+//! if they have metrics. Their figure is shown, because it needs no sampling and no estimate. The exception is when they
+//! have counted too little, and do not contradict kvindex.
+//!
+//! For example, kvindex has measured 80 % of 1,000 tokens:
+//!
+//! | the engines have counted | shown | because |
+//! |---|---|---|
+//! | 79 % of 1,000 | 79 %, by engines | sampling explains 3 points, so the bins are valid |
+//! | 60 % of 500 | 80 %, by responses | they lack half of the tokens, which explains up to 50 points |
+//! | 50 % of 2,000 | 50 %, by engines | nothing explains the difference, so the bins are disputed |
+
+use super::counts::{Bin, HitCounts, ratio};
+
+/// Difference from the engines' hit rate that sampling does not explain.
+pub(super) const MAX_DIFFERENCE: f64 = 0.03;
+/// Share of the tokens that rounds to 1 %.
+pub(super) const MIN_SHOWN_SHARE: f64 = 0.005;
+/// Share of the reported tokens that the engines' counters may lack, and still replace an estimate. With more, they
+/// describe only a few engines, or only the first of a few requests. For a measured figure it is [`MAX_DIFFERENCE`].
+const MAX_UNREAD_SHARE: f64 = 0.5;
+
+/// Where a hit rate comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum RateSource {
+    /// The `cached_tokens` of responses.
+    Responses,
+    /// The engines' own counters.
+    Engines,
+    /// In part, the matches in the index.
+    Estimate,
+    /// As above, and tokens with an unknown outcome count as computed.
+    LowerBound,
+    Unknown,
+}
+
+/// The hit rate that all screens show.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub(crate) struct HitRate {
+    /// From 0 to 1; `None` if the source has counted nothing.
+    pub(crate) share: Option<f64>,
+    pub(crate) source: RateSource,
+    /// The prompt tokens that `share` refers to.
+    pub(crate) tokens: u64,
+    /// Whether the engines' counters contradict kvindex's figure. Its bins then explain nothing.
+    pub(crate) is_disputed: bool,
+}
+
+impl HitRate {
+    /// Returns the best hit rate that `counts` give.
+    pub(crate) fn of(counts: &HitCounts) -> Self {
+        let (own, theirs) = match (counts.hit_rate(), counts.engines.hit_rate()) {
+            (Some(own), Some(theirs)) => (own, theirs),
+            (Some(_), None) => return Self::by(own_source(counts), counts),
+            (None, Some(_)) => return Self::by(RateSource::Engines, counts),
+            (None, None) => return Self::by(RateSource::Unknown, counts),
+        };
+        let routed = counts.routed_tokens;
+        let served = counts.engines.all;
+        let unread = ratio(routed - served, routed).unwrap_or(0.0);
+        // The engines count a request at its first token, and kvindex at its end.
+        let running = ratio(counts.running_tokens.min(served - routed), served).unwrap_or(0.0);
+        let at_most = own + counts.routed_share(Bin::Unknown);
+        let unexplained = (own - theirs).max(theirs - at_most) - MAX_DIFFERENCE - unread;
+
+        let own_source = own_source(counts);
+        let max_unread = match own_source {
+            RateSource::Responses => MAX_DIFFERENCE,
+            _ => MAX_UNREAD_SHARE,
+        };
+        let source = if unexplained > 0.0 || unread <= max_unread {
+            RateSource::Engines
+        } else {
+            own_source
+        };
+        Self {
+            is_disputed: unexplained > running,
+            ..Self::by(source, counts)
+        }
+    }
+
+    /// Returns the hit rate according to one source, as for the periods of a series.
+    pub(crate) fn by(source: RateSource, counts: &HitCounts) -> Self {
+        let (share, tokens) = match source {
+            RateSource::Engines => (counts.engines.hit_rate(), counts.engines.all),
+            RateSource::Responses | RateSource::Estimate | RateSource::LowerBound => {
+                (counts.hit_rate(), counts.routed_tokens)
+            }
+            RateSource::Unknown => (None, 0.0),
+        };
+        Self {
+            share,
+            source,
+            tokens: share.map_or(0, |_| tokens.round() as u64),
+            is_disputed: false,
+        }
+    }
+}
+
+/// Returns what kvindex's own figure rests on.
+fn own_source(counts: &HitCounts) -> RateSource {
+    if counts.routed_share(Bin::Unknown) >= MIN_SHOWN_SHARE {
+        RateSource::LowerBound
+    } else if counts.unmeasured_share() >= MIN_SHOWN_SHARE {
+        RateSource::Estimate
+    } else {
+        RateSource::Responses
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::advice::{findings, headline};
+    use super::super::engines::EngineTokens;
+    use super::RateSource::{Engines, Estimate, LowerBound, Responses, Unknown};
+    use super::*;
+
+    /// Returns 1,000 reported tokens, of which 800 are in `bin` and the others were evicted.
+    fn counts(bin: Bin, engines: [u32; 2]) -> HitCounts {
+        let mut counts = HitCounts {
+            samples: 100.0,
+            block_size: 16,
+            routed_tokens: if bin == Bin::Unreported { 0.0 } else { 1000.0 },
+            measured_tokens: if bin == Bin::Reused { 1000.0 } else { 0.0 },
+            engines: EngineTokens {
+                cached: engines[0].into(),
+                all: engines[1].into(),
+            },
+            ..HitCounts::default()
+        };
+        counts.bins[bin as usize] = 800.0;
+        counts.bins[Bin::Evicted as usize] = 200.0;
+        counts
+    }
+
+    fn causes(counts: &HitCounts) -> Vec<&'static str> {
+        findings(counts).iter().map(|found| found.cause).collect()
+    }
+
+    #[test]
+    fn best_figure_is_shown_with_its_source() {
+        for (bin, engines, source, start) in [
+            (Bin::Reused, [0, 0], Responses, "80 %, by the cached_tokens"),
+            (Bin::Reused, [790, 1000], Engines, "79 %"),
+            (Bin::Reused, [300, 500], Responses, "80 %"),
+            (Bin::Reused, [700, 1000], Engines, "70 %, by the engines'"),
+            (Bin::Reused, [1000, 2000], Engines, "50 %"),
+            (Bin::AtChosen, [0, 0], Estimate, "80 % by an estimate"),
+            (Bin::AtChosen, [0, 100], Estimate, "80 % by an estimate"),
+            (Bin::AtChosen, [790, 1000], Engines, "79 %"),
+            (Bin::Unknown, [0, 0], LowerBound, "at least 0 %"),
+            (Bin::Unknown, [600, 1000], Engines, "60 %"),
+            (Bin::Unreported, [0, 0], Unknown, "unknown"),
+            (Bin::Unreported, [600, 1000], Engines, "60 %"),
+        ] {
+            let counts = counts(bin, engines);
+            assert_eq!(HitRate::of(&counts).source, source, "{bin:?} {engines:?}");
+            let text = headline(&counts);
+            let start = format!("The hit rate is {start}");
+            assert!(text.starts_with(&start), "{bin:?} {engines:?}: {text}");
+        }
+    }
+
+    #[test]
+    fn no_cause_rests_on_a_figure_that_the_engines_contradict() {
+        for bin in [Bin::Reused, Bin::AtChosen] {
+            assert_eq!(causes(&counts(bin, [800, 1000])), ["evicted"]);
+            assert_eq!(causes(&counts(bin, [950, 1000])), ["engines_differ"]);
+            assert_eq!(causes(&counts(bin, [100, 1000])), ["engines_differ"]);
+        }
+        assert_eq!(causes(&counts(Bin::Unknown, [600, 1000])), ["evicted"]);
+    }
+
+    #[test]
+    fn running_requests_are_no_contradiction() {
+        let mut counts = counts(Bin::Reused, [800, 2000]);
+        counts.running_tokens = 1000.0;
+        let rate = HitRate::of(&counts);
+        assert_eq!((rate.share, rate.is_disputed), (Some(0.4), false));
+    }
+}
