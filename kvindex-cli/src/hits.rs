@@ -9,7 +9,7 @@ use crate::connect::{ServerArgs, with_client};
 use crate::output::Output;
 use crate::paint::OutputStyle;
 use crate::tables::{cell, lines, table};
-use crate::{output, printable, units};
+use crate::{losses, output, printable, units};
 
 /// Columns of a bar for all tokens.
 const BAR_WIDTH: f64 = 24.0;
@@ -94,7 +94,9 @@ fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
     };
     let (alarms, causes): (Vec<_>, Vec<_>) = hits.findings.iter().partition(|found| found.alarm);
     parts.extend(alarms.into_iter().map(|found| finding("ALARM", found)));
-    parts.extend(causes.into_iter().map(|found| finding("cause", found)));
+    parts.extend(losses::section(hits, width));
+    let others = causes.into_iter().filter(|found| !losses::shows(found));
+    parts.extend(others.map(|found| finding("cause", found)));
     if hits.prompt_tokens > 0 {
         parts.push(wrap(&details_title(hits), width));
         let tables = [bins(hits), requests(hits), breaks(hits), curve(hits)];

@@ -16,6 +16,7 @@ mod hash_args;
 mod help;
 mod hits;
 mod logs;
+mod losses;
 mod man;
 mod output;
 mod paint;

@@ -8,6 +8,7 @@ mod metrics;
 mod traffic;
 
 use kvindex_client::Client;
+use kvindex_client::v1::LostPrefix;
 use kvindex_engines::EngineFault;
 use parking_lot::Mutex;
 use std::sync::Arc;
@@ -124,6 +125,7 @@ struct RequestFacts {
     status: Option<u16>,
     first_token: Option<Duration>,
     usage: TokenUsage,
+    loss: Option<LostPrefix>,
     end: Option<RequestEnd>,
     /// Whether the gateway may close its stream without showing a response.
     is_response_hidden: bool,
@@ -215,6 +217,15 @@ impl RequestRecord {
         self.0.facts.lock().usage = usage;
     }
 
+    pub(crate) fn usage(&self) -> TokenUsage {
+        self.0.facts.lock().usage
+    }
+
+    /// Records what the request has lost of its conversation's previous turn.
+    pub(crate) fn set_loss(&self, loss: LostPrefix) {
+        self.0.facts.lock().loss = Some(loss);
+    }
+
     /// Records how the request ends. The first end counts: a stream with an error event is not served when it closes.
     pub(crate) fn end(&self, end: RequestEnd) {
         self.0.facts.lock().end.get_or_insert(end);
@@ -257,6 +268,10 @@ impl RequestFacts {
         let requested_model = self.requested_model.as_deref();
         let other_name = requested_model.filter(|name| Some(*name) != self.model.as_deref());
         let pick = self.pick.as_ref();
+        let loss = self.loss.as_ref();
+        let changed_part = loss
+            .map(|loss| loss.part.as_str())
+            .filter(|part| !part.is_empty());
         tracing::info!(
             request_id = self.id.as_str(),
             api = self.api,
@@ -270,6 +285,8 @@ impl RequestFacts {
             prompt_tokens = self.usage.prompt,
             cached_tokens = self.usage.cached,
             output_tokens = self.usage.output,
+            loss = loss.map(|loss| loss.cause().name()),
+            changed_part,
             engine = self.engine.as_deref(),
             prefill = pick.and_then(PickRecord::prefill_of_pair),
             attempts = self.attempts,

@@ -82,5 +82,6 @@ fn finished_request(facts: &mut RequestFacts, end: RequestEnd) -> v1::FinishedRe
         first_token_ms: facts.first_token.map(milliseconds),
         prompt_tokens: facts.usage.prompt,
         cached_tokens: facts.usage.cached,
+        loss: facts.loss.take(),
     }
 }

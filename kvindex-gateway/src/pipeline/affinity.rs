@@ -17,6 +17,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::caller::Caller;
 use super::candidates::EligibleEngines;
 use super::session::SessionId;
+use super::turns::Turn;
 use crate::fleet::Rank;
 
 /// Number of remembered keys. A conversation has about four at a time, or six with a session id.
@@ -162,6 +163,13 @@ impl Affinity {
     /// Expects the prompt's `tokens` at `destination`, whatever is remembered.
     pub(super) fn follow(&mut self, destination: Destination, tokens: u64) {
         self.last = Some((destination, tokens));
+    }
+
+    /// Expects the unchanged beginning of a turn at its previous turn's engine, if a change has hidden all its keys.
+    pub(super) fn follow_changed_turn(&mut self, turn: &Turn) {
+        if self.last.is_none() {
+            self.last = turn.unchanged_beginning();
+        }
     }
 
     /// Returns where the longest remembered beginning went, and its tokens.

@@ -25,7 +25,7 @@ pub(crate) struct Caller {
     /// Equal in all replicas.
     pub(crate) scope: u64,
     /// The flow of its key, whatever its further headers and its model are.
-    key: FlowId,
+    pub(super) key: FlowId,
 }
 
 /// The credentials that engines have accepted.

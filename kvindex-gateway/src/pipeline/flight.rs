@@ -18,6 +18,7 @@ use super::model_names::RequestedName;
 use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
 use super::route::{Reservations, Route, RouteTarget};
+use super::turns::{RankKnowledge, TurnAttempt};
 use crate::access_log::{RequestEnd, RequestRecord, TokenUsage};
 use crate::fleet::{
     Attempts, AwaitedParty, Condition, Effort, Engine, LoadGuard, ResponseForm, ResponseKind,
@@ -70,6 +71,7 @@ pub(crate) struct InFlight {
     usage_source: Option<Arc<Engine>>,
     /// Whether the response has an id that later requests may name, until that id is known.
     awaits_id: bool,
+    turn: Option<TurnAttempt>,
 }
 
 #[derive(Debug)]
@@ -226,6 +228,7 @@ impl InFlight {
             effort,
             usage_source: tells_hit.then(|| Arc::clone(&prefill.engine)),
             awaits_id: request.api == Ok(Api::Responses),
+            turn: TurnAttempt::along(route, matched),
         }
     }
 
@@ -325,6 +328,9 @@ impl InFlight {
             self.pipeline
                 .last_routes
                 .record(affinity, &unconfirmed.prefill);
+        }
+        if let Some(turn) = &mut self.turn {
+            self.pipeline.turns.accept(turn, unconfirmed.prefill);
         }
     }
 
@@ -571,6 +577,22 @@ impl InFlight {
         }
     }
 
+    /// Adds to the request's record what it has lost of its previous turn. Needs the record's usage.
+    fn record_loss(&mut self) {
+        if !self.has_output {
+            return;
+        }
+        let rank = if self.is_rank_known {
+            RankKnowledge::Known
+        } else {
+            RankKnowledge::ChosenByEngine
+        };
+        let usage = self.record.usage();
+        if let Some(loss) = self.turn.take().and_then(|turn| turn.end(usage, rank)) {
+            self.record.set_loss(loss);
+        }
+    }
+
     /// Ends a served request, with what the hit statistics can learn from its response.
     fn report_usage(&self, mut shared: Reservation, output_tokens: u64) {
         let usage = self.prompt_usage();
@@ -593,6 +615,7 @@ impl InFlight {
 impl Drop for InFlight {
     fn drop(&mut self) {
         self.record_response();
+        self.record_loss();
         self.end_stages(Outcome::Cancelled);
         self.release(if self.unconfirmed.is_none() {
             Ending::Served

@@ -23,6 +23,7 @@ mod route;
 mod session;
 mod short_prompts;
 mod stored_responses;
+mod turns;
 mod unknown_prefixes;
 mod waking;
 
@@ -57,6 +58,7 @@ pub(crate) use route::{Reservations, Route, RouteOptions, RouteTarget};
 pub(crate) use session::SESSION_HEADERS;
 use short_prompts::SHORT_PROMPT_BYTES;
 use stored_responses::StoredResponses;
+use turns::Turns;
 use unknown_prefixes::UnknownPrefixes;
 
 /// Default time for which a prompt waits for its token ids.
@@ -123,6 +125,7 @@ pub(crate) struct Pipeline {
     pub(crate) callers: Callers,
     rendering: Arc<Rendering>,
     last_routes: LastRoutes,
+    turns: Turns,
     model_names: Arc<ModelNames>,
     stored_responses: StoredResponses,
     unknown_prefixes: UnknownPrefixes,
@@ -149,6 +152,7 @@ impl Pipeline {
             callers: Callers::new(),
             rendering: Rendering::new(fleet.http.clone(), options),
             last_routes: LastRoutes::default(),
+            turns: Turns::default(),
             model_names: ModelNames::new(Arc::clone(&fleet), options.tokenize_timeout),
             stored_responses: StoredResponses::default(),
             unknown_prefixes: UnknownPrefixes::default(),

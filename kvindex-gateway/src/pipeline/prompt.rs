@@ -2,7 +2,9 @@
 
 use bytes::Bytes;
 use kvindex_client::v1;
-use kvindex_engines::{BeginningSource, BlockHashing, PartialPrompt, PromptRequest, large_work};
+use kvindex_engines::{
+    Api, BeginningSource, BlockHashing, PartialPrompt, PromptRequest, large_work,
+};
 use kvindex_scheduler::internal::least_match_of_beginning;
 use prost::Message;
 use std::sync::Arc;
@@ -16,6 +18,7 @@ use super::outcome::{BlindReason, MatchedPart, OtherRequest, Outcome};
 use super::rendering::{RenderJob, Rendered};
 use super::request::ClientRequest;
 use super::short_prompts::outcome_without_rendering;
+use super::turns::{Turn, TurnSender};
 use crate::fleet::Engine;
 
 /// A query has at most this many tokens of a prompt. Sending and hashing millions would delay the queries of others.
@@ -39,6 +42,8 @@ pub(crate) struct PreparedPrompt {
     pub(super) query: Option<v1::Prompt>,
     pub(super) hashing: Option<BlockHashing>,
     pub(super) affinity: Option<Affinity>,
+    /// Set if the request has messages, which later turns may continue.
+    pub(super) turn: Option<Arc<Turn>>,
     /// Where the query's hashes come from, if it has a known beginning.
     source: Option<BeginningSource>,
 }
@@ -162,6 +167,7 @@ impl Pipeline {
                     .hashing(model, engines.engines().find(is_of_model).or(first)?)
             }),
             affinity: None,
+            turn: None,
             source: None,
         };
         let (prompt, caller) = match self.read_prompt(request, engines).await {
@@ -204,6 +210,7 @@ impl Pipeline {
             prepared.add_rendered(self.rendering.render(job, &renderers).await, &prompt)
         };
         let mut prepared = prepared.limited(request, engines);
+        prepared.turn = self.begin_turn(request, engines, &prepared, &prompt);
         // The other prompts of a batch do not continue the first one.
         if prompt.partial != Some(PartialPrompt::FirstOfBatch) && !prepared.is_below_one_block() {
             let affinity = prepared.affinity.insert(self.last_routes.affinity(
@@ -212,11 +219,38 @@ impl Pipeline {
                 &prompt,
                 prepared.tokens,
             ));
+            if let Some(turn) = &prepared.turn {
+                affinity.follow_changed_turn(turn);
+            }
             if let Some(owner @ (_, Some(_))) = &request.owner {
                 affinity.follow(owner.clone(), prepared.tokens);
             }
         }
         prepared
+    }
+
+    /// Returns the request as a turn, if it has all messages of its conversation.
+    fn begin_turn(
+        &self,
+        request: &ClientRequest,
+        engines: &EligibleEngines,
+        prepared: &PreparedPrompt,
+        prompt: &PromptRequest,
+    ) -> Option<Arc<Turn>> {
+        let has_messages = matches!(request.api, Ok(Api::Chat | Api::Responses | Api::Messages));
+        if !has_messages || !request.computes || request.names_stored_response() {
+            return None;
+        }
+        let sender = TurnSender {
+            caller: prepared.caller?,
+            session: request.session,
+            client: request.client.clone(),
+        };
+        let can_serve = |address: &str| {
+            let fitting = engines.clone().for_length(request, prepared.length);
+            fitting.is_ok_and(|fitting| fitting.ranks_at(address).count() > 0)
+        };
+        self.turns.begin(sender, &prompt.outline.parts, can_serve)
     }
 
     async fn read_prompt(

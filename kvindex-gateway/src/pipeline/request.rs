@@ -4,8 +4,8 @@ use axum::http::{HeaderMap, header};
 use bytes::Bytes;
 use kvindex_core::EngineKind;
 use kvindex_engines::{
-    Api, Demand, RequestBody, RequestForm, TransferOptions, Truncation, VLLM_PRIORITY_HEADER,
-    large_work,
+    Api, ClientName, Demand, RequestBody, RequestForm, TransferOptions, Truncation,
+    VLLM_PRIORITY_HEADER, large_work,
 };
 use kvindex_net::trace::{self, Transport};
 use std::time::Instant;
@@ -71,6 +71,7 @@ pub(crate) struct ClientRequest {
     pub(super) requested_name: Option<RequestedName>,
     pub(super) credentials: HeaderMap,
     pub(super) session: Option<SessionId>,
+    pub(super) client: ClientName,
     /// Where the stored response is that the request names.
     pub(super) owner: Option<Destination>,
     pub(crate) record: RequestRecord,
@@ -90,11 +91,12 @@ struct ParsedBody {
 }
 
 impl RequestHead<'_> {
-    pub(crate) const HEADERS: [&'static str; 5] = [
+    pub(crate) const HEADERS: [&'static str; 6] = [
         "traceparent",
         "tracestate",
         "content-type",
         "content-encoding",
+        "user-agent",
         VLLM_PRIORITY_HEADER,
     ];
 
@@ -232,6 +234,7 @@ impl ClientRequest {
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect(),
             session: SessionId::read(head.headers, body.as_ref()),
+            client: ClientName::of_user_agent(head.header("user-agent").unwrap_or_default()),
             requested_name: None,
             owner: None,
             record: head.record.clone(),

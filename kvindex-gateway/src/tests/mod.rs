@@ -12,6 +12,7 @@ mod floods;
 mod hidden_responses;
 mod index_loss;
 mod long_prompts;
+mod losses;
 mod model_list;
 mod overload;
 mod privacy;

@@ -286,7 +286,7 @@ fn model_hits(
         recomputed_tokens: total.computed.recomputed as u64,
         samples: total.samples as u64,
         checks: total.checks as u64,
-        losses: Vec::new(),
+        losses: total.losses.ranked(),
         requests: total
             .requests
             .iter()

@@ -1,5 +1,6 @@
 //! The calls `ReportRequests` and `Traffic`.
 
+use kvindex_core::limits::MAX_PROMPT_TOKENS;
 use kvindex_core::worker::DEFAULT_TENANT;
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_proto::v1::{self, EngineStatus};
@@ -14,6 +15,7 @@ use super::error::ApiError;
 use crate::access::{Caller, Right};
 use crate::cluster::hits::traffic_of_peers;
 use crate::engines::pages_of;
+use crate::hits::ReportedLoss;
 use crate::node::{Node, PageOutcome, TrafficCounts, TrafficKey, TrafficSelection};
 
 /// Work of one report, in the unit of `cost.rs`: a quarter of that of a report to the scheduler.
@@ -46,6 +48,11 @@ impl Api {
         let mut of_unknown_models = Vec::new();
         for (name, requests) in by_name {
             let model = self.model_key(caller, tenant, name)?.model;
+            for request in &requests {
+                if let Some(loss) = checked_loss(request)? {
+                    self.node.hits().report_loss(tenant, &model, &loss);
+                }
+            }
             if traffic.has_workers(tenant, &model) {
                 traffic.add_requests(&TrafficKey::of_model(tenant, &model), &requests);
             } else {
@@ -156,7 +163,17 @@ fn check_request(request: &v1::FinishedRequest) -> Result<(), ApiError> {
         let rule = "must be a finite number, 0 or greater";
         return Err(ApiError::invalid("first_token_ms", rule));
     }
-    Ok(())
+    checked_loss(request).map(drop)
+}
+
+fn checked_loss(request: &v1::FinishedRequest) -> Result<Option<ReportedLoss>, ApiError> {
+    let Some(report) = &request.loss else {
+        return Ok(None);
+    };
+    match ReportedLoss::new(report, MAX_PROMPT_TOKENS as u64) {
+        Ok(loss) => Ok(Some(loss)),
+        Err(invalid) => Err(ApiError::invalid(invalid.field, invalid.rule).within("loss")),
+    }
 }
 
 fn checked_minutes(minutes: u32) -> Result<u32, ApiError> {

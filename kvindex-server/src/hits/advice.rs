@@ -128,6 +128,7 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     all.extend(prompt_forms(counts));
     all.extend(missing_router(counts));
     all.extend(large_bins(counts));
+    all.extend(counts.losses.findings(counts.prompt_tokens()));
     all
 }
 

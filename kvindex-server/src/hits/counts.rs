@@ -7,6 +7,7 @@ use strum::VariantArray;
 use super::RETENTION_MS;
 use super::curve::{CurvePoint, CurveSums};
 use super::engines::EngineTokens;
+use super::losses::Losses;
 use super::requests::{QueryScope, RequestGroups, UnmatchedRequest};
 
 const MINUTE_MS: u64 = 60_000;
@@ -162,6 +163,8 @@ pub struct HitCounts {
     /// Tokens of scheduled requests whose end has not been reported. They are in no bin.
     pub(super) running_tokens: f64,
     pub(crate) requests: RequestGroups,
+    /// Counted for all requests, and apart from the bins.
+    pub(crate) losses: Losses,
     pub(super) curve: CurveSums,
     pub(crate) samples: f64,
     pub(crate) prompts: f64,
@@ -203,6 +206,7 @@ impl HitCounts {
         self.running_tokens += other.running_tokens;
         self.blockless_samples += other.blockless_samples;
         self.requests.merge(&other.requests);
+        self.losses.merge(&other.losses);
         self.curve.merge(&other.curve);
         self.samples += other.samples;
         self.prompts += other.prompts;

@@ -4,6 +4,7 @@
 //! queries per second, the *samples*. `model.rs` compares each sample with the history and with the router's reports.
 //! `prefixes.rs` counts the most frequent prefixes of the samples.
 //! `requests.rs` groups the requests by how much of them was queried. `engines.rs` follows the engines' own counters.
+//! `losses.rs` sums what gateways report about turns that have lost their prefix.
 //! `counts.rs` adds up the results, `curve.rs` extends them to other cache sizes, and `rate.rs` decides which hit rate
 //! is shown. `advice.rs` puts all that into words.
 //!
@@ -16,6 +17,7 @@ mod counts;
 mod curve;
 mod engines;
 mod history;
+mod losses;
 mod matches;
 mod model;
 mod prefixes;
@@ -37,6 +39,7 @@ pub use curve::CurvePoint;
 pub(crate) use engines::EventSupply;
 pub use history::BlockChanges;
 use kvindex_net::is_within_fair_share;
+pub(crate) use losses::ReportedLoss;
 pub use matches::FleetMatches;
 pub use model::{ModelHits, QueryContext, RouteReport, RouteState, StoredPrefix};
 pub use prefixes::{HotPrefix, HotTenant};

@@ -25,6 +25,7 @@ use super::engines::{EventSupply, KnownEngines};
 use super::history::{
     BlockChanges, BlockHistory, PromptHistory, StreamKey, is_decoder, name_hash, stream_key,
 };
+use super::losses::ReportedLoss;
 use super::matches::{FleetMatch, FleetMatches};
 use super::prefixes::{HotPrefix, SampledQuery, Sketch};
 use super::repeats::{RepeatCause, RepeatDetector, SEARCHED_TOKENS};
@@ -345,6 +346,11 @@ impl ModelHits {
         }
         state.timeline.at(now_ms).add_unmatched(request, 1.0);
         state.total.add_unmatched(request, 1.0);
+    }
+
+    /// Counts what a turn has lost of its previous turn.
+    pub(crate) fn record_loss(&self, loss: &ReportedLoss, now_ms: u64) {
+        self.state.lock().timeline.at(now_ms).losses.add(loss);
     }
 
     /// Forgets which blocks a worker holds, because a snapshot has replaced them.

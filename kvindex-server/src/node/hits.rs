@@ -14,8 +14,8 @@ use strum::VariantArray;
 use super::metrics::escape_label;
 use super::{Node, RegisteredWorker, TrustState, unix_ms};
 use crate::hits::{
-    Bin, EventSupply, FleetMatches, HotTenant, ModelHits, ModelTimeline, QueryContext, RouteReport,
-    StoredPrefix, UnmatchedRequest,
+    Bin, EventSupply, FleetMatches, HotTenant, ModelHits, ModelTimeline, QueryContext,
+    ReportedLoss, RouteReport, StoredPrefix, UnmatchedRequest,
 };
 
 /// The hit statistics of a node; see [`Node::hits`].
@@ -102,6 +102,13 @@ impl NodeHits<'_> {
     ) {
         if let Some((_, hits)) = self.hits_of(worker) {
             hits.record_unmatched(request, request_id, unix_ms());
+        }
+    }
+
+    /// Records a gateway's report about a turn that has lost its prefix. Ignores a model without statistics.
+    pub(crate) fn report_loss(self, tenant: &str, model: &str, loss: &ReportedLoss) {
+        if let Some(hits) = self.node.hits.get(tenant, model) {
+            hits.record_loss(loss, unix_ms());
         }
     }
 

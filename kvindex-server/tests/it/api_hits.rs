@@ -189,3 +189,22 @@ async fn scheduled_request_counts_once_if_its_call_was_late_or_repeated() {
     assert_eq!((hits.prompt_tokens, hits.hit_rate), (120, Some(0.25)));
     assert_eq!(hits.hit_rate_source(), v1::HitRateSource::Responses);
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn loss_counts_only_for_its_tenant_and_only_if_it_is_valid() {
+    let server = TestNode::start().await;
+    for tenant in ["a", "b"] {
+        let worker = json!({"worker_id": tenant, "model": "llama", "tenant": tenant});
+        assert_eq!(server.post("/v1/workers", &worker).await.0, 200);
+    }
+    for (part, status) in [("tools[6]", 200), ("tools.name", 400)] {
+        let loss = json!({"cause": "tools_changed", "part": part, "edit": "added", "tokens": 900});
+        let request = json!({"model": "llama", "result": "served", "loss": loss});
+        let report = json!({"tenant": "a", "requests": [request]});
+        assert_eq!(server.post("/v1/report_requests", &report).await.0, status);
+    }
+    let answer = server.query.clone().hits(v1::HitsRequest::default()).await;
+    let models = answer.unwrap().into_inner().models;
+    let lost = |hits: &v1::ModelHits| hits.losses.iter().map(|loss| loss.tokens).sum::<u64>();
+    assert_eq!(Vec::from_iter(models.iter().map(lost)), [900, 0]);
+}

@@ -1,3 +1,4 @@
+from kvindex.v1 import query_pb2 as _query_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -56,20 +57,22 @@ class ReportRequestsRequest(_message.Message):
     def __init__(self, tenant: _Optional[str] = ..., requests: _Optional[_Iterable[_Union[FinishedRequest, _Mapping]]] = ...) -> None: ...
 
 class FinishedRequest(_message.Message):
-    __slots__ = ("model", "worker_id", "result", "first_token_ms", "prompt_tokens", "cached_tokens")
+    __slots__ = ("model", "worker_id", "result", "first_token_ms", "prompt_tokens", "cached_tokens", "loss")
     MODEL_FIELD_NUMBER: _ClassVar[int]
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     RESULT_FIELD_NUMBER: _ClassVar[int]
     FIRST_TOKEN_MS_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    LOSS_FIELD_NUMBER: _ClassVar[int]
     model: str
     worker_id: str
     result: RequestResult
     first_token_ms: float
     prompt_tokens: int
     cached_tokens: int
-    def __init__(self, model: _Optional[str] = ..., worker_id: _Optional[str] = ..., result: _Optional[_Union[RequestResult, str]] = ..., first_token_ms: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ...) -> None: ...
+    loss: _query_pb2.LostPrefix
+    def __init__(self, model: _Optional[str] = ..., worker_id: _Optional[str] = ..., result: _Optional[_Union[RequestResult, str]] = ..., first_token_ms: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., loss: _Optional[_Union[_query_pb2.LostPrefix, _Mapping]] = ...) -> None: ...
 
 class ReportRequestsResponse(_message.Message):
     __slots__ = ()

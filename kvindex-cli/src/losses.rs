@@ -1,0 +1,38 @@
+//! The part of `kvindex hits` that ranks what has broken the cache.
+
+use kvindex_client::v1;
+
+use crate::printable;
+use crate::wrap::wrapped;
+
+const TITLE: &str = "What broke the cache, largest cause first:";
+/// The indent of a cause's lines, which is the width of its number.
+const INDENT: &str = "   ";
+
+/// Returns the causes with their sources and remedies; `None` if no turn has lost its prefix.
+pub(crate) fn section(hits: &v1::ModelHits, width: usize) -> Option<String> {
+    if hits.losses.is_empty() {
+        return None;
+    }
+    let mut lines = vec![TITLE.to_owned()];
+    for (position, loss) in hits.losses.iter().enumerate() {
+        lines.push(item(&format!("{}. ", position + 1), &loss.message, width));
+        for source in &loss.sources {
+            lines.push(item(&format!("{INDENT}- "), &source.message, width));
+        }
+        lines.push(item(INDENT, &loss.remedy, width));
+    }
+    Some(lines.join("\n"))
+}
+
+/// Returns a text after a marker. Its further lines begin below its first word.
+fn item(marker: &str, text: &str, width: usize) -> String {
+    let lines = wrapped(&printable::name(text), width.saturating_sub(marker.len()));
+    let separator = format!("\n{}", " ".repeat(marker.len()));
+    format!("{marker}{}", lines.join(&separator))
+}
+
+/// Returns true if [`section`] already shows a finding. The node has such findings for `kvindex doctor`.
+pub(crate) fn shows(finding: &v1::HitFinding) -> bool {
+    finding.cause.ends_with("_changed")
+}

@@ -1,0 +1,248 @@
+//! Decides how many tokens a turn has lost, and names one cause.
+//!
+//! The engine's counts give the loss. For example, the previous prompt had 18,000 tokens, and the engine has reused 3,000
+//! of this turn: 15,000 are lost. If `tools[6]` has changed, and a sixth of the previous request's text stands before it,
+//! that change explains them. Such positions are estimates from bytes. They only select the cause, with wide margins, and
+//! never enter a count.
+
+use kvindex_client::v1::{self, LossCause, PartEdit};
+use kvindex_engines::{Edit, PartChange, PartKind, RequestPart, Section, changes};
+
+use super::TokenCount;
+use super::keys::{bytes_of, dialogue, last_answer};
+
+/// A smaller loss is normal: the next prompt renders the end of the previous one differently.
+const MIN_LOST_TOKENS: u64 = 128;
+/// Engines reuse only whole blocks. Those of hybrid models are the largest, with up to about this many tokens.
+const MAX_BLOCK_TOKENS: u64 = 2304;
+/// An estimated loss counts from one in this many of the previous prompt's tokens. The estimate's own error is smaller.
+const MAX_TOKENS_PER_ESTIMATED: u64 = 4;
+/// One text has at most this many times as many tokens for a byte as the rest of its request.
+const MAX_DENSITY: u64 = 2;
+/// The order in which changes are suspected. Many settings do not reach the prompt, so they come last.
+const SUSPECTS: [Section; 4] = [
+    Section::Tools,
+    Section::System,
+    Section::Messages,
+    Section::Settings,
+];
+
+/// Where a turn was computed, compared with its previous turn.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Placement {
+    SameCache,
+    /// The same engine, which has chosen one of its ranks itself.
+    UnknownRank,
+    /// Another engine or rank, although the previous one could serve.
+    Detour,
+    /// Another engine, because the previous one could not serve.
+    Displaced,
+}
+
+/// What the index has answered about a turn, in tokens.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct IndexAnswer {
+    /// The beginning of the prompt that the index was asked about.
+    pub(super) queried: u64,
+    /// The longest match of any engine.
+    pub(super) best: u64,
+    /// The match of the chosen engine.
+    pub(super) chosen: u64,
+}
+
+/// A turn that has ended, and its previous turn.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TurnPair<'a> {
+    pub(super) previous: &'a [RequestPart],
+    pub(super) previous_length: TokenCount,
+    pub(super) next: &'a [RequestPart],
+    pub(super) next_length: TokenCount,
+    pub(super) reused: TokenCount,
+    pub(super) placement: Placement,
+    pub(super) index: Option<IndexAnswer>,
+    /// `None` if the index has not answered.
+    pub(super) block_tokens: Option<u64>,
+}
+
+impl TurnPair<'_> {
+    /// Returns the loss, without its client; `None` if there is none. O(parts), but O(1) without a loss.
+    pub(super) fn loss(&self) -> Option<v1::LostPrefix> {
+        let counts = [self.previous_length, self.next_length, self.reused];
+        let is_estimate = counts
+            .iter()
+            .any(|count| matches!(count, TokenCount::Estimated(_)));
+        let lost = self.lost_tokens();
+        let mut noise = MIN_LOST_TOKENS.max(self.block_tokens.unwrap_or(0));
+        if is_estimate {
+            noise = noise.max(self.reusable_tokens() / MAX_TOKENS_PER_ESTIMATED);
+        }
+        if lost <= noise {
+            return None;
+        }
+        let mut loss = v1::LostPrefix {
+            tokens: lost,
+            estimated: is_estimate,
+            ..v1::LostPrefix::default()
+        };
+        let found = changes(self.previous, self.next);
+        if let Some(change) = self.change_to_blame(&found) {
+            loss.set_cause(cause_of(change.section));
+            loss.set_edit(edit_of(change.edit));
+            loss.part = change.path.to_string();
+            return Some(loss);
+        }
+        if self.may_be_partial_block() {
+            return None;
+        }
+        let cause = self.cause_besides(&found);
+        // An estimate without a cause is more likely wrong than a loss.
+        if is_estimate && cause == LossCause::Unexplained {
+            return None;
+        }
+        loss.set_cause(cause);
+        Some(loss)
+    }
+
+    /// Returns the tokens that the previous prompt would have given.
+    fn reusable_tokens(&self) -> u64 {
+        let tokens = self.previous_length.tokens().min(self.next_length.tokens());
+        tokens - tokens % self.block_tokens.unwrap_or(1).max(1)
+    }
+
+    fn lost_tokens(&self) -> u64 {
+        self.reusable_tokens().saturating_sub(self.reused.tokens())
+    }
+
+    /// Returns true if the loss may be the last block of unknown size. No block is larger than the reused tokens.
+    fn may_be_partial_block(&self) -> bool {
+        self.block_tokens.is_none()
+            && self.lost_tokens() < MAX_BLOCK_TOKENS.min(self.reused.tokens())
+    }
+
+    /// Returns an estimate of the tokens in the first `bytes` of the previous request.
+    fn tokens_before(&self, bytes: u64) -> u64 {
+        let share = bytes as f64 / bytes_of(self.previous).max(1) as f64;
+        (self.previous_length.tokens() as f64 * share) as u64
+    }
+
+    /// Returns the first change that has reached the prompt, and that alone would have cost half of the loss.
+    fn change_to_blame(&self, found: &[PartChange]) -> Option<PartChange> {
+        let in_section = |section: Section| {
+            found
+                .iter()
+                .find(|change| change.section == section)
+                .copied()
+        };
+        let mut suspects = SUSPECTS.into_iter().filter_map(in_section);
+        suspects.find(|change| self.may_have_broken(change) && self.explains_half(change))
+    }
+
+    /// Returns false if the engine has reused tokens far behind the change.
+    fn may_have_broken(&self, change: &PartChange) -> bool {
+        // Another engine lacks the prompt in any case, which tells nothing about a setting.
+        if change.section == Section::Settings && self.placement != Placement::SameCache {
+            return false;
+        }
+        let end_bytes = if change.section == Section::Messages {
+            change.bytes_before + bytes_of(&change.previous)
+        } else {
+            // Templates print settings, tools and system prompt in any order.
+            bytes_of(self.previous) - bytes_of(dialogue(self.previous))
+        };
+        self.reused.tokens() <= MAX_DENSITY * self.tokens_before(end_bytes) + MIN_LOST_TOKENS
+    }
+
+    fn explains_half(&self, change: &PartChange) -> bool {
+        let unchanged = self.tokens_before(change.bytes_before);
+        let behind = self.previous_length.tokens().saturating_sub(unchanged);
+        2 * behind >= self.lost_tokens()
+    }
+
+    /// Returns the cause of a loss that none of the changes explains.
+    fn cause_besides(&self, found: &[PartChange]) -> LossCause {
+        match self.placement {
+            Placement::Displaced => LossCause::EngineUnavailable,
+            Placement::UnknownRank => LossCause::Unexplained,
+            // The previous engine would not have helped.
+            Placement::Detour
+                if self
+                    .index
+                    .is_some_and(|index| self.lacks(index, index.best)) =>
+            {
+                self.cause_of_absence(found)
+            }
+            Placement::Detour => LossCause::Detour,
+            // The engine's events contradict an eviction.
+            Placement::SameCache
+                if self
+                    .index
+                    .is_some_and(|index| !self.lacks(index, index.chosen)) =>
+            {
+                LossCause::Unexplained
+            }
+            Placement::SameCache => self.cause_of_absence(found),
+        }
+    }
+
+    /// Returns true if a match ends before the previous prompt does, and would not have saved half of the loss.
+    fn lacks(&self, index: IndexAnswer, matched: u64) -> bool {
+        let expected = index.queried.min(self.reusable_tokens());
+        let is_short = matched + MIN_LOST_TOKENS < expected;
+        is_short && matched < self.reused.tokens() + self.lost_tokens() / 2
+    }
+
+    /// Returns why the previous engine lacks the prompt: it has evicted it, unless the prompt may differ after all.
+    fn cause_of_absence(&self, found: &[PartChange]) -> LossCause {
+        let has_large_change = found.iter().any(|change| self.explains_half(change));
+        let has_shrunk =
+            found.is_empty() && self.next_length.tokens() < self.previous_length.tokens();
+        if has_large_change || has_shrunk || self.may_be_rewritten() {
+            return LossCause::Unexplained;
+        }
+        LossCause::Evicted
+    }
+
+    /// Returns true if the loss begins where a chat template may render the previous request differently now. When a
+    /// user speaks again, templates drop earlier thoughts, or move text that they put before the last user message.
+    fn may_be_rewritten(&self) -> bool {
+        let input_start = last_answer(self.next).map_or(0, |answer| answer.end);
+        if !self.next[input_start..]
+            .iter()
+            .any(|part| part.kind == PartKind::User)
+        {
+            return false;
+        }
+        let previous = self.previous;
+        let first_thought = previous
+            .iter()
+            .position(|part| part.kind == PartKind::Reasoning);
+        let last_user = previous
+            .iter()
+            .rposition(|part| part.kind == PartKind::User);
+        // Text before the first user message is what an eviction leaves too, because conversations share it.
+        let later_user = last_user.filter(|position| last_answer(&previous[..*position]).is_some());
+        let Some(position) = first_thought.into_iter().chain(later_user).min() else {
+            return false;
+        };
+        let unchanged = self.tokens_before(bytes_of(&previous[..position]));
+        self.reused.tokens() >= unchanged - unchanged / 4
+    }
+}
+
+fn cause_of(section: Section) -> LossCause {
+    match section {
+        Section::Settings => LossCause::SettingChanged,
+        Section::Tools => LossCause::ToolsChanged,
+        Section::System => LossCause::SystemChanged,
+        Section::Messages => LossCause::MessageChanged,
+    }
+}
+
+fn edit_of(edit: Edit) -> PartEdit {
+    match edit {
+        Edit::Changed => PartEdit::Changed,
+        Edit::Added => PartEdit::Added,
+        Edit::Removed => PartEdit::Removed,
+        Edit::Reordered => PartEdit::Reordered,
+    }
+}

@@ -1,0 +1,154 @@
+//! The hashes by which a turn finds the previous turn of its conversation, even if the client has changed a part of it.
+//!
+//! A turn repeats the previous request, and appends the model's answer and new input. So the parts before its last answer
+//! stand for the previous request. They are hashed in four ways, and each way survives other changes:
+//!
+//! ```text
+//!                 tools  system  user  answer  result  answer  result | answer  result
+//! Whole           ├─────────────────────────────────────────────────┤
+//! Dialogue                       ├──────────────────────────────────┤
+//! LastExchange                                         ├────────────┤
+//! LastAnswer                                           ├────┤
+//! ```
+//!
+//! A first turn, a sub-task and a request for a title have no earlier answer, or other messages before it. A retry and a
+//! branch find the turn that they continue, not the request that they replace.
+
+use kvindex_engines::{RequestPart, Section};
+use std::collections::HashSet;
+use std::ops::Range;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+/// A system prompt that is this many times as long as another one belongs to another task, such as writing a title.
+const MAX_SYSTEM_GROWTH: u64 = 2;
+/// A turn keeps at least one in this many messages of the previous one. Clearing all results of tools keeps about half;
+/// a summary that replaces the history keeps much less, and begins a new conversation.
+const MAX_MESSAGES_PER_KEPT: usize = 3;
+/// Without a session id, fewer bytes of equal messages may be equal by chance, such as "OK" and "Go on".
+const MIN_KEPT_BYTES: u64 = 128;
+
+/// The parts that a key covers, from the strongest evidence to the weakest.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Anchor {
+    Whole,
+    /// Survives other settings, tools and system prompts.
+    Dialogue,
+    /// Also survives changed or removed messages before the last answer.
+    LastExchange,
+    /// Also survives a changed last input.
+    LastAnswer,
+}
+
+/// The conversations among which a turn is searched.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TurnScope {
+    /// A hash of the caller, and of the session id if there is one.
+    pub(super) seed: u64,
+    pub(super) has_session: bool,
+}
+
+/// One hash of a request.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TurnKey {
+    pub(super) anchor: Anchor,
+    pub(super) hash: u64,
+}
+
+/// Returns the positions of the last answer. One answer may have several messages, such as a thought and two calls.
+pub(super) fn last_answer(parts: &[RequestPart]) -> Option<Range<usize>> {
+    let end = parts.iter().rposition(|part| part.kind.is_answer())? + 1;
+    let before = parts[..end].iter().rposition(|part| !part.kind.is_answer());
+    Some(before.map_or(0, |position| position + 1)..end)
+}
+
+pub(super) fn bytes_of<'a>(parts: impl IntoIterator<Item = &'a RequestPart>) -> u64 {
+    parts.into_iter().map(|part| u64::from(part.bytes)).sum()
+}
+
+pub(super) fn section_of(
+    parts: &[RequestPart],
+    section: Section,
+) -> impl Iterator<Item = &RequestPart> {
+    parts
+        .iter()
+        .filter(move |part| part.kind.section() == section)
+}
+
+/// Returns the messages of the conversation, which are the last parts.
+pub(super) fn dialogue(parts: &[RequestPart]) -> &[RequestPart] {
+    let start = parts.partition_point(|part| part.kind.section() != Section::Messages);
+    &parts[start..]
+}
+
+impl TurnScope {
+    /// Returns the keys of a request, strongest first. O(parts).
+    pub(super) fn keys(self, parts: &[RequestPart]) -> Vec<TurnKey> {
+        let messages = dialogue(parts);
+        let answer = last_answer(messages);
+        let mut keys = vec![self.key(Anchor::Whole, parts)];
+        // Many users send the same first message, each with a system prompt of their own.
+        if answer.is_some() || self.has_session {
+            keys.push(self.key(Anchor::Dialogue, messages));
+        }
+        if let Some(answer) = answer {
+            keys.push(self.key(Anchor::LastExchange, &messages[answer.start..]));
+            keys.push(self.key(Anchor::LastAnswer, &messages[answer]));
+        }
+        keys
+    }
+
+    fn key(self, anchor: Anchor, parts: &[RequestPart]) -> TurnKey {
+        let mut hash = xxh3_64_with_seed(&[anchor as u8], self.seed);
+        for part in parts {
+            hash = xxh3_64_with_seed(&part.hash.to_le_bytes(), hash);
+        }
+        TurnKey { anchor, hash }
+    }
+
+    /// Returns true if `repeated`, the parts before a turn's last answer, can be a changed form of the request `earlier`.
+    /// Both have the same key of `anchor`. O(parts).
+    pub(super) fn is_same_conversation(
+        self,
+        anchor: Anchor,
+        earlier: &[RequestPart],
+        repeated: &[RequestPart],
+    ) -> bool {
+        match anchor {
+            Anchor::Whole => true,
+            Anchor::Dialogue => has_similar_system_prompt(earlier, repeated),
+            Anchor::LastExchange | Anchor::LastAnswer => {
+                has_similar_system_prompt(earlier, repeated)
+                    && self.keeps_messages(earlier, repeated)
+            }
+        }
+    }
+
+    fn keeps_messages(self, earlier: &[RequestPart], repeated: &[RequestPart]) -> bool {
+        let kept = kept_parts(earlier, repeated, Section::Messages);
+        let keeps_enough = kept.len() * MAX_MESSAGES_PER_KEPT >= dialogue(earlier).len();
+        keeps_enough && (self.has_session || bytes_of(&kept) >= MIN_KEPT_BYTES)
+    }
+}
+
+/// Returns true if the system prompt has about the same length, or has kept half of its text.
+fn has_similar_system_prompt(earlier: &[RequestPart], repeated: &[RequestPart]) -> bool {
+    let old_bytes = bytes_of(section_of(earlier, Section::System));
+    let new_bytes = bytes_of(section_of(repeated, Section::System));
+    if old_bytes.max(new_bytes) <= MAX_SYSTEM_GROWTH * old_bytes.min(new_bytes) {
+        return true;
+    }
+    2 * bytes_of(&kept_parts(earlier, repeated, Section::System)) > old_bytes
+}
+
+/// Returns the parts of a section of `earlier` that `repeated` has too, at any position.
+fn kept_parts(
+    earlier: &[RequestPart],
+    repeated: &[RequestPart],
+    section: Section,
+) -> Vec<RequestPart> {
+    let hashes: HashSet<u64> = section_of(repeated, section)
+        .map(|part| part.hash)
+        .collect();
+    let kept = section_of(earlier, section).filter(|part| hashes.contains(&part.hash));
+    kept.copied().collect()
+}

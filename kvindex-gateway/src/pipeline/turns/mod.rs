@@ -1,0 +1,280 @@
+//! Compares each turn of a conversation with its previous turn, to name the cause when it loses that turn's prompt.
+//!
+//! | when | function | file |
+//! | --- | --- | --- |
+//! | the request arrives | [`Turns::begin`] finds the previous turn | `keys.rs` |
+//! | an engine accepts it | [`Turns::accept`] remembers it | `memory.rs` |
+//! | its response ends | [`TurnAttempt::end`] returns the loss | `cause.rs` |
+//!
+//! Only hashes, lengths and paths are kept. A replica knows only the turns that it has sent itself. See
+//! docs/decisions/0071-naming-what-broke-the-cache.md.
+
+mod cause;
+mod keys;
+mod memory;
+#[cfg(test)]
+mod turns_test;
+
+use kvindex_client::v1;
+use kvindex_engines::{ClientName, RequestPart, changes};
+use kvindex_scheduler::FlowId;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+
+use super::affinity::Destination;
+use super::caller::Caller;
+use super::outcome::{MatchedPart, Outcome};
+use super::prompt::PreparedPrompt;
+use super::route::Route;
+use super::session::SessionId;
+use crate::access_log::TokenUsage;
+use cause::{IndexAnswer, Placement, TurnPair};
+use keys::{Anchor, TurnScope, bytes_of, dialogue, last_answer};
+use memory::{SentTurn, TurnMemory};
+
+/// A number of tokens, and how reliable it is.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum TokenCount {
+    /// An engine has counted them.
+    Counted(u64),
+    Estimated(u64),
+}
+
+/// The turns that this replica has sent.
+#[derive(Debug, Default)]
+pub(super) struct Turns {
+    memory: TurnMemory,
+    next_number: AtomicU64,
+}
+
+/// The sender of a request.
+#[derive(Debug, Clone)]
+pub(super) struct TurnSender {
+    pub(super) caller: Caller,
+    pub(super) session: Option<SessionId>,
+    pub(super) client: ClientName,
+}
+
+/// A request with messages. All its attempts share this value.
+#[derive(Debug)]
+pub(super) struct Turn {
+    credential: FlowId,
+    scope: TurnScope,
+    client: ClientName,
+    parts: Arc<[RequestPart]>,
+    previous: Option<EarlierTurn>,
+    /// Where the first attempt went.
+    first_choice: OnceLock<Destination>,
+}
+
+/// The turn that a request continues.
+#[derive(Debug)]
+struct EarlierTurn {
+    sent: Arc<SentTurn>,
+    /// False if both may be single questions after the same examples. A third such request in a row is a conversation.
+    is_certain: bool,
+    /// Whether its engine could serve the request.
+    is_eligible: bool,
+}
+
+/// One attempt to send a [`Turn`].
+#[derive(Debug)]
+pub(super) struct TurnAttempt {
+    turn: Arc<Turn>,
+    chosen: Destination,
+    expected_length: TokenCount,
+    index: Option<IndexAnswer>,
+    block_tokens: Option<u64>,
+    /// Set once an engine has accepted the request.
+    sent: Option<Arc<SentTurn>>,
+}
+
+/// Whether the gateway knows which data-parallel rank has computed a prompt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum RankKnowledge {
+    Known,
+    ChosenByEngine,
+}
+
+impl TokenCount {
+    fn tokens(self) -> u64 {
+        match self {
+            Self::Counted(tokens) | Self::Estimated(tokens) => tokens,
+        }
+    }
+}
+
+impl Turns {
+    /// Finds the previous turn of a request; returns `None` if the request has no messages. `can_serve` tells whether the
+    /// engine at an address could serve the request. O(parts).
+    pub(super) fn begin(
+        &self,
+        sender: TurnSender,
+        parts: &[RequestPart],
+        can_serve: impl FnOnce(&str) -> bool,
+    ) -> Option<Arc<Turn>> {
+        if dialogue(parts).is_empty() {
+            return None;
+        }
+        let TurnSender {
+            caller,
+            session,
+            client,
+        } = sender;
+        let scope = TurnScope {
+            seed: session.map_or(caller.scope, |session| session.key(caller, 0)),
+            has_session: session.is_some(),
+        };
+        let previous = self
+            .find(caller.key, scope, parts)
+            .map(|(sent, anchor)| EarlierTurn {
+                is_certain: anchor != Anchor::LastAnswer
+                    || scope.has_session
+                    || sent.continues.is_some(),
+                is_eligible: can_serve(&sent.destination.0),
+                sent,
+            });
+        Some(Arc::new(Turn {
+            credential: caller.key,
+            scope,
+            client,
+            parts: parts.into(),
+            previous,
+            first_choice: OnceLock::new(),
+        }))
+    }
+
+    fn find(
+        &self,
+        credential: FlowId,
+        scope: TurnScope,
+        parts: &[RequestPart],
+    ) -> Option<(Arc<SentTurn>, Anchor)> {
+        let repeated = &parts[..last_answer(parts)?.start];
+        scope.keys(repeated).into_iter().find_map(|key| {
+            let sent = self.memory.find(credential, key)?;
+            let is_same = scope.is_same_conversation(key.anchor, &sent.parts, repeated);
+            is_same.then_some((sent, key.anchor))
+        })
+    }
+
+    /// Remembers a turn that the engine at `destination` has accepted. O(parts).
+    pub(super) fn accept(&self, attempt: &mut TurnAttempt, destination: Destination) {
+        let turn = &attempt.turn;
+        let sent = Arc::new(SentTurn {
+            number: self.next_number.fetch_add(1, Ordering::Relaxed),
+            continues: turn.previous.as_ref().map(|previous| previous.sent.number),
+            parts: Arc::clone(&turn.parts),
+            keys: turn.scope.keys(&turn.parts),
+            destination,
+            expected_length: attempt.expected_length,
+            counted_tokens: OnceLock::new(),
+        });
+        self.memory.insert(turn.credential, Arc::clone(&sent));
+        attempt.sent = Some(sent);
+    }
+}
+
+impl Turn {
+    fn certain_previous(&self) -> Option<&EarlierTurn> {
+        self.previous
+            .as_ref()
+            .filter(|previous| previous.is_certain)
+    }
+
+    /// Returns the engine of the previous turn, and an estimate of the tokens before the first change. O(parts).
+    pub(super) fn unchanged_beginning(&self) -> Option<(Destination, u64)> {
+        let sent = &self.certain_previous()?.sent;
+        let bytes = changes(&sent.parts, &self.parts).first()?.bytes_before;
+        let tokens =
+            sent.length().tokens().saturating_mul(bytes) / bytes_of(sent.parts.iter()).max(1);
+        (tokens > 0).then(|| (sent.destination.clone(), tokens))
+    }
+}
+
+impl TurnAttempt {
+    /// Returns the attempt along `route`; `None` if the request is no turn.
+    pub(super) fn along(route: &Route, prompt: &PreparedPrompt) -> Option<Self> {
+        let prefill = &route.prefill;
+        let chosen = (prefill.engine.address.authority.clone(), prefill.rank);
+        let mut attempt = Self::new(prompt.turn.clone()?, chosen, prompt.tokens);
+        if prompt.outcome == Outcome::Matched {
+            attempt.expected_length = TokenCount::Counted(prompt.tokens);
+        }
+        if matches!(
+            prompt.outcome,
+            Outcome::Matched | Outcome::Partial(MatchedPart::KnownBeginning)
+        ) {
+            // Without events, the size is only a default.
+            attempt.block_tokens = prompt.hashing.map(|hashing| hashing.block_size.into());
+            attempt.index = prompt.length.counted.map(|queried| IndexAnswer {
+                queried,
+                best: route.best_match,
+                chosen: prefill.scheduled.cached_tokens,
+            });
+        }
+        Some(attempt)
+    }
+
+    fn new(turn: Arc<Turn>, chosen: Destination, estimated_tokens: u64) -> Self {
+        turn.first_choice.get_or_init(|| chosen.clone());
+        Self {
+            turn,
+            chosen,
+            expected_length: TokenCount::Estimated(estimated_tokens),
+            index: None,
+            block_tokens: None,
+            sent: None,
+        }
+    }
+
+    /// Records that an engine has computed the prompt. Returns what the turn has lost of its previous turn.
+    pub(super) fn end(self, usage: TokenUsage, rank: RankKnowledge) -> Option<v1::LostPrefix> {
+        let sent = self.sent.as_ref()?;
+        if let Some(tokens) = usage.prompt {
+            sent.counted_tokens.get_or_init(|| tokens);
+        }
+        let previous = self.turn.certain_previous()?;
+        // The match says nothing about another engine or rank than the chosen one.
+        let is_at_chosen = sent.destination == self.chosen && rank == RankKnowledge::Known;
+        let index = if is_at_chosen { self.index } else { None };
+        let reused = match usage.cached {
+            Some(tokens) => TokenCount::Counted(tokens),
+            None => TokenCount::Estimated(index?.chosen),
+        };
+        let pair = TurnPair {
+            previous: &previous.sent.parts,
+            previous_length: previous.sent.length(),
+            next: &sent.parts,
+            next_length: sent.length(),
+            reused,
+            placement: self.placement(previous, &sent.destination, rank),
+            index,
+            block_tokens: self.block_tokens,
+        };
+        let mut loss = pair.loss()?;
+        self.turn.client.as_str().clone_into(&mut loss.client);
+        Some(loss)
+    }
+
+    fn placement(
+        &self,
+        previous: &EarlierTurn,
+        destination: &Destination,
+        rank: RankKnowledge,
+    ) -> Placement {
+        let before = &previous.sent.destination;
+        if before.0 == destination.0 && rank == RankKnowledge::ChosenByEngine {
+            return Placement::UnknownRank;
+        }
+        if before == destination {
+            return Placement::SameCache;
+        }
+        let has_failed = self.turn.first_choice.get() == Some(before);
+        if previous.is_eligible && !has_failed {
+            Placement::Detour
+        } else {
+            Placement::Displaced
+        }
+    }
+}

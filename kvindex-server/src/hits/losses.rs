@@ -1,0 +1,445 @@
+//! Adds up the tokens that turns of conversations have lost, by cause, and puts them into words.
+//!
+//! Pickers and routers find each loss and its cause, because only they see the requests. The sum of a cause is exact.
+//! Clients choose their names, so each cause keeps only its largest *sources*: combinations of part and client.
+
+use kvindex_engines::{ClientName, PartPath};
+use kvindex_proto::v1::{self, LossCause, PartEdit};
+use serde::{Deserialize, Serialize};
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use super::advice::HitFinding;
+
+/// Sources that a cause keeps in each period: about 1 KB. The further ones can still grow into the shown ones.
+const MAX_SOURCES: usize = 8;
+/// Sources that an answer has for each cause.
+const SHOWN_SOURCES: usize = 5;
+/// Share of the prompt tokens from which changed requests are a finding. At a hit rate of 90 %, it is a fifth of the
+/// computed tokens.
+const MIN_FINDING_SHARE: f64 = 0.02;
+
+/// A valid report about one request.
+#[derive(Debug, Clone)]
+pub(crate) struct ReportedLoss {
+    cause: LossCause,
+    source: SourceName,
+    sum: LossSum,
+}
+
+/// The field of a report that is not valid, and the rule that it breaks.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct InvalidLoss {
+    pub(crate) field: &'static str,
+    pub(crate) rule: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct SourceName {
+    /// Empty if the request has not changed.
+    part: String,
+    /// The number of a [`PartEdit`].
+    edit: i32,
+    client: String,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct LossSum {
+    requests: u64,
+    tokens: u64,
+    estimated_tokens: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct SourceSum {
+    name: SourceName,
+    sum: LossSum,
+    /// The tokens of the sources that this one has replaced. They count only for the choice of the next one to replace.
+    inherited_tokens: u64,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct CauseSum {
+    sum: LossSum,
+    sources: Vec<SourceSum>,
+}
+
+/// The losses of a period, by the number of their [`LossCause`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct Losses(BTreeMap<i32, CauseSum>);
+
+/// The words for a cause.
+struct CauseText {
+    /// What has happened; followed by "in 2 requests".
+    event: &'static str,
+    remedy: &'static str,
+}
+
+/// Returns true if the cause is a change of the request, which its client can avoid.
+fn is_change(cause: LossCause) -> bool {
+    matches!(
+        cause,
+        LossCause::ToolsChanged
+            | LossCause::SystemChanged
+            | LossCause::MessageChanged
+            | LossCause::SettingChanged
+    )
+}
+
+fn text_of(cause: LossCause) -> CauseText {
+    match cause {
+        LossCause::ToolsChanged => CauseText {
+            event: "The tools changed",
+            remedy: "Send the same tools in the same order in every turn. To restrict them, say so in a new message.",
+        },
+        LossCause::SystemChanged => CauseText {
+            event: "The system prompt changed",
+            remedy: "Keep it the same in every turn. Put a date, a mode or other changing text into a new message.",
+        },
+        LossCause::MessageChanged => CauseText {
+            event: "An earlier message changed",
+            remedy: "Only append messages. If the history must shrink, shrink it rarely, and by much.",
+        },
+        LossCause::SettingChanged => CauseText {
+            event: "A setting changed",
+            remedy: "The chat template prints this setting. Keep it the same in every turn.",
+        },
+        LossCause::Evicted => CauseText {
+            event: "The previous turn was no longer cached",
+            remedy: "Unless engines have restarted, enlarge the KV cache, offload it to host memory, or add engines.",
+        },
+        LossCause::Detour => CauseText {
+            event: "The scheduler chose another engine",
+            remedy: "With the default policy, it does so if the previous engine is too busy. If that is frequent, add engines.",
+        },
+        LossCause::EngineUnavailable => CauseText {
+            event: "The previous engine could not serve",
+            remedy: "It had failed or left, or the prompt had become too long for it. See `kvindex workers`.",
+        },
+        LossCause::Unexplained | LossCause::Unspecified => CauseText {
+            event: "The cause is unknown",
+            remedy: "The chat template may rewrite earlier turns, for example by dropping their reasoning. \
+                     Save a request, and run `kvindex explain --request FILE`.",
+        },
+    }
+}
+
+/// Returns a number with commas, such as `36,000`.
+fn with_commas(number: u64) -> String {
+    match number / 1000 {
+        0 => number.to_string(),
+        thousands => format!("{},{:03}", with_commas(thousands), number % 1000),
+    }
+}
+
+impl ReportedLoss {
+    /// Checks a report. A request counts with at most `max_tokens`.
+    pub(crate) fn new(report: &v1::LostPrefix, max_tokens: u64) -> Result<Self, InvalidLoss> {
+        let invalid = |field, rule| InvalidLoss { field, rule };
+        let cause = LossCause::checked(report.cause).map_err(|rule| invalid("cause", rule))?;
+        if cause == LossCause::Unspecified {
+            return Err(invalid("cause", "is required".to_owned()));
+        }
+        let edit = PartEdit::checked(report.edit).map_err(|rule| invalid("edit", rule))?;
+        if is_change(cause) == (edit == PartEdit::Unspecified) {
+            return Err(invalid(
+                "edit",
+                "must be set if the request has changed, and only then".to_owned(),
+            ));
+        }
+        let part = if is_change(cause) {
+            let path = report.part.parse::<PartPath>();
+            path.map_err(|rule| invalid("part", rule.to_owned()))?
+                .to_string()
+        } else {
+            String::new()
+        };
+        let client = report
+            .client
+            .parse::<ClientName>()
+            .map_err(|rule| invalid("client", rule))?;
+        let tokens = report.tokens.min(max_tokens);
+        Ok(Self {
+            cause,
+            source: SourceName {
+                part,
+                edit: edit.into(),
+                client: client.as_str().to_owned(),
+            },
+            sum: LossSum {
+                requests: 1,
+                tokens,
+                estimated_tokens: if report.estimated { tokens } else { 0 },
+            },
+        })
+    }
+}
+
+impl LossSum {
+    fn add(&mut self, other: Self) {
+        self.requests = self.requests.saturating_add(other.requests);
+        self.tokens = self.tokens.saturating_add(other.tokens);
+        self.estimated_tokens = self.estimated_tokens.saturating_add(other.estimated_tokens);
+    }
+
+    fn requests_text(self) -> String {
+        let noun = if self.requests == 1 {
+            "request"
+        } else {
+            "requests"
+        };
+        format!("{} {noun}", with_commas(self.requests))
+    }
+
+    fn tokens_text(self) -> String {
+        let tokens = with_commas(self.tokens);
+        if self.estimated_tokens > 0 {
+            format!("about {tokens} tokens computed again (an estimate)")
+        } else {
+            format!("{tokens} tokens computed again")
+        }
+    }
+}
+
+impl SourceSum {
+    fn rank(&self) -> u64 {
+        self.sum.tokens.saturating_add(self.inherited_tokens)
+    }
+
+    fn message(&self) -> v1::LossSource {
+        let SourceName { part, edit, client } = self.name.clone();
+        let mut subject = self.sum.requests_text();
+        if !client.is_empty() {
+            subject = format!("{subject} of {client}");
+        }
+        if !part.is_empty() {
+            let verb = match PartEdit::try_from(edit) {
+                Ok(PartEdit::Added) => "was added",
+                Ok(PartEdit::Removed) => "was removed",
+                Ok(PartEdit::Reordered) => "was reordered",
+                _ => "changed",
+            };
+            subject = format!("`{part}` {verb} in {subject}");
+        }
+        v1::LossSource {
+            part,
+            edit,
+            client,
+            requests: self.sum.requests,
+            tokens: self.sum.tokens,
+            estimated_tokens: self.sum.estimated_tokens,
+            message: format!("{subject}: {}", self.sum.tokens_text()),
+        }
+    }
+}
+
+impl CauseSum {
+    /// Counts a request of a source. A source with more than an eighth of the cause's tokens is always kept, whatever the
+    /// order. Source: Space-Saving (Metwally et al., ICDT 2005).
+    fn add_to_source(&mut self, name: &SourceName, sum: LossSum) {
+        if let Some(known) = self.sources.iter_mut().find(|known| known.name == *name) {
+            known.sum.add(sum);
+            return;
+        }
+        let mut inherited_tokens = 0;
+        if self.sources.len() >= MAX_SOURCES {
+            self.sources.sort_by_key(|source| Reverse(source.rank()));
+            inherited_tokens = self.sources.pop().map_or(0, |smallest| smallest.rank());
+        }
+        self.sources.push(SourceSum {
+            name: name.clone(),
+            sum,
+            inherited_tokens,
+        });
+    }
+
+    fn merge(&mut self, other: &Self) {
+        self.sum.add(other.sum);
+        for source in &other.sources {
+            match self
+                .sources
+                .iter()
+                .position(|known| known.name == source.name)
+            {
+                Some(position) => self.sources[position].sum.add(source.sum),
+                None => self.sources.push(source.clone()),
+            }
+        }
+        self.sources
+            .sort_by_key(|source| Reverse(source.sum.tokens));
+        self.sources.truncate(MAX_SOURCES);
+    }
+
+    fn message(&self, cause: LossCause) -> v1::CacheLoss {
+        let text = text_of(cause);
+        let mut sources = Vec::from_iter(self.sources.iter().map(SourceSum::message));
+        // Such a source would only repeat the cause.
+        sources.retain(|source| !source.part.is_empty() || !source.client.is_empty());
+        sources.sort_by_key(|source| Reverse(source.tokens));
+        sources.truncate(SHOWN_SOURCES);
+        v1::CacheLoss {
+            cause: cause.into(),
+            requests: self.sum.requests,
+            tokens: self.sum.tokens,
+            estimated_tokens: self.sum.estimated_tokens,
+            message: format!(
+                "{} in {}: {}.",
+                text.event,
+                self.sum.requests_text(),
+                self.sum.tokens_text()
+            ),
+            remedy: text.remedy.to_owned(),
+            sources,
+        }
+    }
+}
+
+impl Losses {
+    pub(super) fn add(&mut self, loss: &ReportedLoss) {
+        let cause = self.0.entry(loss.cause.into()).or_default();
+        cause.sum.add(loss.sum);
+        cause.add_to_source(&loss.source, loss.sum);
+    }
+
+    pub(super) fn merge(&mut self, other: &Self) {
+        for (cause, sum) in &other.0 {
+            self.0.entry(*cause).or_default().merge(sum);
+        }
+    }
+
+    /// Returns the causes, largest first. Leaves out those that only a later version knows.
+    pub(crate) fn ranked(&self) -> Vec<v1::CacheLoss> {
+        let mut ranked = Vec::new();
+        for (number, sum) in &self.0 {
+            if let Ok(cause) = LossCause::try_from(*number) {
+                ranked.push(sum.message(cause));
+            }
+        }
+        ranked.sort_by_key(|loss| Reverse(loss.tokens));
+        ranked
+    }
+
+    /// Returns the changes of requests that have cost a notable share of `prompt_tokens`.
+    pub(super) fn findings(&self, prompt_tokens: u64) -> Vec<HitFinding> {
+        let mut findings = Vec::new();
+        for loss in self.ranked() {
+            let cause = loss.cause();
+            if !is_change(cause) || (loss.tokens as f64) < MIN_FINDING_SHARE * prompt_tokens as f64
+            {
+                continue;
+            }
+            let message = match loss.sources.first() {
+                Some(largest) => format!("{} Above all, {}.", loss.message, largest.message),
+                None => loss.message,
+            };
+            findings.push(HitFinding {
+                cause: cause.name(),
+                is_alarm: false,
+                message,
+                remedy: text_of(cause).remedy,
+            });
+        }
+        findings
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn changed_tool(client: &str, tokens: u64) -> v1::LostPrefix {
+        v1::LostPrefix {
+            cause: LossCause::ToolsChanged.into(),
+            part: "tools[6]".into(),
+            edit: PartEdit::Changed.into(),
+            client: client.into(),
+            tokens,
+            estimated: false,
+        }
+    }
+
+    fn evicted(tokens: u64) -> v1::LostPrefix {
+        v1::LostPrefix {
+            cause: LossCause::Evicted.into(),
+            tokens,
+            ..v1::LostPrefix::default()
+        }
+    }
+
+    fn losses(reports: impl IntoIterator<Item = v1::LostPrefix>) -> Losses {
+        let mut losses = Losses::default();
+        for report in reports {
+            losses.add(&ReportedLoss::new(&report, 1 << 20).unwrap());
+        }
+        losses
+    }
+
+    #[test]
+    fn causes_of_all_nodes_are_ranked_by_tokens() {
+        let mut all = losses([evicted(20_000), changed_tool("opencode", 18_000)]);
+        all.merge(&losses([changed_tool("opencode", 18_000)]));
+        let ranked = all.ranked();
+        assert_eq!(
+            ranked[0].message,
+            "The tools changed in 2 requests: 36,000 tokens computed again."
+        );
+        assert_eq!(
+            ranked[0].sources[0].message,
+            "`tools[6]` changed in 2 requests of opencode: 36,000 tokens computed again"
+        );
+        assert_eq!(ranked[1].cause(), LossCause::Evicted);
+        assert_eq!(all.findings(1_000_000).len(), 1);
+        assert!(all.findings(10_000_000).is_empty());
+    }
+
+    #[test]
+    fn estimate_is_marked() {
+        let mut estimate = changed_tool("a", 1005);
+        estimate.estimated = true;
+        let loss = losses([estimate, changed_tool("a", 1000)])
+            .ranked()
+            .remove(0);
+        assert_eq!(loss.estimated_tokens, 1005);
+        assert!(loss.message.contains("about 2,005"), "{}", loss.message);
+        assert!(loss.sources[0].message.contains("estimate"));
+    }
+
+    #[test]
+    fn flood_of_names_hides_no_large_source_and_changes_no_sum() {
+        // Each single request of the flood is larger than one of the real client.
+        let round = |number| {
+            [
+                changed_tool(&format!("flood{number}"), 300),
+                changed_tool("real", 200),
+            ]
+        };
+        let period = losses((0..1000).flat_map(round));
+        let mut all = period.clone();
+        all.merge(&period);
+        assert!(
+            all.0
+                .values()
+                .all(|cause| cause.sources.len() <= MAX_SOURCES)
+        );
+        let loss = all.ranked().remove(0);
+        assert_eq!(loss.tokens, 1_000_000);
+        assert_eq!(loss.sources[0].client, "real");
+        assert_eq!(loss.sources[0].tokens, 400_000);
+    }
+
+    #[test]
+    fn report_has_only_known_words_and_a_bounded_count() {
+        let field = |change: fn(&mut v1::LostPrefix)| {
+            let mut report = changed_tool("a", 1);
+            change(&mut report);
+            ReportedLoss::new(&report, 1).unwrap_err().field
+        };
+        assert_eq!(field(|report| report.cause = 0), "cause");
+        assert_eq!(field(|report| report.cause = 99), "cause");
+        assert_eq!(field(|report| report.edit = 0), "edit");
+        assert_eq!(field(|report| report.part = "tools.secret".into()), "part");
+        assert_eq!(field(|report| report.client = "<b>".into()), "client");
+        assert_eq!(losses([evicted(u64::MAX)]).ranked()[0].tokens, 1 << 20);
+    }
+}
