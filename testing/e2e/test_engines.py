@@ -35,6 +35,9 @@ ENGINES = {
     "sglang": Sglang,
     # vLLM's default: `/tokenize` is its only way to token ids.
     "vllm_without_render": lambda: Vllm("--no-enable-scale-out"),
+    "vllm_without_flags": lambda: Vllm(
+        "--no-enable-scale-out", "--no-enable-prompt-tokens-details"
+    ),
     "vllm_with_images": lambda: VisionVllm(
         "--mm-processor-kwargs", '{"do_image_splitting": false}'
     ),
@@ -43,6 +46,7 @@ NEEDS = {
     "vllm": pytest.mark.needs(tools.VLLM, tools.MODEL_FILES),
     "sglang": pytest.mark.needs(tools.SGLANG, tools.MODEL_FILES),
     "vllm_without_render": pytest.mark.needs(tools.VLLM, tools.MODEL_FILES),
+    "vllm_without_flags": pytest.mark.needs(tools.VLLM, tools.MODEL_FILES),
     "vllm_with_images": pytest.mark.needs(tools.VLLM, tools.VISION_MODEL_FILES),
 }
 # Kinds of requests that an engine does not have. SGLang does not truncate, and its adapter would need weights.
@@ -675,3 +679,59 @@ def test_hits_equals_the_engines_counters_with_all_kinds_of_requests(
         for kind in [*KINDS[name], *list(NO_TOKEN_IDS[name]) * 4]:
             for front in "picker", "router":
                 deployment.ask(front, *new_request(kind, kind))
+
+
+# Responses echo their tools, and this one looks like a usage.
+DECOY = {"usage": {"input_tokens_details": {"cached_tokens": 0}}}
+DECOY_TOOL = {"type": "function", "name": "f", "parameters": {"default": DECOY}}
+# Responses come first, because only they have `cached_tokens` without a flag.
+MIXED_APIS = [
+    ("responses", {"tools": [DECOY_TOOL]}),
+    ("responses", {"stream": True}),
+    ("chat", {}),
+    ("chat", requests.STREAMED),
+    # vLLM puts these after the usage.
+    ("chat", {"return_token_ids": True, "return_prompt_text": True}),
+    ("completion", {}),
+    ("completion", requests.STREAMED),
+    ("messages", {}),
+    ("messages", {"stream": True}),
+]
+
+
+@needs_envoy
+@on_engines("vllm", "vllm_without_flags", "sglang")
+def test_the_hit_rate_of_mixed_apis_is_the_engines(engine, new_request, request):
+    deployment = Deployment(engine)
+    until(
+        "the node has read the counters", lambda: deployment.node.workers()[0]["served"]
+    )
+    before = engine.counted_tokens()
+    answers = []
+    for number, (kind, fields) in enumerate(MIXED_APIS):
+        path, body = new_request(kind, number)
+        answers.append(deployment.ask("router", path, body | fields)[-1])
+        deployment.observer.catch_up()
+        for front in "picker", "router":
+            answers.append(deployment.ask(front, path, body | fields)[-1])
+    after = engine.counted_tokens()
+    cached, total = after[0] - before[0], after[1] - before[1]
+    sent = sum(map(prompt_tokens, answers))
+    told = sum(map(cached_tokens, answers))
+
+    def all_counted():
+        (model,) = deployment.node.call("/v1/hits")["models"]
+        is_read = model["engines"] and model["engines"]["prompt_tokens"] >= total
+        return is_read and model["prompt_tokens"] >= sent and model
+
+    model = until("the node has counted all requests", all_counted)
+    bins = {row["name"]: row["tokens"] for row in model["bins"]}
+    assert model["hit_rate"] == pytest.approx(cached / total, abs=0.01), model
+    assert (model["prompt_tokens"], bins["reused"], bins["unused"]) == (sent, told, 0)
+    causes = {finding["cause"] for finding in model["findings"]}
+    assert causes <= {"unmatched"}, model
+    has_flags = request.node.callspec.params["engine"] != "vllm_without_flags"
+    assert (told == cached) == has_flags
+    output = " ".join(deployment.node.command("hits").stdout.split())
+    assert model["headline"] in output
+    assert ("--enable-prompt-tokens-details" in output) != has_flags
