@@ -16,7 +16,7 @@ from statistics import median
 
 import pytest
 
-from rig import IS_FULL, processes, tools, web
+from rig import IS_FULL, agents, processes, tools, web
 from rig.engines import BLOCK_SIZE, CHAT, COMPLETIONS, MESSAGES, MODEL, RESPONSES, Vllm
 from rig.gateway import FORWARD_TIME, PATIENT, Envoy, Fronts, Picker, Router
 from rig.node import Node
@@ -269,6 +269,38 @@ def test_a_long_conversation_stays_on_its_engine_without_token_ids(fleet, record
         rounds = converse(fleet, MESSAGES, replicas=2)
         assert_turns_hit([turn for turns in rounds[1:] for turn in turns], record)
     assert {turn.reason for turns in rounds for turn in turns} == {"no_render_route"}
+
+
+@pytest.mark.parametrize("front", FRONTS)
+def test_hits_names_the_tools_that_coding_clients_change(fleet, fronts, front, record):
+    previous_prompts = {}
+    lost_tokens = 0
+    for client in agents.codex, agents.opencode, agents.qwen_code:
+        for turn in client(project=next(seeds)):
+            address = fronts.addresses[front]
+            answer = read(web.send(address, turn.path, turn.body, turn.headers))
+            if turn.has_changed_tools:
+                reusable = previous_prompts[turn.conversation]
+                lost_tokens += reusable - cached_tokens(answer)
+            previous_prompts[turn.conversation] = prompt_tokens(answer)
+
+    def changes():
+        losses = fleet.node.call("/v1/hits")["models"][0]["losses"]
+        return [loss for loss in losses if loss["cause"].endswith("_changed")]
+
+    until(
+        "the node has both changes",
+        lambda: sum(loss["requests"] for loss in changes()) >= 2,
+    )
+    [loss] = changes()
+    record(f"{loss['tokens']} lost tokens; by the engines' responses {lost_tokens}")
+    assert loss["cause"] == "tools_changed"
+    assert loss["tokens"] == pytest.approx(lost_tokens, abs=2 * BLOCK_SIZE)
+    assert loss["estimated_tokens"] == 0
+    printed = fleet.node.command("hits")
+    assert "1. The tools changed in 2 requests" in printed
+    assert "`tools[6]` changed in 1 request of opencode" in printed
+    assert "`tools[7]` was added in 1 request of QwenCode" in printed
 
 
 # Priorities
