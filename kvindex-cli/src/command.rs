@@ -48,7 +48,7 @@ pub(crate) enum Command {
     /// Sorts the prompt tokens of all nodes' queries by what became of them. Without queries, shows how many computed
     /// tokens were cached at another worker. The numbers are estimates from samples.
     Hits(hits::HitsArgs),
-    /// Show live statistics of a node's workers, shards and queries
+    /// Show hit rate, time to first token, errors and engines, live
     Top(Box<top::TopArgs>),
     /// List registered workers and their event streams
     ///

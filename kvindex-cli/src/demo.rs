@@ -14,7 +14,7 @@ pub(crate) struct DemoArgs {
     /// Recording to play, as a path without suffix, such as `cases/conv-a` [default: a bundled one]
     #[arg(long, value_name = "CASE")]
     recording: Option<PathBuf>,
-    /// Keep the node and the engines running until Ctrl-C, to try `kvindex match` and `kvindex explain`
+    /// Keep the node and the engines running until Ctrl-C, with simulated requests, to try the status page, `kvindex top` and `kvindex explain`
     #[arg(long)]
     stay: bool,
     /// Address of the node; port 0 lets the system choose

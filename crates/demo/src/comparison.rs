@@ -105,7 +105,8 @@ async fn measure(
     Ok(totals)
 }
 
-fn message(conversation: u32, position: u32) -> Value {
+/// Returns a message of a conversation. The first is a long document.
+pub(crate) fn message(conversation: u32, position: u32) -> Value {
     let role = if position.is_multiple_of(2) {
         "user"
     } else {

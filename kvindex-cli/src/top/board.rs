@@ -10,6 +10,8 @@ use crate::tables::trust_name;
 /// Everything on the screen.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
 pub(super) struct Dashboard {
+    /// The last minutes of requests, and the engines; `None` if the node has not returned them.
+    pub(super) traffic: Option<v1::TrafficResponse>,
     pub(super) node: NodeLine,
     pub(super) workers: Vec<WorkerRow>,
     pub(super) shards: Vec<ShardRow>,
@@ -167,7 +169,11 @@ impl Dashboard {
         let workers = worker_rows(now, before);
         let shards = shard_rows(now, before);
         let node = node_line(server, now, before, &workers);
-        let missing = [now.cluster.as_ref().err(), now.page.as_ref().err()];
+        let missing = [
+            now.traffic.as_ref().err(),
+            now.cluster.as_ref().err(),
+            now.page.as_ref().err(),
+        ];
         let waits = now
             .cluster
             .as_ref()
@@ -179,6 +185,7 @@ impl Dashboard {
             .flatten()
             .chain(waits)
             .cloned()
+            .chain(now.traffic.as_ref().ok().and_then(missing_nodes_note))
             .collect();
         let warning = now
             .cluster
@@ -187,6 +194,7 @@ impl Dashboard {
             .map(|cluster| cluster.warning.clone())
             .filter(|text| !text.is_empty());
         Self {
+            traffic: now.traffic.clone().ok(),
             node,
             workers,
             shards,
@@ -197,6 +205,17 @@ impl Dashboard {
             warning,
         }
     }
+}
+
+fn missing_nodes_note(traffic: &v1::TrafficResponse) -> Option<String> {
+    let nodes = Vec::from_iter(traffic.missing_nodes.iter().map(u64::to_string));
+    let note = || {
+        format!(
+            "the figures lack the requests of silent nodes: {}",
+            nodes.join(", ")
+        )
+    };
+    (!nodes.is_empty()).then(note)
 }
 
 fn node_line(

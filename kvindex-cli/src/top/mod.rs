@@ -1,5 +1,5 @@
-//! `kvindex top`: shows live statistics of a node: workers with lag and rates, shards, and queries. It requests them
-//! once per interval, and not while it is paused.
+//! `kvindex top`: shows the last minutes of requests, the engines, and the node's index. It requests them once per
+//! interval, and not while it is paused.
 
 mod board;
 mod draw;
@@ -12,6 +12,8 @@ mod view;
 
 use anyhow::Context;
 use clap::Args;
+use kvindex_client::v1;
+use kvindex_traffic::MAX_MINUTES;
 use std::io::IsTerminal;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -24,12 +26,16 @@ use board::Dashboard;
 use sampler::Sampler;
 use view::View;
 
-/// Show live statistics of a node's workers, shards and queries.
+/// Show hit rate, time to first token, errors and engines, live.
 #[derive(Debug, Args)]
 pub(crate) struct TopArgs {
     /// Time between updates
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = units::duration::<200, 3_600_000>)]
     interval: Duration,
+    /// Minutes that the figures and their plots cover
+    #[arg(long, value_name = "N", default_value_t = MAX_MINUTES,
+          value_parser = clap::value_parser!(u32).range(1..=i64::from(MAX_MINUTES)))]
+    minutes: u32,
     /// Print the statistics once and exit, after one interval to measure rates; in a pipe, COLUMNS sets the width
     #[arg(long)]
     once: bool,
@@ -40,7 +46,7 @@ pub(crate) struct TopArgs {
     /// Column to sort the workers by
     #[arg(long, value_enum, default_value = "worker")]
     sort: view::Column,
-    /// Show only workers whose ID, model, tenant or trust state contains this text
+    /// Show only engines and workers whose ID, model, tenant or trust state contains this text
     #[arg(
         long,
         value_name = "TEXT",
@@ -60,7 +66,11 @@ pub(crate) fn run(args: &TopArgs, format: Output) -> anyhow::Result<ExitCode> {
     }
     let view = View::new(args.sort, args.filter.clone());
     with_client(&args.server, async |client| {
-        let sampler = Sampler::new(client, args.metrics.as_deref(), &args.server)?;
+        let traffic = v1::TrafficRequest {
+            minutes: args.minutes,
+            ..v1::TrafficRequest::default()
+        };
+        let sampler = Sampler::new(client, traffic, args.metrics.as_deref(), &args.server)?;
         if live {
             return live::run(sampler, view, args.interval).await;
         }

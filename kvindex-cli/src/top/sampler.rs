@@ -1,4 +1,4 @@
-//! Takes samples of a node: workers, cluster status, hot prefixes and metrics page. Only the list of workers is
+//! Takes samples of a node: traffic, workers, cluster status, hot prefixes and metrics page. Only the list of workers is
 //! required, because a token may lack the rights for the others.
 
 use http::{Request, StatusCode, Uri, header};
@@ -25,6 +25,8 @@ const HOT_PREFIX_LIMIT: u32 = 20;
 pub(super) struct Sample {
     pub(super) at: Instant,
     pub(super) workers: Vec<v1::Worker>,
+    /// The last minutes of requests, or why they are missing.
+    pub(super) traffic: Result<v1::TrafficResponse, String>,
     /// The cluster's status, or why it is missing.
     pub(super) cluster: Result<v1::ClusterStatusResponse, String>,
     pub(super) page: Result<MetricsPage, String>,
@@ -38,6 +40,7 @@ pub(super) struct Sample {
 pub(super) struct Sampler {
     client: Client,
     server: String,
+    traffic: v1::TrafficRequest,
     http: HttpClient,
     /// The URL of the metrics page, or why it cannot be read.
     page_url: Result<String, String>,
@@ -50,6 +53,7 @@ pub(super) struct Sampler {
 impl Sampler {
     pub(super) fn new(
         client: Client,
+        traffic: v1::TrafficRequest,
         page: Option<&str>,
         server: &ServerArgs,
     ) -> anyhow::Result<Self> {
@@ -77,6 +81,7 @@ impl Sampler {
         Ok(Self {
             client,
             server: server.server.clone(),
+            traffic,
             http: HttpClient::default(),
             page_url,
             token,
@@ -100,7 +105,7 @@ impl Sampler {
             limit: Some(HOT_PREFIX_LIMIT),
             ..v1::HotPrefixesRequest::default()
         };
-        let ((workers, at), cluster, hot, schedule, page) = tokio::join!(
+        let ((workers, at), traffic, cluster, hot, schedule, page) = tokio::join!(
             // Rates are computed between the times of these responses.
             async {
                 (
@@ -110,6 +115,7 @@ impl Sampler {
                     Instant::now(),
                 )
             },
+            self.client.traffic(self.traffic.clone()),
             self.client.probe_cluster(Digests::Skip),
             self.client.hot_prefixes(hot),
             self.client
@@ -120,6 +126,7 @@ impl Sampler {
         Ok(Sample {
             at,
             workers: workers?.workers,
+            traffic: traffic.map_err(|error| format!("no figures of requests: {error}")),
             cluster,
             page,
             hot: hot.ok(),

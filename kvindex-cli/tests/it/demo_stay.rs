@@ -2,6 +2,7 @@
 
 use std::process::Command;
 
+use kvindex_testkit::wait;
 use kvindex_testkit_node::Process;
 
 use crate::demo_cases::case;
@@ -19,8 +20,23 @@ fn printed_commands_work_until_ctrl_c() {
         .iter()
         .filter(|line| line.contains(" --server "))
         .collect();
-    assert_eq!(pasted.len(), 3, "{printed:?}");
-    for line in &pasted {
+    assert_eq!(pasted.len(), 4, "{printed:?}");
+    let top = format!("{} --once --interval 0.2s", pasted[0]);
+    wait::until_blocking("top shows all four figures", || {
+        let output = Command::new("sh")
+            .args(["-c", top.as_str()])
+            .output()
+            .unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        let notes = [
+            "by the engines' counters",
+            "median; p95",
+            " requests",
+            "now; the peak was",
+        ];
+        wait::satisfies(text, |text| notes.iter().all(|note| text.contains(note)))
+    });
+    for line in &pasted[1..] {
         let output = Command::new("sh")
             .args(["-c", line.as_str()])
             .output()

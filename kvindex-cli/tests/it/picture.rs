@@ -90,6 +90,7 @@ fn colour(colour: Color) -> &'static str {
         Color::Idx(1 | 9) => "#f0707a",
         Color::Idx(2 | 10) => "#8fce7a",
         Color::Idx(3 | 11) => "#e6c07b",
+        Color::Idx(6 | 14) => "#6cc4d4",
         _ => INK,
     }
 }

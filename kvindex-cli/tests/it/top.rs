@@ -25,6 +25,7 @@ fn once_prints_the_workers_and_their_numbers() {
     let row = |id: &str| {
         let row = out
             .lines()
+            .skip_while(|line| !line.starts_with(" workers: "))
             .find(|line| line.starts_with(&format!("{id} ")))
             .unwrap();
         row.split_whitespace().collect::<Vec<_>>().join(" ")
@@ -106,6 +107,7 @@ fn filter_and_sort_order_are_applied() {
     ]);
     let at = |id: &str| {
         out.lines()
+            .skip_while(|line| !line.starts_with(" workers: "))
             .position(|line| line.starts_with(&format!("{id} ")))
             .unwrap()
     };

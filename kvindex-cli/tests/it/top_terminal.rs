@@ -24,8 +24,8 @@ const TEST_SIZE: Size = Size {
 
 /// Size of the picture in the documentation.
 const PICTURE_SIZE: Size = Size {
-    rows: 38,
-    columns: 132,
+    rows: 40,
+    columns: 138,
 };
 
 /// A shell on a terminal that runs `top` and then prints the terminal's state.

@@ -22,5 +22,6 @@ mod rig;
 mod router_lifetime;
 mod sessions;
 mod short_prompts;
+mod traffic;
 mod transfer_options;
 mod worker;

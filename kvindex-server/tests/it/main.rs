@@ -15,6 +15,7 @@ mod api_publish;
 mod api_register;
 mod api_routes;
 mod api_tokenize;
+mod api_traffic;
 mod api_watch;
 mod architecture;
 mod asking_engines;

@@ -1,6 +1,7 @@
 //! Plays recorded engines over real ZeroMQ sockets into a node, and compares every answer with the engines' own.
 
 pub mod ask;
+mod conversations;
 mod doubts;
 mod play;
 mod processes;
@@ -109,12 +110,13 @@ impl RecordingCheck {
         })
     }
 
-    /// Serves until Ctrl-C.
+    /// Serves until Ctrl-C, with simulated conversations for the screens.
     ///
     /// # Errors
-    /// Returns an error if the signal cannot be handled.
+    /// Returns an error if the signal cannot be handled, or the conversations cannot start.
     pub fn wait_for_ctrl_c(&self) -> anyhow::Result<()> {
-        self.setup.wait_for_ctrl_c()
+        let conversations = conversations::converse(self.setup.address());
+        self.setup.run_until_ctrl_c(conversations)
     }
 
     /// Stops the nodes and the engines.

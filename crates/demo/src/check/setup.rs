@@ -359,10 +359,18 @@ impl DemoSetup {
     }
 
     /// Waits for Ctrl-C.
-    pub(super) fn wait_for_ctrl_c(&self) -> anyhow::Result<()> {
-        self.runtime
-            .block_on(tokio::signal::ctrl_c())
-            .context("cannot wait for Ctrl-C")
+    pub(super) fn run_until_ctrl_c(
+        &self,
+        work: impl Future<Output = anyhow::Result<()>>,
+    ) -> anyhow::Result<()> {
+        self.runtime.block_on(async {
+            tokio::select! {
+                // First, so that the signal is handled before the work begins.
+                biased;
+                signal = tokio::signal::ctrl_c() => signal.context("cannot wait for Ctrl-C"),
+                ended = work => ended,
+            }
+        })
     }
 
     /// Returns the results of a cluster, or `None` for a single node.

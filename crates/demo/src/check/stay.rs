@@ -53,7 +53,7 @@ impl SampleCommands {
     /// Returns the text output.
     pub(super) fn text(&self) -> String {
         let mut text = format!(
-            "The node runs at {} until Ctrl-C. Try in another terminal:\n",
+            "The node runs at {} until Ctrl-C, with simulated engines and clients.\nTry in another terminal:\n",
             self.server
         );
         for command in self.commands() {
@@ -77,7 +77,9 @@ impl SampleCommands {
             program
         };
         let server = &self.server;
-        let mut commands = vec![format!("{program} workers --server {server}")];
+        let mut commands = Vec::from(
+            ["top", "workers"].map(|command| format!("{program} {command} --server {server}")),
+        );
         if let Some(path) = &self.tokens {
             let mut prompt = format!(
                 "--server {server} --model {MODEL} --tokens-file '{}'",

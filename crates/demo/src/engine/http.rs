@@ -1,11 +1,13 @@
 //! The engine's API: vLLM's `/tokenize` and OpenAI's list of models and completions calls, streamed or whole, with
 //! vLLM's `kv_transfer_params` where another engine computes the prompt.
 
+use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Json, Router};
+use futures_util::StreamExt;
 use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -14,6 +16,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::EngineOptions;
 use super::answer::{Completion, Usage};
 use super::events::Events;
+use super::metrics::EngineCounts;
 use super::rank::Rank;
 use crate::model::Job;
 
@@ -31,6 +34,7 @@ struct EngineState {
     ranks: Vec<Rank>,
     address: SocketAddr,
     requests: AtomicU64,
+    counts: Arc<EngineCounts>,
 }
 
 pub(super) fn routes(
@@ -47,12 +51,14 @@ pub(super) fn routes(
         ranks,
         address,
         requests: AtomicU64::new(0),
+        counts: Arc::default(),
     };
     Router::new()
         .route("/tokenize", post(tokenize))
         .route("/detokenize", post(detokenize))
         .route("/v1/models", get(models))
         .route("/v1/{*call}", post(complete))
+        .route("/metrics", get(metrics))
         .route("/health", get(async || ""))
         .with_state(Arc::new(engine))
 }
@@ -90,6 +96,16 @@ fn tokens_of(request: &Value) -> Option<Vec<u32>> {
 async fn models(State(engine): State<Arc<EngineState>>) -> Json<Value> {
     let card = json!({"id": engine.options.model, "object": "model", "owned_by": "kvindex", "parent": null});
     Json(json!({"object": "list", "data": [card]}))
+}
+
+async fn metrics(State(engine): State<Arc<EngineState>>) -> Response {
+    let options = &engine.options;
+    if !options.serves_metrics {
+        return StatusCode::NOT_FOUND.into_response();
+    }
+    let waiting = engine.ranks.iter().map(Rank::waiting).sum();
+    let cache_tokens = options.blocks * options.block_size * engine.ranks.len();
+    engine.counts.page(waiting, cache_tokens).into_response()
 }
 
 async fn tokenize(Json(request): Json<Value>) -> Response {
@@ -169,6 +185,7 @@ async fn complete(
         reports_hit: request["vllm_xargs"]["kv_cache_report_mode"] == "full",
         ..Job::default()
     };
+    let load = engine.counts.open(prompt);
     let Some(cached) = rank.compute(job, tokens).await else {
         return StatusCode::INTERNAL_SERVER_ERROR.into_response();
     };
@@ -176,6 +193,7 @@ async fn complete(
         prompt,
         cached: cached as usize,
     };
+    engine.counts.add_prompt(&usage);
     let length = ["max_completion_tokens", "max_tokens"]
         .iter()
         .find_map(|field| request.get(*field)?.as_u64());
@@ -190,7 +208,12 @@ async fn complete(
         transfer: transfer_flag("do_remote_decode").then(|| engine.transfer_params(number)),
     };
     if request.get("stream") == Some(&Value::Bool(true)) {
-        answer.into_stream()
+        answer.into_stream().map(|body| {
+            // The request counts as load until its body is dropped.
+            Body::from_stream(body.into_data_stream().inspect(move |_| {
+                let _kept = &load;
+            }))
+        })
     } else {
         answer.into_json().await
     }

@@ -4,6 +4,7 @@
 mod answer;
 mod events;
 mod http;
+mod metrics;
 mod rank;
 
 use anyhow::Context;
@@ -36,6 +37,8 @@ pub struct EngineOptions {
     pub ranks: u32,
     /// Endpoints that each rank binds. Several ranks need the port `*`.
     pub events: EventEndpoints,
+    /// Whether it has `/metrics`. Without, a scheduler knows its load only from the routers.
+    pub serves_metrics: bool,
 }
 
 impl Default for EngineOptions {
@@ -49,6 +52,7 @@ impl Default for EngineOptions {
             step: Duration::from_millis(5),
             ranks: 1,
             events: EventEndpoints::default(),
+            serves_metrics: false,
         }
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep};
@@ -17,6 +18,7 @@ const DEVICE: &str = "GPU";
 pub(super) struct Rank {
     block_size: usize,
     prompts: mpsc::Sender<OpenPrompt>,
+    waiting: Arc<AtomicU64>,
 }
 
 struct OpenPrompt {
@@ -30,6 +32,7 @@ struct RankTask {
     model: EngineModel,
     events: Arc<Events>,
     open: HashMap<usize, OpenPrompt>,
+    waiting: Arc<AtomicU64>,
 }
 
 impl Rank {
@@ -39,19 +42,27 @@ impl Rank {
         // The response paces its own tokens, so that it ends when its client leaves.
         let spec = ModelSpec::new(options.blocks, block_size as u64, Stages::Prefill);
         let model = EngineModel::new(spec.with_slowness(options.slowness));
+        let waiting = Arc::<AtomicU64>::default();
         tokio::spawn(
             RankTask {
                 block_size,
                 model,
                 events,
                 open: HashMap::new(),
+                waiting: Arc::clone(&waiting),
             }
             .run(received),
         );
         Self {
             block_size,
             prompts,
+            waiting,
         }
+    }
+
+    /// Returns the number of prompts that have not started.
+    pub(super) fn waiting(&self) -> u64 {
+        self.waiting.load(Ordering::Relaxed)
     }
 
     /// Computes `tokens` as the prompt of `job`. Returns the number of those that were cached.
@@ -85,6 +96,8 @@ impl RankTask {
     async fn run(mut self, mut prompts: mpsc::Receiver<OpenPrompt>) {
         let started = Instant::now();
         loop {
+            self.waiting
+                .store(self.model.metrics().waiting, Ordering::Relaxed);
             let step_end =
                 Duration::try_from_secs_f64(self.model.next_time()).unwrap_or(Duration::MAX);
             tokio::select! {

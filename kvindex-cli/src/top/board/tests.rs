@@ -51,6 +51,7 @@ fn sample(at: Instant, streams: &[(&str, u64, Option<u64>)], applied: Option<u64
     let page = "kvindex_api_call_seconds_bucket{le=\"+Inf\",method=\"match\"} 0\nprocess_cpu_seconds_total 1.0\n";
     let workers = streams.iter().map(worker).collect();
     Sample {
+        traffic: Ok(v1::TrafficResponse::default()),
         schedule: Vec::new(),
         at,
         workers,
@@ -166,4 +167,20 @@ fn hot_prefixes_and_query_rate_come_from_the_node() {
         (hot.sequence_hash.as_str(), hot.blocks, hot.held_by),
         ("00000000000000ab", 3, 2)
     );
+}
+
+#[test]
+fn incomplete_figures_are_noted() {
+    let mut now = sample(Instant::now(), &[], None);
+    now.traffic = Ok(v1::TrafficResponse {
+        missing_nodes: vec![2, 3],
+        ..v1::TrafficResponse::default()
+    });
+    let notes = Dashboard::new("http://n", &now, None).notes;
+    assert_eq!(
+        notes,
+        ["the figures lack the requests of silent nodes: 2, 3"]
+    );
+    now.traffic = Err("no figures".into());
+    assert_eq!(Dashboard::new("http://n", &now, None).notes, ["no figures"]);
 }

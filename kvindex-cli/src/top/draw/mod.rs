@@ -1,4 +1,9 @@
-//! Draws the screen, for a terminal and as text.
+//! Draws the screen, for a terminal and as text. It begins with what the clients see, continues with the engines,
+//! and ends with the index.
+
+mod engines;
+mod figures;
+mod heights;
 
 use kvindex_client::v1::{EngineSchedule, TrustState};
 use ratatui::backend::TestBackend;
@@ -14,6 +19,7 @@ use super::keys;
 use super::view::View;
 use crate::printable;
 use crate::tables::trust_name;
+use figures::TileGrid;
 
 /// Minimum width at which the table of workers has a column for the reason.
 const WIDE: u16 = 110;
@@ -23,6 +29,15 @@ const SECTION_ROWS: usize = 16;
 
 /// Minimum width of text output. In a narrower one, columns with text would be cut off.
 const MIN_TEXT_WIDTH: u16 = 80;
+
+/// Maximum lines of notes.
+const NOTE_LINES: usize = 4;
+
+/// Lines about the index as a whole, with their title.
+const INDEX_LINES: u16 = 3;
+
+/// Maximum lines of a table in text output.
+const MAX_TABLE_LINES: usize = 10_000;
 
 const BOLD: Style = Style::new().add_modifier(Modifier::BOLD);
 const DIM: Style = Style::new().add_modifier(Modifier::DIM);
@@ -35,68 +50,101 @@ pub(super) fn screen(
     view: &mut View,
     error: Option<&str>,
 ) {
-    let error = error.or(board.warning.as_deref());
-    let rows = view.rows(board).len();
-    let notes = u16::try_from(board.notes.len() + usize::from(error.is_some())).unwrap_or(u16::MAX);
-    let sections = if board.schedule.is_empty() { 3 } else { 5 };
-    let most = (frame.area().height / sections).max(3);
-    // Two more lines for the title and the headings.
-    let height = |rows: usize| match rows {
-        1.. => u16::try_from(rows.min(SECTION_ROWS) + 2).map_or(most, |rows| rows.min(most)),
-        _ => 0,
-    };
-    let shards = if view.shows_shards {
-        height(board.shards.len())
-    } else {
-        0
-    };
-    let hot = if view.shows_hot {
-        height(board.hot.len())
-    } else {
-        0
-    };
-    let schedule = if view.shows_workers {
-        height(board.schedule.len())
-    } else {
-        0
-    };
-    let parts = Layout::vertical([
-        Constraint::Length(3),
-        Constraint::Length(notes.min(4)),
-        Constraint::Fill(1),
-        Constraint::Length(schedule),
-        Constraint::Length(shards),
-        Constraint::Length(hot),
-        Constraint::Length(1),
-    ]);
-    let [header, notes_area, middle, loads, below, bottom, footer] = parts.areas(frame.area());
-    frame.render_widget(Paragraph::new(node_lines(&board.node)), header);
-    frame.render_widget(Paragraph::new(note_lines(board, error)), notes_area);
-    if view.shows_workers {
-        let [table, details] =
-            Layout::vertical([Constraint::Fill(1), Constraint::Length(1)]).areas(middle);
-        workers(frame, table, board, view);
-        let chosen = view
-            .cursor
-            .selected()
-            .map(|at| at.min(rows.saturating_sub(1)));
-        if let Some(row) = chosen.and_then(|at| view.rows(board).get(at).copied()) {
-            frame.render_widget(Paragraph::new(Line::styled(details_of(row), DIM)), details);
-        }
-    }
-    if schedule > 0 {
-        schedule_table(frame, loads, board);
-    }
-    if shards > 0 {
-        shard_table(frame, below, &board.shards);
-    }
-    if hot > 0 {
-        hot_table(frame, bottom, &board.hot);
-    }
-    frame.render_widget(Paragraph::new(footer_line(view)), footer);
+    let grid = TileGrid::of(frame.area());
+    sections(frame, grid, board, view, note_lines(board, error));
     if view.help {
         help(frame);
     }
+}
+
+fn sections(
+    frame: &mut Frame<'_>,
+    grid: TileGrid,
+    board: &Dashboard,
+    view: &mut View,
+    notes: Text<'static>,
+) {
+    let free = frame
+        .area()
+        .height
+        .saturating_sub(fixed_lines(grid, &notes));
+    let [engines, workers, schedule, shards, hot] = heights::divide(table_lines(board, view), free);
+    let heights = [
+        1,
+        notes.height() as u16,
+        grid.height(),
+        engines,
+        INDEX_LINES,
+        workers,
+        schedule,
+        shards,
+        hot,
+    ];
+    let [body, footer] =
+        Layout::vertical([Constraint::Fill(1), Constraint::Length(1)]).areas(frame.area());
+    let [
+        title,
+        notes_area,
+        tiles,
+        engines,
+        index,
+        workers,
+        schedule,
+        shards,
+        hot,
+    ] = Layout::vertical(heights.map(Constraint::Length)).areas(body);
+    frame.render_widget(Paragraph::new(title_line(board)), title);
+    frame.render_widget(Paragraph::new(notes), notes_area);
+    if let Some(total) = board
+        .traffic
+        .as_ref()
+        .and_then(|traffic| traffic.total.as_ref())
+    {
+        figures::draw(frame, tiles, grid, total);
+    }
+    engines::draw(frame, engines, &engines::rows(board, view));
+    frame.render_widget(index_summary(&board.node), index);
+    if !workers.is_empty() {
+        workers_with_details(frame, workers, board, view);
+    }
+    schedule_table(frame, schedule, board);
+    shard_table(frame, shards, &board.shards);
+    hot_table(frame, hot, &board.hot);
+    frame.render_widget(Paragraph::new(footer_line(view)), footer);
+}
+
+/// Returns the lines of everything but the tables.
+fn fixed_lines(grid: TileGrid, notes: &Text<'_>) -> u16 {
+    // The title and the footer have one each.
+    2 + notes.height() as u16 + grid.height() + INDEX_LINES
+}
+
+/// Returns the lines that the tables of engines, workers, scheduler, shards and hot prefixes need; 0 for a hidden one.
+fn table_lines(board: &Dashboard, view: &View) -> [u16; 5] {
+    // Two more lines for the title and the headings.
+    let lines = |rows: usize| match rows {
+        0 => 0,
+        _ => (rows + 2).min(MAX_TABLE_LINES) as u16,
+    };
+    let [mut workers, mut schedule, mut shards, mut hot] = [0; 4];
+    if view.shows_workers {
+        // One more line for the details of the selected row.
+        workers = lines(view.rows(board).len() + 1);
+        schedule = lines(board.schedule.len().min(SECTION_ROWS));
+    }
+    if view.shows_shards && are_shards_of_interest(board) {
+        shards = lines(board.shards.len().min(SECTION_ROWS));
+    }
+    if view.shows_hot {
+        hot = lines(board.hot.len().min(SECTION_ROWS));
+    }
+    let engines = lines(engines::rows(board, view).len());
+    [engines, workers, schedule, shards, hot]
+}
+
+/// Returns false for a single node that leads all its shards, as it always should.
+fn are_shards_of_interest(board: &Dashboard) -> bool {
+    board.node.nodes > 1 || board.shards.iter().any(|shard| shard.role != "leader")
 }
 
 /// Returns the screen as text, with as many lines as it needs.
@@ -104,21 +152,16 @@ pub(super) fn as_text(board: &Dashboard, view: &View, width: usize) -> anyhow::R
     let mut view = view.clone();
     // Text output has no selected row.
     view.cursor.select(None);
-    let lines = 3
-        + board.notes.len()
-        + view.rows(board).len()
-        + 3
-        + (board
-            .shards
-            .len()
-            .max(board.hot.len())
-            .max(board.schedule.len())
-            + 4)
-            * 5;
     let width = u16::try_from(width)?.max(MIN_TEXT_WIDTH);
-    let height = u16::try_from(lines.min(20_000))?;
+    let grid = TileGrid::flat(width);
+    let notes = note_lines(board, None);
+    let of_tables: u16 = table_lines(board, &view)
+        .iter()
+        .map(|lines| lines + 1)
+        .sum();
+    let height = fixed_lines(grid, &notes) + of_tables;
     let mut terminal = Terminal::new(TestBackend::new(width, height))?;
-    terminal.draw(|frame| screen(frame, board, &mut view, None))?;
+    terminal.draw(|frame| sections(frame, grid, board, &mut view, notes))?;
     let buffer = terminal.backend().buffer();
     let mut text = Vec::new();
     for row in 0..height.saturating_sub(1) {
@@ -133,16 +176,29 @@ pub(super) fn as_text(board: &Dashboard, view: &View, width: usize) -> anyhow::R
     Ok(text.join("\n").trim_end().to_owned())
 }
 
-fn node_lines(node: &NodeLine) -> Text<'static> {
+fn title_line(board: &Dashboard) -> Line<'static> {
+    let node = &board.node;
     let version = node.version.as_deref().unwrap_or("-");
-    let membership = match (&node.cluster_id, node.node_id) {
-        (Some(cluster), Some(id)) => format!(
-            "node {id} of cluster {}, {} nodes, leads {} shards",
+    let time = match board.traffic.as_ref().map(|traffic| traffic.minutes) {
+        None => String::new(),
+        Some(1) => "the last minute".to_owned(),
+        Some(minutes) => format!("the last {minutes} minutes"),
+    };
+    Line::from(vec![
+        Span::styled(format!("kvindex {}", printable::name(version)), BOLD),
+        Span::raw(format!("  {}  {time}", printable::name(&node.server))),
+    ])
+}
+
+fn index_summary(node: &NodeLine) -> Paragraph<'static> {
+    let title = match (&node.cluster_id, node.node_id) {
+        (Some(cluster), Some(id)) if node.nodes > 1 => format!(
+            " index: node {id} of cluster {}, {} nodes, leads {} shards ",
             printable::name(cluster),
             node.nodes,
             node.leads
         ),
-        _ => "no cluster".into(),
+        _ => " index ".to_owned(),
     };
     let size = match (node.bytes, node.max_bytes) {
         (Some(size), Some(cap)) => format!("{} of {}", bytes(size), bytes(cap)),
@@ -152,30 +208,27 @@ fn node_lines(node: &NodeLine) -> Text<'static> {
     let cpu = node
         .cpu_percent
         .map_or_else(|| "-".into(), |percent| format!("{percent:.1} %"));
-    Text::from(vec![
-        Line::from(vec![
-            Span::styled(format!("kvindex {}", printable::name(version)), BOLD),
-            Span::raw(format!("  {}  {membership}", printable::name(&node.server))),
-        ]),
+    let lines = vec![
         Line::from(format!(
-            "{} workers, {} streams, {} live   {} blocks   index {size}   cpu {cpu}",
+            "{} workers, {} streams, {} live   {} blocks   size {size}   cpu {cpu}",
             node.workers,
             node.streams,
             node.live,
             count(node.blocks)
         )),
         Line::from(format!(
-            "batches {}/s   queries {}/s   p50 {}   p99 {}",
+            "batches {}/s   queries {}/s   time of a query: p50 {}, p99 {}",
             rate(node.batches_per_s),
             rate(node.queries_per_s),
             milliseconds(node.p50_ms),
             milliseconds(node.p99_ms)
         )),
-    ])
+    ];
+    Paragraph::new(lines).block(section(title))
 }
 
 fn note_lines(board: &Dashboard, error: Option<&str>) -> Text<'static> {
-    let error = error.map(|why| {
+    let error = error.or(board.warning.as_deref()).map(|why| {
         Line::styled(
             printable::name(why).into_owned(),
             BAD.add_modifier(Modifier::BOLD),
@@ -185,7 +238,13 @@ fn note_lines(board: &Dashboard, error: Option<&str>) -> Text<'static> {
         .notes
         .iter()
         .map(|note| Line::styled(printable::name(note).into_owned(), DIM));
-    Text::from(error.into_iter().chain(notes).collect::<Vec<_>>())
+    Text::from(
+        error
+            .into_iter()
+            .chain(notes)
+            .take(NOTE_LINES)
+            .collect::<Vec<_>>(),
+    )
 }
 
 fn right(text: impl Into<String>) -> Cell<'static> {
@@ -208,6 +267,22 @@ fn section(title: String) -> Block<'static> {
         .borders(Borders::TOP)
         .border_style(DIM)
         .title(Line::styled(title, BOLD))
+}
+
+fn workers_with_details(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View) {
+    let rows = view.rows(board);
+    // Two more lines for the title and the headings.
+    let table_lines = (rows.len() + 2).min(usize::from(area.height).saturating_sub(1));
+    let lines = [
+        Constraint::Length(table_lines as u16),
+        Constraint::Length(1),
+    ];
+    let [table, details] = Layout::vertical(lines).areas(area);
+    workers(frame, table, board, view);
+    let last = rows.len().saturating_sub(1);
+    if let Some(row) = view.cursor.selected().and_then(|at| rows.get(at.min(last))) {
+        frame.render_widget(Paragraph::new(Line::styled(details_of(row), DIM)), details);
+    }
 }
 
 fn workers(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View) {

@@ -1,5 +1,7 @@
 #![allow(clippy::unwrap_used)]
 
+use kvindex_client::v1;
+
 use super::super::view::Column;
 use super::*;
 
@@ -49,6 +51,7 @@ fn board(workers: usize) -> Dashboard {
         ..NodeLine::default()
     };
     Dashboard {
+        traffic: None,
         schedule: Vec::new(),
         queues: QueueTotals::default(),
         warning: None,
@@ -58,6 +61,58 @@ fn board(workers: usize) -> Dashboard {
         hot: Vec::new(),
         notes: Vec::new(),
     }
+}
+
+/// Returns a board of a single node, whose last step has requests. The last engine is down.
+fn board_with_traffic(workers: usize) -> Dashboard {
+    let figures = v1::TrafficFigures {
+        hit_rate: Some(0.75),
+        first_token_p50_ms: Some(120.0),
+        first_token_p95_ms: Some(1900.0),
+        first_token_requests: 790,
+        requests: 800,
+        errors: 4,
+        error_rate: Some(0.005),
+        waiting: Some(7),
+        ..v1::TrafficFigures::default()
+    };
+    let mut steps = vec![v1::TrafficFigures::default(); 59];
+    steps.push(figures);
+    let engine = |n: usize| {
+        let mut engine = v1::EngineTraffic {
+            worker_id: format!("worker-{n}"),
+            status: v1::EngineStatus::Unreachable.into(),
+            ..v1::EngineTraffic::default()
+        };
+        if n + 1 < workers {
+            engine.set_status(v1::EngineStatus::Up);
+            engine.hit_rate = Some(0.75);
+            engine.first_token_mean_ms = Some(130.0);
+            engine.requests = 800;
+            engine.running = Some(3);
+            engine.waiting = Some(2);
+            engine.cache_use = Some(0.4);
+        }
+        engine
+    };
+    let mut board = board(workers);
+    board.node.nodes = 1;
+    board.traffic = Some(v1::TrafficResponse {
+        total: Some(v1::TrafficSeries {
+            summary: Some(figures),
+            steps,
+            hit_rate_origin: v1::HitRateOrigin::Engines.into(),
+            waiting_now: Some(2),
+        }),
+        models: vec![v1::ModelTraffic {
+            model: "llama".into(),
+            engines: (0..workers).map(engine).collect(),
+            ..v1::ModelTraffic::default()
+        }],
+        minutes: 10,
+        ..v1::TrafficResponse::default()
+    });
+    board
 }
 
 /// Returns the lines that a terminal of this size shows.
@@ -85,11 +140,25 @@ fn shown(
 
 #[test]
 fn text_output_shows_all_sections() {
-    let text = as_text(&board(2), &View::new(Column::Worker, String::new()), 80).unwrap();
+    let mut board = board_with_traffic(2);
+    board.node.nodes = 3;
+    let text = as_text(&board, &View::new(Column::Worker, String::new()), 80).unwrap();
     let expected = "\
-kvindex 0.1.0  http://127.0.0.1:9590  node 1 of cluster c1, 3 nodes, leads 1 sha
-2 workers, 2 streams, 2 live   2001 blocks   index 1.0 MiB   cpu -
-batches -/s   queries -/s   p50 -   p99 -
+kvindex 0.1.0  http://127.0.0.1:9590  the last 10 minutes
+hit rate  75 %                          time to first token  120 ms
+·····························▆ 100 %    ·····························█ 120 ms
+by the engines' counters                median; p95 1.9 s; 790 streams
+errors  0.5 %                           waiting requests  2
+·····························▁ 5.0 %    ·····························█ 7
+4 of 800 requests                       now; the peak was 7
+ engines ───────────────────────────────────────────────────────────────────────
+engine   state       hit rate first token requests running waiting KV use
+worker-1 unreachable        -           -        0       -       -      -
+worker-0 up              75 %      130 ms      800       3       2   40 %
+
+ index: node 1 of cluster c1, 3 nodes, leads 1 shards ──────────────────────────
+2 workers, 2 streams, 2 live   2001 blocks   size 1.0 MiB   cpu -
+batches -/s   queries -/s   time of a query: p50 -, p99 -
  workers: 2 of 2 streams, by worker ────────────────────────────────────────────
 worker              rank model      trust        lag ms   gen    blocks batches/s
 worker-0               0 llama      live              0     1      1000       2.5
@@ -109,6 +178,44 @@ shard role here              leader   term   applied   behind   age ms voters en
         text.lines().all(|line| line.chars().count() <= 80),
         "{text}"
     );
+}
+
+#[test]
+fn figures_come_first_then_engines_then_the_index_at_every_usual_size() {
+    for (width, height) in [(80, 24), (100, 30), (132, 38), (160, 50), (240, 24)] {
+        for workers in [2, 200] {
+            let mut view = View::new(Column::Worker, String::new());
+            let screen =
+                shown(&board_with_traffic(workers), &mut view, None, width, height).join("\n");
+            let positions = [
+                "hit rate  75 %",
+                "time to first token  120 ms",
+                "errors  0.5 %",
+                "waiting requests  2",
+                " engines",
+                " unreachable ",
+                " index ",
+                " workers: ",
+                "q quit",
+            ]
+            // The first tile's note has the word `engines` too.
+            .map(|text| screen.replace("the engines'", "").find(text));
+            assert!(positions[0].is_some() && positions.is_sorted(), "{screen}");
+            assert!(
+                screen.contains("median; p95 1.9 s; 790 streams"),
+                "{screen}"
+            );
+        }
+    }
+}
+
+#[test]
+fn single_node_shows_its_shards_only_if_one_is_in_trouble() {
+    let mut board = board_with_traffic(1);
+    let view = View::new(Column::Worker, String::new());
+    assert!(!as_text(&board, &view, 80).unwrap().contains("shard"));
+    board.shards[0].role = "stopped".into();
+    assert!(as_text(&board, &view, 80).unwrap().contains("shards: 1"));
 }
 
 #[test]
@@ -217,8 +324,11 @@ fn screen_shows_filter_pause_help_and_selected_sections() {
 
 #[test]
 fn control_characters_are_escaped_at_any_screen_size() {
-    let mut board = board(2);
+    let mut board = board_with_traffic(2);
     board.workers[0].worker_id = "a\u{1b}[2J\nb".into();
+    let model = &mut board.traffic.as_mut().unwrap().models[0];
+    model.model = "m\u{1b}".into();
+    model.engines[0].worker_id = board.workers[0].worker_id.clone();
     board.workers[0].reason = "x\u{9b}y".into();
     board.notes = vec!["note\u{7}".into(); 9];
     let mut view = View::new(Column::Worker, String::new());

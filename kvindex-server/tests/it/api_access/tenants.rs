@@ -388,3 +388,33 @@ async fn tenants_see_and_end_only_their_own_reservations() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tenants_report_and_see_only_their_own_traffic() {
+    for way in WAYS {
+        let node = node_with_a_and_b().await;
+        let failed = |model| json!({"model": model, "worker_id": "b/w", "result": "failed"});
+        let mut reports = json!({"requests": [failed("llama"), failed("unknown")]});
+        do_as(&node, "a", "report_requests", reports.clone()).await;
+        reports["tenant"] = "b".into();
+        let refused = node.call(way, "a", "report_requests", reports).await;
+        assert_eq!(refused.unwrap_err().code, "permission_denied");
+        let refused = node.call(way, "b", "traffic", json!({"tenant": "a"})).await;
+        assert_eq!(refused.unwrap_err().code, "permission_denied");
+
+        for (reader, errors, tenants) in [("a", 2, "a"), ("b", 0, "b"), ("root", 2, "ab")] {
+            let traffic = node.call(way, reader, "traffic", json!({})).await.unwrap();
+            assert_eq!(traffic["total"]["summary"]["errors"], errors, "{reader}");
+            let mut seen = String::new();
+            for model in traffic["models"].as_array().unwrap() {
+                seen += model["tenant"].as_str().unwrap();
+                let engines = model["engines"].as_array().unwrap();
+                assert!(
+                    engines.iter().all(|engine| engine["errors"] == 0),
+                    "{model}"
+                );
+            }
+            assert_eq!(seen, tenants);
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! Fills the screens of `--stay`: simulated clients talk to simulated engines through a router, without end.
+
+use anyhow::Context;
+use futures_util::future::join_all;
+use kvindex_client::{Client, ClientConfig};
+use kvindex_gateway::{Router, RouterOptions};
+use serde_json::json;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::time::sleep;
+
+use crate::comparison::message;
+use crate::engine::{Engine, EngineOptions};
+use crate::testbed::{STEP_TIMEOUT, gateway_options, post, registration};
+
+const ENGINES: [&str; 3] = ["simulated-0", "simulated-1", "simulated-2"];
+/// Each holds one conversation after another. Together they send about three requests a second.
+const CLIENTS: u32 = 7;
+/// A conversation has 4 to 8 turns, so that the clients do not begin new ones all at once.
+const MIN_TURNS: u32 = 4;
+const TURN_CHOICES: u32 = 5;
+/// Takes a second, so that an engine's metrics show running requests.
+const ANSWER_TOKENS: u32 = 40;
+const TOKEN_TIME: Duration = Duration::from_millis(25);
+/// Time between an answer and the next turn.
+const THINKING_TIME: Duration = Duration::from_millis(1200);
+
+/// Registers the engines with a node, and keeps them busy. Returns only after an error.
+pub(super) async fn converse(node: SocketAddr) -> anyhow::Result<()> {
+    let config = ClientConfig::new(format!("http://{node}")).admin_timeout(STEP_TIMEOUT);
+    let client = Client::connect(config)?;
+    let options = EngineOptions {
+        slowness: 1.0,
+        step: TOKEN_TIME,
+        serves_metrics: true,
+        ..EngineOptions::default()
+    };
+    let mut engines = Vec::new();
+    for id in ENGINES {
+        let engine = Engine::start(options.clone()).await?;
+        let registered = client.register(registration(id, &options, &engine)).await;
+        registered.with_context(|| format!("cannot register {id}"))?;
+        engines.push(engine);
+    }
+    let router_options = RouterOptions {
+        gateway: gateway_options(),
+        ..RouterOptions::default()
+    };
+    let router = Router::new(client, router_options);
+    router.fleet().refresh().await?;
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let url = format!("http://{}/v1/chat/completions", listener.local_addr()?);
+    let clients = (0..CLIENTS).map(|number| talk(&url, &options.model, number));
+    tokio::select! {
+        served = Arc::clone(&router).serve(listener, None, std::future::pending()) => served,
+        _ = join_all(clients) => Ok(()),
+    }
+}
+
+/// Never returns.
+async fn talk(url: &str, model: &str, client: u32) {
+    sleep(THINKING_TIME * client / CLIENTS).await;
+    let mut conversation = client;
+    loop {
+        for turn in 0..MIN_TURNS + conversation % TURN_CHOICES {
+            let messages = (0..=2 * turn).map(|position| message(conversation, position));
+            let chat = json!({
+                "model": model,
+                "messages": Vec::from_iter(messages),
+                "stream": true,
+                "stream_options": {"include_usage": true},
+                "max_tokens": ANSWER_TOKENS,
+            });
+            // The screens show an error.
+            let _ = post(url, &[], &chat).await;
+            sleep(THINKING_TIME).await;
+        }
+        conversation = conversation.wrapping_add(CLIENTS);
+    }
+}

@@ -1,0 +1,121 @@
+//! The top of the screen: hit rate, time to first token, errors and waiting requests, each with a plot.
+
+use kvindex_client::v1;
+use kvindex_traffic::{Headline, headlines};
+use ratatui::Frame;
+use ratatui::layout::{Constraint, Layout, Rect};
+use ratatui::style::{Color, Style};
+use ratatui::text::{Line, Span};
+use ratatui::widgets::Paragraph;
+
+use super::{BOLD, DIM};
+
+/// Width of a tile whose plot has a character for two steps of ten minutes.
+const MIN_TILE_WIDTH: u16 = 39;
+/// Width of a plot's scale, with the spaces around it.
+const SCALE_WIDTH: usize = 9;
+/// Height of a terminal from which plots have several lines.
+const TALL: u16 = 36;
+/// A character of a plot, by the eighths that are filled.
+const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
+/// Stands for a step without a measurement.
+const GAP: char = '·';
+/// In the order of the figures.
+const COLORS: [Color; 4] = [Color::Green, Color::Cyan, Color::Red, Color::Yellow];
+
+/// How the four tiles are arranged.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TileGrid {
+    columns: u16,
+    plot_lines: u16,
+}
+
+impl TileGrid {
+    /// Returns the grid with plots of one line.
+    pub(super) fn flat(width: u16) -> Self {
+        Self {
+            columns: if width >= 4 * MIN_TILE_WIDTH { 4 } else { 2 },
+            plot_lines: 1,
+        }
+    }
+
+    /// Returns the grid for a terminal.
+    pub(super) fn of(area: Rect) -> Self {
+        let flat = Self::flat(area.width);
+        if area.height < TALL {
+            return flat;
+        }
+        // Four lines of plots in all, whether in one row of tiles or in two.
+        Self {
+            plot_lines: flat.columns,
+            ..flat
+        }
+    }
+
+    pub(super) fn height(self) -> u16 {
+        4 / self.columns * self.tile_height()
+    }
+
+    /// A tile has its value above the plot, and a note below.
+    fn tile_height(self) -> u16 {
+        self.plot_lines + 2
+    }
+}
+
+pub(super) fn draw(frame: &mut Frame<'_>, area: Rect, grid: TileGrid, series: &v1::TrafficSeries) {
+    let rows = Layout::vertical([Constraint::Length(grid.tile_height()); 2]);
+    let rows = if grid.columns == 4 {
+        vec![area]
+    } else {
+        rows.split(area).to_vec()
+    };
+    let columns = Layout::horizontal(vec![Constraint::Fill(1); grid.columns.into()]);
+    let areas = rows.into_iter().flat_map(|row| columns.split(row).to_vec());
+    for ((headline, color), area) in headlines(series).iter().zip(COLORS).zip(areas) {
+        let lines = tile(headline, color, area.width, grid.plot_lines);
+        frame.render_widget(Paragraph::new(lines), area);
+    }
+}
+
+fn tile(headline: &Headline, color: Color, width: u16, plot_lines: u16) -> Vec<Line<'static>> {
+    let mut lines = vec![Line::from(vec![
+        Span::raw(format!("{}  ", headline.name)),
+        Span::styled(headline.value.clone(), BOLD),
+    ])];
+    let plot_width = usize::from(width).saturating_sub(SCALE_WIDTH);
+    let heights = fitted(&headline.plot, plot_width);
+    for line in (0..plot_lines).rev() {
+        let cell = |height: &Option<f64>| match height {
+            Some(height) => {
+                let bar = bar(*height, line, plot_lines);
+                Span::styled(bar.to_string(), Style::new().fg(color))
+            }
+            None if line == 0 => Span::styled(GAP.to_string(), DIM),
+            None => Span::raw(" "),
+        };
+        let mut spans = Vec::from_iter(heights.iter().map(cell));
+        if line + 1 == plot_lines {
+            spans.push(Span::styled(format!(" {}", headline.scale), DIM));
+        }
+        lines.push(Line::from(spans));
+    }
+    lines.push(Line::styled(headline.note.clone(), DIM));
+    lines
+}
+
+/// Returns at most `width` heights. One that stands for several steps is their highest, so that no peak is lost.
+fn fitted(heights: &[Option<f64>], width: usize) -> Vec<Option<f64>> {
+    let steps_per_cell = heights.len().div_ceil(width.max(1)).max(1);
+    let cells_per_step = (width / heights.len().max(1)).max(1);
+    let highest = |steps: &[Option<f64>]| steps.iter().flatten().copied().reduce(f64::max);
+    let cells = heights.chunks(steps_per_cell).map(highest);
+    cells
+        .flat_map(|height| std::iter::repeat_n(height, cells_per_step))
+        .collect()
+}
+
+/// Returns the part of a bar in one of `lines` lines, counted from the bottom. A measured 0 has the lowest bar.
+fn bar(height: f64, line: u16, lines: u16) -> char {
+    let eighths = (height * f64::from(8 * lines)).round().max(1.0) as usize;
+    BARS[eighths.saturating_sub(usize::from(8 * line)).min(8)]
+}

@@ -1,0 +1,202 @@
+//! What `Traffic` counts and what it leaves out, through the API.
+
+use kvindex_proto::v1;
+use kvindex_testkit::engine::ScriptedEngine;
+use kvindex_testkit::wait;
+use kvindex_testkit_node::messages::{tokens, worker};
+use kvindex_testkit_node::{TestCluster, TestNode};
+use serde_json::{Value, json};
+use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
+
+async fn traffic(node: &TestNode) -> Value {
+    node.request("GET", "/v1/traffic").send().await.json()
+}
+
+async fn report(node: &TestNode, message: Value) {
+    let (status, answer) = node.post("/v1/report_requests", &message).await;
+    assert_eq!(status, 200, "{answer}");
+}
+
+fn served(model: &str, worker_id: &str) -> Value {
+    json!({"model": model, "worker_id": worker_id, "result": "served", "first_token_ms": 100.0})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nothing_is_shown_before_it_is_measured() {
+    let mut node = TestNode::start().await;
+    node.register("a").await;
+    let answer = traffic(&node).await;
+    let model = &answer["models"][0];
+    for series in [&answer["total"], &model["series"]] {
+        assert_eq!(series["steps"].as_array().unwrap().len(), 60);
+        for figure in ["hit_rate", "first_token_p50_ms", "error_rate", "waiting"] {
+            assert_eq!(
+                series["summary"].get(figure),
+                Some(&Value::Null),
+                "{figure}"
+            );
+        }
+    }
+    assert_eq!(model["engines"][0]["status"], "unknown");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invented_names_get_no_series() {
+    let mut node = TestNode::start().await;
+    node.register("a").await;
+    let requests = [
+        served("llama", "a"),
+        served("llama", "invented"),
+        served("invented", "a"),
+        served("", ""),
+    ];
+    report(&node, json!({"requests": requests})).await;
+    report(&node, json!({"tenant": "invented", "requests": requests})).await;
+    let answer = traffic(&node).await;
+    assert_eq!(answer["total"]["summary"]["requests"], 4);
+    let [model] = &answer["models"].as_array().unwrap()[..] else {
+        panic!("{answer}");
+    };
+    assert_eq!(model["series"]["summary"]["requests"], 2);
+    let [engine] = &model["engines"].as_array().unwrap()[..] else {
+        panic!("{model}");
+    };
+    assert_eq!(
+        (&engine["requests"], &engine["first_token_mean_ms"]),
+        (&json!(1), &json!(100.0))
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn bad_calls_name_their_field_and_count_nothing() {
+    let node = TestNode::start().await;
+    let good = served("llama", "a");
+    for (requests, field) in [
+        (json!([good, {}]), "requests[1].result"),
+        (
+            json!([good, {"result": "served", "first_token_ms": -1}]),
+            "requests[1].first_token_ms",
+        ),
+        (json!(vec![&good; 1025]), "requests"),
+    ] {
+        let (status, error) = node
+            .post("/v1/report_requests", &json!({"requests": requests}))
+            .await;
+        assert!(
+            status >= 400 && error.to_string().contains(field),
+            "{error}"
+        );
+    }
+    assert_eq!(traffic(&node).await["total"]["summary"]["requests"], 0);
+    let (status, error) = node.http("GET", "/v1/traffic?minutes=11", "").await;
+    assert!(status == 400 && error.contains("minutes"), "{error}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn router_that_only_schedules_is_counted_once_from_its_progress() {
+    let mut node = TestNode::start().await;
+    node.register("a").await;
+    for (state, skip_traffic) in [("ended", false), ("failed", false), ("ended", true)] {
+        let request = json!({"prompt": {"model": "llama", "token_ids": tokens(32)}, "queue_timeout_ms": 0,
+            "lease_ms": 600_000});
+        let (_, choice) = node.post("/v1/schedule", &request).await;
+        let mut progress = json!({"reservation": choice["reservation"], "state": state});
+        if state == "ended" {
+            progress["first_token_ms"] = 5.0.into();
+            progress["cached_tokens"] = 16.into();
+        }
+        let repeated = json!({"requests": [progress, progress], "skip_traffic": skip_traffic});
+        assert_eq!(node.post("/v1/report_progress", &repeated).await.0, 200);
+    }
+    let total = traffic(&node).await["total"].take();
+    assert_eq!(total["hit_rate_origin"], "responses");
+    let counts = ["requests", "errors", "first_token_requests", "hit_rate"]
+        .map(|name| &total["summary"][name]);
+    assert_eq!(json!(counts), json!([2, 1, 1, 0.5]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engines_metrics_give_hit_rate_load_and_state() {
+    // Between two readings, the engine has served 100 tokens, of which 25 were cached.
+    let readings = AtomicU64::new(0);
+    let mut engine = ScriptedEngine::without_routes();
+    engine.answer("/v1/models", r#"{"data": [{"id": "llama"}]}"#);
+    engine.answer_with("/metrics", move |_| {
+        let number = readings.fetch_add(1, SeqCst);
+        let tokens = 9000 + 100 * number;
+        let cached = 8000 + 25 * number;
+        std::future::ready(format!(
+            "vllm:prompt_tokens_total {tokens}\nvllm:prompt_tokens_cached_total {cached}\n\
+             vllm:num_requests_running 3\nvllm:num_requests_waiting 2\nvllm:kv_cache_usage_perc 0.5\n"
+        ))
+    });
+    let mut node = TestNode::start().await;
+    node.register_as(v1::RegisterRequest {
+        address: Some(engine.address().to_string()),
+        ..worker("a")
+    })
+    .await;
+    wait::until("the figures are the engine's", async || {
+        let answer = traffic(&node).await;
+        let total = &answer["total"];
+        let row = &answer["models"][0]["engines"][0];
+        let of_total = json!([
+            total["hit_rate_origin"],
+            total["summary"]["hit_rate"],
+            total["waiting_now"]
+        ]);
+        let of_engine =
+            ["status", "hit_rate", "running", "waiting", "cache_use"].map(|name| &row[name]);
+        wait::equal(
+            json!([of_total, of_engine]),
+            json!([["engines", 0.25, 2], ["up", 0.25, 3, 2, 0.5]]),
+        )
+    })
+    .await;
+
+    engine.stop_http();
+    wait::until("the engine's load is unknown", async || {
+        let answer = traffic(&node).await;
+        let row = &answer["models"][0]["engines"][0];
+        let seen = json!([
+            row["status"],
+            row["running"],
+            answer["total"]["waiting_now"]
+        ]);
+        wait::equal(seen, json!(["unreachable", null, null]))
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_node_shows_the_requests_of_all_and_names_a_missing_one() {
+    let mut cluster = TestCluster::start_three().await;
+    cluster.node(0).register("a").await;
+    for slot in 0..3 {
+        let node = cluster.node_ref(slot);
+        wait::until("the node has the worker", async || {
+            traffic(node).await["models"][0]["model"] == "llama"
+        })
+        .await;
+        report(node, json!({"requests": [served("llama", "a")]})).await;
+    }
+    let expect = async |node: &TestNode, expected: Value| {
+        wait::until("the nodes are added up", async || {
+            let answer = traffic(node).await;
+            let of_engine = &answer["models"][0]["engines"][0]["requests"];
+            let seen = json!([
+                answer["total"]["summary"]["requests"],
+                of_engine,
+                answer["missing_nodes"]
+            ]);
+            wait::equal(seen, expected.clone())
+        })
+        .await;
+    };
+    for slot in 0..3 {
+        expect(cluster.node_ref(slot), json!([3, 3, []])).await;
+    }
+    let stopped = cluster.id(2);
+    cluster.stop(2).await;
+    expect(cluster.node_ref(0), json!([2, 2, [stopped]])).await;
+}
