@@ -69,9 +69,13 @@ impl Curve {
 }
 
 fn hit_rate(series: &v1::TrafficSeries, summary: &v1::TrafficFigures) -> Headline {
+    let of_responses = format!(
+        "by {} of {} responses",
+        summary.usage_requests, summary.requests
+    );
     let note = match series.hit_rate_origin() {
         HitRateOrigin::Engines => "by the engines' counters",
-        HitRateOrigin::Responses => "by the responses' usage",
+        HitRateOrigin::Responses => of_responses.as_str(),
         HitRateOrigin::Mixed => "by counters and responses",
         HitRateOrigin::Unspecified if summary.requests == 0 => "no requests",
         HitRateOrigin::Unspecified => "no cached tokens reported",
@@ -212,6 +216,20 @@ mod tests {
                 "- the gateway hides responses"
             ]
         );
+    }
+
+    #[test]
+    fn hit_rate_from_responses_says_how_many_it_covers() {
+        let series = v1::TrafficSeries {
+            summary: Some(v1::TrafficFigures {
+                requests: 80,
+                usage_requests: 1,
+                ..v1::TrafficFigures::default()
+            }),
+            hit_rate_origin: HitRateOrigin::Responses.into(),
+            ..v1::TrafficSeries::default()
+        };
+        assert_eq!(headlines(&series)[0].note, "by 1 of 80 responses");
     }
 
     #[test]

@@ -66,6 +66,7 @@ struct RequestCounts {
     errors: u64,
     invalid: u64,
     first_token: TimeHistogram,
+    with_usage: u64,
     usage: TokenSums,
 }
 
@@ -85,6 +86,7 @@ impl RequestCounts {
             self.first_token.add(time_ms);
         }
         if let Some(usage) = TokenSums::of_usage(request) {
+            self.with_usage += 1;
             self.usage.merge(usage);
         }
     }
@@ -95,6 +97,7 @@ impl RequestCounts {
         self.errors += other.errors;
         self.invalid += other.invalid;
         self.first_token.merge(&other.first_token);
+        self.with_usage += other.with_usage;
         self.usage.merge(other.usage);
     }
 }
@@ -200,6 +203,7 @@ impl RatedCounts {
             invalid_requests: requests.invalid,
             error_rate: share(requests.errors, requests.with_known_result),
             waiting: self.waiting,
+            usage_requests: requests.with_usage,
         }
     }
 }

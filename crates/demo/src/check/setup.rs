@@ -358,7 +358,7 @@ impl DemoSetup {
         Ok(workers.into_iter().flat_map(trust).collect())
     }
 
-    /// Waits for Ctrl-C.
+    /// Runs `work` until Ctrl-C, or until it ends.
     pub(super) fn run_until_ctrl_c(
         &self,
         work: impl Future<Output = anyhow::Result<()>>,
