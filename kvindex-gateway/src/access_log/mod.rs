@@ -1,12 +1,14 @@
 //! The access log: one line, one count in the metrics, and one report to a node for each request.
 //!
 //! A front creates a [`RequestRecord`] when a request begins, and each step adds what it learns. The record is written
-//! when its last handle is dropped, so no way of ending can skip that or do it twice. A record never has a prompt, a
-//! path or a credential. See docs/decisions/0061-ends-of-requests.md.
+//! when its last handle is dropped, so no way of ending can skip that or do it twice. A record never has a prompt or
+//! a credential, and of a path at most the words of a refused route. See docs/decisions/0061-ends-of-requests.md.
 
 mod metrics;
+mod route_name;
 mod traffic;
 
+use axum::http::Method;
 use kvindex_client::Client;
 use kvindex_client::v1::LostPrefix;
 use kvindex_engines::EngineFault;
@@ -112,6 +114,10 @@ struct RequestFacts {
     model: Option<String>,
     /// The name in the request, such as that of an adapter.
     requested_model: Option<String>,
+    /// Whether no engine lists that name.
+    is_model_unlisted: bool,
+    /// The method and the path of a route that the router does not forward; see [`route_name`].
+    refused_route: Option<String>,
     /// The choice for the last attempt.
     pick: Option<PickRecord>,
     /// The address of the engine of the last attempt.
@@ -174,6 +180,21 @@ impl RequestRecord {
         if model.is_some() {
             self.0.facts.lock().model = model;
         }
+    }
+
+    /// Records that no engine lists the model that the request names.
+    pub(crate) fn mark_unlisted_model(&self) {
+        self.0.facts.lock().is_model_unlisted = true;
+    }
+
+    /// Returns true if an engine's `status` confirms that the request's model does not exist.
+    pub(crate) fn is_unknown_model(&self, status: u16) -> bool {
+        self.0.facts.lock().is_unknown_model(status)
+    }
+
+    /// Records a route that the router does not forward.
+    pub(crate) fn set_refused_route(&self, method: &Method, path: &str) {
+        self.0.facts.lock().refused_route = Some(route_name::without_values(method, path));
     }
 
     /// Records the choice for the next attempt.
@@ -241,7 +262,9 @@ impl RequestRecord {
 impl Drop for OpenRecord {
     fn drop(&mut self) {
         let facts = self.facts.get_mut();
+        let is_misspelt = facts.status.is_some_and(|status| facts.is_unknown_model(status));
         let end = match (facts.end, self.lease.end()) {
+            (Some(RequestEnd::EngineFailed), _) if is_misspelt => RequestEnd::EngineRefused,
             (Some(end), _) => end,
             (None, Some(lease_end)) => {
                 let refusal = Refusal::from(lease_end);
@@ -260,6 +283,11 @@ impl Drop for OpenRecord {
 }
 
 impl RequestFacts {
+    /// An unlisted name may be a new adapter, so engines are tried. If they lack it, the client has made the error.
+    fn is_unknown_model(&self, status: u16) -> bool {
+        self.is_model_unlisted && status == 404
+    }
+
     fn log(&self, end: RequestEnd, duration: Duration) {
         let refusal = match end {
             RequestEnd::Refused(reason) => Some(reason.name()),
@@ -280,6 +308,7 @@ impl RequestFacts {
             status = self.status,
             end = end.name(),
             refusal,
+            route = self.refused_route.as_deref(),
             first_token_ms = self.first_token.map(milliseconds),
             duration_ms = milliseconds(duration),
             prompt_tokens = self.usage.prompt,

@@ -235,6 +235,11 @@ impl RequestedName {
         }
     }
 
+    /// Returns true if no engine lists the name.
+    pub(super) fn is_unlisted(&self) -> bool {
+        self.listing == NameListing::Unlisted
+    }
+
     fn record(&self, finding: Finding) {
         self.names.findings.insert(self.name.clone(), finding);
     }

@@ -349,6 +349,7 @@ async fn unknown_route(
         paths::not_forwarded()
     };
     let record = begin_record(&router, &lease, &request);
+    record.set_refused_route(request.method(), request.uri().path());
     record.refuse(&refusal);
     identified(refusal.into_response(), &record)
 }

@@ -11,7 +11,7 @@ use tokio::sync::oneshot;
 use super::forward::{Attempt, AttemptError, insert};
 use super::relay::relay;
 use super::{Downstream, KeptRequest, Router};
-use crate::access_log::RequestEnd;
+use crate::access_log::{RequestEnd, RequestRecord};
 use crate::budget::Lease;
 use crate::fleet::Attempts;
 use crate::pipeline::{
@@ -182,7 +182,7 @@ impl Router {
                 AttemptEnd::Answered(relay(response, flight, downstream.error_form, lease))
             }
             end => {
-                record_failure(&mut flight, &end, kept.as_ref());
+                record_failure(&mut flight, &end, kept.as_ref(), downstream.record);
                 keep_alive.record_failure();
                 end
             }
@@ -235,14 +235,19 @@ impl Router {
 }
 
 /// Logs an attempt that has no answer, and ends it.
-fn record_failure(flight: &mut InFlight, end: &AttemptEnd, kept: Option<&KeptRequest>) {
+fn record_failure(flight: &mut InFlight, end: &AttemptEnd, kept: Option<&KeptRequest>, record: &RequestRecord) {
     let (failure, cause) = match end {
         AttemptEnd::Answered(_) => return,
         AttemptEnd::Failed(error) => (error.failure(), error.to_string()),
         AttemptEnd::Left(_) => (Some(Failure::Left), "the engine hangs".to_owned()),
     };
     let is_body_kept = kept.is_some();
-    if let Some(engine) = flight.first_engine() {
+    // The access log has such a request, and no operator needs to act on it.
+    let is_client_error = matches!(
+        end,
+        AttemptEnd::Failed(AttemptError::Fault(_, response)) if record.is_unknown_model(response.status().as_u16())
+    );
+    if !is_client_error && let Some(engine) = flight.first_engine() {
         let address = &engine.address.authority;
         tracing::warn!(engine = address, worker = engine.worker, is_body_kept, error = %cause, "forwarding failed");
     }

@@ -193,6 +193,24 @@ async fn answers_and_errors_are_counted_once_and_clients_choose_no_label() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn misspelt_model_is_an_error_of_the_client() {
+    for front in FRONTS {
+        let rig = Rig::start(front, gateway_options()).await;
+        for worker in &rig.engines {
+            worker.fail_prompts(404, "no such model");
+        }
+        rig.post("Bearer key", &with(prompt("a"), "model", "invented"))
+            .await;
+        rig.post("Bearer key", &prompt("a")).await;
+        let expected = [
+            r#"{model="m",status="404",end="engine_failed"} 1"#,
+            r#"{model="m",status="404",end="engine_refused"} 1"#,
+        ];
+        expect_responses(&rig, &expected).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn requests_that_are_dropped_are_counted_with_the_cause() {
     for front in FRONTS {
         let rig = Rig::start(front, gateway_options()).await;
