@@ -45,24 +45,17 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
         report_applied: false,
         pool: true,
     };
-    let (answer, estimate) = with_client(&args.server, async |client| {
+    let (response, estimate) = with_client(&args.server, async |client| {
         let QueryPrompt { prompt, estimate } = args.prompt.message(&client, &args.server).await?;
-        Ok((
-            client
-                .match_prompt(v1::MatchRequest {
-                    prompt: Some(prompt),
-                    ..request
-                })
-                .await,
-            estimate,
-        ))
-    })?;
-    let response = match answer {
-        Answer::Known(response) => response,
-        Answer::Unknown { reason } => {
-            return Err(failure::from_unknown(&args.server.server, &reason));
+        let request = v1::MatchRequest {
+            prompt: Some(prompt),
+            ..request
+        };
+        match client.match_prompt(request).await {
+            Answer::Known(response) => Ok((response, estimate)),
+            Answer::Unknown { reason } => Err(failure::from_unknown(&args.server.server, &reason)),
         }
-    };
+    })?;
     match format {
         Output::Json => output::json_line(&WithEstimate {
             response: &response,

@@ -8,7 +8,7 @@ use crate::{
     router, serve, token, top, watch, workers,
 };
 
-/// KV-cache index for LLM inference routers: shows how much of a prompt each worker has cached.
+/// Knows what each LLM engine has in its KV cache, and routes requests to their cached prompts
 #[derive(Debug, Parser)]
 #[command(name = "kvindex", version, about, after_help = EXIT_CODES)]
 pub(crate) struct Cli {
@@ -77,7 +77,10 @@ pub(crate) enum Command {
     Cluster(cluster::ClusterArgs),
     /// Show or check the configuration of a node, or list all keys
     Config(config::ConfigArgs),
-    /// Check a node's configuration, machine, network and engines
+    /// Check that engines can serve, and find what is wrong with them or the node
+    ///
+    /// Fails if no node answers, if no engine can serve, or if another check fails. To check the settings of a node, give
+    /// this command the same --config, variables and flags as `kvindex serve`.
     Doctor(Box<doctor::DoctorArgs>),
     /// Check the settings of a Mooncake pool against its keys
     Pool(Box<pool::PoolArgs>),

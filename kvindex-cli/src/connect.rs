@@ -7,7 +7,8 @@ use kvindex_client::{Client, ClientConfig};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use crate::{failure, units};
+use crate::failure::{self, Failure};
+use crate::{units, wrong_server};
 
 /// Default address of `kvindex serve`.
 pub(crate) const DEFAULT_SERVER: &str = "http://127.0.0.1:9590";
@@ -80,12 +81,25 @@ pub(crate) struct ServerArgs {
 impl ServerArgs {
     /// Returns the complete URL of the node. An invalid address is reported when the client connects.
     pub(crate) fn url(&self) -> String {
-        let scheme = if self.ca.is_some() {
+        server_url(&self.server, self.default_scheme()).unwrap_or_default()
+    }
+
+    fn default_scheme(&self) -> Scheme {
+        if self.ca.is_some() {
             Scheme::Https
         } else {
             Scheme::Http
+        }
+    }
+
+    /// Replaces the error of a call with one that names the server, if that is no node.
+    pub(crate) async fn diagnose(&self, error: anyhow::Error) -> anyhow::Error {
+        let Some(symptom) = error.downcast_ref().and_then(Failure::symptom) else {
+            return error;
         };
-        server_url(&self.server, scheme).unwrap_or_default()
+        wrong_server::describe(&self.server, self.default_scheme(), symptom, self.timeout)
+            .await
+            .map_or(error, |message| Failure::WrongServer(message).into())
     }
 }
 
@@ -99,11 +113,17 @@ pub(crate) fn with_client<T>(
         .build()
         .context("cannot start the async runtime")?;
     runtime.block_on(async {
-        let config = config(server)?;
-        let client = Client::connect(config)
-            .map_err(|error| failure::usage(format!("--server: {error}")))?;
-        call(client).await
+        let client = client(server)?;
+        match call(client).await {
+            Ok(value) => Ok(value),
+            Err(error) => Err(server.diagnose(error).await),
+        }
     })
+}
+
+/// Creates a client for the server flags. Needs a tokio runtime.
+pub(crate) fn client(server: &ServerArgs) -> anyhow::Result<Client> {
+    Client::connect(config(server)?).map_err(|error| failure::usage(format!("--server: {error}")))
 }
 
 /// Returns the token from `file`, or else from the environment. There is no flag for the token itself, because other

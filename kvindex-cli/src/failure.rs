@@ -7,14 +7,23 @@ use std::process::ExitCode;
 use tonic::Code;
 
 use crate::printable;
+use crate::wrong_server::Symptom;
 
-/// An error with its own exit code. All other errors exit with 1.
+/// An error that decides the exit code. All other errors exit with 1.
 #[derive(Debug)]
 pub(crate) enum Failure {
     /// Wrong usage: exit code 2, the same as for errors reported by clap.
     Usage(String),
     /// The server is unreachable or does not respond: exit code 3.
     Unreachable { server: String, reason: String },
+    /// Another kind of server listens at the node's address: exit code 3. The further lines are the remedy.
+    WrongServer(String),
+    /// The server has refused a call: exit code 1.
+    Refused {
+        server: String,
+        code: Code,
+        message: String,
+    },
     /// The Kubernetes API server is unreachable: exit code 3.
     NoApiServer(String),
     /// The query cannot match: exit code 4.
@@ -24,20 +33,40 @@ pub(crate) enum Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Usage(message) | Self::NoApiServer(message) | Self::NoMatch(message) => {
+            Self::Usage(message) | Self::WrongServer(message) | Self::NoApiServer(message) | Self::NoMatch(message) => {
                 f.write_str(message)
             }
             Self::Unreachable { server, reason } => {
                 write!(
                     f,
-                    "{reason}\nis `kvindex serve` running at {server}? (--server, KVINDEX_SERVER)"
+                    "{reason}\nis `kvindex serve` running at {server}? (--server, KVINDEX_SERVER)\n\
+                     `kvindex router HOST:PORT` also starts a node"
                 )
+            }
+            Self::Refused {
+                server,
+                code,
+                message,
+            } => {
+                let next = next_step(*code);
+                write!(f, "the server at {server} refused: {message}{next}")
             }
         }
     }
 }
 
 impl std::error::Error for Failure {}
+
+impl Failure {
+    /// Returns how a call has failed, if another server in place of the node could be the cause.
+    pub(crate) fn symptom(&self) -> Option<Symptom> {
+        match self {
+            Self::Unreachable { .. } => Some(Symptom::NoAnswer),
+            Self::Refused { code, message, .. } => Symptom::of_refusal(*code, message),
+            Self::Usage(_) | Self::WrongServer(_) | Self::NoApiServer(_) | Self::NoMatch(_) => None,
+        }
+    }
+}
 
 /// Creates a usage error.
 pub(crate) fn usage(message: impl Into<String>) -> anyhow::Error {
@@ -60,10 +89,12 @@ pub(crate) fn from_call(server: &str, error: CallError) -> anyhow::Error {
             reason: error.to_string(),
         }
         .into(),
-        CallError::Refused { code, message } => {
-            let next = next_step(code);
-            anyhow::anyhow!("the server at {server} refused: {message}{next}")
+        CallError::Refused { code, message } => Failure::Refused {
+            server: server.to_owned(),
+            code,
+            message,
         }
+        .into(),
         _ => anyhow::anyhow!("the call to {server} failed: {error}"),
     }
 }
@@ -79,12 +110,12 @@ pub(crate) fn from_unknown(server: &str, reason: &UnknownReason) -> anyhow::Erro
             }
             .into()
         }
-        UnknownReason::Refused { code, message } => {
-            anyhow::anyhow!(
-                "the server at {server} refused: {message}{}",
-                next_step(*code)
-            )
+        UnknownReason::Refused { code, message } => Failure::Refused {
+            server: server.to_owned(),
+            code: *code,
+            message: message.clone(),
         }
+        .into(),
         _ => anyhow::anyhow!("the call to {server} failed: {reason}"),
     }
 }
@@ -96,10 +127,10 @@ fn next_step(code: Code) -> &'static str {
             "\nset a token with --token-file or KVINDEX_TOKEN; `kvindex token new` creates one"
         }
         Code::PermissionDenied => {
-            "\nuse a token with this right for this tenant: see docs/security.md"
+            "\nuse a token with this right for this tenant; `kvindex token new` creates one"
         }
         Code::ResourceExhausted => {
-            "\nsend a smaller request or retry later; docs/limits.md lists the limits"
+            "\nsend a smaller request or retry later; `kvindex config show` lists the node's settings"
         }
         Code::Unavailable | Code::Aborted => "\nretry; `kvindex doctor` checks the node",
         Code::Unimplemented => {
@@ -110,7 +141,7 @@ fn next_step(code: Code) -> &'static str {
 }
 
 /// Joins an error and its causes. Many errors already contain the text of their cause, which is not repeated.
-fn message(error: &anyhow::Error) -> String {
+pub(crate) fn message(error: &anyhow::Error) -> String {
     let causes = error.chain().skip(1).map(ToString::to_string);
     causes.fold(error.to_string(), |text, cause| {
         if text.contains(&cause) {
@@ -133,10 +164,15 @@ pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     eprintln!("error: {}", printable::lines(&message(error)));
+    exit_code(error)
+}
+
+/// Returns the exit code of an error.
+pub(crate) fn exit_code(error: &anyhow::Error) -> ExitCode {
     match error.downcast_ref() {
         Some(Failure::Usage(_)) => ExitCode::from(2),
-        Some(Failure::Unreachable { .. } | Failure::NoApiServer(_)) => ExitCode::from(3),
+        Some(Failure::Unreachable { .. } | Failure::WrongServer(_) | Failure::NoApiServer(_)) => ExitCode::from(3),
         Some(Failure::NoMatch(_)) => ExitCode::from(4),
-        None => ExitCode::FAILURE,
+        Some(Failure::Refused { .. }) | None => ExitCode::FAILURE,
     }
 }

@@ -1,12 +1,23 @@
 //! Layout of the help: the sections of the command list, the flags that `-h` leaves out, and examples.
 
-use clap::{Command, CommandFactory};
+use clap::{Arg, Args, Command, CommandFactory};
+use kvindex_server::config::Flags;
 
 use crate::command::Cli;
 
+/// The beginning of `kvindex --help`.
+const INTRODUCTION: &str = "\
+kvindex knows what each LLM engine (vLLM, SGLang) has in its KV cache, and sends
+each request to an engine that does not have to compute its prompt again.
+
+To start, put the router in front of your engines, and then look at the result:
+  kvindex router HOST:PORT [HOST:PORT...]
+  kvindex hits
+Without engines, try `kvindex demo`.";
+
 /// Sections of the command list.
 const SECTIONS: [(&str, &[&str]); 5] = [
-    ("Run", &["demo", "serve", "picker", "router"]),
+    ("Run", &["router", "serve", "picker", "demo"]),
     ("Query", &["match", "explain", "hits", "top", "watch"]),
     (
         "Workers",
@@ -101,13 +112,13 @@ const EXAMPLES: [(&[&str], &str); 41] = [
     ),
     (
         &["config", "keys"],
-        "kvindex config keys > configuration.md",
+        "kvindex config keys",
     ),
     (
         &["config", "schema"],
         "kvindex config schema > kvindex.schema.json",
     ),
-    (&["doctor"], "kvindex doctor --config kvindex.toml"),
+    (&["doctor"], "kvindex doctor\n  kvindex doctor --offline --config kvindex.toml"),
     (
         &["discover"],
         "kvindex discover --discovery-pod-selector openfuyao.com/engine=vllm --explain",
@@ -123,7 +134,7 @@ const EXAMPLES: [(&[&str], &str); 41] = [
     (&["watch"], "kvindex watch --worker vllm-0 --count 10"),
     (
         &["replay"],
-        "kvindex replay crates/demo/cases/basic --linger 600s --register http://127.0.0.1:9590",
+        "kvindex replay recordings/basic --linger 600s --register http://127.0.0.1:9590",
     ),
     (&["dump"], "kvindex dump --data-dir data --totals"),
     (
@@ -148,7 +159,7 @@ pub(crate) fn command() -> Command {
         command = with_example(command, path, text);
     }
     let template = format!(
-        "{{about}}\n\n{{usage-heading}} {{usage}}\n{}\n{{options}}{{after-help}}",
+        "{INTRODUCTION}\n\n{{usage-heading}} {{usage}}\n{}\n{{options}}{{after-help}}",
         sections(&command)
     );
     for name in ["match", "explain"] {
@@ -181,7 +192,18 @@ pub(crate) fn command() -> Command {
                 })
         })
     });
+    command = command.mut_subcommand("doctor", hide_settings);
     hide_advanced_flags(command).help_template(template)
+}
+
+/// Hides the flags of a node's settings, which `kvindex serve --help` describes.
+fn hide_settings(command: Command) -> Command {
+    let settings = <Flags as Args>::augment_args(Command::new("settings"));
+    command.mut_args(|arg| {
+        let mut ids = settings.get_arguments().map(Arg::get_id);
+        let is_setting = ids.any(|id| id == arg.get_id());
+        if is_setting { arg.hide(true) } else { arg }
+    })
 }
 
 /// Returns the list of commands in sections, which clap does not support, and the heading of the options.

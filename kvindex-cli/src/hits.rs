@@ -38,13 +38,14 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
     } = args;
     let minutes = last.as_secs().div_ceil(60) as u32;
     let response = with_client(&server, async |client| {
-        Ok(client
+        client
             .hits(v1::HitsRequest {
                 model,
                 tenant,
                 minutes,
             })
-            .await?)
+            .await
+            .map_err(|error| crate::failure::from_call(&server.server, error))
     })?;
     for node in &response.missing_nodes {
         eprintln!("warning: node {node} did not respond; its queries are missing");

@@ -33,6 +33,8 @@ mod top;
 mod units;
 mod watch;
 mod workers;
+mod wrap;
+mod wrong_server;
 
 use clap::FromArgMatches;
 use std::process::ExitCode;

@@ -77,7 +77,7 @@ pub(crate) fn run(args: PoolArgs, format: Output) -> anyhow::Result<ExitCode> {
 fn select<'a>(pools: &'a [PoolConfig], id: Option<&str>) -> anyhow::Result<&'a PoolConfig> {
     match (pools, id) {
         ([], _) => Err(failure::usage(
-            "--config: the file has no [[pools]]; see docs/pools.md",
+            "--config: the file has no [[pools]]; add one with the pool's model and the addresses of its masters",
         )),
         ([only], None) => Ok(only),
         _ => pools

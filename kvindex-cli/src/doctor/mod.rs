@@ -1,7 +1,9 @@
 //! `kvindex doctor`: checks everything that a node depends on, and reports problems with the next step. It leaves
 //! nothing changed.
 
+mod report;
 mod running;
+mod serving;
 
 use anyhow::Context;
 use clap::Args;
@@ -11,9 +13,15 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use crate::connect::ServerArgs;
-use crate::output;
 use crate::output::Output;
-use crate::tables;
+use crate::paint::OutputStyle;
+use crate::{failure, output};
+use report::Detail;
+
+/// Name of the check that a node answers.
+const NODE_CHECK: &str = "node";
+/// Name of the check that some engine can serve requests.
+const SERVING_CHECK: &str = "serving";
 
 /// Check a node's configuration, machine, network and engines for problems.
 #[derive(Debug, Args)]
@@ -21,10 +29,10 @@ pub(crate) struct DoctorArgs {
     /// Configuration file in TOML, as for `serve`
     #[arg(long, value_name = "PATH", env = "KVINDEX_CONFIG")]
     config: Option<PathBuf>,
-    /// Also show checks that passed
+    /// Show every check, also those that passed or were skipped
     #[arg(long)]
     all: bool,
-    /// Do not contact the running node
+    /// Check only what a node needs to start; use this before the node runs
     #[arg(long)]
     offline: bool,
     #[command(flatten)]
@@ -39,81 +47,41 @@ pub(crate) fn run(args: &DoctorArgs, output: Output) -> anyhow::Result<ExitCode>
         .enable_all()
         .build()
         .context("cannot start the async runtime")?;
-    let findings = runtime.block_on(run_checks(args));
+    let mut findings = runtime.block_on(preflight::check(args.config.as_deref(), &args.settings));
+    let mut node_error = None;
+    if args.offline {
+        findings.push(Finding::skipped(NODE_CHECK, "not checked (--offline)"));
+    } else if let Err(error) = runtime.block_on(running::check(&args.server, &mut findings)) {
+        findings.push(node_failure(&error));
+        node_error = Some(error);
+    }
+    let detail = if args.all {
+        Detail::All
+    } else {
+        Detail::Problems
+    };
+    let width = OutputStyle::of_stdout().width;
     match output {
         Output::Json => output::json_line(&findings)?,
-        Output::Table if args.all => output::line(&table(&findings, PassedChecks::Listed))?,
-        Output::Table => output::line(&table(&findings, PassedChecks::Counted))?,
+        Output::Table => output::line(&report::text(&findings, detail, width))?,
     }
-    let failed = findings
-        .iter()
-        .any(|finding| finding.verdict == CheckStatus::Failed);
-    Ok(if failed {
-        ExitCode::FAILURE
-    } else {
-        ExitCode::SUCCESS
+    Ok(match node_error {
+        Some(error) => failure::exit_code(&error),
+        None if findings.iter().any(has_failed) => ExitCode::FAILURE,
+        None => ExitCode::SUCCESS,
     })
 }
 
-async fn run_checks(args: &DoctorArgs) -> Vec<Finding> {
-    let mut findings = preflight::check(args.config.as_deref(), &args.settings).await;
-    if args.offline {
-        findings.push(Finding::skipped("node", "not checked (--offline)"));
-    } else {
-        running::check(&args.server, &mut findings).await;
-    }
-    findings
+fn has_failed(finding: &Finding) -> bool {
+    finding.verdict == CheckStatus::Failed
 }
 
-/// How the checks that have passed are shown.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum PassedChecks {
-    Counted,
-    Listed,
-}
-
-/// Formats the results, failures first.
-fn table(findings: &[Finding], passed: PassedChecks) -> String {
-    let mut shown: Vec<&Finding> = findings
-        .iter()
-        .filter(|finding| passed == PassedChecks::Listed || finding.verdict != CheckStatus::Ok)
-        .collect();
-    shown.sort_by_key(|finding| finding.verdict);
-    let mut rows = tables::table(&["", "check", "found", "next step"]);
-    for finding in &shown {
-        rows.add_row(
-            [
-                label(finding.verdict),
-                finding.check,
-                &finding.what,
-                &finding.next,
-            ]
-            .map(tables::cell),
-        );
-    }
-    let count = |verdict| {
-        findings
-            .iter()
-            .filter(|finding| finding.verdict == verdict)
-            .count()
-    };
-    let failed = count(CheckStatus::Failed);
-    let warnings = count(CheckStatus::Warning);
-    let skipped = count(CheckStatus::Skipped);
-    let ok = count(CheckStatus::Ok);
-    let summary = format!("{failed} failed, {warnings} with warnings, {skipped} skipped, {ok} ok");
-    if shown.is_empty() {
-        summary
-    } else {
-        format!("{}\n{summary}", tables::lines(&rows))
-    }
-}
-
-fn label(status: CheckStatus) -> &'static str {
-    match status {
-        CheckStatus::Failed => "FAILED",
-        CheckStatus::Warning => "warning",
-        CheckStatus::Skipped => "skipped",
-        CheckStatus::Ok => "ok",
-    }
+/// Returns the finding for a node that cannot be called. It has the same cause and remedy as in other commands.
+fn node_failure(error: &anyhow::Error) -> Finding {
+    let message = failure::message(error);
+    let (cause, remedy) = message
+        .split_once('\n')
+        .unwrap_or((&message, "correct the server flags"));
+    let next = format!("{remedy}\nto check a machine before its node is started, use --offline");
+    Finding::failed(NODE_CHECK, cause, next)
 }

@@ -3,14 +3,15 @@
 
 use http::Response;
 use kvindex_client::v1::{self, TrustState};
-use kvindex_client::{CallError, Client, Digests};
+use kvindex_client::{Client, Digests};
 use kvindex_net::HttpClient;
 use kvindex_server::preflight::Finding;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use crate::connect;
-use crate::connect::ServerArgs;
+use super::{NODE_CHECK, has_failed, serving};
+use crate::connect::{self, ServerArgs};
+use crate::failure::{self, Failure};
 
 /// Maximum difference between the clocks. More makes timestamps in logs and `explain` misleading; answers do not depend
 /// on it.
@@ -20,83 +21,72 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 const MAX_PROBE_BYTES: usize = 1 << 20;
 
 /// Advice for a node that is not ready. The node's own reason names the remedy.
-const NOT_READY: &str = "in Kubernetes, also look for Pending pods; see docs/operations.md";
+const NOT_READY: &str = "`kvindex cluster status` shows the nodes; in Kubernetes, also look for Pending pods";
 
-pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) {
-    let connected = connect::config(server).and_then(|config| {
-        Client::connect(config).map_err(|error| anyhow::anyhow!("--server: {error}"))
-    });
-    let client = match connected {
-        Ok(client) => client,
+/// Adds the findings about the node at `server`.
+///
+/// # Errors
+/// If the server flags are wrong, or no node answers.
+pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> anyhow::Result<()> {
+    let client = connect::client(server)?;
+    let listed = match client.list_workers(v1::ListWorkersRequest::default()).await {
+        Ok(listed) => Some(listed),
         Err(error) => {
-            return findings.push(Finding::failed(
-                "node",
-                format!("{error:#}"),
-                "correct the server flags",
-            ));
+            let error = failure::from_call(&server.server, error);
+            let error = server.diagnose(error).await;
+            let Some(Failure::Refused { message, .. }) = error.downcast_ref() else {
+                return Err(error);
+            };
+            let next = "use a token with the `read` right";
+            findings.push(Finding::failed(NODE_CHECK, message, next));
+            None
         }
     };
-    match client.list_workers(v1::ListWorkersRequest::default()).await {
-        Ok(listed) => {
-            findings.push(Finding::ok("node", format!("{} responds", server.server)));
-            engines(&listed.workers, findings);
-            listed
-                .workers
-                .iter()
-                .for_each(|worker| streams(worker, findings));
-            for v1::Pool {
-                pool_id,
-                state,
-                reason,
-                tenant,
-                model,
-            } in &listed.pools
-            {
-                if !listed
-                    .workers
-                    .iter()
-                    .any(|worker| (&worker.tenant, &worker.model) == (tenant, model))
-                {
-                    let what =
-                        format!("pool {pool_id}: tenant {tenant} has no worker of model {model}");
-                    findings.push(Finding::warning(
-                        "pools",
-                        what,
-                        "use the model's name that `kvindex workers` shows",
-                    ));
-                }
-                let what = format!("pool {pool_id} is {}", v1::PoolState::word(*state));
-                findings.push(if reason.is_empty() {
-                    Finding::ok("pools", what)
-                } else {
-                    Finding::warning("pools", format!("{what}: {reason}"), "see docs/pools.md")
-                });
-            }
-            if listed.workers.is_empty() {
-                let next = "register workers, list them in the configuration file, or use discovery (`kvindex discover --explain`)";
-                findings.push(Finding::warning(
-                    "workers",
-                    "no workers are registered",
-                    next,
-                ));
-            }
+    cluster(&client, server, findings).await;
+    if let Some(listed) = listed {
+        let what = format!("{} responds", server.server);
+        findings.push(Finding::ok(NODE_CHECK, what));
+        // A node that is not ready may not know the workers yet.
+        let is_unready = findings
+            .iter()
+            .any(|finding| finding.check == "cluster" && has_failed(finding));
+        if !is_unready || !listed.workers.is_empty() {
+            findings.extend(serving::check(&client, &listed.workers).await);
         }
-        Err(CallError::Refused { message, .. }) => {
-            findings.push(Finding::failed(
-                "node",
-                message,
-                "use a token with the `read` right",
-            ));
+        engines(&listed.workers, findings);
+        for worker in &listed.workers {
+            streams(worker, findings);
         }
-        Err(error) => {
-            let next = "start the node, set --server, or use --offline to skip this check";
-            findings.push(Finding::warning("node", error.to_string(), next));
-            return;
-        }
+        pools(&listed, findings);
     }
     hits(&client, findings).await;
-    cluster(&client, server, findings).await;
     clock(server, findings).await;
+    Ok(())
+}
+
+fn pools(listed: &v1::ListWorkersResponse, findings: &mut Vec<Finding>) {
+    for v1::Pool {
+        pool_id,
+        state,
+        reason,
+        tenant,
+        model,
+    } in &listed.pools
+    {
+        let is_of_pool = |worker: &v1::Worker| worker.tenant == *tenant && worker.model == *model;
+        if !listed.workers.iter().any(is_of_pool) {
+            let what = format!("pool {pool_id}: tenant {tenant} has no worker of model {model}");
+            let next = "use the model's name that `kvindex workers` shows";
+            findings.push(Finding::warning("pools", what, next));
+        }
+        let what = format!("pool {pool_id} is {}", v1::PoolState::word(*state));
+        findings.push(if reason.is_empty() {
+            Finding::ok("pools", what)
+        } else {
+            let next = "check that the pool's master runs; `kvindex pool check` compares the pool's settings with its keys";
+            Finding::warning("pools", format!("{what}: {reason}"), next)
+        });
+    }
 }
 
 async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Finding>) {
@@ -104,7 +94,7 @@ async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Findin
     if let Ok(status) = &status {
         findings.extend(diverged_shards(status));
         for fault in &status.disk_faults {
-            let next = "see \"A failing disk\" in docs/operations.md";
+            let next = "check the disk, or mount the data directory again; the node then continues by itself";
             findings.push(Finding::failed("disk", fault, next));
         }
     }
@@ -125,7 +115,7 @@ async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Findin
             findings.push(finding(
                 "cluster",
                 status.warning,
-                "restart or replace the node: see docs/operations.md",
+                "restart the node, or remove it with `kvindex cluster remove` and start a new one",
             ));
         }
         Err(error) => findings.push(match http_get(server, "/readyz").await {
@@ -146,7 +136,7 @@ fn diverged_shards(status: &v1::ClusterStatusResponse) -> Vec<Finding> {
                 "shard {} differs from other nodes, so its streams are suspect on this node",
                 shard.shard
             ),
-            "start all voters and wait for the node to copy the shard: see docs/runbook.md#kvindexnodesdiverged",
+            "start all voters and wait for the node to copy the shard; its log shows the progress",
         )
     };
     let diverged = status.shards.iter().filter(|shard| shard.diverged);
@@ -254,9 +244,9 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
             TrustState::Live if trust.reason.is_empty() => {
                 Finding::ok("streams", format!("{subject} is live"))
             }
-            TrustState::Live => Finding::warning("streams", what, "see docs/engine-settings.md"),
+            TrustState::Live => Finding::warning("streams", what, "correct the engine's settings that the message names"),
             // The connection shows that events are on.
-            TrustState::Pending if trust.reason.contains("announced nothing yet") => {
+            TrustState::Pending if serving::is_connected(stream) => {
                 Finding::warning("streams", what, "send a request to the engine; an idle engine publishes no events")
             }
             TrustState::Pending => Finding::warning(
@@ -265,7 +255,7 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
                 "start the engine with KV events enabled, and let the node connect to it (NetworkPolicy, firewall)",
             ),
             TrustState::Suspect | TrustState::Rebuilding | TrustState::Unspecified => {
-                Finding::warning("streams", what, "check that the engine runs, or unregister it; docs/answers.md explains the states")
+                Finding::warning("streams", what, "check that the engine runs, or unregister it; its matches may be wrong until it is live again")
             }
         });
     }

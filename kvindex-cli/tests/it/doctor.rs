@@ -7,7 +7,7 @@ use std::process::Command;
 use serde_json::Value;
 
 use kubefake::{Access, Resource};
-use kvindex_testkit::engine::EventSocket;
+use kvindex_testkit::engine::{EventSocket, ScriptedEngine};
 use kvindex_testkit::{ReservedPort, wait};
 use kvindex_testkit_node::Finished;
 
@@ -184,11 +184,36 @@ fn correct_setup_has_no_failed_checks() {
 }
 
 #[test]
+fn doctor_fails_while_no_engine_can_serve() {
+    let node = KVINDEX.serve(&[]);
+    let examine = || examined(&["--server", &node.url], as_is);
+    assert_contains(
+        &wrong(examine(), "serving"),
+        &["none is registered", "kvindex register"],
+    );
+
+    // Without events.
+    let mut engine = ScriptedEngine::start();
+    let address = engine.address().to_string();
+    node.ok(&["register", "a", "--model", "llama", "--address", &address]);
+    wait::until_blocking("the doctor passes", || wait::equal(examine().code, 0));
+
+    engine.stop_http();
+    let examination = wait::until_blocking("the doctor fails", || {
+        Some(examine()).filter(|examination| examination.code != 0)
+    });
+    assert_contains(&wrong(examination, "serving"), &["1 unreachable"]);
+    let Finished { out, .. } = node.run(&["doctor", "--listen", "127.0.0.1:0"]);
+    assert!(out.starts_with("FAILED   serving: no engine"), "{out}");
+    assert!(out.lines().all(|line| line.len() <= 100), "{out}");
+}
+
+#[test]
 fn configuration_and_machine_faults_are_reported() {
     let folder = Folder::new("doctor-machine");
     let path = file(&folder, "max_wrokers = 3\n");
     assert_contains(
-        &wrong(examined(&["--config", &path], as_is), "configuration"),
+        &wrong(examined(&["--config", &path, "--offline"], as_is), "configuration"),
         &["max_wrokers", "did you mean max_workers in [limits]?"],
     );
 
@@ -314,7 +339,7 @@ fn engine_faults_are_reported() {
     let dropping = Dropping::new();
     for (address, reason, next) in [
         (waiting, "does not speak ZeroMQ", "kv-events port"),
-        (closed.address(), "refused", "docs/engines.md"),
+        (closed.address(), "refused", "--kv-events-config"),
         (dropping.address, "no connection within", "firewall"),
     ] {
         let path = file(&folder, &worker(&address.to_string()));
@@ -340,6 +365,7 @@ fn zeromq_socket_passes_the_engine_check() {
 fn wrong_clock_is_reported() {
     // A proxy in front of a node that changes the date.
     let node = KVINDEX.serve(&[]);
+    node.ok(&["register", "--model", "m", "a"]);
     let behind = node.url.trim_start_matches("http://").to_owned();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let server = format!("http://{}", listener.local_addr().unwrap());
@@ -497,6 +523,7 @@ fn data_directory_that_has_gone_fails() {
     let folder = Folder::new("doctor-gone");
     let data = folder.file("data");
     let node = KVINDEX.serve(&["--data-dir", &data]);
+    node.ok(&["register", "--model", "m", "a"]);
     // In one step, because the node may still create files while they are deleted.
     std::fs::rename(&data, folder.file("elsewhere")).unwrap();
     let examination = wait::until_blocking("the doctor fails", || {

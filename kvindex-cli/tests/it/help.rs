@@ -62,6 +62,15 @@ fn help_lists_every_command_and_the_exit_codes() {
 }
 
 #[test]
+fn help_begins_with_the_router_and_that_of_doctor_is_short() {
+    let help = run(&["--help"]).out;
+    let (introduction, _) = help.split_once("Usage:").unwrap();
+    assert!(introduction.contains("kvindex router HOST:PORT"), "{help}");
+    let help = run(&["doctor", "--help"]).out;
+    assert!(help.lines().count() <= 80, "{help}");
+}
+
+#[test]
 fn version_matches_the_package() {
     let Finished { code, out, .. } = run(&["--version"]);
     assert_eq!(

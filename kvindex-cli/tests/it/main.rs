@@ -13,6 +13,7 @@ mod discover_memory;
 mod doctor;
 mod help;
 mod hits;
+mod messages;
 mod misses;
 mod node;
 mod odd_engines;

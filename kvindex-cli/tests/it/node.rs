@@ -29,6 +29,11 @@ pub(crate) fn nowhere() -> String {
     format!("http://{}", port.address())
 }
 
+/// Returns a text with single spaces, so that a search does not depend on where its lines break.
+pub(crate) fn unwrapped(text: &str) -> String {
+    Vec::from_iter(text.split_whitespace()).join(" ")
+}
+
 /// An empty folder for a test, removed on drop.
 pub(crate) struct Folder(TempDir);
 

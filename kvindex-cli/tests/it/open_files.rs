@@ -161,7 +161,7 @@ fn node_that_restarts_with_a_lower_limit_follows_the_streams_that_fit() {
     assert!(open_files(&node) < LOW_LIMIT / 2);
     let doctor = node.run(&["doctor", "--listen", "127.0.0.1:0"]);
     assert!(
-        doctor.code != 0 && doctor.out.contains("ulimit -n"),
+        doctor.code != 0 && crate::node::unwrapped(&doctor.out).contains("ulimit -n"),
         "{doctor:#?}"
     );
 }

@@ -216,15 +216,15 @@ fn data_directory_is_created_or_the_node_does_not_start() {
     let folder = Folder::new("data-folder");
     let path = folder.file("new/folder/data");
     let doctor = |path: &str| {
-        run(&[
+        let finished = run(&[
             "doctor",
             "--offline",
             "--listen",
             "127.0.0.1:0",
             "--data-dir",
             path,
-        ])
-        .out
+        ]);
+        crate::node::unwrapped(&finished.out)
     };
     assert!(!doctor(&path).contains("cannot be written"));
     assert!(KVINDEX.serve(&["--data-dir", &path]).end("-TERM").success());

@@ -62,7 +62,7 @@ pub fn unprotected(
             public,
             true,
             risk,
-            "set tls.cert and tls.key (docs/security.md)",
+            "set tls.cert and tls.key",
         );
     }
     if let Some(metrics) = metrics.filter(|_| no_auth) {
@@ -77,7 +77,7 @@ pub fn unprotected(
     }
     if let Some(listen) = config.cluster.listen.filter(|_| config.tls.peer.is_none()) {
         let risk = "every client that can connect can act as a node and write the log";
-        let remedy = "set tls.peer_cert, tls.peer_key and tls.peer_ca (docs/security.md)";
+        let remedy = "set tls.peer_cert, tls.peer_key and tls.peer_ca";
         report("peer", listen, true, risk, remedy);
     }
     open

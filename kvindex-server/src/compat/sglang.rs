@@ -125,8 +125,8 @@ impl KvIndexer for SglangIndexer {
         _: Request<wire::NotServed>,
     ) -> Result<Response<wire::NotServed>, Status> {
         Err(Status::unimplemented(
-            "ApplyExternalKvBatch is not supported: let the engine publish its KV events and register it \
-             (docs/engines.md)",
+            "ApplyExternalKvBatch is not supported: let the engine publish its KV events, and run \
+             `kvindex register HOST:PORT`",
         ))
     }
 }

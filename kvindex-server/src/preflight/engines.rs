@@ -15,7 +15,7 @@ use crate::engines::Engines;
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// Next step if the connection is refused.
 const REFUSED_HINT: &str =
-    "start the engine with KV events enabled (docs/engines.md); a running node keeps retrying";
+    "start the engine with --kv-events-config; a running node keeps retrying";
 /// Next step if the connection times out or fails otherwise.
 const UNREACHABLE_HINT: &str = "allow the connection (NetworkPolicy, firewall), or correct the address; a running node keeps retrying";
 /// First of the ten bytes with which a ZeroMQ peer begins (ZMTP 3.1, greeting).

@@ -31,7 +31,7 @@ pub async fn check(file: Option<&Path>, flags: &Flags) -> Vec<Finding> {
             Err(error) => Finding::failed(
                 "pools",
                 format!("pool {}: {error}", pool.id),
-                "start the master, or correct `masters`: see docs/pools.md",
+                "start the master, or correct `masters` in its [[pools]]",
             ),
         });
     }

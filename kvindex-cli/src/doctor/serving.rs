@@ -1,0 +1,253 @@
+//! Checks that some engine can serve requests. An engine without KV events can.
+
+use kvindex_client::Client;
+use kvindex_client::v1::{self, EngineStatus, TrustState};
+use kvindex_server::preflight::Finding;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+use super::SERVING_CHECK;
+
+/// Time within which a node has called a new engine: its interval of 1 s and its time limit of 3 s.
+const FIRST_CALL_TIME: Duration = Duration::from_secs(4);
+/// Time between two questions for the result of that call.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The status of each worker's engine, by worker id.
+type Statuses = HashMap<String, EngineStatus>;
+
+/// Why an engine cannot serve. The most urgent reason comes first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Obstacle {
+    Unreachable,
+    PodUnready,
+    Asleep,
+    Drained,
+    OnlyPrefills,
+}
+
+impl Obstacle {
+    fn description(self) -> &'static str {
+        match self {
+            Self::Unreachable => "unreachable",
+            Self::PodUnready => "in a pod that is not ready",
+            Self::Asleep => "asleep",
+            Self::Drained => "drained",
+            Self::OnlyPrefills => "only for prefill",
+        }
+    }
+
+    fn remedy(self) -> &'static str {
+        match self {
+            Self::Unreachable => {
+                "start the engines, or wait until they have loaded; `kvindex workers` lists them"
+            }
+            Self::PodUnready => "wait for the pods, or read the events of `kubectl describe pod`",
+            Self::Asleep => "wake an engine up",
+            Self::Drained => "`kvindex undrain WORKER` lets routers use an engine again",
+            Self::OnlyPrefills => "add an engine that decodes",
+        }
+    }
+}
+
+/// Returns whether `workers` can serve, and a warning for each model that none of them can serve.
+pub(super) async fn check(client: &Client, workers: &[v1::Worker]) -> Vec<Finding> {
+    let began = Instant::now();
+    loop {
+        let statuses = match statuses(client).await {
+            Ok(statuses) => statuses,
+            Err(error) => {
+                let what = format!("the node does not report the state of its engines: {error}");
+                return vec![Finding::failed(SERVING_CHECK, what, "run this command again")];
+            }
+        };
+        let is_pending = |worker: &v1::Worker| {
+            worker.address.is_some()
+                && statuses.get(&worker.worker_id) == Some(&EngineStatus::Unknown)
+        };
+        if !workers.iter().any(is_pending) || began.elapsed() >= FIRST_CALL_TIME {
+            return findings(workers, &statuses);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+async fn statuses(client: &Client) -> Result<Statuses, kvindex_client::CallError> {
+    let traffic = client.traffic(v1::TrafficRequest::default()).await?;
+    let engines = traffic.models.iter().flat_map(|model| &model.engines);
+    Ok(engines
+        .map(|engine| (engine.worker_id.clone(), engine.status()))
+        .collect())
+}
+
+fn findings(workers: &[v1::Worker], statuses: &Statuses) -> Vec<Finding> {
+    let mut obstacles: BTreeMap<Obstacle, usize> = BTreeMap::new();
+    let mut served_models = BTreeSet::new();
+    let mut other_models = BTreeMap::new();
+    for worker in workers {
+        let model = (&worker.tenant, &worker.model);
+        let status = statuses.get(&worker.worker_id).copied();
+        if let Some(obstacle) = obstacle(worker, status.unwrap_or_default()) {
+            *obstacles.entry(obstacle).or_default() += 1;
+            other_models.entry(model).or_insert(obstacle);
+        } else {
+            served_models.insert(model);
+        }
+    }
+    let counts = obstacles
+        .iter()
+        .map(|(obstacle, count)| format!("{count} {}", obstacle.description()));
+    let counts = Vec::from_iter(counts).join(", ");
+    if served_models.is_empty() {
+        return vec![match obstacles.keys().next() {
+            Some(first) => {
+                let what = format!("no engine can serve: {counts}");
+                Finding::failed(SERVING_CHECK, what, first.remedy())
+            }
+            None => Finding::failed(
+                SERVING_CHECK,
+                "no engine can serve: none is registered",
+                "run `kvindex register HOST:PORT`; with discovery, `kvindex discover --explain` shows why it finds no pod",
+            ),
+        }];
+    }
+    let serving = workers.len() - obstacles.values().sum::<usize>();
+    let mut what = format!("{serving} of {} engines can serve", workers.len());
+    if !counts.is_empty() {
+        what += &format!("; {counts}");
+    }
+    let mut findings = vec![Finding::ok(SERVING_CHECK, what)];
+    for ((tenant, model), obstacle) in other_models {
+        if !served_models.contains(&(tenant, model)) {
+            let what = format!("no engine can serve the model {model} of tenant {tenant}");
+            findings.push(Finding::warning(SERVING_CHECK, what, obstacle.remedy()));
+        }
+    }
+    findings
+}
+
+fn obstacle(worker: &v1::Worker, status: EngineStatus) -> Option<Obstacle> {
+    if worker.drained {
+        Some(Obstacle::Drained)
+    } else if worker.pod_unready {
+        Some(Obstacle::PodUnready)
+    } else if status == EngineStatus::Asleep {
+        Some(Obstacle::Asleep)
+    } else if is_unreachable(worker, status) {
+        Some(Obstacle::Unreachable)
+    } else if worker.role.as_deref() == Some("prefill") {
+        Some(Obstacle::OnlyPrefills)
+    } else {
+        None
+    }
+}
+
+/// Returns true if the node has tried to reach the engine, and has failed in every way. A firewall may allow the node
+/// only the events.
+fn is_unreachable(worker: &v1::Worker, status: EngineStatus) -> bool {
+    let subscriptions = || {
+        let streams = worker.streams.iter();
+        streams.filter(|stream| stream.endpoint.is_some())
+    };
+    if subscriptions().any(is_connected) {
+        return false;
+    }
+    match worker.address {
+        Some(_) => status == EngineStatus::Unreachable,
+        None => subscriptions().next().is_some(),
+    }
+}
+
+/// Returns true if the stream's trust state shows that the node is connected to the engine.
+pub(super) fn is_connected(stream: &v1::WorkerStream) -> bool {
+    stream.trust.as_ref().is_some_and(|trust| match trust.state() {
+        TrustState::Live | TrustState::Rebuilding => true,
+        TrustState::Pending => trust.reason.contains("announced nothing yet"),
+        TrustState::Suspect | TrustState::Unspecified => false,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use kvindex_server::preflight::CheckStatus;
+
+    use super::*;
+
+    /// Returns a worker with an address and without events.
+    fn worker(id: &str, model: &str) -> v1::Worker {
+        v1::Worker {
+            worker_id: id.into(),
+            model: model.into(),
+            address: Some("10.0.0.7:8000".into()),
+            ..v1::Worker::default()
+        }
+    }
+
+    fn with_stream(mut worker: v1::Worker, state: TrustState) -> v1::Worker {
+        worker.streams.push(v1::WorkerStream {
+            endpoint: Some("tcp://10.0.0.7:5557".into()),
+            trust: Some(v1::Trust {
+                state: state.into(),
+                ..v1::Trust::default()
+            }),
+            ..v1::WorkerStream::default()
+        });
+        worker
+    }
+
+    /// The id of a worker decides the status of its engine.
+    fn verdicts(workers: &[v1::Worker]) -> Vec<CheckStatus> {
+        let statuses = Statuses::from([
+            ("up".into(), EngineStatus::Up),
+            ("dead".into(), EngineStatus::Unreachable),
+            ("asleep".into(), EngineStatus::Asleep),
+        ]);
+        Vec::from_iter(findings(workers, &statuses).iter().map(|found| found.verdict))
+    }
+
+    #[test]
+    fn every_obstacle_fails_unless_another_engine_serves() {
+        let up = worker("up", "m");
+        let without_address = v1::Worker {
+            address: None,
+            ..worker("other", "m")
+        };
+        let unable = [
+            worker("dead", "m"),
+            worker("asleep", "m"),
+            with_stream(worker("dead", "m"), TrustState::Suspect),
+            with_stream(without_address.clone(), TrustState::Suspect),
+            v1::Worker {
+                drained: true,
+                ..up.clone()
+            },
+            v1::Worker {
+                pod_unready: true,
+                ..up.clone()
+            },
+            v1::Worker {
+                role: Some("prefill".into()),
+                ..up.clone()
+            },
+        ];
+        let able = [
+            with_stream(up.clone(), TrustState::Suspect),
+            with_stream(worker("dead", "m"), TrustState::Live),
+            without_address,
+            up,
+        ];
+        assert_eq!(verdicts(&[]), [CheckStatus::Failed]);
+        assert_eq!(verdicts(&unable), [CheckStatus::Failed]);
+        for worker in able {
+            let fleet = [&unable[..], &[worker]].concat();
+            assert_eq!(verdicts(&fleet), [CheckStatus::Ok]);
+        }
+    }
+
+    #[test]
+    fn model_without_an_engine_is_a_warning() {
+        let fleet = [worker("up", "m"), worker("dead", "other")];
+        assert_eq!(verdicts(&fleet), [CheckStatus::Ok, CheckStatus::Warning]);
+    }
+}

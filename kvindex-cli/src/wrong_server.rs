@@ -1,0 +1,202 @@
+//! Finds out what listens at `--server` if it does not answer as a node.
+//!
+//! A router, an engine and a node all have a port, and gRPC's errors for the wrong one mean nothing to a user. So after
+//! such an error, a few GET requests identify the server. They have no token, and so may accept any certificate.
+
+use http::{Response, StatusCode};
+use kvindex_client::internal::{Scheme, server_url};
+use kvindex_net::{HttpClient, HttpClientOptions, HttpError, ServerTrust};
+use std::time::Duration;
+use tonic::Code;
+
+/// Size limit of a response. A router's page of metrics is the largest one.
+const MAX_RESPONSE_BYTES: usize = 4 << 20;
+
+/// A route of every node. No model has this name, so the answer is short.
+const NODE_PATH: &str = "/v1/workers?model=-";
+/// Texts in a node's response to [`NODE_PATH`]: of its list, of any of its errors, and of its port with TLS.
+const NODE_TEXTS: [&str; 3] = [r#""list_version""#, r#""field":"#, "this port requires TLS"];
+/// A text in a router's response to a route that it does not forward.
+const ROUTER_TEXT: &str = "the router forwards only";
+
+/// How the call to a node has failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Symptom {
+    /// The connection has failed, or the time limit has passed.
+    NoAnswer,
+    /// The server speaks gRPC, but lacks the call.
+    UnknownCall,
+    /// The answer is not valid gRPC.
+    OtherProtocol,
+}
+
+impl Symptom {
+    /// Returns the symptom of a refusal; `None` if only a node refuses in this way.
+    pub(crate) fn of_refusal(code: Code, message: &str) -> Option<Self> {
+        // tonic derives a code from the status of a response that is not gRPC, and says so.
+        let is_http = ["protocol error", "HTTP status code"]
+            .iter()
+            .any(|text| message.contains(text));
+        match code {
+            _ if is_http => Some(Self::OtherProtocol),
+            Code::Internal | Code::Unknown => Some(Self::OtherProtocol),
+            Code::Unimplemented => Some(Self::UnknownCall),
+            _ => None,
+        }
+    }
+}
+
+/// What listens at an address.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Listener {
+    Node,
+    /// A node behind a proxy that requires TLS. A node's own port says that itself.
+    NodeBehindTls,
+    Router,
+    /// The admin port of a router or a picker, or a node's separate port for metrics.
+    MetricsPort,
+    Engine,
+    OtherHttp(StatusCode),
+    /// It completes a TLS handshake, but does not answer HTTP/1.
+    OtherTls,
+    /// It accepts connections, but answers neither HTTP/1 nor TLS.
+    OtherTcp,
+}
+
+/// Returns a message that names the server at `addresses`, and the remedy. Returns `None` if one of them may be a node,
+/// or if nothing is known beyond the call's own error. `timeout` applies to each request.
+pub(crate) async fn describe(
+    addresses: &str,
+    scheme: Scheme,
+    symptom: Symptom,
+    timeout: Duration,
+) -> Option<String> {
+    let probe = Probe::new(timeout);
+    let mut first_message = None;
+    for address in addresses.split(',') {
+        let url = server_url(address.trim(), scheme).ok()?;
+        let (url_scheme, authority) = url.split_once("://")?;
+        let Some(listener) = probe.identify(authority).await else {
+            continue;
+        };
+        // A proxy in front of a node may pass only gRPC, and the call's error names what is wrong with a certificate.
+        let may_be_proxy = matches!(
+            listener,
+            Listener::OtherHttp(_)
+                | Listener::OtherTls
+                | Listener::OtherTcp
+                | Listener::NodeBehindTls
+        );
+        if may_be_proxy && url_scheme == "https" && symptom == Symptom::NoAnswer {
+            return None;
+        }
+        first_message.get_or_insert(message(listener, authority, symptom)?);
+    }
+    first_message
+}
+
+/// Returns `None` for a node that the call should have reached.
+fn message(listener: Listener, address: &str, symptom: Symptom) -> Option<String> {
+    let found = match listener {
+        Listener::Node => return None,
+        Listener::NodeBehindTls if symptom == Symptom::NoAnswer => {
+            return Some(format!(
+                "the node at {address} uses TLS\nuse https:// in --server, and give its CA with --ca"
+            ));
+        }
+        Listener::NodeBehindTls => return None,
+        Listener::Router => "the port on which a kvindex router serves its clients".to_owned(),
+        Listener::MetricsPort => "a port for kvindex's metrics, such as a router's admin port".to_owned(),
+        Listener::Engine => format!(
+            "an inference engine\nto route requests to this engine, run `kvindex router {address}`"
+        ),
+        Listener::OtherHttp(status) => {
+            format!("an HTTP server that answers a node's routes with status {status}")
+        }
+        Listener::OtherTls | Listener::OtherTcp if symptom == Symptom::UnknownCall => {
+            "another gRPC server, such as a picker or the port between a cluster's nodes".to_owned()
+        }
+        Listener::OtherTls => "a TLS server that does not answer HTTP/1, such as a picker".to_owned(),
+        Listener::OtherTcp => {
+            "a server that does not answer HTTP, such as an engine's port for KV events".to_owned()
+        }
+    };
+    Some(format!(
+        "{address} is not a kvindex node, but {found}\n\
+         set --server or KVINDEX_SERVER to a node; `kvindex serve` and `kvindex router HOST:PORT`\n\
+         start one at 127.0.0.1:9590 by default"
+    ))
+}
+
+/// Sends the requests that identify a server.
+struct Probe {
+    client: HttpClient,
+    timeout: Duration,
+}
+
+impl Probe {
+    fn new(timeout: Duration) -> Self {
+        let client = HttpClient::new(HttpClientOptions {
+            trust: ServerTrust::AnyCertificate,
+            ..HttpClientOptions::default()
+        });
+        Self { client, timeout }
+    }
+
+    /// Returns `None` if nothing accepts a connection, or the server is silent, as a stalled node is.
+    async fn identify(&self, authority: &str) -> Option<Listener> {
+        let plain = match self.classify(&format!("http://{authority}")).await {
+            Err(HttpError::Unreachable(_) | HttpError::TimedOut(_)) => return None,
+            Err(HttpError::Broken(_)) => None,
+            // Some TLS servers answer a plain request with this status.
+            Ok(listener @ Listener::OtherHttp(StatusCode::BAD_REQUEST)) => Some(listener),
+            Ok(listener) => return Some(listener),
+        };
+        match self.classify(&format!("https://{authority}")).await {
+            Ok(Listener::Node) => Some(Listener::NodeBehindTls),
+            Ok(listener) => Some(listener),
+            Err(_) if plain.is_some() => plain,
+            Err(HttpError::Broken(_)) => Some(Listener::OtherTls),
+            // A node that is stopping closes its connections first, and then its port.
+            Err(HttpError::Unreachable(cause)) if cause.contains("refused") => None,
+            Err(HttpError::Unreachable(_) | HttpError::TimedOut(_)) => Some(Listener::OtherTcp),
+        }
+    }
+
+    /// Returns the kind of the HTTP server at `origin`.
+    async fn classify(&self, origin: &str) -> Result<Listener, HttpError> {
+        let response = self.get(origin, NODE_PATH).await?;
+        if NODE_TEXTS.iter().any(|text| response.body().contains(text)) {
+            return Ok(Listener::Node);
+        }
+        if response.body().contains(ROUTER_TEXT) {
+            return Ok(Listener::Router);
+        }
+        let metrics = self.page(origin, "/metrics").await.unwrap_or_default();
+        if metrics.contains("# TYPE kvindex_") {
+            return Ok(Listener::MetricsPort);
+        }
+        let models = self.page(origin, "/v1/models").await.unwrap_or_default();
+        // An engine with an API key still serves its metrics.
+        let has_engine_metrics = metrics.contains("vllm:") || metrics.contains("sglang:");
+        if models.contains(r#""data""#) || has_engine_metrics {
+            return Ok(Listener::Engine);
+        }
+        Ok(Listener::OtherHttp(response.status()))
+    }
+
+    /// Returns the body of a successful response.
+    async fn page(&self, origin: &str, path: &str) -> Option<String> {
+        let response = self.get(origin, path).await.ok()?;
+        response.status().is_success().then(|| response.into_body())
+    }
+
+    async fn get(&self, origin: &str, path: &str) -> Result<Response<String>, HttpError> {
+        let url = format!("{origin}{path}");
+        let response = self
+            .client
+            .get(&url, MAX_RESPONSE_BYTES, self.timeout)
+            .await?;
+        Ok(response.map(|body| String::from_utf8_lossy(&body).into_owned()))
+    }
+}
