@@ -41,7 +41,10 @@ pub(crate) enum Command {
     Demo(demo::DemoArgs),
     /// Show how much of a prompt each worker has cached
     Match(Box<ask::MatchArgs>),
-    /// Show where each worker's match ends, and why
+    /// Show why a prompt misses: where each worker's match ends, and why
+    ///
+    /// With --request, also shows the field and the text at which the longest match ends. With --previous, compares the
+    /// request with an earlier one.
     Explain(Box<explain::ExplainArgs>),
     /// Explain the cache hit rate of all traffic, and what would raise it
     ///

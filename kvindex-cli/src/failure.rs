@@ -33,9 +33,10 @@ pub(crate) enum Failure {
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Usage(message) | Self::WrongServer(message) | Self::NoApiServer(message) | Self::NoMatch(message) => {
-                f.write_str(message)
-            }
+            Self::Usage(message)
+            | Self::WrongServer(message)
+            | Self::NoApiServer(message)
+            | Self::NoMatch(message) => f.write_str(message),
             Self::Unreachable { server, reason } => {
                 write!(
                     f,
@@ -152,6 +153,12 @@ pub(crate) fn message(error: &anyhow::Error) -> String {
     })
 }
 
+/// Returns the first line of an error's message, without the remedy.
+pub(crate) fn cause(error: &anyhow::Error) -> String {
+    let message = message(error);
+    message.lines().next().unwrap_or_default().to_owned()
+}
+
 /// Prints an error and returns its exit code.
 pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
     let is_closed_pipe = |cause: &io::Error| cause.kind() == io::ErrorKind::BrokenPipe;
@@ -171,7 +178,9 @@ pub(crate) fn report(error: &anyhow::Error) -> ExitCode {
 pub(crate) fn exit_code(error: &anyhow::Error) -> ExitCode {
     match error.downcast_ref() {
         Some(Failure::Usage(_)) => ExitCode::from(2),
-        Some(Failure::Unreachable { .. } | Failure::WrongServer(_) | Failure::NoApiServer(_)) => ExitCode::from(3),
+        Some(Failure::Unreachable { .. } | Failure::WrongServer(_) | Failure::NoApiServer(_)) => {
+            ExitCode::from(3)
+        }
         Some(Failure::NoMatch(_)) => ExitCode::from(4),
         Some(Failure::Refused { .. }) | None => ExitCode::FAILURE,
     }

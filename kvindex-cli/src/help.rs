@@ -55,7 +55,8 @@ const EXAMPLES: [(&[&str], &str); 41] = [
     ),
     (
         &["explain"],
-        "kvindex explain --model llama --tokens-file prompt.json\n  \
+        "kvindex explain --request chat.json\n  \
+         kvindex explain --request turn-2.json --previous turn-1.json\n  \
          kvindex explain --model llama --tokens-file prompt.json --worker vllm-0 --table\n  \
          kvindex explain --model llama --prompts requests.jsonl",
     ),
@@ -110,15 +111,15 @@ const EXAMPLES: [(&[&str], &str); 41] = [
         &["config", "check"],
         "kvindex config check --config kvindex.toml",
     ),
-    (
-        &["config", "keys"],
-        "kvindex config keys",
-    ),
+    (&["config", "keys"], "kvindex config keys"),
     (
         &["config", "schema"],
         "kvindex config schema > kvindex.schema.json",
     ),
-    (&["doctor"], "kvindex doctor\n  kvindex doctor --offline --config kvindex.toml"),
+    (
+        &["doctor"],
+        "kvindex doctor\n  kvindex doctor --offline --config kvindex.toml",
+    ),
     (
         &["discover"],
         "kvindex discover --discovery-pod-selector openfuyao.com/engine=vllm --explain",

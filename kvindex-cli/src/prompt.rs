@@ -50,7 +50,7 @@ pub(crate) struct PromptArgs {
     /// API of the request; needed only for Messages without `system`, which look like a chat
     #[arg(long, value_name = "NAME", value_parser = api_parser(),
         conflicts_with_all = ["tokens", "tokens_file", "text", "text_file", "sequence_hashes", "engine_hashes"])]
-    api: Option<Api>,
+    pub(crate) api: Option<Api>,
     /// Prompt as sequence hashes of its blocks, decimal or 0x…; requires --block-size
     #[arg(long, value_name = "HASHES", requires = "block_size")]
     sequence_hashes: Option<String>,
@@ -173,11 +173,9 @@ impl PromptArgs {
         server: &ServerArgs,
     ) -> anyhow::Result<QueryPrompt> {
         let input = self.input()?;
-        let converted = self.converter(client, server).message(input).await?;
-        if let Some(reason) = &converted.estimate {
-            eprintln!("warning: this is an estimate: {reason}");
-        }
-        Ok(converted)
+        self.converter(client, server)
+            .message_with_warning(input)
+            .await
     }
 
     /// Returns the token IDs of a prompt for a pool's model.
@@ -248,7 +246,8 @@ impl PromptArgs {
         }
     }
 
-    fn input(&self) -> anyhow::Result<PromptInput> {
+    /// Reads the prompt that the flags give.
+    pub(crate) fn input(&self) -> anyhow::Result<PromptInput> {
         let text = |flag: &str, text: String| match text.as_str() {
             "" => Err(failure::usage(format!("{flag}: the text is empty"))),
             _ => Ok(PromptInput::Text(text)),
@@ -260,18 +259,11 @@ impl PromptArgs {
         } else if let Some(given) = &self.text {
             text("--text", given.clone())
         } else if let Some(path) = &self.text_file {
-            text(
-                "--text-file",
-                read_text("--text-file", path, MAX_FILE_BYTES)?,
-            )
+            text("--text-file", read_text("--text-file", path)?)
         } else if let Some(path) = &self.request {
-            PromptInput::from_json(&read_text("--request", path, MAX_FILE_BYTES)?)
-                .context("--request")
+            PromptInput::from_json(&read_text("--request", path)?).context("--request")
         } else if let Some(path) = &self.tokens_file {
-            tokens_of(
-                "--tokens-file",
-                &read_text("--tokens-file", path, MAX_FILE_BYTES)?,
-            )
+            tokens_of("--tokens-file", &read_text("--tokens-file", path)?)
         } else {
             tokens_of("--tokens", self.tokens.as_deref().unwrap_or_default())
         }
@@ -279,6 +271,18 @@ impl PromptArgs {
 }
 
 impl PromptConverter<'_> {
+    /// Like [`Self::message`], and prints a warning if the prompt stands only for a part of the request.
+    pub(crate) async fn message_with_warning(
+        &self,
+        input: PromptInput,
+    ) -> anyhow::Result<QueryPrompt> {
+        let converted = self.message(input).await?;
+        if let Some(reason) = &converted.estimate {
+            eprintln!("warning: this is an estimate: {reason}");
+        }
+        Ok(converted)
+    }
+
     pub(crate) async fn message(&self, input: PromptInput) -> anyhow::Result<QueryPrompt> {
         let args = self.args;
         let block_size = self.args.block_size.unwrap_or(0);
@@ -321,26 +325,52 @@ impl PromptConverter<'_> {
             .await?)
     }
 
-    async fn tokenize(&self, text: String, request: String) -> anyhow::Result<QueryPrompt> {
-        let model = self.args.model.clone().unwrap_or_default();
-        let tenant = self.args.tenant.clone().unwrap_or_default();
+    /// Returns the rendered prompt of a request, as text.
+    pub(crate) async fn text_of_request(&self, request: String) -> anyhow::Result<String> {
+        self.text(v1::TokenizeRequest {
+            request,
+            ..self.request_from_flags()
+        })
+        .await
+    }
+
+    /// Returns the text of token IDs of a model.
+    pub(crate) async fn text_of_tokens(&self, model: &str, ids: &[u32]) -> anyhow::Result<String> {
+        if ids.is_empty() {
+            return Ok(String::new());
+        }
+        self.text(v1::TokenizeRequest {
+            model: model.to_owned(),
+            request: serde_json::json!({"prompt": ids}).to_string(),
+            api: v1::RequestApi::Completions.into(),
+            ..self.request_from_flags()
+        })
+        .await
+    }
+
+    async fn text(&self, mut request: v1::TokenizeRequest) -> anyhow::Result<String> {
+        request.with_text = true;
+        let response = self.call(request).await?;
+        response.text.context("the node has returned no text")
+    }
+
+    /// Returns the call's fields that the flags give.
+    fn request_from_flags(&self) -> v1::TokenizeRequest {
         let api = self
             .args
             .api
-            .map_or(v1::RequestApi::Unspecified, request_api)
-            .into();
-        let response = self
-            .client
-            .tokenize(v1::TokenizeRequest {
-                model,
-                tenant,
-                text,
-                request,
-                api,
-                with_text: false,
-            })
-            .await;
-        let response = response.map_err(|error| match error {
+            .map_or(v1::RequestApi::Unspecified, request_api);
+        v1::TokenizeRequest {
+            model: self.args.model.clone().unwrap_or_default(),
+            tenant: self.args.tenant.clone().unwrap_or_default(),
+            api: api.into(),
+            ..v1::TokenizeRequest::default()
+        }
+    }
+
+    async fn call(&self, request: v1::TokenizeRequest) -> anyhow::Result<v1::TokenizeResponse> {
+        let response = self.client.tokenize(request).await;
+        response.map_err(|error| match error {
             CallError::Refused {
                 code: Code::NotFound,
                 message,
@@ -356,7 +386,16 @@ impl PromptConverter<'_> {
                 anyhow::anyhow!(message)
             }
             error => failure::from_call(self.server, error),
-        })?;
+        })
+    }
+
+    async fn tokenize(&self, text: String, request: String) -> anyhow::Result<QueryPrompt> {
+        let request = v1::TokenizeRequest {
+            text,
+            request,
+            ..self.request_from_flags()
+        };
+        let response = self.call(request).await?;
         let rendered = response.prompt.context("the node has returned no prompt")?;
         let packed = PromptTokens::new(&rendered.model, &rendered.token_ids)
             .message()
@@ -405,15 +444,16 @@ pub(crate) fn open(flag: &str, path: &str) -> anyhow::Result<Box<dyn BufRead>> {
     Ok(Box::new(BufReader::new(file)))
 }
 
-fn read_text(flag: &str, path: &str, limit: u64) -> anyhow::Result<String> {
+/// Reads a file with a prompt, or standard input for `-`.
+pub(crate) fn read_text(flag: &str, path: &str) -> anyhow::Result<String> {
     let mut bytes = Vec::new();
     open(flag, path)?
-        .take(limit + 1)
+        .take(MAX_FILE_BYTES + 1)
         .read_to_end(&mut bytes)
         .with_context(|| format!("{flag}: cannot read {path}"))?;
-    if bytes.len() as u64 > limit {
+    if bytes.len() as u64 > MAX_FILE_BYTES {
         return Err(failure::usage(format!(
-            "{flag}: {path} is larger than {limit} bytes"
+            "{flag}: {path} is larger than {MAX_FILE_BYTES} bytes"
         )));
     }
     String::from_utf8(bytes)

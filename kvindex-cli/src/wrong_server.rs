@@ -106,7 +106,9 @@ fn message(listener: Listener, address: &str, symptom: Symptom) -> Option<String
         }
         Listener::NodeBehindTls => return None,
         Listener::Router => "the port on which a kvindex router serves its clients".to_owned(),
-        Listener::MetricsPort => "a port for kvindex's metrics, such as a router's admin port".to_owned(),
+        Listener::MetricsPort => {
+            "a port for kvindex's metrics, such as a router's admin port".to_owned()
+        }
         Listener::Engine => format!(
             "an inference engine\nto route requests to this engine, run `kvindex router {address}`"
         ),
@@ -116,7 +118,9 @@ fn message(listener: Listener, address: &str, symptom: Symptom) -> Option<String
         Listener::OtherTls | Listener::OtherTcp if symptom == Symptom::UnknownCall => {
             "another gRPC server, such as a picker or the port between a cluster's nodes".to_owned()
         }
-        Listener::OtherTls => "a TLS server that does not answer HTTP/1, such as a picker".to_owned(),
+        Listener::OtherTls => {
+            "a TLS server that does not answer HTTP/1, such as a picker".to_owned()
+        }
         Listener::OtherTcp => {
             "a server that does not answer HTTP, such as an engine's port for KV events".to_owned()
         }

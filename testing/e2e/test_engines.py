@@ -551,6 +551,49 @@ def test_match_request_equals_cached_tokens(deployment, new_request, kind):
     )
 
 
+# The field that has the long text of each kind of request.
+LONG_FIELDS = {
+    "tools": "messages[0].content",
+    "tool_result": "messages[0].content",
+    "completion": "prompt",
+}
+RENDERED_LONG_FIELDS = {
+    "responses_tools": "instructions",
+    "messages_tools": "system[0].text",
+}
+
+
+@needs_envoy
+@each_kind({"vllm": LONG_FIELDS | RENDERED_LONG_FIELDS, "sglang": LONG_FIELDS})
+def test_explain_names_the_field_and_the_text_that_changed(deployment, kind, folder):
+    # Short, so that the marked copy also fits the context of 2,048 tokens.
+    start, end = (text((kind, part), 40) for part in ["explain", "end"])
+    # The question repeats the text around the change, so a search for that text would find two fields.
+    previous, changed = (
+        requests.all_kinds(f"{start} {word} {end}", f"{start} Tuesday {end}")[kind]
+        for word in ["Monday", "Tuesday"]
+    )
+    deployment.cache(*previous)
+    (folder / "previous.json").write_text(json.dumps(previous[1]))
+
+    def explain(*flags):
+        flags += ("--request", "-", "--output", "json", "--timeout", "60s")
+        body = json.dumps(changed[1])
+        return json.loads(deployment.node.command("explain", *flags, input=body).stdout)
+
+    field = (LONG_FIELDS | RENDERED_LONG_FIELDS)[kind]
+    block = explain()["missing_block"]
+    assert block["place"]["fields"] == [field], block
+    assert "Tuesday" in block["text"]["at"]
+
+    compared = explain("--previous", folder / "previous.json")
+    assert [change["field"] for change in compared["changes"]] == [field]
+    difference = compared["prompts"]["difference"]
+    assert difference["text"]["at"] == " Tuesday"
+    assert difference["place"]["fields"] == [field]
+    assert 0 <= difference["first_token"] - block["first_token"] < block["tokens"]
+
+
 @needs_envoy
 @on_engines("vllm")
 @pytest.mark.parametrize("heading", ["The OpenAI SDK", "The Anthropic SDK"])

@@ -81,7 +81,7 @@ fn node_failure(error: &anyhow::Error) -> Finding {
     let message = failure::message(error);
     let (cause, remedy) = message
         .split_once('\n')
-        .unwrap_or((&message, "correct the server flags"));
+        .unwrap_or((message.as_str(), "correct the server flags"));
     let next = format!("{remedy}\nto check a machine before its node is started, use --offline");
     Finding::failed(NODE_CHECK, cause, next)
 }

@@ -21,7 +21,8 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 const MAX_PROBE_BYTES: usize = 1 << 20;
 
 /// Advice for a node that is not ready. The node's own reason names the remedy.
-const NOT_READY: &str = "`kvindex cluster status` shows the nodes; in Kubernetes, also look for Pending pods";
+const NOT_READY: &str =
+    "`kvindex cluster status` shows the nodes; in Kubernetes, also look for Pending pods";
 
 /// Adds the findings about the node at `server`.
 ///

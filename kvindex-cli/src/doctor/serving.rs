@@ -59,11 +59,17 @@ pub(super) async fn check(client: &Client, workers: &[v1::Worker]) -> Vec<Findin
             Ok(statuses) => statuses,
             Err(error) => {
                 let what = format!("the node does not report the state of its engines: {error}");
-                return vec![Finding::failed(SERVING_CHECK, what, "run this command again")];
+                return vec![Finding::failed(
+                    SERVING_CHECK,
+                    what,
+                    "run this command again",
+                )];
             }
         };
         let is_pending = |worker: &v1::Worker| {
+            let has_report = worker.served.is_some() || !worker.problems.is_empty();
             worker.address.is_some()
+                && !has_report
                 && statuses.get(&worker.worker_id) == Some(&EngineStatus::Unknown)
         };
         if !workers.iter().any(is_pending) || began.elapsed() >= FIRST_CALL_TIME {
@@ -161,11 +167,14 @@ fn is_unreachable(worker: &v1::Worker, status: EngineStatus) -> bool {
 
 /// Returns true if the stream's trust state shows that the node is connected to the engine.
 pub(super) fn is_connected(stream: &v1::WorkerStream) -> bool {
-    stream.trust.as_ref().is_some_and(|trust| match trust.state() {
-        TrustState::Live | TrustState::Rebuilding => true,
-        TrustState::Pending => trust.reason.contains("announced nothing yet"),
-        TrustState::Suspect | TrustState::Unspecified => false,
-    })
+    stream
+        .trust
+        .as_ref()
+        .is_some_and(|trust| match trust.state() {
+            TrustState::Live | TrustState::Rebuilding => true,
+            TrustState::Pending => trust.reason.contains("announced nothing yet"),
+            TrustState::Suspect | TrustState::Unspecified => false,
+        })
 }
 
 #[cfg(test)]
@@ -203,7 +212,11 @@ mod tests {
             ("dead".into(), EngineStatus::Unreachable),
             ("asleep".into(), EngineStatus::Asleep),
         ]);
-        Vec::from_iter(findings(workers, &statuses).iter().map(|found| found.verdict))
+        Vec::from_iter(
+            findings(workers, &statuses)
+                .iter()
+                .map(|found| found.verdict),
+        )
     }
 
     #[test]

@@ -1,21 +1,35 @@
 //! `kvindex explain`: shows where each worker's match ends, and why.
 
 mod bar;
+mod changes;
+mod excerpt;
+mod json;
+mod marks;
+mod previous;
+mod quote;
 mod summary;
 mod tree;
 
 use anyhow::Context;
 use clap::Args;
 use kvindex_client::{Client, v1};
+use serde::Serialize;
 use std::io::BufRead;
 use std::process::ExitCode;
 
 use crate::connect::{ServerArgs, with_client};
 use crate::output::Output;
 use crate::paint::OutputStyle;
-use crate::prompt::{self, FilterArgs, PromptArgs, PromptInput, QueryPrompt, WithEstimate};
+use crate::prompt::{
+    self, FilterArgs, PromptArgs, PromptConverter, PromptInput, QueryPrompt, WithEstimate,
+};
+use crate::wrap::wrapped;
 use crate::{failure, output, tables};
+use excerpt::Excerpt;
 use summary::Summary;
+
+/// Longer sentences are hard to read, also on a wide terminal.
+const MAX_TEXT_WIDTH: usize = 100;
 
 /// Show where each worker's match ends, and why.
 #[derive(Debug, Args)]
@@ -25,6 +39,11 @@ pub(crate) struct ExplainArgs {
     table: bool,
     #[command(flatten)]
     prompt: PromptArgs,
+    /// File with an earlier request, to show what --request has changed
+    ///
+    /// Needs no node. With a node and an engine, it also shows the first token that differs, and how many are lost.
+    #[arg(long, value_name = "PATH", requires = "request", conflicts_with_all = ["table", "prompts"])]
+    previous: Option<String>,
     /// File with one prompt per line, to print a summary of all
     ///
     /// Each line is JSON: an array of token IDs, a string, or a request as for --request. - for standard input.
@@ -36,20 +55,47 @@ pub(crate) struct ExplainArgs {
     server: ServerArgs,
 }
 
+/// The JSON output for one prompt.
+#[derive(Serialize)]
+struct Explanation<'a> {
+    #[serde(flatten)]
+    answer: WithEstimate<'a, v1::ExplainResponse>,
+    /// For a request: the block at which the longest match ends.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    missing_block: Option<&'a Excerpt>,
+}
+
 pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode> {
+    if let Some(path) = &args.previous {
+        return previous::run(args, path, format);
+    }
     if let Some(path) = &args.prompts {
         return with_client(&args.server, async |client| {
             summarize(args, path, &client, format).await
         });
     }
-    let (response, estimate) = with_client(&args.server, async |client| {
-        let QueryPrompt { prompt, estimate } = args.prompt.message(&client, &args.server).await?;
-        Ok((explain(args, &client, prompt).await?, estimate))
+    let input = args.prompt.input()?;
+    let request = match &input {
+        PromptInput::Request(json) => Some(json.clone()),
+        _ => None,
+    };
+    let (response, estimate, block) = with_client(&args.server, async |client| {
+        let converter = args.prompt.converter(&client, &args.server);
+        let QueryPrompt { prompt, estimate } = converter.message_with_warning(input).await?;
+        let response = explain(args, &client, prompt.clone()).await?;
+        let block = match &request {
+            Some(request) => missing_block(&converter, request, &prompt, &response).await,
+            None => None,
+        };
+        Ok((response, estimate, block))
     })?;
     match format {
-        Output::Json => output::json_line(&WithEstimate {
-            response: &response,
-            estimate,
+        Output::Json => output::json_line(&Explanation {
+            answer: WithEstimate {
+                response: &response,
+                estimate,
+            },
+            missing_block: block.as_ref(),
         })?,
         // The workers' reasons show whether another adapter has the prompt.
         Output::Table
@@ -62,7 +108,58 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
             output::coloured(&tree::draw(&response, &OutputStyle::of_stdout()))?;
         }
     }
+    if let (Output::Table, Some(block)) = (format, &block) {
+        output::line(&format!("\n{}", missing_block_text(block, &response)))?;
+    }
     failure::check_no_match(response.no_match)
+}
+
+/// Returns the worker with the longest match. On a tie, the most recent removal explains most.
+fn best_worker(response: &v1::ExplainResponse) -> Option<&v1::WorkerExplanation> {
+    response.workers.iter().max_by_key(|worker| {
+        let matched = worker.matched.as_ref();
+        matched.map(|matched| (matched.matched_tokens, worker.at_ms, matched.block_size))
+    })
+}
+
+/// Returns the block at which the longest match ends; `None` if no block is missing, or its size is not known.
+async fn missing_block(
+    converter: &PromptConverter<'_>,
+    request: &str,
+    prompt: &v1::Prompt,
+    response: &v1::ExplainResponse,
+) -> Option<Excerpt> {
+    let best = best_worker(response)?;
+    let matched = best.matched.as_ref()?;
+    if response.no_match.is_some() || best.broke_at.is_none() || matched.block_size == 0 {
+        return None;
+    }
+    let start = usize::try_from(matched.matched_tokens).ok()?;
+    let tokens = start..start.checked_add(matched.block_size as usize)?;
+    Some(Excerpt::fetch(converter, request, prompt, tokens).await)
+}
+
+fn missing_block_text(block: &Excerpt, response: &v1::ExplainResponse) -> String {
+    let width = text_width();
+    let lead = format!(
+        "The longest match ends at the block of {}",
+        block.positions()
+    );
+    let mut lines = block.lines(&lead, "missing", width);
+    let may_be_new = matches!(
+        best_worker(response).map(v1::WorkerExplanation::reason),
+        Some(v1::EndReason::NeverStored | v1::EndReason::BeforeJournal)
+    );
+    if may_be_new {
+        let note = "The index knows only whole blocks, so the new or changed text may begin anywhere in this one. \
+                    For the exact place, add --previous FILE with the earlier request.";
+        lines.extend(wrapped(note, width));
+    }
+    lines.join("\n")
+}
+
+fn text_width() -> usize {
+    OutputStyle::of_stdout().width.min(MAX_TEXT_WIDTH)
 }
 
 async fn summarize(

@@ -38,15 +38,10 @@ impl Summary {
             self.no_match += 1;
             return self.add_missing(no_match.reason().into(), response.prompt_tokens);
         }
-        let workers = response
-            .workers
-            .iter()
-            .filter_map(|worker| Some((worker, worker.matched.as_ref()?)));
-        // On a tie, prefer the most recent removal.
-        let best = workers.max_by_key(|(worker, matched)| {
-            (matched.matched_tokens, worker.at_ms, matched.block_size)
-        });
-        let Some((worker, matched)) = best else {
+        let Some(worker) = super::best_worker(response) else {
+            return;
+        };
+        let Some(matched) = &worker.matched else {
             return;
         };
         self.compare_with_earlier(line, token_ids, matched.block_size.max(1));

@@ -213,7 +213,10 @@ fn configuration_and_machine_faults_are_reported() {
     let folder = Folder::new("doctor-machine");
     let path = file(&folder, "max_wrokers = 3\n");
     assert_contains(
-        &wrong(examined(&["--config", &path, "--offline"], as_is), "configuration"),
+        &wrong(
+            examined(&["--config", &path, "--offline"], as_is),
+            "configuration",
+        ),
         &["max_wrokers", "did you mean max_workers in [limits]?"],
     );
 

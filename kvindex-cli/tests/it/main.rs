@@ -11,6 +11,7 @@ mod demo_stay;
 mod discover;
 mod discover_memory;
 mod doctor;
+mod explain;
 mod help;
 mod hits;
 mod messages;

@@ -20,7 +20,9 @@ fn commands_with_server(path: &[&str]) -> BTreeSet<String> {
     let has_commands = |section: &&str| path.is_empty() || section.starts_with("Commands:");
     for line in help.split("\n\n").filter(has_commands).flat_map(str::lines) {
         // The name is followed by at least two spaces, unlike the words of an example.
-        let entry = line.strip_prefix("  ").and_then(|rest| rest.split_once("  "));
+        let entry = line
+            .strip_prefix("  ")
+            .and_then(|rest| rest.split_once("  "));
         if let Some((name, _)) = entry
             && !name.is_empty()
             && name != "help"
@@ -65,10 +67,14 @@ fn every_command_that_needs_a_node_exits_with_3_and_the_same_hint() {
     for (command, flags) in cases {
         assert!(untested.remove(command), "{command} has no --server");
         let words = Vec::from_iter(command.split(' '));
-        let Finished { code, out, err } = run(&[&words[..], flags, &["--server", &server]].concat());
+        let Finished { code, out, err } =
+            run(&[&words[..], flags, &["--server", &server]].concat());
         let text = unwrapped(&(out + &err));
         let hint = format!("is `kvindex serve` running at {server}? (--server, KVINDEX_SERVER)");
-        assert!(code == 3 && text.contains(&hint), "{command}: {code} {text}");
+        assert!(
+            code == 3 && text.contains(&hint),
+            "{command}: {code} {text}"
+        );
     }
     assert!(untested.is_empty(), "add a case for {untested:?}");
 }
@@ -135,7 +141,10 @@ fn add_sources(folder: &Path, files: &mut Vec<PathBuf>) {
         }
         if path.is_dir() {
             add_sources(&path, files);
-        } else if [".rs", ".js", ".html"].iter().any(|end| name.ends_with(end)) {
+        } else if [".rs", ".js", ".html"]
+            .iter()
+            .any(|end| name.ends_with(end))
+        {
             files.push(path);
         }
     }
@@ -163,7 +172,8 @@ fn no_message_names_a_file_of_the_repository() {
         let text = std::fs::read_to_string(&file).unwrap();
         let code = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
         for line in code.lines().map(str::trim) {
-            let is_comment = line.starts_with("//") || line.starts_with("/*") || line.starts_with('*');
+            let is_comment =
+                line.starts_with("//") || line.starts_with("/*") || line.starts_with('*');
             let is_for_compiler = line.contains("include_") || line.contains("CARGO_MANIFEST_DIR");
             if !is_comment && !is_for_compiler && names_repository_file(line) {
                 wrong.push(format!("{}: {line}", file.display()));

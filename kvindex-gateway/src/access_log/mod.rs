@@ -262,7 +262,9 @@ impl RequestRecord {
 impl Drop for OpenRecord {
     fn drop(&mut self) {
         let facts = self.facts.get_mut();
-        let is_misspelt = facts.status.is_some_and(|status| facts.is_unknown_model(status));
+        let is_misspelt = facts
+            .status
+            .is_some_and(|status| facts.is_unknown_model(status));
         let end = match (facts.end, self.lease.end()) {
             (Some(RequestEnd::EngineFailed), _) if is_misspelt => RequestEnd::EngineRefused,
             (Some(end), _) => end,

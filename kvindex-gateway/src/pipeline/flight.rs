@@ -198,7 +198,11 @@ impl InFlight {
         let record = request.record.clone();
         record.set_pick(PickRecord::new(request, matched, route));
         record.set_model(prefill.engine.model.indexed.clone());
-        if request.requested_name.as_ref().is_some_and(RequestedName::is_unlisted) {
+        if request
+            .requested_name
+            .as_ref()
+            .is_some_and(RequestedName::is_unlisted)
+        {
             record.mark_unlisted_model();
         }
         record.add_attempt(&route.responder().engine.address.authority);

@@ -235,7 +235,12 @@ impl Router {
 }
 
 /// Logs an attempt that has no answer, and ends it.
-fn record_failure(flight: &mut InFlight, end: &AttemptEnd, kept: Option<&KeptRequest>, record: &RequestRecord) {
+fn record_failure(
+    flight: &mut InFlight,
+    end: &AttemptEnd,
+    kept: Option<&KeptRequest>,
+    record: &RequestRecord,
+) {
     let (failure, cause) = match end {
         AttemptEnd::Answered(_) => return,
         AttemptEnd::Failed(error) => (error.failure(), error.to_string()),

@@ -57,13 +57,7 @@ pub fn unprotected(
     }
     if config.tls.public.is_none() {
         let risk = "tokens, queries and answers are sent unencrypted";
-        report(
-            "public",
-            public,
-            true,
-            risk,
-            "set tls.cert and tls.key",
-        );
+        report("public", public, true, risk, "set tls.cert and tls.key");
     }
     if let Some(metrics) = metrics.filter(|_| no_auth) {
         let risk = "every client that can connect can read the names of workers and tenants";

@@ -1,0 +1,315 @@
+//! Compares the fields of two requests, without a node or an engine. The parts and their order are those of
+//! `kvindex hits`; within a changed part, the comparison goes on to the first text that differs.
+
+use kvindex_core::EngineKind;
+use kvindex_engines::{Api, Edit, PartChange, PartKind, PromptRequest, RequestBody, RequestPart};
+use serde::Serialize;
+
+use super::json::{Json, field_path};
+use super::quote::{self, CONTEXT_CHARS, common_prefix};
+use crate::printable;
+
+/// Anthropic's marker, which clients move in each turn. It is no part of a prompt.
+const CACHE_MARKER: &str = "cache_control";
+/// Characters of a tool's name that are printed. The APIs allow 64.
+const MAX_NAME_CHARS: usize = 64;
+
+/// A request with its parts.
+pub(super) struct ComparedRequest {
+    body: RequestBody,
+    parts: Vec<RequestPart>,
+}
+
+/// The first difference in the settings, the tools, the system prompt or the messages.
+#[derive(Debug, Serialize)]
+pub(super) struct FieldChange {
+    /// The path in the request; that of a removed field is from the previous request.
+    field: String,
+    /// `changed`, `added`, `removed` or `reordered`.
+    edit: &'static str,
+    /// The name of the tool that has the field.
+    tool: Option<String>,
+    /// The text before the difference, which both requests have.
+    before: String,
+    /// The text from the difference on, in the previous request; `None` if that lacks the field.
+    previous: Option<String>,
+    /// The same in the request.
+    now: Option<String>,
+}
+
+/// The two values of a field.
+struct Difference<'a> {
+    path: String,
+    previous: Option<&'a Json>,
+    now: Option<&'a Json>,
+}
+
+impl ComparedRequest {
+    /// Reads a request. Without `api`, its fields decide.
+    pub(super) fn read(json: &str, api: Option<Api>) -> Result<Self, String> {
+        // Two files may differ in white space and escapes.
+        let json = Json::parse(json).map_err(|error| format!("is not valid JSON: {error}"))?;
+        let body = RequestBody::parse(&json.to_string().into())?;
+        let api = api
+            .or_else(|| Api::of_body(&body))
+            .ok_or("has no prompt; expected messages, prompt, input or text")?;
+        let request =
+            PromptRequest::read(api, &body, EngineKind::Vllm).map_err(|error| error.to_string())?;
+        let parts = request.outline.parts;
+        if parts.is_empty() {
+            return Err("has no tools and messages, or too many to compare".into());
+        }
+        Ok(Self { body, parts })
+    }
+
+    fn value(&self, part: Option<RequestPart>) -> Option<Json> {
+        Json::parse(part?.json(&self.body)).ok()
+    }
+}
+
+/// Returns the first change in each section: settings, tools, system prompt, messages. Appended messages are no change.
+pub(super) fn between(previous: &ComparedRequest, now: &ComparedRequest) -> Vec<FieldChange> {
+    let changes = kvindex_engines::changes(&previous.parts, &now.parts);
+    let describe = |change: &PartChange| {
+        let old = previous.value(change.previous);
+        let new = now.value(change.next);
+        FieldChange::new(change, old.as_ref(), new.as_ref())
+    };
+    changes.iter().map(describe).collect()
+}
+
+impl FieldChange {
+    /// `old` and `new` are the two parts at the position of the change.
+    fn new(change: &PartChange, old: Option<&Json>, new: Option<&Json>) -> Self {
+        let mut edit = change.edit;
+        let field_of = |part: Option<RequestPart>| part.map(|part| part.path.field());
+        // One setting in place of another.
+        if edit == Edit::Changed && field_of(change.previous) != field_of(change.next) {
+            edit = Edit::Added;
+        }
+        let mut difference = Difference {
+            path: change.path.to_string(),
+            previous: if edit == Edit::Added { None } else { old },
+            now: if edit == Edit::Removed { None } else { new },
+        };
+        let kind = change.next.or(change.previous).map(|part| part.kind);
+        let tool = match kind {
+            Some(PartKind::Tool) => difference.now.or(difference.previous).and_then(tool_name),
+            _ => None,
+        };
+        if edit == Edit::Changed {
+            difference = difference.narrowed();
+            edit = match (difference.previous, difference.now) {
+                (None, _) => Edit::Added,
+                (_, None) => Edit::Removed,
+                _ => Edit::Changed,
+            };
+        }
+        let previous = difference.previous.map(text_of);
+        let now = difference.now.map(text_of);
+        let equal = match (&previous, &now) {
+            (Some(previous), Some(now)) => common_prefix(previous, now),
+            _ => 0,
+        };
+        let rest = |text: &str| quote::beginning(&text[equal..], CONTEXT_CHARS);
+        let before = now.as_deref().map_or("", |now| &now[..equal]);
+        Self {
+            field: difference.path,
+            edit: edit.name(),
+            tool,
+            before: quote::ending(before, CONTEXT_CHARS),
+            previous: previous.as_deref().map(rest),
+            now: now.as_deref().map(rest),
+        }
+    }
+
+    /// Returns the lines to print.
+    pub(super) fn lines(&self) -> Vec<String> {
+        let mut headline = format!("{} was {}", quote::path(&self.field), self.edit);
+        if let Some(tool) = &self.tool {
+            headline += &format!(" (tool {})", printable::shortened(tool, MAX_NAME_CHARS));
+        }
+        let mut lines = vec![headline + ":"];
+        if !self.before.is_empty() {
+            lines.push(quote::labelled("  before", &self.before));
+        }
+        if let Some(previous) = &self.previous {
+            lines.push(quote::labelled("- previous", previous));
+        }
+        if let Some(now) = &self.now {
+            lines.push(quote::labelled("+ now", now));
+        }
+        lines
+    }
+}
+
+impl Difference<'_> {
+    /// Returns the innermost value that contains the first difference.
+    fn narrowed(self) -> Self {
+        let inner = match (self.previous, self.now) {
+            (Some(Json::List(old)), Some(Json::List(new))) => in_items(&self.path, old, new),
+            (Some(Json::Object(old)), Some(Json::Object(new))) => in_fields(&self.path, old, new),
+            _ => None,
+        };
+        inner.map_or(self, Difference::narrowed)
+    }
+}
+
+fn in_items<'a>(path: &str, old: &'a [Json], new: &'a [Json]) -> Option<Difference<'a>> {
+    let pairs = old.iter().zip(new);
+    let equal = pairs.take_while(|(old, new)| is_equal(old, new)).count();
+    if equal == old.len().max(new.len()) {
+        return None;
+    }
+    Some(Difference {
+        path: format!("{path}[{equal}]"),
+        previous: old.get(equal),
+        now: new.get(equal),
+    })
+}
+
+/// Returns `None` also if the first difference is the order of the fields, which only the whole object shows.
+fn in_fields<'a>(
+    path: &str,
+    old: &'a [(String, Json)],
+    new: &'a [(String, Json)],
+) -> Option<Difference<'a>> {
+    let old = without_marker(old);
+    let new = without_marker(new);
+    let pairs = old.iter().zip(&new);
+    let equal = pairs
+        .take_while(|(old, new)| old.0 == new.0 && is_equal(&old.1, &new.1))
+        .count();
+    let old_name = old.get(equal).map(|(name, _)| name);
+    let new_name = new.get(equal).map(|(name, _)| name);
+    let value = |fields: &[&'a (String, Json)], name: &str| {
+        let found = fields.iter().copied().find(|(key, _)| key == name);
+        found.map(|(_, value)| value)
+    };
+    let name = [new_name, old_name].into_iter().flatten().find(|name| {
+        old_name == new_name || value(&old, name).is_none() || value(&new, name).is_none()
+    })?;
+    Some(Difference {
+        path: field_path(path, name),
+        previous: value(&old, name),
+        now: value(&new, name),
+    })
+}
+
+fn without_marker(fields: &[(String, Json)]) -> Vec<&(String, Json)> {
+    Vec::from_iter(fields.iter().filter(|(name, _)| name != CACHE_MARKER))
+}
+
+/// Compares two values without their cache markers.
+fn is_equal(old: &Json, new: &Json) -> bool {
+    match (old, new) {
+        (Json::List(old), Json::List(new)) => {
+            old.len() == new.len() && old.iter().zip(new).all(|(old, new)| is_equal(old, new))
+        }
+        (Json::Object(old), Json::Object(new)) => {
+            let old = without_marker(old);
+            let new = without_marker(new);
+            let mut pairs = old.iter().zip(&new);
+            old.len() == new.len()
+                && pairs.all(|(old, new)| old.0 == new.0 && is_equal(&old.1, &new.1))
+        }
+        _ => old == new,
+    }
+}
+
+/// Returns the text of a string, and the JSON of other values.
+fn text_of(value: &Json) -> String {
+    match value {
+        Json::Text(text) => text.clone(),
+        _ => value.to_string(),
+    }
+}
+
+/// Returns the name of a tool. A chat has it in `function`, and the other APIs in the tool itself.
+fn tool_name(tool: &Json) -> Option<String> {
+    let definition = tool.field("function").unwrap_or(tool);
+    definition.field("name").map(text_of)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn described(previous: &str, now: &str) -> String {
+        let [previous, now] =
+            [previous, now].map(|json| ComparedRequest::read(json, None).unwrap());
+        let lines = between(&previous, &now)
+            .into_iter()
+            .flat_map(|change| change.lines());
+        Vec::from_iter(lines).join("\n")
+    }
+
+    /// Returns a chat with a tool for each character.
+    fn chat(tools: &str) -> String {
+        let tool = |name: char| format!(r#"{{"function": {{"name": "{name}"}}}}"#);
+        let tools = Vec::from_iter(tools.chars().map(tool)).join(",");
+        format!(r#"{{"tools": [{tools}], "messages": [{{"role": "user", "content": "u"}}]}}"#)
+    }
+
+    #[test]
+    fn edits_of_the_tools_are_named() {
+        for (tools, expected) in [
+            ("abxc", "`tools[2]` was added (tool x):"),
+            ("ac", "`tools[1]` was removed (tool b):"),
+            ("acb", "`tools[1]` was reordered (tool c):"),
+            ("axc", "`tools[1].function.name` was changed (tool x):"),
+        ] {
+            let text = described(&chat("abc"), &chat(tools));
+            assert_eq!(text.lines().next(), Some(expected));
+        }
+    }
+
+    #[test]
+    fn both_texts_are_shown_at_the_difference() {
+        let previous =
+            r#"{"system": "Today is\nMonday.", "messages": [{"role": "user", "content": "u"}]}"#;
+        let now = previous.replace("Monday", r"\u001b[2J");
+        let expected = r#"`system` was changed:
+  before   "Today is\n"
+- previous "Monday."
++ now      "\u{1b}[2J.""#;
+        assert_eq!(described(previous, &now), expected);
+    }
+
+    #[test]
+    fn innermost_field_is_named() {
+        let request = |tool: &str| format!(r#"{{"tools": [{tool}], "input": "u"}}"#);
+        let previous = request(r#"{"cache_control": {}, "a": {"x": 1, "y": [1, 2]}}"#);
+        for (tool, expected) in [
+            (
+                r#"{"a": {"x": 1, "y": [1, 3]}}"#,
+                "`tools[0].a.y[1]` was changed:",
+            ),
+            (
+                r#"{"a": {"x": 1, "y": [1]}}"#,
+                "`tools[0].a.y[1]` was removed:",
+            ),
+            (
+                r#"{"a": {"w": 0, "x": 1, "y": [1, 2]}}"#,
+                "`tools[0].a.w` was added:",
+            ),
+            (r#"{"a": {"y": [1, 2]}}"#, "`tools[0].a.x` was removed:"),
+            (
+                r#"{"a": {"y": [1, 2], "x": 1}}"#,
+                "`tools[0].a` was changed:",
+            ),
+        ] {
+            let text = described(&previous, &request(tool));
+            assert_eq!(text.lines().next(), Some(expected));
+        }
+    }
+
+    #[test]
+    fn formatting_and_appended_messages_are_no_change() {
+        let previous = r#"{"tools": [{"a": [1, "é"]}], "messages": [{"content": "é"}]}"#;
+        let now =
+            r#"{"messages":[{"content":"\u00e9"},{"content":"b"}],"tools":[{"a":[1,"\u00e9"]}]}"#;
+        assert_eq!(described(previous, now), "");
+    }
+}

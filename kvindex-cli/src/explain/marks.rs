@@ -1,0 +1,486 @@
+//! Finds the fields of a request in its rendered prompt, without knowing the chat template.
+//!
+//! A search for a field's text fails if the text is repeated, or if the template escapes it. So the engine renders a copy
+//! of the request, in which each text stands between two numbered marks:
+//!
+//! ```text
+//! request   {"messages": [{"role": "user", "content": "user"}]}
+//! prompt    <|im_start|>user\nuser<|im_end|>
+//! copy      <|im_start|>user\n kvx0x0b user kvx0x0e <|im_end|>      (without the spaces)
+//! ```
+//!
+//! Without its marks, the copy must be the prompt. The marks then give each field's position in it.
+
+use serde::Serialize;
+use std::ops::Range;
+
+use super::json::{Json, field_path};
+use super::quote::{common_prefix, common_suffix};
+
+/// The fields of a request that contain its prompt, in any API.
+const PROMPT_FIELDS: [&str; 8] = [
+    "tools",
+    "documents",
+    "system",
+    "instructions",
+    "messages",
+    "input",
+    "prompt",
+    "text",
+];
+/// The fields that have free text. A mark in another one, such as a role or a type, could make the request invalid.
+const TEXT_FIELDS: [&str; 12] = [
+    "content",
+    "text",
+    "description",
+    "system",
+    "instructions",
+    "input",
+    "prompt",
+    "output",
+    "thinking",
+    "reasoning",
+    "reasoning_content",
+    "refusal",
+];
+/// vLLM removes a line with this beginning from the system prompt, and would keep it after a mark.
+const BILLING_LINE: &str = "x-anthropic-billing-header";
+/// The last letters of the marks before and after a text.
+const BEGIN: char = 'b';
+const END: char = 'e';
+
+/// A copy of a request with marks around its texts.
+#[derive(Debug)]
+pub(super) struct MarkedRequest {
+    /// The copy, as JSON.
+    pub(super) json: String,
+    marker: Marker,
+}
+
+/// Where a piece of the prompt comes from.
+#[derive(Debug, Default, PartialEq, Eq, Serialize)]
+pub(super) struct Place {
+    /// The paths of the fields whose text it contains, in the prompt's order.
+    pub(super) fields: Vec<String>,
+    /// Whether it has other text: the template's own, or the keys, types and roles that the template prints.
+    pub(super) has_template_text: bool,
+    /// The last field that ends before it.
+    pub(super) previous_field: Option<String>,
+    /// The first field that begins after it.
+    pub(super) next_field: Option<String>,
+}
+
+/// Which strings below a value get marks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Scope {
+    /// Those of [`TEXT_FIELDS`], and the arguments of tool calls.
+    Messages,
+    /// Those of [`TEXT_FIELDS`], and names.
+    Tools,
+    /// Only those of [`TEXT_FIELDS`], because `tool_choice` refers to a name.
+    ToolsWithChoice,
+    /// All strings.
+    Arguments,
+}
+
+/// Adds marks, and remembers the fields. A mark is the tag, the field's number, and [`BEGIN`] or [`END`].
+#[derive(Debug)]
+struct Marker {
+    /// Letters and digits, which no template escapes. The request does not contain it.
+    tag: String,
+    fields: Vec<MarkedField>,
+}
+
+#[derive(Debug)]
+struct MarkedField {
+    path: String,
+    /// The text between the marks.
+    text: String,
+}
+
+/// A mark in the rendered copy, with its field's number.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Mark {
+    Begin(usize),
+    End(usize),
+}
+
+/// The text between two marks of the rendered copy.
+#[derive(Debug)]
+struct Piece<'a> {
+    text: &'a str,
+    opening: Option<Mark>,
+    closing: Option<Mark>,
+}
+
+/// A field's text in the prompt.
+#[derive(Debug)]
+struct Span<'a> {
+    path: &'a str,
+    /// An end beyond the part of the prompt that equals the copy is [`usize::MAX`].
+    bytes: Range<usize>,
+}
+
+impl MarkedRequest {
+    /// Creates the copy. Returns `None` if the request has no text.
+    pub(super) fn new(request: &str) -> Option<Self> {
+        let mut json = Json::parse(request).ok()?;
+        let unescaped = json.to_string();
+        let mut tags = (0_u64..).map(|number| format!("kvx{number}x"));
+        let mut marker = Marker {
+            tag: tags.find(|tag| !unescaped.contains(tag))?,
+            fields: Vec::new(),
+        };
+        let tools = match json.field("tool_choice") {
+            Some(Json::Object(_)) => Scope::ToolsWithChoice,
+            _ => Scope::Tools,
+        };
+        let Json::Object(fields) = &mut json else {
+            return None;
+        };
+        for (name, value) in fields {
+            if PROMPT_FIELDS.contains(&name.as_str()) {
+                let scope = if name == "tools" {
+                    tools
+                } else {
+                    Scope::Messages
+                };
+                marker.mark(value, name, name, scope);
+            }
+        }
+        if marker.fields.is_empty() {
+            return None;
+        }
+        let json = json.to_string();
+        Some(Self { json, marker })
+    }
+
+    /// Returns where the `bytes` of `prompt` come from. `prompt` may end anywhere after them, and `copy` is the rendered
+    /// copy. Returns `None` if the marks have changed the prompt before the end of `bytes`.
+    pub(super) fn locate(&self, prompt: &str, copy: &str, bytes: &Range<usize>) -> Option<Place> {
+        let spans = self.spans(prompt, copy, bytes.end)?;
+        let is_text = |gap: Range<usize>| prompt.get(gap).is_some_and(|gap| !gap.trim().is_empty());
+        let mut place = Place::default();
+        let mut covered = bytes.start;
+        for span in spans {
+            if span.bytes.end <= bytes.start {
+                place.previous_field = Some(span.path.to_owned());
+            } else if span.bytes.start >= bytes.end {
+                place.next_field = Some(span.path.to_owned());
+                break;
+            } else {
+                place.has_template_text |= is_text(covered..span.bytes.start);
+                place.fields.push(span.path.to_owned());
+                covered = span.bytes.end;
+            }
+        }
+        place.has_template_text |= place.fields.is_empty() || is_text(covered..bytes.end);
+        Some(place)
+    }
+
+    /// Splits the rendered copy at its marks. Returns `None` if the template has damaged one.
+    fn pieces<'a>(&self, copy: &'a str) -> Option<Vec<Piece<'a>>> {
+        let mut parts = copy.split(&self.marker.tag);
+        let mut pieces = vec![Piece {
+            text: parts.next()?,
+            opening: None,
+            closing: None,
+        }];
+        for part in parts {
+            let digits = part.find([BEGIN, END])?;
+            let field = part[..digits].parse().ok()?;
+            let mark = if part[digits..].starts_with(BEGIN) {
+                Mark::Begin(field)
+            } else {
+                Mark::End(field)
+            };
+            pieces.last_mut()?.closing = Some(mark);
+            pieces.push(Piece {
+                text: &part[digits + 1..],
+                opening: Some(mark),
+                closing: None,
+            });
+        }
+        Some(pieces)
+    }
+
+    /// Returns the fields' texts in the prompt's order; `None` unless `copy` without its marks equals the first `needed`
+    /// bytes of `prompt`.
+    ///
+    /// A template may print only a part of a text, such as an answer without its thoughts. One mark is then missing, and
+    /// the span reaches as far as the copy equals the text.
+    fn spans(&self, prompt: &str, copy: &str, needed: usize) -> Option<Vec<Span<'_>>> {
+        let mut alignment = Alignment::new(prompt);
+        let mut spans = Vec::new();
+        for piece in self.pieces(copy)? {
+            let mut rest = piece.text;
+            if let Some(Mark::Begin(number)) = piece.opening {
+                let field = self.marker.fields.get(number)?;
+                let is_whole = piece.closing == Some(Mark::End(number));
+                let length = if is_whole {
+                    rest.len()
+                } else {
+                    common_prefix(rest, &field.text)
+                };
+                spans.push(alignment.span(field, &rest[..length]));
+                if is_whole {
+                    continue;
+                }
+                rest = &rest[length..];
+            }
+            if let Some(Mark::End(number)) = piece.closing {
+                let field = self.marker.fields.get(number)?;
+                let start = rest.len() - common_suffix(rest, &field.text);
+                alignment.advance(&rest[..start]);
+                spans.push(alignment.span(field, &rest[start..]));
+            } else {
+                alignment.advance(rest);
+            }
+        }
+        let unmatched = prompt
+            .get(alignment.equal_bytes..needed)
+            .unwrap_or_default();
+        unmatched.trim().is_empty().then_some(spans)
+    }
+}
+
+impl Marker {
+    /// Marks the texts in `value`, which is the field `name` or an item of it.
+    fn mark(&mut self, value: &mut Json, name: &str, path: &str, scope: Scope) {
+        match value {
+            Json::Scalar(_) => {}
+            Json::Text(text) if scope == Scope::Messages && name == "arguments" => {
+                // An engine parses them, so the marks must be inside their strings.
+                if let Ok(mut arguments) = Json::parse(text) {
+                    self.mark(&mut arguments, name, path, Scope::Arguments);
+                    *text = arguments.to_string();
+                }
+            }
+            Json::Text(text) => {
+                let is_name = scope == Scope::Tools && name == "name";
+                if scope == Scope::Arguments || is_name || TEXT_FIELDS.contains(&name) {
+                    self.enclose(text, path);
+                }
+            }
+            Json::List(items) => {
+                for (position, item) in items.iter_mut().enumerate() {
+                    self.mark(item, name, &format!("{path}[{position}]"), scope);
+                }
+            }
+            Json::Object(fields) => {
+                for (name, value) in fields {
+                    let is_arguments = scope == Scope::Messages
+                        && ["arguments", "input"].contains(&name.as_str())
+                        && matches!(value, Json::Object(_));
+                    let scope = if is_arguments {
+                        Scope::Arguments
+                    } else {
+                        scope
+                    };
+                    self.mark(value, name, &field_path(path, name), scope);
+                }
+            }
+        }
+    }
+
+    /// Puts the marks inside the white space at the text's ends, because many templates remove that.
+    fn enclose(&mut self, text: &mut String, path: &str) {
+        let mut kept = text.as_str();
+        if kept.starts_with(BILLING_LINE) {
+            kept = kept.split_once('\n').map_or("", |(_, rest)| rest);
+        }
+        let start = text.len() - kept.trim_start().len();
+        let inner = kept.trim().to_owned();
+        if inner.is_empty() {
+            return;
+        }
+        let mark = format!("{}{}", self.tag, self.fields.len());
+        let marked = format!("{mark}{BEGIN}{inner}{mark}{END}");
+        text.replace_range(start..start + inner.len(), &marked);
+        self.fields.push(MarkedField {
+            path: path.to_owned(),
+            text: inner,
+        });
+    }
+}
+
+/// Follows the prompt while the copy equals it. White space may differ, because tokenizers add some after special tokens.
+#[derive(Debug)]
+struct Alignment<'a> {
+    prompt: &'a str,
+    /// Bytes of the prompt that the copy has equalled.
+    equal_bytes: usize,
+    has_ended: bool,
+}
+
+impl<'a> Alignment<'a> {
+    fn new(prompt: &'a str) -> Self {
+        Self {
+            prompt,
+            equal_bytes: 0,
+            has_ended: false,
+        }
+    }
+
+    /// Returns the position in the prompt; [`usize::MAX`] after a difference or after the prompt's end.
+    fn offset(&self) -> usize {
+        if self.has_ended {
+            usize::MAX
+        } else {
+            self.equal_bytes
+        }
+    }
+
+    /// Follows the next piece of the copy, which is the text of `field`, and returns where the prompt has it.
+    fn span<'f>(&mut self, field: &'f MarkedField, piece: &str) -> Span<'f> {
+        let start = self.offset();
+        self.advance(piece);
+        Span {
+            path: &field.path,
+            bytes: start..self.offset(),
+        }
+    }
+
+    /// Follows the next piece of the copy.
+    fn advance(&mut self, mut piece: &str) {
+        while !self.has_ended && !piece.is_empty() {
+            let rest = &self.prompt[self.equal_bytes..];
+            let equal = common_prefix(rest, piece);
+            if equal > 0 {
+                self.equal_bytes += equal;
+                piece = &piece[equal..];
+            } else if piece.starts_with(char::is_whitespace) {
+                piece = piece.trim_start();
+            } else if rest.starts_with(char::is_whitespace) {
+                self.equal_bytes += rest.len() - rest.trim_start().len();
+            } else {
+                self.has_ended = true;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    /// Returns the place of the `nth` occurrence of `needle` in the prompt that `template` renders.
+    fn place(
+        request: &Value,
+        template: fn(&Value) -> String,
+        needle: &str,
+        nth: usize,
+    ) -> Option<Place> {
+        let marked = MarkedRequest::new(&request.to_string()).unwrap();
+        let prompt = template(request);
+        let copy = template(&serde_json::from_str(&marked.json).unwrap());
+        let (start, _) = prompt.match_indices(needle).nth(nth).unwrap();
+        let bytes = start..start + needle.len();
+        let whole = marked.locate(&prompt, &copy, &bytes);
+        let of_beginning = marked.locate(&prompt[..bytes.end], &copy, &bytes);
+        assert_eq!(whole, of_beginning);
+        whole
+    }
+
+    /// Prints the messages and then the tools, trims texts, and drops thoughts.
+    fn tools_last(request: &Value) -> String {
+        let mut prompt = String::new();
+        for message in request["messages"].as_array().unwrap() {
+            let content = message["content"].as_str().unwrap();
+            let answer = content.rsplit("</think>").next().unwrap().trim();
+            prompt += &format!("<{}>{answer}</>", message["role"].as_str().unwrap());
+        }
+        prompt + &request["tools"].to_string()
+    }
+
+    #[test]
+    fn repeated_text_is_found_in_its_own_field() {
+        let text = " say \"é\"\nuser kvx0x ";
+        let tool = json!({"name": "user", "description": text, "type": "function"});
+        let message = json!({"role": "user", "content": text});
+        let thought = json!({"role": "assistant", "content": "<think>say</think> say"});
+        let request = json!({"tools": [tool, tool], "messages": [message, thought, message]});
+        let paths = [
+            "messages[0].content",
+            "messages[1].content",
+            "messages[2].content",
+            "tools[0].description",
+            "tools[1].description",
+        ];
+        for (nth, path) in paths.into_iter().enumerate() {
+            let found = place(&request, tools_last, "say", nth).unwrap();
+            assert_eq!(found.fields, [path]);
+            assert!(!found.has_template_text, "{path}");
+        }
+
+        let role = place(&request, tools_last, "user", 2).unwrap();
+        let expected = Place {
+            fields: Vec::new(),
+            has_template_text: true,
+            previous_field: Some("messages[1].content".into()),
+            next_field: Some("messages[2].content".into()),
+        };
+        assert_eq!(role, expected);
+
+        let across = place(&request, tools_last, "say</><user>say", 0).unwrap();
+        assert_eq!(across.fields, paths[1..3]);
+        assert!(across.has_template_text);
+    }
+
+    #[test]
+    fn texts_of_every_api_are_found() {
+        let call = json!({"function": {"name": "f", "arguments": r#"{"a b": ["needle"]}"#}});
+        for (request, path) in [
+            (json!({"prompt": "a needle"}), "prompt"),
+            (
+                json!({"instructions": "needle", "input": "a"}),
+                "instructions",
+            ),
+            (
+                json!({"input": [{"type": "function_call_output", "output": "needle"}]}),
+                "input[0].output",
+            ),
+            (
+                json!({"system": [{"type": "text", "text": "x-anthropic-billing-header: 1\nneedle"}]}),
+                "system[0].text",
+            ),
+            (
+                json!({"messages": [{"content": [{"type": "tool_use", "input": {"type": "needle"}}]}]}),
+                "messages[0].content[0].input.type",
+            ),
+            (
+                json!({"messages": [{"tool_calls": [call]}]}),
+                r#"messages[0].tool_calls[0].function.arguments["a b"][0]"#,
+            ),
+        ] {
+            let found = place(&request, Value::to_string, "needle", 0).unwrap();
+            assert_eq!(found.fields, [path]);
+        }
+    }
+
+    #[test]
+    fn marks_leave_the_request_valid_and_in_order() {
+        let request = r#"{"tool_choice":{"name":"f"},"tools":[{"type":"function","name":"f"}],"prompt":"a","model":"m"}"#;
+        let marked = MarkedRequest::new(request).unwrap();
+        assert_eq!(
+            marked.json,
+            request.replace(r#""a""#, r#""kvx0x0bakvx0x0e""#)
+        );
+        assert!(MarkedRequest::new(r#"{"prompt": [1, 2]}"#).is_none());
+    }
+
+    #[test]
+    fn no_field_is_named_if_the_marks_change_the_prompt() {
+        let with_length = |request: &Value| {
+            let text = request["prompt"].as_str().unwrap();
+            format!("{} {text}", text.len())
+        };
+        assert_eq!(
+            place(&json!({"prompt": "needle"}), with_length, "needle", 0),
+            None
+        );
+    }
+}

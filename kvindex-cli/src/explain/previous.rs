@@ -1,0 +1,160 @@
+//! `explain --previous`: shows what has changed between two requests, and how many cached tokens that costs.
+
+use kvindex_core::query::Tokens;
+use serde::Serialize;
+use std::process::ExitCode;
+
+use super::changes::{self, ComparedRequest, FieldChange};
+use super::excerpt::Excerpt;
+use super::{ExplainArgs, text_width};
+use crate::connect::with_client;
+use crate::output::Output;
+use crate::prompt::{self, PromptConverter, PromptInput};
+use crate::wrap::wrapped;
+use crate::{failure, output, printable};
+
+/// The result of the comparison.
+#[derive(Debug, Serialize)]
+struct Comparison {
+    changes: Vec<FieldChange>,
+    /// `None` if no engine has rendered both requests.
+    prompts: Option<PromptComparison>,
+    /// Why `prompts` is missing.
+    problem: Option<String>,
+}
+
+/// The two rendered prompts, in tokens.
+#[derive(Debug, Serialize)]
+struct PromptComparison {
+    previous_tokens: usize,
+    tokens: usize,
+    /// The tokens with which both begin, and so the position of the first difference. 0 if their caches differ.
+    common_tokens: usize,
+    /// The tokens from there to the end of the shorter prompt, which an unchanged request would have found cached.
+    lost_tokens: usize,
+    /// Whether the model, the adapter or the cache salt differs.
+    has_other_cache: bool,
+    /// The first token that differs, in the request.
+    difference: Option<Excerpt>,
+    /// The reason, if only a part of a request was rendered.
+    estimate: Option<String>,
+}
+
+pub(super) fn run(args: &ExplainArgs, path: &str, format: Output) -> anyhow::Result<ExitCode> {
+    let PromptInput::Request(request) = args.prompt.input()? else {
+        return Err(failure::usage(
+            "--request: must be a JSON object to be compared with --previous",
+        ));
+    };
+    let previous = prompt::read_text("--previous", path)?;
+    let read = |flag: &str, json: &str| {
+        ComparedRequest::read(json, args.prompt.api)
+            .map_err(|error| failure::usage(format!("{flag}: {error}")))
+    };
+    let changes = changes::between(
+        &read("--previous", &previous)?,
+        &read("--request", &request)?,
+    );
+    let prompts = with_client(&args.server, async |client| {
+        let converter = args.prompt.converter(&client, &args.server);
+        compare_prompts(&converter, &previous, &request).await
+    });
+    let comparison = Comparison {
+        changes,
+        problem: prompts.as_ref().err().map(failure::cause),
+        prompts: prompts.ok(),
+    };
+    match format {
+        Output::Json => output::json_line(&comparison)?,
+        Output::Table => output::line(&comparison.text(text_width()))?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+async fn compare_prompts(
+    converter: &PromptConverter<'_>,
+    previous: &str,
+    request: &str,
+) -> anyhow::Result<PromptComparison> {
+    let old = converter
+        .message(PromptInput::Request(previous.into()))
+        .await?;
+    let new = converter
+        .message(PromptInput::Request(request.into()))
+        .await?;
+    let old_ids = Tokens::LeBytes(&old.prompt.token_ids_le).to_vec();
+    let new_ids = Tokens::LeBytes(&new.prompt.token_ids_le).to_vec();
+    let has_other_cache = old.prompt.model != new.prompt.model
+        || old.prompt.lora_name != new.prompt.lora_name
+        || old.prompt.cache_salt != new.prompt.cache_salt;
+    let mut common_tokens = 0;
+    if !has_other_cache {
+        let pairs = old_ids.iter().zip(&new_ids);
+        common_tokens = pairs.take_while(|(old, new)| old == new).count();
+    }
+    let lost_tokens = old_ids.len().min(new_ids.len()) - common_tokens;
+    let mut difference = None;
+    if lost_tokens > 0 && !has_other_cache {
+        let token = common_tokens..common_tokens + 1;
+        difference = Some(Excerpt::fetch(converter, request, &new.prompt, token).await);
+    }
+    Ok(PromptComparison {
+        previous_tokens: old_ids.len(),
+        tokens: new_ids.len(),
+        common_tokens,
+        lost_tokens,
+        has_other_cache,
+        difference,
+        estimate: new.estimate.or(old.estimate),
+    })
+}
+
+impl Comparison {
+    fn text(&self, width: usize) -> String {
+        let mut paragraphs = Vec::from_iter(self.changes.iter().map(FieldChange::lines));
+        if paragraphs.is_empty() {
+            let text =
+                "No field has changed: the request repeats the previous one, or appends messages.";
+            paragraphs.push(wrapped(text, width));
+        }
+        if let Some(prompts) = &self.prompts {
+            paragraphs.push(prompts.lines(width));
+        }
+        if let Some(problem) = &self.problem {
+            let text = format!("Counting the lost tokens needs a node and an engine: {problem}.");
+            paragraphs.push(wrapped(&printable::name(&text), width));
+        }
+        Vec::from_iter(paragraphs.iter().map(|lines| lines.join("\n"))).join("\n\n")
+    }
+}
+
+impl PromptComparison {
+    fn lines(&self, width: usize) -> Vec<String> {
+        let Self {
+            previous_tokens,
+            tokens,
+            common_tokens,
+            lost_tokens,
+            ..
+        } = self;
+        let mut lines = Vec::new();
+        if let Some(difference) = &self.difference {
+            let lead = format!("The prompts differ from token {common_tokens} on");
+            lines = difference.lines(&lead, "differs", width);
+        }
+        let mut text = if self.has_other_cache {
+            "Another model, adapter or cache salt has its own cache. ".to_owned()
+        } else {
+            String::new()
+        };
+        text += &format!(
+            "{lost_tokens} tokens are lost: the request has {tokens} tokens, and can reuse {common_tokens} of the \
+             previous one's {previous_tokens}."
+        );
+        if let Some(reason) = &self.estimate {
+            text += &format!(" This is an estimate: {reason}.");
+        }
+        lines.extend(wrapped(&printable::name(&text), width));
+        lines
+    }
+}
