@@ -1,4 +1,5 @@
 # Every alert fires on its condition, and none on a healthy cluster: promtool test rules deploy/monitoring/alerts_test.yaml
+# testing/e2e/test_monitoring.py repeats each case of a picker with a router.
 rule_files: [../helm/kvindex/files/alerts.yaml]
 evaluation_interval: 1m
 tests:
@@ -41,8 +42,8 @@ tests:
               description: 'Routers route without the index until a node is back.'
               runbook_url: 'docs/runbook.md#kvindexalldown'
               summary: 'No node of kvindex-peers can be scraped'
-      - {eval_time: 20m, alertname: KvindexPickerDown, exp_alerts: []}
-      - {eval_time: 20m, alertname: KvindexAllPickersDown, exp_alerts: []}
+      - {eval_time: 20m, alertname: KvindexRouterOrPickerDown, exp_alerts: []}
+      - {eval_time: 20m, alertname: KvindexAllRoutersOrPickersDown, exp_alerts: []}
   - name: 10 % of the calls fail with internal or unavailable; readyz is not counted
     interval: 1m
     input_series:
@@ -184,7 +185,7 @@ tests:
               dp_rank: '0'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
-              severity: 'warning'
+              severity: 'info'
               worker: 'a'
             exp_annotations:
               description: 'The engine is loading, idle since its start, or does not publish KV events.'
@@ -822,7 +823,7 @@ tests:
           - exp_labels:
               job: 'kvindex-peers'
               namespace: 'ai-inference'
-              severity: 'warning'
+              severity: 'info'
             exp_annotations:
               description: "Check that KV events are enabled and that the nodes can reach the engines' ports."
               runbook_url: 'docs/runbook.md#kvindexreadyenginewithoutevents'
@@ -943,7 +944,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'The pickers lack token ids or matches, so requests miss cached prefixes.'
+              description: 'Token ids or matches are missing, so requests miss cached prefixes.'
               runbook_url: 'docs/runbook.md#kvindexpicksblind'
               summary: '20% of the picks are blind'
   - name: the gateway ignores half of the picks
@@ -974,7 +975,7 @@ tests:
         values: '0+120x40'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexPickerRefusesRequests
+        alertname: KvindexRequestsRefused
         exp_alerts:
           - exp_labels:
               job: 'kvindex-picker'
@@ -983,17 +984,17 @@ tests:
               severity: 'critical'
             exp_annotations:
               description: 'Clients get errors for valid requests.'
-              runbook_url: 'docs/runbook.md#kvindexpickerrefusesrequests'
-              summary: 'Pickers refuse or end 2 requests per second: gateway_mode'
+              runbook_url: 'docs/runbook.md#kvindexrequestsrefused'
+              summary: 'kvindex-picker refuses or ends 2 requests per second: gateway_mode'
   - name: an engine fails for a minute, and later for good
     interval: 1m
     input_series:
       - series: 'kvindex_picker_failing_endpoints{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
         values: '0 1 1 0x7 1x20'
     alert_rule_test:
-      - {eval_time: 8m, alertname: KvindexEndpointsFailing, exp_alerts: []}
+      - {eval_time: 8m, alertname: KvindexEnginesFailing, exp_alerts: []}
       - eval_time: 20m
-        alertname: KvindexEndpointsFailing
+        alertname: KvindexEnginesFailing
         exp_alerts:
           - exp_labels:
               job: 'kvindex-picker'
@@ -1001,16 +1002,16 @@ tests:
               severity: 'warning'
             exp_annotations:
               description: 'These engines fail, hang or are unreachable. The others get their requests.'
-              runbook_url: 'docs/runbook.md#kvindexendpointsfailing'
-              summary: 'The pickers have ejected 1 ready endpoints'
-  - name: a picker loses its endpoints
+              runbook_url: 'docs/runbook.md#kvindexenginesfailing'
+              summary: 'kvindex-picker has ejected 1 ready engines'
+  - name: a picker loses its engines
     interval: 1m
     input_series:
-      - series: 'kvindex_picker_endpoints{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
+      - series: 'kvindex_picker_available_endpoints{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
         values: '2x5 0x30'
     alert_rule_test:
       - eval_time: 20m
-        alertname: KvindexPickerWithoutEndpoints
+        alertname: KvindexNoEngineAvailable
         exp_alerts:
           - exp_labels:
               instance: '10.0.1.1:9003'
@@ -1018,9 +1019,9 @@ tests:
               namespace: 'ai-inference'
               severity: 'critical'
             exp_annotations:
-              description: 'It answers all requests with 503.'
-              runbook_url: 'docs/runbook.md#kvindexpickerwithoutendpoints'
-              summary: 'The picker 10.0.1.1:9003 has no ready endpoint'
+              description: 'No engine is ready, or all are ejected, asleep or drained.'
+              runbook_url: 'docs/runbook.md#kvindexnoengineavailable'
+              summary: '10.0.1.1:9003 has no available engine'
   - name: one picker fails, then the other; pickers are not nodes
     interval: 1m
     input_series:
@@ -1030,7 +1031,7 @@ tests:
         values: '1x20 0x25'
     alert_rule_test:
       - eval_time: 15m
-        alertname: KvindexPickerDown
+        alertname: KvindexRouterOrPickerDown
         exp_alerts:
           - exp_labels:
               instance: '10.0.1.1:9003'
@@ -1038,21 +1039,21 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'Gateways use the other pickers.'
-              runbook_url: 'docs/runbook.md#kvindexpickerdown'
-              summary: 'The picker 10.0.1.1:9003 cannot be scraped'
-      - {eval_time: 15m, alertname: KvindexAllPickersDown, exp_alerts: []}
+              description: 'The other replicas get its requests, if there are any.'
+              runbook_url: 'docs/runbook.md#kvindexrouterorpickerdown'
+              summary: '10.0.1.1:9003 of kvindex-picker cannot be scraped'
+      - {eval_time: 15m, alertname: KvindexAllRoutersOrPickersDown, exp_alerts: []}
       - eval_time: 30m
-        alertname: KvindexAllPickersDown
+        alertname: KvindexAllRoutersOrPickersDown
         exp_alerts:
           - exp_labels:
               job: 'kvindex-picker'
               namespace: 'ai-inference'
               severity: 'critical'
             exp_annotations:
-              description: 'With FailClose all requests fail. With FailOpen the gateway routes without the index.'
-              runbook_url: 'docs/runbook.md#kvindexallpickersdown'
-              summary: 'No picker of kvindex-picker can be scraped'
+              description: 'Without a router all requests fail. Without a picker they fail too, unless the gateway is set to FailOpen.'
+              runbook_url: 'docs/runbook.md#kvindexallroutersorpickersdown'
+              summary: 'No replica of kvindex-picker can be scraped'
       - {eval_time: 30m, alertname: KvindexNodeDown, exp_alerts: []}
       - {eval_time: 30m, alertname: KvindexAllDown, exp_alerts: []}
   - name: the last picker is deleted
@@ -1062,27 +1063,103 @@ tests:
         values: '1x5 stale'
     alert_rule_test:
       - eval_time: 10m
-        alertname: KvindexAllPickersDown
+        alertname: KvindexAllRoutersOrPickersDown
         exp_alerts:
           - exp_labels:
               job: 'kvindex-picker'
               namespace: 'ai-inference'
               severity: 'critical'
             exp_annotations:
-              description: 'With FailClose all requests fail. With FailOpen the gateway routes without the index.'
-              runbook_url: 'docs/runbook.md#kvindexallpickersdown'
-              summary: 'No picker of kvindex-picker can be scraped'
-      - {eval_time: 70m, alertname: KvindexAllPickersDown, exp_alerts: []}
+              description: 'Without a router all requests fail. Without a picker they fail too, unless the gateway is set to FailOpen.'
+              runbook_url: 'docs/runbook.md#kvindexallroutersorpickersdown'
+              summary: 'No replica of kvindex-picker can be scraped'
+      - {eval_time: 70m, alertname: KvindexAllRoutersOrPickersDown, exp_alerts: []}
+  - name: a fifth of the requests to one model fail; those to another are invalid or shed; a third model has one failure in ten minutes
+    interval: 1m
+    input_series:
+      - series: 'kvindex_picker_responses_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",model="a",status="200",end="served"}'
+        values: '0+80x40'
+      - series: 'kvindex_picker_responses_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",model="a",status="200",end="engine_failed"}'
+        values: '0+10x40'
+      - series: 'kvindex_picker_responses_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",model="a",status="503",end="refused"}'
+        values: '0+10x40'
+      - series: 'kvindex_picker_responses_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",model="b",status="400",end="engine_refused"}'
+        values: '0+50x40'
+      - series: 'kvindex_picker_responses_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",model="b",status="429",end="refused"}'
+        values: '0+50x40'
+      - series: 'kvindex_picker_responses_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",model="c",status="500",end="engine_failed"}'
+        values: '0+0.1x40'
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: KvindexRequestsFail
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-picker'
+              model: 'a'
+              namespace: 'ai-inference'
+              severity: 'critical'
+            exp_annotations:
+              description: 'Clients get errors that their requests have not caused.'
+              runbook_url: 'docs/runbook.md#kvindexrequestsfail'
+              summary: '20% of the requests to a fail'
+  - name: the requests to one model wait for 30 s, and those to another for 2 s
+    interval: 1m
+    input_series:
+      - series: 'kvindex_schedule_queue_seconds_sum{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="a"}'
+        values: '0+1800x40'
+      - series: 'kvindex_schedule_queue_seconds_count{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="a"}'
+        values: '0+60x40'
+      - series: 'kvindex_schedule_queue_seconds_sum{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="b"}'
+        values: '0+120x40'
+      - series: 'kvindex_schedule_queue_seconds_count{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="b"}'
+        values: '0+60x40'
+    alert_rule_test:
+      - {eval_time: 8m, alertname: KvindexRequestsWaitLong, exp_alerts: []}
+      - eval_time: 30m
+        alertname: KvindexRequestsWaitLong
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-peers'
+              model: 'a'
+              namespace: 'ai-inference'
+              severity: 'warning'
+              tenant: 'default'
+            exp_annotations:
+              description: 'The engines cannot keep up, so requests wait in the queue.'
+              runbook_url: 'docs/runbook.md#kvindexrequestswaitlong'
+              summary: 'Requests to a wait 30s on average'
+  - name: engines without KV events only inform
+    interval: 1m
+    input_series:
+      - series: 'kvindex_picker_pick_duration_seconds_count{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
+        values: '0+600x40'
+      - series: 'kvindex_picker_blind_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",reason="not_indexed"}'
+        values: '0+600x40'
+    alert_rule_test:
+      - {eval_time: 30m, alertname: KvindexPicksBlind, exp_alerts: []}
+      - eval_time: 30m
+        alertname: KvindexEnginesNotIndexed
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-picker'
+              namespace: 'ai-inference'
+              severity: 'info'
+            exp_annotations:
+              description: 'The engines publish no KV events, or cannot render these requests. Requests succeed, but may miss cached prefixes.'
+              runbook_url: 'docs/runbook.md#kvindexenginesnotindexed'
+              summary: '100% of the picks are made without the index'
   - name: a healthy picker, with invalid requests and a few blind, ignored and ended ones
     interval: 1m
     input_series:
       - series: 'up{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
         values: '1x40'
-      - series: 'kvindex_picker_endpoints{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
+      - series: 'kvindex_picker_available_endpoints{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
         values: '2x40'
       - series: 'kvindex_picker_pick_duration_seconds_count{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
         values: '0+600x40'
       - series: 'kvindex_picker_blind_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",reason="not_indexed"}'
+        values: '0+30x40'
+      - series: 'kvindex_picker_blind_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",reason="tokenizer_late"}'
         values: '0+30x40'
       - series: 'kvindex_picker_served_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",by="pick"}'
         values: '0+594x40'
@@ -1095,10 +1172,12 @@ tests:
     alert_rule_test:
       - {eval_time: 30m, alertname: KvindexPicksBlind, exp_alerts: []}
       - {eval_time: 30m, alertname: KvindexPicksIgnored, exp_alerts: []}
-      - {eval_time: 30m, alertname: KvindexPickerRefusesRequests, exp_alerts: []}
-      - {eval_time: 30m, alertname: KvindexPickerWithoutEndpoints, exp_alerts: []}
-      - {eval_time: 30m, alertname: KvindexPickerDown, exp_alerts: []}
-      - {eval_time: 30m, alertname: KvindexAllPickersDown, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexEnginesNotIndexed, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexRequestsFail, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexRequestsRefused, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexNoEngineAvailable, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexRouterOrPickerDown, exp_alerts: []}
+      - {eval_time: 30m, alertname: KvindexAllRoutersOrPickersDown, exp_alerts: []}
   - name: a healthy cluster
     interval: 1m
     input_series:

@@ -68,13 +68,11 @@ def test_is_valid_for_the_oldest_and_the_newest_kubernetes(example):
 
 @each_example
 def test_renders_the_golden_file(example, assert_current):
-    dashboard = textwrap.indent(
-        (chart.CHART / "files/dashboard.json").read_text(), "    "
-    ).rstrip("\n")
-    assert_current(
-        GOLDEN / f"{example}.yaml",
-        chart.rendered(example).replace(dashboard, "    (dashboard.json)"),
-    )
+    rendered = chart.rendered(example)
+    for file in (chart.CHART / "files").glob("dashboard*.json"):
+        dashboard = textwrap.indent(file.read_text(), "    ").rstrip("\n")
+        rendered = rendered.replace(dashboard, f"    ({file.name})")
+    assert_current(GOLDEN / f"{example}.yaml", rendered)
 
 
 def test_each_golden_file_has_a_values_file():

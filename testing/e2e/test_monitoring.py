@@ -1,4 +1,4 @@
-"""Alerts, runbook and dashboard. Every expression runs in a Prometheus that scrapes three nodes and a picker."""
+"""Alerts, runbook and dashboards. Every expression runs in a Prometheus that scrapes nodes, a picker and a router."""
 
 import contextlib
 import json
@@ -9,8 +9,8 @@ import pytest
 import yaml
 
 from rig import KVINDEX, ROOT, chart, processes, tools, web
-from rig.endpoints import SimulatedEngine
-from rig.gateway import PATIENT, Envoy, Picker
+from rig.endpoints import EchoEngine, SimulatedEngine
+from rig.gateway import PATIENT, Envoy, Picker, Router
 from rig.kubefake import Kubefake
 from rig.node import start_cluster
 from rig.processes import ports, until
@@ -23,11 +23,31 @@ ALERTS = {
     for group in yaml.safe_load(ALERTS_FILE.read_text())["groups"]
     for rule in group["rules"]
 }
-DASHBOARD = json.loads((chart.CHART / "files/dashboard.json").read_text())
-PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
-QUERIES = [
-    (panel["title"], target["expr"]) for panel in PANELS for target in panel["targets"]
+
+
+class Dashboard:
+    def __init__(self, name):
+        content = json.loads((chart.CHART / "files" / name).read_text())
+        self.uid = content["uid"]
+        self.variables = content["templating"]["list"]
+        self.ids = [panel["id"] for panel in content["panels"]]
+        self.panels = [panel for panel in content["panels"] if panel["type"] != "row"]
+        self.queries = [
+            (panel["title"], target["expr"])
+            for panel in self.panels
+            for target in panel["targets"]
+        ]
+
+
+OVERVIEW = Dashboard("dashboard.json")
+INTERNALS = Dashboard("dashboard-internals.json")
+EXPRESSIONS = [
+    *(expression for _, expression in OVERVIEW.queries + INTERNALS.queries),
+    *(rule["expr"] for rule in ALERTS.values()),
 ]
+# A router forwards its requests itself, so nothing can ignore its picks.
+PICKER_ONLY_ALERT = "KvindexPicksIgnored"
+FRONTS = ["picker", "router"]
 # Metrics that healthy processes may lack.
 CONDITIONAL = set(
     re.findall(
@@ -42,10 +62,7 @@ def metrics_in(*expressions):
     return set(re.findall(r"\bkvindex_\w+", " ".join(expressions)))
 
 
-USED = metrics_in(
-    *(expression for _, expression in QUERIES),
-    *(rule["expr"] for rule in ALERTS.values()),
-)
+USED = metrics_in(*EXPRESSIONS)
 
 
 def sources(crate):
@@ -78,11 +95,47 @@ def test_alerts_pass_their_cases():
     processes.run(PROMTOOL, "test", "rules", TESTS_FILE)
 
 
+@pytest.mark.needs(tools.PROMETHEUS)
+def test_alerts_pass_the_cases_of_pickers_with_routers(folder):
+    text = TESTS_FILE.read_text()
+    text = text.replace("kvindex_picker_", "kvindex_router_")
+    text = text.replace("kvindex-picker", "kvindex-router")
+    tests = yaml.safe_load(text) | {"rule_files": [str(ALERTS_FILE)]}
+    tests["tests"] = [test for test in tests["tests"] if "kvindex-router" in str(test)]
+    for test in tests["tests"]:
+        test["alert_rule_test"] = [
+            case
+            for case in test["alert_rule_test"]
+            if case["alertname"] != PICKER_ONLY_ALERT
+        ]
+    (folder / "routers.yaml").write_text(yaml.safe_dump(tests))
+    processes.run(PROMTOOL, "test", "rules", folder / "routers.yaml")
+
+
+def test_each_expression_about_pickers_covers_routers():
+    for expression in set(EXPRESSIONS) - {ALERTS[PICKER_ONLY_ALERT]["expr"]}:
+        of_pickers = re.findall(r"kvindex_picker_(\w+)", expression)
+        assert of_pickers == re.findall(r"kvindex_router_(\w+)", expression), expression
+
+
 def test_each_panel_has_its_own_id_and_a_description():
-    assert len({panel["id"] for panel in DASHBOARD["panels"]}) == len(
-        DASHBOARD["panels"]
-    )
-    assert [panel["title"] for panel in PANELS if not panel.get("description")] == []
+    assert OVERVIEW.uid != INTERNALS.uid
+    for dashboard in OVERVIEW, INTERNALS:
+        assert len(set(dashboard.ids)) == len(dashboard.ids)
+        assert [
+            panel["title"] for panel in dashboard.panels if not panel.get("description")
+        ] == []
+
+
+def test_the_first_dashboard_is_short_and_begins_with_the_four_figures():
+    top_row = [panel for panel in OVERVIEW.panels if panel["gridPos"]["y"] == 0]
+    assert [panel["title"] for panel in top_row] == [
+        "Hit rate",
+        "Time to first token",
+        "Errors",
+        "Waiting requests",
+    ]
+    assert len(OVERVIEW.panels) <= 10
 
 
 def test_conditional_metrics_are_used_and_registered():
@@ -97,11 +150,11 @@ def test_conditional_metrics_are_used_and_registered():
         ), metric
 
 
-def test_alerts_name_only_reasons_that_the_picker_has():
+def test_alerts_name_only_reasons_that_exist():
     """Most reasons have no series until they occur."""
     expressions = " ".join(rule["expr"] for rule in ALERTS.values())
     reasons = "|".join(
-        re.findall(r'kvindex_picker_\w+\{reason[=!]~"(.*?)"', expressions)
+        re.findall(r'kvindex_router_\w+", reason[=!]~"(.*?)"', expressions)
     ).split("|")
     # A reason is the name of a variant, in snake case.
     enums = re.findall(
@@ -169,35 +222,70 @@ class Prometheus:
             rule for group in self.get("rules")["groups"] for rule in group["rules"]
         ]
 
-    def expand(self, expression):
-        """Replaces the dashboard's variables as Grafana does if `All` is selected."""
-        for variable in DASHBOARD["templating"]["list"]:
-            if f"${variable['name']}" in expression:
-                expression = expression.replace(
-                    f"${variable['name']}", self.all_values(variable)
-                )
+    def expand(self, dashboard, expression, **selected):
+        """Replaces a dashboard's variables as Grafana does. Those that are not `selected` have the value `All`."""
+        for variable in dashboard.variables:
+            name = variable["name"]
+            if f"${name}" in expression:
+                value = selected.get(name) or self.all_values(dashboard, variable)
+                expression = expression.replace(f"${name}", value)
         return expression.replace("$__rate_interval", "1m")
 
-    def all_values(self, variable):
+    def choices(self, dashboard, variable):
         series, label = re.fullmatch(
             r"label_values\((.*), (\w+)\)", variable["query"]["query"]
         ).groups()
-        return variable.get("allValue") or "|".join(
-            {row["metric"][label] for row in self.query(self.expand(series))}
+        rows = self.query(self.expand(dashboard, series))
+        return {row["metric"][label] for row in rows}
+
+    def all_values(self, dashboard, variable):
+        return variable.get("allValue") or "|".join(self.choices(dashboard, variable))
+
+    def overview_value(self, title, model):
+        """Returns the number in a panel of the first dashboard; `None` if the panel is empty."""
+        expression = self.expand(OVERVIEW, dict(OVERVIEW.queries)[title], model=model)
+        rows = self.query(expression)
+        return float(rows[0]["value"][1]) if rows else None
+
+    def empty_panels(self, fronts):
+        """Yields the queries that have no data, but should with only these fronts. Raises `OSError` for an invalid one."""
+        for dashboard in OVERVIEW, INTERNALS:
+            for title, expression in dashboard.queries:
+                # Some panels show only errors, or an optional cap.
+                may_be_empty = dashboard is INTERNALS and (
+                    metrics_in(expression) & CONDITIONAL
+                    or re.search(r"==|> 0$", expression)
+                )
+                for absent in set(FRONTS) - set(fronts):
+                    expression = expression.replace(f"kvindex_{absent}_", "absent_")
+                rows = self.query(self.expand(dashboard, expression))
+                values = {row["value"][1] for row in rows}
+                if dashboard is OVERVIEW:
+                    values -= {"NaN"}
+                if not values and not may_be_empty:
+                    yield title, expression
+
+
+class CountingEngine(EchoEngine):
+    """An engine without KV events, whose counters show a hit rate of 75 %. Its responses have no `usage`."""
+
+    def __init__(self, node):
+        super().__init__()
+        self.prompt_tokens = 0
+        self.count_prompt()
+        worker = {"worker_id": "counting", "model": "plain", "address": self.address}
+        node.change("/v1/workers", worker)
+
+    def count_prompt(self):
+        self.prompt_tokens += 400
+        self.other_metrics = (
+            f"vllm:prompt_tokens_total {self.prompt_tokens}\n"
+            f"vllm:prompt_tokens_cached_total {self.prompt_tokens * 3 // 4}\n"
+            'vllm:num_requests_running{engine="0"} 0.0\n'
         )
 
-    def empty_panels(self):
-        """Yields the queries that should have data and have none. Raises `OSError` for an invalid one."""
-        for title, expression in QUERIES:
-            # Some panels show only errors, or an optional cap.
-            may_be_empty = metrics_in(expression) & CONDITIONAL or re.search(
-                r"==|> 0$", expression
-            )
-            if not self.query(self.expand(expression)) and not may_be_empty:
-                yield title, expression
 
-
-def send_requests(nodes, envoy):
+def send_requests(nodes, addresses):
     """Sends valid and invalid requests."""
     question = {"prompt": {"model": "demo-model", "token_ids": list(range(64))}}
     for node in nodes:
@@ -209,10 +297,17 @@ def send_requests(nodes, envoy):
         "max_tokens": 1,
         "messages": [{"role": "user", "content": "a long story " * 200}],
     }
-    for body, status in (chat, 200), (chat | {"stream": True}, 200), (b"[]", 400):
-        with envoy.send(body) as response:
-            response.read()
-        assert response.status == status
+    requests = [
+        (chat, 200),
+        (chat | {"stream": True}, 200),
+        (chat | {"model": "plain"}, 200),
+        (b"[]", 400),
+    ]
+    for address in addresses:
+        for body, status in requests:
+            with web.send(address, "/v1/chat/completions", body) as response:
+                response.read()
+            assert response.status == status
 
 
 @pytest.fixture(scope="module")
@@ -227,10 +322,12 @@ def prometheus():
     ]
     nodes = start_cluster(*discovery, env={"KUBECONFIG": Kubefake([]).kubeconfig})
     picker = Picker(nodes[0], "--plaintext", *PATIENT)
+    router = Router(nodes[0], *PATIENT)
     prometheus = Prometheus(
         {
             "kvindex-peers": [node.address for node in nodes],
             "kvindex-picker": [picker.admin],
+            "kvindex-router": [router.admin],
         }
     )
     flags = [
@@ -245,12 +342,15 @@ def prometheus():
         "replay", KVINDEX, "replay", ROOT / "crates/demo/cases/basic", *flags
     )
     SimulatedEngine(nodes[0])
-    picker.wait("endpoints", 1)
+    counting = CountingEngine(nodes[0])
+    picker.wait("endpoints", 2)
+    router.wait("endpoints", 2)
     envoy = Envoy([picker])
 
     def has_data():
-        send_requests(nodes, envoy)
-        return not any(prometheus.empty_panels())
+        send_requests(nodes, [envoy.address, router.address])
+        counting.count_prompt()
+        return not any(any(prometheus.empty_panels([front])) for front in FRONTS)
 
     # The tests say which panel stayed empty.
     with contextlib.suppress(TimeoutError):
@@ -277,13 +377,41 @@ class TestLive:
         # On a busy machine, the path between two healthy nodes may change its state.
         assert missing | {"kvindex_degrade_state_transitions_total"} == CONDITIONAL
 
-    def test_panels_have_data(self, prometheus):
-        assert list(prometheus.empty_panels()) == []
+    @pytest.mark.parametrize("fronts", [["picker"], ["router"], FRONTS], ids="+".join)
+    def test_panels_have_data(self, prometheus, fronts):
+        assert list(prometheus.empty_panels(fronts)) == []
 
-    def test_pickers_do_not_count_as_nodes(self, prometheus):
-        for title, count in ("Reachable nodes", "3"), ("Reachable pickers", "1"):
-            targets = prometheus.expand(dict(QUERIES)[title]).replace("sum(", "count(")
-            assert prometheus.query(targets)[0]["value"][1] == count
+    def test_the_hit_rate_is_that_of_the_engines_or_absent(self, prometheus):
+        assert prometheus.overview_value("Hit rate", "plain") == pytest.approx(
+            0.75, abs=0.02
+        )
+        # The simulated engine has no counters.
+        assert prometheus.overview_value("Hit rate", "simulated") is None
+
+    def test_errors_are_zero_only_for_a_model_with_requests(self, prometheus):
+        assert prometheus.overview_value("Errors", ".*") > 0
+        assert prometheus.overview_value("Errors", "simulated") == 0
+        assert prometheus.overview_value("Errors", "demo-model") is None
+
+    def test_the_first_dashboard_offers_the_models_with_requests(self, prometheus):
+        models = prometheus.choices(OVERVIEW, OVERVIEW.variables[-1])
+        assert models == {"plain", "simulated"}
+
+    def test_routers_and_pickers_do_not_count_as_nodes(self, prometheus):
+        counts = {"Reachable nodes": "3", "Reachable routers and pickers": "2"}
+        for title, count in counts.items():
+            expression = prometheus.expand(INTERNALS, dict(INTERNALS.queries)[title])
+            targets = prometheus.query(expression.replace("sum(", "count("))
+            assert targets[0]["value"][1] == count
+
+    def test_an_engine_without_events_has_no_series_that_could_page(self, prometheus):
+        assert (
+            prometheus.query('{__name__=~"kvindex_stream_.*", worker="counting"}') == []
+        )
+        checks = 'kvindex_prompt_checks_total{model="plain"} > 0'
+        assert prometheus.query(checks) == []
+        blind = 'kvindex_router_blind_total{reason="not_indexed"} > 0'
+        assert prometheus.query(blind) != []
 
     def test_alerts_are_evaluated_and_none_fires(self, prometheus):
         before = {rule["name"]: rule["lastEvaluation"] for rule in prometheus.rules()}

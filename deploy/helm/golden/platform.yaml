@@ -169,7 +169,8 @@ metadata:
 data:
   kvindex.json: |
     (dashboard.json)
-    
+  kvindex-internals.json: |
+    (dashboard-internals.json)
 
 ---
 # Source: kvindex/templates/rbac.yaml
@@ -481,12 +482,13 @@ metadata:
     app.kubernetes.io/instance: kvindex
 spec:
   # Alert rules. Each links to its entry in docs/runbook.md. testing/e2e/test_monitoring.py tests them.
-  # The names of Prometheus jobs must contain kvindex. Those of pickers, and no others, must end in -picker.
+  # The names of Prometheus jobs must contain kvindex. Those of routers must end in -router, those of pickers in -picker,
+  # and those of nodes in neither.
   groups:
     - name: kvindex availability
       rules:
         - alert: KvindexNodeDown
-          expr: 'up{job=~".*kvindex.*", job!~".*-picker"} == 0'
+          expr: 'up{job=~".*kvindex.*", job!~".*-(picker|router)"} == 0'
           for: 1m
           labels:
             severity: critical
@@ -495,7 +497,7 @@ spec:
             description: "A cluster of three nodes tolerates the loss of one. After the loss of two, no change can be committed."
             runbook_url: https://runbooks.example/kvindex#kvindexnodedown
         - alert: KvindexAllDown
-          expr: 'sum by (namespace, job) (up{job=~".*kvindex.*", job!~".*-picker"}) == 0'
+          expr: 'sum by (namespace, job) (up{job=~".*kvindex.*", job!~".*-(picker|router)"}) == 0'
           for: 1m
           labels:
             severity: critical
@@ -597,7 +599,7 @@ spec:
               unless on (namespace, job) max by (namespace, job) (kvindex_discovery_active) == 1
           for: 30m
           labels:
-            severity: warning
+            severity: info
           annotations:
             summary: "{{ $labels.worker }}/{{ $labels.dp_rank }} has published no event for 30 minutes"
             description: "The engine is loading, idle since its start, or does not publish KV events."
@@ -696,7 +698,7 @@ spec:
           expr: 'sum by (namespace, job) (kvindex_discovery_engines{state="silent"}) > 0'
           for: 15m
           labels:
-            severity: warning
+            severity: info
           annotations:
             summary: "{{ $value }} engines are ready but have published no events"
             description: "Check that KV events are enabled and that the nodes can reach the engines' ports."
@@ -933,19 +935,89 @@ spec:
             summary: "The scheduler of {{ $labels.model }} rejects {{ $value | humanize }} claims per second: {{ $labels.reason }}"
             description: "A caller reports requests that its engines do not have, or too many. Choices may be worse."
             runbook_url: https://runbooks.example/kvindex#kvindexclaimsrejected
-    - name: kvindex picker
+    # Each rule covers routers and pickers. rate() drops the names of their series, but the label instance tells them apart.
+    - name: kvindex requests
       rules:
+        - alert: KvindexRequestsFail
+          expr: |
+            (sum by (namespace, job, model) (
+              increase({__name__=~"kvindex_picker_responses_total|kvindex_router_responses_total", end="engine_failed"}[5m])
+                or increase({__name__=~"kvindex_picker_responses_total|kvindex_router_responses_total", end="refused", status=~"5.."}[5m])
+            ) >= 5)
+              / sum by (namespace, job, model) (increase({__name__=~"kvindex_picker_responses_total|kvindex_router_responses_total"}[5m])) > 0.05
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.model }} fail"
+            description: "Clients get errors that their requests have not caused."
+            runbook_url: https://runbooks.example/kvindex#kvindexrequestsfail
+        - alert: KvindexRequestsWaitLong
+          expr: |
+            sum by (namespace, job, tenant, model) (rate(kvindex_schedule_queue_seconds_sum[5m]))
+              / sum by (namespace, job, tenant, model) (rate(kvindex_schedule_queue_seconds_count[5m])) > 10
+          for: 10m
+          labels:
+            severity: warning
+          annotations:
+            summary: "Requests to {{ $labels.model }} wait {{ $value | humanizeDuration }} on average"
+            description: "The engines cannot keep up, so requests wait in the queue."
+            runbook_url: https://runbooks.example/kvindex#kvindexrequestswaitlong
+        - alert: KvindexNoEngineAvailable
+          expr: |
+            {__name__=~"kvindex_picker_available_endpoints|kvindex_router_available_endpoints"} == 0
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: "{{ $labels.instance }} has no available engine"
+            description: "No engine is ready, or all are ejected, asleep or drained."
+            runbook_url: https://runbooks.example/kvindex#kvindexnoengineavailable
+        - alert: KvindexRequestsRefused
+          expr: |
+            sum by (namespace, job, reason) (rate({__name__=~"kvindex_picker_refused_total|kvindex_router_refused_total", reason=~"no_endpoints|empty_subset|gateway_mode|gateway_message|memory_full"}[5m]))
+              > on (namespace, job) group_left () 0.01 * sum by (namespace, job) (rate({__name__=~"kvindex_picker_pick_duration_seconds_count|kvindex_router_pick_duration_seconds_count"}[5m]))
+          for: 5m
+          labels:
+            severity: critical
+          annotations:
+            summary: "{{ $labels.job }} refuses or ends {{ $value | humanize }} requests per second: {{ $labels.reason }}"
+            description: "Clients get errors for valid requests."
+            runbook_url: https://runbooks.example/kvindex#kvindexrequestsrefused
+        - alert: KvindexEnginesFailing
+          expr: |
+            max by (namespace, job) ({__name__=~"kvindex_picker_failing_endpoints|kvindex_router_failing_endpoints"}) > 0
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: "{{ $labels.job }} has ejected {{ $value }} ready engines"
+            description: "These engines fail, hang or are unreachable. The others get their requests."
+            runbook_url: https://runbooks.example/kvindex#kvindexenginesfailing
         - alert: KvindexPicksBlind
           expr: |
-            sum by (namespace, job) (rate(kvindex_picker_blind_total{reason!~"multimodal|too_large|hidden_identity|stored_prompt"}[5m]))
-              / sum by (namespace, job) (rate(kvindex_picker_pick_duration_seconds_count[5m])) > 0.1
+            sum by (namespace, job) (rate({__name__=~"kvindex_picker_blind_total|kvindex_router_blind_total", reason!~"multimodal|too_large|hidden_identity|stored_prompt|not_indexed|no_render_route"}[5m]))
+              / sum by (namespace, job) (rate({__name__=~"kvindex_picker_pick_duration_seconds_count|kvindex_router_pick_duration_seconds_count"}[5m])) > 0.1
           for: 10m
           labels:
             severity: warning
           annotations:
             summary: "{{ $value | humanizePercentage }} of the picks are blind"
-            description: "The pickers lack token ids or matches, so requests miss cached prefixes."
+            description: "Token ids or matches are missing, so requests miss cached prefixes."
             runbook_url: https://runbooks.example/kvindex#kvindexpicksblind
+        # Engines may lack these flags on purpose, so this alert only informs.
+        - alert: KvindexEnginesNotIndexed
+          expr: |
+            sum by (namespace, job) (rate({__name__=~"kvindex_picker_blind_total|kvindex_router_blind_total", reason=~"not_indexed|no_render_route"}[5m]))
+              / sum by (namespace, job) (rate({__name__=~"kvindex_picker_pick_duration_seconds_count|kvindex_router_pick_duration_seconds_count"}[5m])) > 0.1
+          for: 10m
+          labels:
+            severity: info
+          annotations:
+            summary: "{{ $value | humanizePercentage }} of the picks are made without the index"
+            description: "The engines publish no KV events, or cannot render these requests. Requests succeed, but may miss cached prefixes."
+            runbook_url: https://runbooks.example/kvindex#kvindexenginesnotindexed
+        # Only for pickers, because a router forwards its requests itself.
         - alert: KvindexPicksIgnored
           expr: |
             sum by (namespace, job) (rate(kvindex_picker_served_total{by="other"}[5m]))
@@ -957,56 +1029,28 @@ spec:
             summary: "The gateway ignores {{ $value | humanizePercentage }} of the picks"
             description: "Other endpoints than the picked ones serve these requests."
             runbook_url: https://runbooks.example/kvindex#kvindexpicksignored
-        - alert: KvindexPickerRefusesRequests
+        - alert: KvindexRouterOrPickerDown
           expr: |
-            sum by (namespace, job, reason) (rate(kvindex_picker_refused_total{reason=~"no_endpoints|empty_subset|gateway_mode|gateway_message|memory_full"}[5m]))
-              > on (namespace, job) group_left () 0.01 * sum by (namespace, job) (rate(kvindex_picker_pick_duration_seconds_count[5m]))
-          for: 5m
-          labels:
-            severity: critical
-          annotations:
-            summary: "Pickers refuse or end {{ $value | humanize }} requests per second: {{ $labels.reason }}"
-            description: "Clients get errors for valid requests."
-            runbook_url: https://runbooks.example/kvindex#kvindexpickerrefusesrequests
-        - alert: KvindexPickerWithoutEndpoints
-          expr: 'kvindex_picker_endpoints == 0'
-          for: 5m
-          labels:
-            severity: critical
-          annotations:
-            summary: "The picker {{ $labels.instance }} has no ready endpoint"
-            description: "It answers all requests with 503."
-            runbook_url: https://runbooks.example/kvindex#kvindexpickerwithoutendpoints
-        - alert: KvindexEndpointsFailing
-          expr: 'max by (namespace, job) (kvindex_picker_failing_endpoints) > 0'
+            up{job=~".*kvindex.*-(picker|router)"} == 0
           for: 5m
           labels:
             severity: warning
           annotations:
-            summary: "The pickers have ejected {{ $value }} ready endpoints"
-            description: "These engines fail, hang or are unreachable. The others get their requests."
-            runbook_url: https://runbooks.example/kvindex#kvindexendpointsfailing
-        - alert: KvindexPickerDown
-          expr: 'up{job=~".*kvindex.*-picker"} == 0'
-          for: 5m
-          labels:
-            severity: warning
-          annotations:
-            summary: "The picker {{ $labels.instance }} cannot be scraped"
-            description: "Gateways use the other pickers."
-            runbook_url: https://runbooks.example/kvindex#kvindexpickerdown
+            summary: "{{ $labels.instance }} of {{ $labels.job }} cannot be scraped"
+            description: "The other replicas get its requests, if there are any."
+            runbook_url: https://runbooks.example/kvindex#kvindexrouterorpickerdown
         # Deleted pods have no series, so the rule remembers the job for an hour.
-        - alert: KvindexAllPickersDown
+        - alert: KvindexAllRoutersOrPickersDown
           expr: |
-            count by (namespace, job) (last_over_time(up{job=~".*kvindex.*-picker"}[1h]))
-              unless sum by (namespace, job) (up{job=~".*kvindex.*-picker"}) > 0
+            count by (namespace, job) (last_over_time(up{job=~".*kvindex.*-(picker|router)"}[1h]))
+              unless sum by (namespace, job) (up{job=~".*kvindex.*-(picker|router)"}) > 0
           for: 1m
           labels:
             severity: critical
           annotations:
-            summary: "No picker of {{ $labels.job }} can be scraped"
-            description: "With FailClose all requests fail. With FailOpen the gateway routes without the index."
-            runbook_url: https://runbooks.example/kvindex#kvindexallpickersdown
+            summary: "No replica of {{ $labels.job }} can be scraped"
+            description: "Without a router all requests fail. Without a picker they fail too, unless the gateway is set to FailOpen."
+            runbook_url: https://runbooks.example/kvindex#kvindexallroutersorpickersdown
 ---
 # Source: kvindex/templates/monitoring.yaml
 apiVersion: monitoring.coreos.com/v1

@@ -157,6 +157,7 @@ impl Api {
             metrics::process::registry(),
             self.pools.registry(),
             self.node.hits().metrics(),
+            crate::engines::readings_registry(&self.node),
             crate::cluster::metrics::registry(&self.cluster),
             crate::schedule::registry(
                 &self.cluster.schedulers.all(),

@@ -2,6 +2,7 @@
 //! each engine serves, and its metrics.
 
 mod frozen;
+mod metrics;
 mod poller;
 mod problems;
 mod readings;
@@ -21,6 +22,7 @@ use std::time::Duration;
 use crate::config::{Config, DescriptorBudget};
 use kvindex_engines::workers::{FieldError, WorkerDefinition};
 use kvindex_net::{ConnectionBudget, FileWatcher, NameOwner, Tasks};
+pub(crate) use metrics::readings_registry;
 pub(crate) use poller::Poller;
 pub(crate) use readings::{MetricsReader, pages_of};
 use turns::{CallQueue, CallTurn, Turns};

@@ -82,5 +82,7 @@ metadata:
     {{- end }}
 data:
   kvindex.json: |
-    {{- .Files.Get "files/dashboard.json" | nindent 4 }}
+    {{- .Files.Get "files/dashboard.json" | trimSuffix "\n" | nindent 4 }}
+  kvindex-internals.json: |
+    {{- .Files.Get "files/dashboard-internals.json" | trimSuffix "\n" | nindent 4 }}
 {{- end }}

@@ -1,0 +1,142 @@
+//! Exports what the engines report about themselves, under the same names for every kind of engine. Only the node that
+//! has read an engine's page exports it, so sums over nodes are correct.
+//!
+//! The counters are the engines' own, so their ratio is the true hit rate, whatever the responses tell. A value that
+//! an engine does not report has no series.
+
+use kvindex_scheduler::Role;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::Registry;
+use std::sync::atomic::AtomicU64;
+
+use crate::node::metrics::escape_label;
+use crate::node::{Node, PageReading};
+
+type Labels = [(&'static str, String); 4];
+
+/// The series of all pages.
+#[derive(Debug, Default)]
+struct ReadingSeries {
+    prompt_tokens: Family<Labels, Counter>,
+    cached_tokens: Family<Labels, Counter>,
+    running: Family<Labels, Gauge<f64, AtomicU64>>,
+    waiting: Family<Labels, Gauge<f64, AtomicU64>>,
+}
+
+impl ReadingSeries {
+    fn add(&self, reading: &PageReading, role: Role) {
+        let Some(metrics) = reading.metrics() else {
+            return;
+        };
+        // A worker has a page for each rank with a port of its own, and each page restarts by itself.
+        let labels = [
+            ("tenant", escape_label(&reading.page.tenant)),
+            ("model", escape_label(&reading.page.model)),
+            ("worker", escape_label(reading.worker.as_str())),
+            ("address", escape_label(&reading.page.address)),
+        ];
+        if let Some(running) = metrics.running {
+            self.running.get_or_create(&labels).set(running as f64);
+        }
+        if let Some(waiting) = metrics.waiting {
+            self.waiting.get_or_create(&labels).set(waiting as f64);
+        }
+        // A decode worker counts each prompt a second time, and as cached.
+        if let Some(prompts) = metrics.prompts
+            && role != Role::Decode
+        {
+            self.prompt_tokens
+                .get_or_create(&labels)
+                .inc_by(prompts.tokens);
+            self.cached_tokens
+                .get_or_create(&labels)
+                .inc_by(prompts.cached);
+        }
+    }
+
+    fn into_registry(self) -> Registry {
+        let mut registry = Registry::with_prefix("kvindex_engine");
+        registry.register(
+            "prompt_tokens",
+            "Prompt tokens by the engine's own counter; without decode workers",
+            self.prompt_tokens,
+        );
+        registry.register(
+            "cached_tokens",
+            "Prompt tokens that the engine did not compute, by its own counter; without decode workers",
+            self.cached_tokens,
+        );
+        registry.register(
+            "running_requests",
+            "Requests that the engine reports as running",
+            self.running,
+        );
+        registry.register(
+            "waiting_requests",
+            "Requests that the engine reports as waiting in its own queue",
+            self.waiting,
+        );
+        registry
+    }
+}
+
+/// Returns the last readings that this node has taken. O(pages).
+pub(crate) fn readings_registry(node: &Node) -> Registry {
+    let series = ReadingSeries::default();
+    for aged in node.readings().own_after(None) {
+        if let Some(worker) = node.registered_worker(&aged.reading.worker) {
+            let role = Role::of_label(worker.definition.spec.role.as_deref());
+            series.add(&aged.reading, role);
+        }
+    }
+    series.into_registry()
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::node::{PageKey, PageOutcome};
+    use kvindex_core::{WorkerId, WorkerSpec};
+    use kvindex_engines::{EngineMetrics, PromptCounters};
+
+    /// Returns the lines with values that a page with these metrics gets.
+    fn exported(metrics: EngineMetrics, role: Role) -> Vec<String> {
+        let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m\"");
+        let reading = PageReading {
+            id: 0,
+            page: PageKey::new(&worker, "a:1".into()),
+            worker: worker.id.clone(),
+            outcome: PageOutcome::Read(metrics),
+        };
+        let series = ReadingSeries::default();
+        series.add(&reading, role);
+        let mut text = String::new();
+        prometheus_client::encoding::text::encode(&mut text, &series.into_registry()).unwrap();
+        let samples = text.lines().filter(|line| !line.starts_with('#'));
+        samples.map(str::to_owned).collect()
+    }
+
+    #[test]
+    fn only_reported_values_have_series_and_decode_workers_have_no_hit_rate() {
+        let counting = EngineMetrics {
+            prompts: Some(PromptCounters {
+                tokens: 100,
+                cached: 80,
+            }),
+            ..EngineMetrics::default()
+        };
+        let labels = r#"{tenant="default",model="m\"",worker="w",address="a:1"}"#;
+        assert_eq!(
+            exported(counting.clone(), Role::Prefill),
+            [
+                format!("kvindex_engine_prompt_tokens_total{labels} 100"),
+                format!("kvindex_engine_cached_tokens_total{labels} 80"),
+            ]
+        );
+        assert!(exported(counting, Role::Decode).is_empty());
+        assert!(exported(EngineMetrics::default(), Role::Prefill).is_empty());
+    }
+}
