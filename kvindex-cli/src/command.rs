@@ -58,10 +58,10 @@ pub(crate) enum Command {
     /// The column "hash check" compares an engine's block hashes with the worker's optional hash_profile.
     /// Without one it reads "unchecked", which is no fault.
     Workers(workers::WorkersArgs),
-    /// Register an engine as a worker
+    /// Register engines as workers
     ///
-    /// The node asks the engine at HOST:PORT for its model, version and event endpoints, and asks again when the engine
-    /// restarts. Flags override these. A worker with both an ID and --model is registered as written.
+    /// The node asks each engine for its model, version and event endpoints, and asks again when the engine restarts.
+    /// Flags override these. An engine without KV events is registered too. A worker with both an ID and --model is registered as written.
     Register(Box<workers::RegisterArgs>),
     /// Unregister a worker and remove its blocks from the index
     Unregister(workers::OneWorkerArgs),
@@ -93,7 +93,11 @@ pub(crate) enum Command {
     Watch(watch::WatchArgs),
     /// Run the endpoint picker for Kubernetes gateways
     Picker(picker::PickerArgs),
-    /// Run the router or simulated engines
+    /// Route requests to engines by their caches and load
+    ///
+    /// With the addresses of engines, the router has a node inside and needs no other process. It takes the engines as
+    /// they are, and prints what each missing engine flag would gain. Without addresses, it routes to the workers of the
+    /// node at --server.
     Router(router::RouterArgs),
     /// Publish a recording over ZeroMQ, as live engines would
     Replay(replay::ReplayArgs),

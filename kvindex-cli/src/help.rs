@@ -76,7 +76,8 @@ const EXAMPLES: [(&[&str], &str); 41] = [
     ),
     (
         &["router"],
-        "kvindex router serve --server http://127.0.0.1:9590",
+        "kvindex router 10.0.0.7:8000 10.0.0.8:8000\n  \
+         kvindex router --server http://127.0.0.1:9590 --listen 0.0.0.0:8080",
     ),
     (
         &["router", "serve"],
@@ -84,7 +85,10 @@ const EXAMPLES: [(&[&str], &str); 41] = [
     ),
     (&["router", "engine"], "kvindex router engine --id engine-0"),
     (&["workers"], "kvindex workers --model llama"),
-    (&["register"], "kvindex register 10.0.0.7:8000"),
+    (
+        &["register"],
+        "kvindex register 10.0.0.7:8000 10.0.0.8:8000",
+    ),
     (&["unregister"], "kvindex unregister 10.0.0.7:8000"),
     (&["drain"], "kvindex drain 10.0.0.7:8000"),
     (&["undrain"], "kvindex undrain 10.0.0.7:8000"),

@@ -10,6 +10,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use crate::logs::Logs;
 use crate::output::Output;
 use crate::router::{GatewayArgs, ShutdownSignals};
 use crate::{output, units};
@@ -69,7 +70,7 @@ pub(crate) fn run(args: PickerArgs, format: Output) -> anyhow::Result<ExitCode> 
 }
 
 async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
-    let _logs = args.gateway.start_logging("kvindex-picker", format)?;
+    let _logs = Logs::start("kvindex-picker", &args.gateway.log_config(format))?;
     let mut stop = ShutdownSignals::listen()?;
     let mut abort = ShutdownSignals::listen()?;
     let client = args.gateway.connect()?;

@@ -193,7 +193,7 @@ pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
                 cell(
                     stream
                         .and_then(|s| s.endpoint.as_deref())
-                        .unwrap_or("pushed"),
+                        .unwrap_or(events_source(worker, stream)),
                 ),
                 cell(trust(stamp.as_ref(), &[])),
                 cell(stamp.as_ref().map_or(0, |stamp| stamp.lag_ms)),
@@ -212,16 +212,24 @@ pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
         }
         rows.add_rows(worker.streams.iter().map(|stream| row(Some(stream))));
     }
-    let has_problems = response
-        .workers
-        .iter()
-        .any(|worker| !worker.problems.is_empty());
-    lines(&rows)
-        + if has_problems {
-            "\nsome engines have problems; `kvindex doctor` lists them"
-        } else {
-            ""
-        }
+    let problems = || response.workers.iter().flat_map(|worker| &worker.problems);
+    let note = if problems().any(|problem| problem.alarm || problem.flag.is_empty()) {
+        "\nsome engines have problems; `kvindex doctor` lists them"
+    } else if problems().next().is_some() {
+        "\nsome engines would gain from further flags; `kvindex doctor` lists them"
+    } else {
+        ""
+    };
+    lines(&rows) + note
+}
+
+/// Returns the word for where the events of a row without an endpoint come from.
+fn events_source(worker: &v1::Worker, stream: Option<&v1::WorkerStream>) -> &'static str {
+    if worker.without_events && stream.is_none() {
+        "no events"
+    } else {
+        "pushed"
+    }
 }
 
 const DRAINED_NOTE: &str = " (drained)";

@@ -1,8 +1,7 @@
 //! `kvindex workers`, `register`, `unregister`, `drain`, `undrain` and `clear`.
 
 use clap::Args;
-use kvindex_client::v1;
-use kvindex_engines::EngineAddress;
+use kvindex_client::{CallError, v1};
 use std::process::ExitCode;
 
 use crate::connect::{ServerArgs, with_client};
@@ -10,7 +9,7 @@ use crate::engine_args::EngineArgs;
 use crate::hash_args::HashArgs;
 use crate::output::Output;
 use crate::prompt::parse_label;
-use crate::{cluster, failure, output, printable, tables};
+use crate::{cluster, engine_address, failure, output, printable, tables};
 
 /// List registered workers and their event streams.
 #[derive(Debug, Args)]
@@ -25,12 +24,12 @@ pub(crate) struct WorkersArgs {
     server: ServerArgs,
 }
 
-/// Register a worker.
+/// Register workers.
 #[derive(Debug, Args)]
 pub(crate) struct RegisterArgs {
-    /// Address of the engine's API, also as `https://HOST:PORT`; or a unique ID of the worker, with --address or --model
-    #[arg(value_name = "HOST:PORT")]
-    worker: String,
+    /// Addresses of the engines' APIs, also as `https://HOST:PORT`; or a unique ID of one worker, with --address or --model
+    #[arg(value_name = "HOST:PORT", required = true)]
+    workers: Vec<String>,
     /// Model name, as used in queries [default: the engine's first name]
     #[arg(long)]
     model: Option<String>,
@@ -130,14 +129,12 @@ pub(crate) fn list(args: WorkersArgs, format: Output) -> anyhow::Result<ExitCode
 }
 
 pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<ExitCode> {
-    let (worker_id, address) = id_and_address(args.worker, args.address, args.model.as_deref())?;
-    let mut request = v1::RegisterRequest {
-        worker_id,
+    let named = named_workers(&args)?;
+    let mut shared = v1::RegisterRequest {
         model: args.model.unwrap_or_default(),
         tenant: args.tenant.unwrap_or_default(),
         engine: args.engine.unwrap_or_default().into(),
         engine_version: args.engine_version,
-        address,
         service: args.service,
         role: args.role,
         pd_group: args.group,
@@ -152,41 +149,85 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
         hash_profile: args.hashes.profile(),
         ..v1::RegisterRequest::default()
     };
-    args.engine_facts.fill(&mut request);
-    let response = with_client(&args.server, async |client| {
-        client
-            .register(request)
-            .await
-            .map_err(|error| failure::from_call(&args.server.server, error))
-    })?;
-    match format {
-        Output::Json => output::json_line(&response)?,
-        Output::Table => {
-            output::line(&format!(
-                "{}: {}",
-                printable::name(&response.worker_id),
-                response.outcome().name()
-            ))?;
+    args.engine_facts.fill(&mut shared);
+    let total = named.len();
+    let mut errors = with_client(&args.server, async |client| {
+        let mut errors = Vec::new();
+        for worker in named {
+            let request = v1::RegisterRequest {
+                worker_id: worker.id,
+                address: worker.address,
+                ..shared.clone()
+            };
+            match client.register(request).await {
+                Ok(response) => print_registration(&response, format)?,
+                // The fault may be this engine's, so the others are still registered.
+                Err(error @ CallError::Refused { .. }) if total > 1 => {
+                    let error = failure::from_call(&args.server.server, error);
+                    errors.push(format!("{}: {error}", worker.written));
+                }
+                Err(error) => return Err(failure::from_call(&args.server.server, error)),
+            }
         }
+        Ok(errors)
+    })?;
+    if errors.is_empty() {
+        return Ok(ExitCode::SUCCESS);
     }
-    Ok(ExitCode::SUCCESS)
+    let summary = format!("{} of {total} engines are not registered", errors.len());
+    errors.insert(0, summary);
+    Err(anyhow::anyhow!(errors.join("\n")))
 }
 
-/// Reads the argument of `register` as an address if it is one, and otherwise as an id. The node chooses an empty id.
-fn id_and_address(
-    worker: String,
-    address: Option<String>,
-    model: Option<&str>,
-) -> anyhow::Result<(String, Option<String>)> {
-    match EngineAddress::parse(&worker) {
-        _ if address.is_some() => Ok((worker, address)),
-        Ok(engine) if engine.is_https => Ok((String::new(), Some(engine.to_string()))),
-        Ok(engine) => Ok((String::new(), Some(engine.authority))),
-        Err(_) if model.is_some() => Ok((worker, None)),
-        Err(reason) => {
-            anyhow::bail!("{worker:?} {reason}; if it is the worker's ID, add --address or --model")
-        }
+fn print_registration(response: &v1::RegisterResponse, format: Output) -> anyhow::Result<()> {
+    if format == Output::Json {
+        return output::json_line(response);
     }
+    let note = if response.without_events {
+        ", without KV events; `kvindex doctor` tells how to get them"
+    } else {
+        ""
+    };
+    output::line(&format!(
+        "{}: {}{note}",
+        printable::name(&response.worker_id),
+        response.outcome().name()
+    ))
+}
+
+/// One argument of `register`.
+#[derive(Debug)]
+struct NamedWorker {
+    written: String,
+    /// Empty if the node chooses it.
+    id: String,
+    address: Option<String>,
+}
+
+/// Reads each argument of `register` as an address if it is one, and otherwise as an id.
+fn named_workers(args: &RegisterArgs) -> anyhow::Result<Vec<NamedWorker>> {
+    if args.workers.len() > 1 && (args.address.is_some() || args.endpoint.is_some()) {
+        return Err(failure::usage(
+            "--address and --endpoint belong to one engine; register each engine with its own command",
+        ));
+    }
+    let may_be_id = args.workers.len() == 1 && args.model.is_some();
+    let read = |written: &String| {
+        let (id, address) = match engine_address::parse(written) {
+            _ if args.address.is_some() => (written.clone(), args.address.clone()),
+            Ok(engine) => (String::new(), Some(engine_address::for_worker(&engine))),
+            Err(_) if may_be_id => (written.clone(), None),
+            Err(reason) => anyhow::bail!(
+                "{written:?} {reason}; if it is the worker's ID, register it alone with --address or --model"
+            ),
+        };
+        Ok(NamedWorker {
+            written: written.clone(),
+            id,
+            address,
+        })
+    };
+    args.workers.iter().map(read).collect()
 }
 
 /// Whether routers are to stop or to resume using a worker.

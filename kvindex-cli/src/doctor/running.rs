@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use super::{NODE_CHECK, has_failed, serving};
 use crate::connect::{self, ServerArgs};
+use crate::engine_flags;
 use crate::failure::{self, Failure};
 
 /// Maximum difference between the clocks. More makes timestamps in logs and `explain` misleading; answers do not depend
@@ -55,6 +56,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
             findings.extend(serving::check(&client, &listed.workers).await);
         }
         engines(&listed.workers, findings);
+        findings.extend(engine_commands(&listed.workers));
         for worker in &listed.workers {
             streams(worker, findings);
         }
@@ -229,6 +231,25 @@ fn engines(workers: &[v1::Worker], findings: &mut Vec<Finding>) {
             remedy,
         ));
     }
+}
+
+/// Returns the engine command for each kind of engine that lacks flags, so that one restart is enough.
+fn engine_commands(workers: &[v1::Worker]) -> Vec<Finding> {
+    let mut lacking: BTreeMap<v1::EngineKind, usize> = BTreeMap::new();
+    for worker in workers {
+        if worker.problems.iter().any(|found| !found.flag.is_empty()) {
+            *lacking.entry(worker.engine()).or_default() += 1;
+        }
+    }
+    let finding = |(engine, count): (v1::EngineKind, usize)| {
+        let kind = engine_flags::kind_of(engine);
+        let what = format!(
+            "flags are missing at {count} of the {} engines",
+            kind.name()
+        );
+        Finding::warning("engine flags", what, engine_flags::command_advice(kind))
+    };
+    lacking.into_iter().map(finding).collect()
 }
 
 fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {

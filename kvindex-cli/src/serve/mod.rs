@@ -4,15 +4,16 @@ mod reload;
 
 use anyhow::Context;
 use clap::Args;
-use kvindex_server::config::{Config, Flags, LoadedConfig};
+use kvindex_server::config::{Config, ConfigError, Flags, LoadedConfig, MemoryLimit};
 use kvindex_server::{App, Listeners};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::logs::Logs;
 use crate::{failure, output};
-use reload::Reload;
+pub(crate) use reload::Reload;
 
 /// Run a node: index the KV events of engines and answer queries of routers.
 #[derive(Debug, Args)]
@@ -27,20 +28,59 @@ pub(crate) struct ServeArgs {
     settings: Flags,
 }
 
+/// Where a node's configuration comes from, at its start and at each reload.
+#[derive(Debug)]
+pub(crate) struct ConfigSource {
+    pub(crate) file: Option<PathBuf>,
+    pub(crate) flags: Flags,
+    /// The memory that the node may use.
+    pub(crate) memory: MemoryLimit,
+}
+
+impl ConfigSource {
+    fn load(&self) -> Result<LoadedConfig, ConfigError> {
+        Config::load_with_memory_limit(self.file.as_deref(), &self.flags, &self.memory)
+    }
+
+    /// Returns the configuration, or a usage error.
+    pub(crate) fn load_at_start(&self) -> anyhow::Result<LoadedConfig> {
+        self.load()
+            .map_err(|error| failure::usage(format!("configuration: {error}")))
+    }
+}
+
+/// Returns the runtime of a node.
+pub(crate) fn runtime(config: &Config) -> anyhow::Result<Runtime> {
+    // One thread for each query. One more would take over all sockets, and then wait for a core while queries run.
+    tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(config.access.running_queries)
+        .enable_all()
+        .build()
+        .context("cannot start the async runtime")
+}
+
+pub(crate) fn warn_of_unknown_variables(loaded: &LoadedConfig) {
+    for variable in &loaded.unknown_variables {
+        tracing::warn!(
+            variable,
+            "unknown environment variable ignored; check its spelling"
+        );
+    }
+}
+
 pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
-    let loaded = Config::load(args.config.as_deref(), &args.settings)
-        .map_err(|error| failure::usage(format!("configuration: {error}")))?;
+    let source = ConfigSource {
+        file: args.config.clone(),
+        flags: args.settings.clone(),
+        memory: MemoryLimit::of_this_process(),
+    };
+    let loaded = source.load_at_start()?;
     if args.print_config {
         output::write(loaded.print_config().as_bytes())?;
         return Ok(ExitCode::SUCCESS);
     }
-    // One thread for each query. One more would take over all sockets, and then wait for a core while queries run.
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(loaded.config.access.running_queries)
-        .enable_all()
-        .build()
-        .context("cannot start the async runtime")?;
-    let served = runtime.block_on(serve(args, loaded));
+    let runtime = runtime(&loaded.config)?;
+    let served = runtime.block_on(serve(&source, loaded));
     if served.is_err() {
         // After a failure, a thread may never return.
         runtime.shutdown_background();
@@ -48,14 +88,9 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     served.map(|()| ExitCode::SUCCESS)
 }
 
-async fn serve(args: &ServeArgs, loaded: LoadedConfig) -> anyhow::Result<()> {
+async fn serve(source: &ConfigSource, loaded: LoadedConfig) -> anyhow::Result<()> {
     let logs = Logs::start("kvindex", &loaded.config.log)?;
-    for variable in &loaded.unknown_variables {
-        tracing::warn!(
-            variable,
-            "unknown environment variable ignored; check its spelling"
-        );
-    }
+    warn_of_unknown_variables(&loaded);
     let listeners = Listeners::bind(&loaded.config)?;
     let scheme = if loaded.config.tls.public.is_some() {
         "https"
@@ -72,13 +107,7 @@ async fn serve(args: &ServeArgs, loaded: LoadedConfig) -> anyhow::Result<()> {
     if let Err(error) = output::line(&format!("kvindex listening on {scheme}://{address}")) {
         tracing::debug!(%error, "cannot print the address");
     }
-    let reload = Reload {
-        file: args.config.clone(),
-        flags: &args.settings,
-        live: running.live_config().clone(),
-        logs: &logs,
-        metrics: running.node().metrics().clone(),
-    };
+    let reload = Reload::new(source, &running, &logs);
     let shutdown = async {
         tokio::select! {
             () = wait(&mut interrupt, &mut terminate) => {}

@@ -2,26 +2,35 @@
 //! and the node keeps its configuration.
 
 use kvindex_net::FileWatcher;
-use kvindex_server::config::{Config, ConfigChanges, Flags, LiveConfig};
+use kvindex_server::RunningApp;
+use kvindex_server::config::{ConfigChanges, LiveConfig};
 use kvindex_server::node::Metrics;
-use std::path::PathBuf;
 use tokio::signal::unix::Signal;
 
+use super::ConfigSource;
 use crate::logs::{self, Logs};
 
 /// Sources of the configuration, and the components that use it.
-pub(super) struct Reload<'a> {
-    pub(super) file: Option<PathBuf>,
-    pub(super) flags: &'a Flags,
-    pub(super) live: LiveConfig,
-    pub(super) logs: &'a Logs,
-    pub(super) metrics: Metrics,
+pub(crate) struct Reload<'a> {
+    source: &'a ConfigSource,
+    live: LiveConfig,
+    logs: &'a Logs,
+    metrics: Metrics,
 }
 
-impl Reload<'_> {
+impl<'a> Reload<'a> {
+    pub(crate) fn new(source: &'a ConfigSource, running: &RunningApp, logs: &'a Logs) -> Self {
+        Self {
+            source,
+            live: running.live_config().clone(),
+            logs,
+            metrics: running.node().metrics().clone(),
+        }
+    }
+
     /// Watches the file. Never returns.
-    pub(super) async fn run(self, mut hang_up: Signal) {
-        let file = self.file.clone();
+    pub(crate) async fn run(self, mut hang_up: Signal) {
+        let file = self.source.file.clone();
         let read = move || std::fs::read(file.as_deref()?).ok();
         let mut seen = read();
         let mut watcher = FileWatcher::new(seen.clone(), read.clone());
@@ -42,7 +51,7 @@ impl Reload<'_> {
     }
 
     fn reload(&self) {
-        let loaded = Config::load(self.file.as_deref(), self.flags).map_err(anyhow::Error::new);
+        let loaded = self.source.load().map_err(anyhow::Error::new);
         let result = loaded.and_then(|loaded| {
             // Checked first, so that no later step fails.
             logs::parse(&loaded.config.log.filter)?;

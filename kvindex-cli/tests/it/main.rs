@@ -23,6 +23,7 @@ mod picture;
 mod reload;
 mod round_trip;
 mod router;
+mod router_with_node;
 mod serve;
 mod tls;
 mod token;

@@ -36,7 +36,7 @@ use crate::pipeline::{
     RequestHead, Route, TransferOwner, flow_of_request,
 };
 use crate::refusal::{Refusal, RefusalReason};
-use crate::server::Server;
+use crate::server::{CONNECTION_BYTES, Server};
 use crate::serving::serve_until_failure;
 use crate::status::{PickRecord, admin_server};
 use crate::tls::ServingTls;
@@ -123,6 +123,13 @@ impl Router {
             pipeline,
             options,
         })
+    }
+
+    /// Returns the file descriptors that a router uses when HTTP/1 connections fill its memory budget: one for each
+    /// client, and one for its engine.
+    #[must_use]
+    pub fn descriptors_for(memory_budget_bytes: usize) -> usize {
+        2 * (memory_budget_bytes / CONNECTION_BYTES)
     }
 
     /// Returns the list of engines.

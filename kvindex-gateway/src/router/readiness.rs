@@ -35,8 +35,8 @@ impl NotReady {
         match self {
             Self::Stopping => "not ready: the router is shutting down\n",
             Self::NoEngines => {
-                "not ready: the router knows no engine; check that a node answers, and that `kvindex workers` lists \
-                 workers with an address\n"
+                "not ready: the router knows no engine; the engines may still be loading, or no node answers; \
+                 `kvindex workers` lists those that a node knows\n"
             }
             Self::NoUsableEngine => {
                 "not ready: all engines that can decode are drained, unready, asleep or unreachable; see the status page of \

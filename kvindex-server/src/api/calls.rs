@@ -387,6 +387,7 @@ impl Api {
         let guard = caller.lock_registration(&definition.spec.tenant).await;
         self.check_registration(caller, &definition)?;
         self.check_bound_endpoints(&definition)?;
+        let without_events = definition.lacks_events();
         let cluster = Arc::clone(&self.cluster);
         // In a task, because the tenant's lock must be held until the worker is counted, even if the caller leaves.
         let registered = tokio::spawn(async move {
@@ -404,6 +405,7 @@ impl Api {
         Ok(v1::RegisterResponse {
             outcome: outcome.into(),
             worker_id,
+            without_events,
         })
     }
 

@@ -318,13 +318,29 @@ pub(super) use section;
 #[derive(Debug, Clone)]
 pub struct Flags<S = Config> {
     pub(super) values: BTreeMap<&'static str, String>,
+    /// Addresses of engines, which become static workers.
+    pub(super) engines: Vec<String>,
     section: PhantomData<S>,
+}
+
+impl Flags {
+    /// Gives the key with this name, such as `server.listen`, a value as its flag would.
+    pub fn set(&mut self, key: &'static str, value: impl Into<String>) {
+        debug_assert!(Key::find(key).is_some(), "{key} is no key");
+        self.values.insert(key, value.into());
+    }
+
+    /// Adds a static worker that has only this address, unless the file defines a worker with the same address.
+    pub fn add_engine(&mut self, address: String) {
+        self.engines.push(address);
+    }
 }
 
 impl<S> Default for Flags<S> {
     fn default() -> Self {
         Self {
             values: BTreeMap::new(),
+            engines: Vec::new(),
             section: PhantomData,
         }
     }

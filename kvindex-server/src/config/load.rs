@@ -81,7 +81,21 @@ impl Reader {
                 reader.written.insert(key.name, written);
             }
         }
+        for address in &flags.engines {
+            reader.add_engine(address);
+        }
         Ok(reader)
+    }
+
+    /// Adds a worker with only an address. The file's definition for the same address wins, because it says more.
+    fn add_engine(&mut self, address: &str) {
+        let mut addresses = self.workers.iter().map(|worker| worker.address.as_deref());
+        if !addresses.any(|listed| listed == Some(address)) {
+            self.workers.push(RawWorker {
+                address: Some(address.to_owned()),
+                ..RawWorker::default()
+            });
+        }
     }
 
     fn from_toml(text: &str, file: String) -> Result<Self, ConfigError> {
@@ -207,7 +221,10 @@ impl Config {
     }
 
     /// Like [`Config::load`], with the given memory limit.
-    pub(super) fn load_with_memory_limit(
+    ///
+    /// # Errors
+    /// Returns an error in the same cases as [`Config::load`].
+    pub fn load_with_memory_limit(
         file: Option<&Path>,
         flags: &Flags,
         memory: &MemoryLimit,

@@ -35,6 +35,19 @@ pub struct EngineKeyError {
     reason: String,
 }
 
+/// Why a definition was not completed from its engine.
+#[derive(Debug)]
+pub(crate) enum CompletionError {
+    /// The engine has not described itself. It may still be loading.
+    NotDescribed {
+        address: EngineAddress,
+        /// The cause and its remedy, without the address.
+        reason: String,
+    },
+    /// The engine's account does not make a valid definition.
+    Unusable(FieldError),
+}
+
 /// The client and the API key for calls to engines.
 #[derive(Debug)]
 pub struct Engines {
@@ -192,6 +205,22 @@ impl Engines {
         worker: &WorkerDefinition,
         registered: Option<&WorkerDefinition>,
     ) -> Result<WorkerDefinition, FieldError> {
+        let completed = self.ask_and_complete(worker, registered).await;
+        completed.map_err(|error| match error {
+            CompletionError::NotDescribed { address, reason } => {
+                let message = format!("{address}: {reason}, or give --model and --endpoint");
+                FieldError::new("address", message)
+            }
+            CompletionError::Unusable(error) => error,
+        })
+    }
+
+    /// Like [`Self::complete`], with an error that tells a silent engine from an unusable one.
+    pub(crate) async fn ask_and_complete(
+        &self,
+        worker: &WorkerDefinition,
+        registered: Option<&WorkerDefinition>,
+    ) -> Result<WorkerDefinition, CompletionError> {
         let Some(address) = worker
             .engine_address()
             .filter(|_| !worker.from_engine.is_empty())
@@ -207,7 +236,7 @@ impl Engines {
             .describe(self.asked(worker, &address, &turn))
             .await
         {
-            Ok(told) => worker.completed(&told),
+            Ok(told) => worker.completed(&told).map_err(CompletionError::Unusable),
             Err(_) if !worker.needs_engine() => Ok(worker.with_told_fields_of(registered)),
             Err(error) => {
                 let remedy = match error {
@@ -216,9 +245,8 @@ impl Engines {
                     }
                     _ => remedy(&error, worker),
                 };
-                let message =
-                    format!("{address}: {error}; {remedy}, or give --model and --endpoint");
-                Err(FieldError::new("address", message))
+                let reason = format!("{error}; {remedy}");
+                Err(CompletionError::NotDescribed { address, reason })
             }
         }
     }
@@ -245,7 +273,7 @@ fn remedy(error: &DescribeError, worker: &WorkerDefinition) -> &'static str {
             "have an operator register the worker: the node sends no API key to an address that a tenant has chosen"
         }
         DescribeError::Unauthorized(_) => {
-            "start the node with --engine-key-file, a file that contains the engine's --api-key"
+            "start kvindex with --engine-key-file, a file that contains the engine's --api-key"
         }
         DescribeError::Call(_) | DescribeError::Timeout => {
             "check that the engine is ready, that the node can reach it, and that the address starts with https:// if \

@@ -27,7 +27,7 @@ use kvindex_engines::workers::WorkerDefinition;
 const NAMES_INTERVAL: Duration = Duration::from_secs(3);
 /// Time between two full descriptions.
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(60);
-/// The same after a failure, and while a stream is not connected.
+/// The same after a failure, and while no closed stream would show a restart: one is not connected, or there is none.
 const DESCRIBE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// Time for which changes of workers are collected, because each comparison reads all workers.
 const CHANGE_DELAY: Duration = Duration::from_millis(50);
@@ -218,9 +218,14 @@ impl WorkerPoll<'_> {
             Err(error) => {
                 // The last names are kept: they are the best guess for an engine that is busy or restarts.
                 self.described_at = None;
+                self.report.is_described = false;
                 let problem = self.failure(&error);
                 // No list of workers shows a candidate's problems.
-                if self.worker.needs_engine() && !self.report.problems.contains(&problem) {
+                let is_candidate = !self.poller.node.is_registered(&self.worker.spec.id);
+                if is_candidate
+                    && self.worker.needs_engine()
+                    && !self.report.problems.contains(&problem)
+                {
                     let worker = &self.worker.spec.id;
                     let advice = &problem.remedy;
                     tracing::info!(%worker, %error, advice, "a pod's engine did not describe itself; retrying");
@@ -250,7 +255,9 @@ impl WorkerPoll<'_> {
     }
 
     fn needs_description(&self, models: &ServedModels) -> bool {
-        let is_settled = !self.is_unsettled && self.poller.node.is_connected(&self.worker);
+        let is_settled = !self.is_unsettled
+            && !self.worker.lacks_events()
+            && self.poller.node.is_connected(&self.worker);
         let interval = if is_settled {
             DESCRIBE_INTERVAL
         } else {
@@ -276,11 +283,13 @@ impl WorkerPoll<'_> {
         {
             Ok(told) => told,
             Err(error) => {
+                self.report.is_described = false;
                 self.report.problems = vec![self.failure(&error)];
                 return;
             }
         };
         self.report.description = Some(Arc::new(told.clone()));
+        self.report.is_described = true;
         if let Err(error) = told.check_version() {
             let problem = EngineProblem::error(
                 "the engine is too old, so its matches are unreliable",
@@ -297,16 +306,19 @@ impl WorkerPoll<'_> {
         } else {
             problems::Connected::NotAllStreams
         };
-        self.report.problems = problems::find(worker, &told, connected);
-        let updated = match worker.completed(&told) {
+        let current = match worker.completed(&told) {
             Ok(completed) if completed == *worker => {
                 self.is_unsettled = false;
-                return;
+                Ok(completed)
             }
-            Ok(completed) => self.poller.update(worker, completed).await,
+            Ok(completed) => {
+                let updated = self.poller.update(worker, completed.clone()).await;
+                updated.map(|()| completed)
+            }
             Err(error) => Err(error.to_string()),
         };
-        if let Err(reason) = updated {
+        self.report.problems = problems::find(current.as_ref().unwrap_or(worker), &told, connected);
+        if let Err(reason) = current {
             let message =
                 "the engine's settings have changed, and the worker still has the previous ones";
             self.report

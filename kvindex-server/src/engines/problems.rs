@@ -1,12 +1,11 @@
 //! Compares a worker's definition with its engine's own account, and finds the engine flags that are missing.
 
-use kvindex_core::EngineKind;
 use kvindex_core::engine::parse_version;
-use kvindex_engines::{EngineDescription, EventSource};
+use kvindex_engines::{EngineDescription, EngineFlag, EventSource, FlagState};
 use kvindex_scheduler::Role;
 
 use crate::node::{EngineProblem, PageOutcome};
-use kvindex_engines::workers::{EngineField, WorkerDefinition, events_flag};
+use kvindex_engines::workers::{EngineField, UnusableEvents, WorkerDefinition};
 
 const REGISTER_AGAIN: &str =
     "correct the worker's definition; `kvindex register HOST:PORT` takes it from the engine";
@@ -26,25 +25,12 @@ pub(super) fn find(
 ) -> Vec<EngineProblem> {
     let mut problems = missing_flags(worker, told);
     problems.extend(differences(worker, told));
-    match told.events.as_deref() {
-        // The events are pushed, or the engine tells nothing about them.
-        _ if worker.streams.is_empty() => {}
-        None => {}
-        Some([]) if is_decode(worker, told) => {}
-        Some([]) => {
-            let remedy = format!(
-                "start the engine with {}",
-                events_flag(told.kind.unwrap_or_default())
-            );
-            problems.push(EngineProblem::error(
-                "the engine publishes no KV events",
-                remedy,
-            ));
-        }
-        Some(sources) => {
-            problems.extend(replay_problem(worker, sources));
-            problems.extend(stream_problem(worker, sources, connected));
-        }
+    let sources = told.events.as_deref().unwrap_or_default();
+    if worker.lacks_events() {
+        problems.extend(unfollowed_events(worker, told));
+    } else if !worker.streams.is_empty() && !sources.is_empty() {
+        problems.extend(replay_problem(worker, sources));
+        problems.extend(stream_problem(worker, sources, connected));
     }
     problems
 }
@@ -74,50 +60,68 @@ fn is_decode(worker: &WorkerDefinition, told: &EngineDescription) -> bool {
 }
 
 fn missing_flags(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<EngineProblem> {
-    let is_sglang = told.kind == Some(EngineKind::Sglang);
+    let kind = told.kind.unwrap_or_default();
+    let pushes_events = worker.streams.is_empty() && !worker.lacks_events();
+    let has_written_streams =
+        !worker.streams.is_empty() && !worker.from_engine.contains(&EngineField::Streams);
     let mut problems = Vec::new();
-    if told.caches_prefixes == Some(false) && !is_decode(worker, told) {
-        let flag = if is_sglang {
-            "without --disable-radix-cache"
-        } else {
-            "with --enable-prefix-caching"
+    for flag in EngineFlag::ALL {
+        if flag.state(told) != FlagState::Missing {
+            continue;
+        }
+        let alarm = match flag {
+            EngineFlag::PrefixCaching | EngineFlag::KvEvents if is_decode(worker, told) => continue,
+            EngineFlag::KvEvents if pushes_events => continue,
+            // These matter only to a worker that expects events. An embedding engine, for example, has no prefix cache.
+            EngineFlag::PrefixCaching => !worker.lacks_events(),
+            EngineFlag::KvEvents => has_written_streams,
+            EngineFlag::PageSize
+            | EngineFlag::Load
+            | EngineFlag::CachedTokens
+            | EngineFlag::Rendering => false,
         };
-        problems.push(EngineProblem::error(
-            "prefix caching is off",
-            format!("start the engine {flag}"),
-        ));
-    }
-    let warnings = [
-        (
-            told.has_metrics,
-            "the engine reports no load, so picker and router see only their own requests",
-            if is_sglang {
-                "with --enable-metrics"
-            } else {
-                "without --disable-log-stats"
-            },
-        ),
-        (
-            told.reports_cached_tokens,
-            "responses have no cached_tokens, so `hits` cannot compare matches with the engine's count",
-            "with --enable-cache-report",
-        ),
-        (
-            told.renders_messages,
-            "the engine does not render Messages and Responses requests, so their matches are estimates",
-            "with --enable-scale-out",
-        ),
-    ];
-    for (_, message, flag) in warnings
-        .into_iter()
-        .filter(|(is_on, ..)| *is_on == Some(false))
-    {
-        problems.push(EngineProblem::warning(
-            message,
-            format!("start the engine {flag}"),
-        ));
+        problems.push(EngineProblem {
+            message: flag.symptom().to_owned(),
+            remedy: format!("start the engine {}. {}", flag.advice(kind), flag.gain()),
+            alarm,
+            flag: Some(flag.name(kind)),
+        });
     }
     problems
+}
+
+/// Returns the problem of an engine that may publish events, but at no endpoint that the node knows or may follow.
+fn unfollowed_events(worker: &WorkerDefinition, told: &EngineDescription) -> Option<EngineProblem> {
+    let address = worker.engine_address()?;
+    // The texts name no address, so that the workers with the same problem can be listed together.
+    let give_endpoints = "`kvindex register HOST:PORT --replace --endpoint tcp://HOST:5557 --replay-endpoint tcp://HOST:6590`, \
+                          or the same fields in the configuration file";
+    let (message, remedy) = match UnusableEvents::of(told, &address)? {
+        // This is a missing flag.
+        UnusableEvents::Off => return None,
+        UnusableEvents::NotTold => (
+            "the engine does not tell where it publishes KV events; vLLM does since 0.31".to_owned(),
+            format!(
+                "start the engine {}, and give its ports with {give_endpoints}",
+                EngineFlag::KvEvents.advice(told.kind.unwrap_or_default())
+            ),
+        ),
+        UnusableEvents::SeveralMachines => (
+            "the engine's ranks publish KV events on several machines, whose addresses it does not tell".to_owned(),
+            "list the ranks as the worker's `streams` in the configuration file".to_owned(),
+        ),
+        UnusableEvents::OtherHost(rank) => (
+            format!(
+                "rank {rank} does not publish its KV events on a TCP port of the engine's host, and kvindex follows no \
+                 other address that an engine names"
+            ),
+            format!(
+                r#"set "endpoint": "tcp://*:5557" in its --kv-events-config, or give the endpoints with {give_endpoints}"#
+            ),
+        ),
+    };
+    let gain = EngineFlag::KvEvents.gain();
+    Some(EngineProblem::warning(message, format!("{remedy}. {gain}")))
 }
 
 fn differences(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<EngineProblem> {

@@ -16,6 +16,8 @@ pub struct EngineReport {
     pub models: Option<ServedModels>,
     /// The last full description.
     pub description: Option<Arc<EngineDescription>>,
+    /// Whether the last attempt at a full description has succeeded, and the engine has answered since.
+    pub is_described: bool,
     /// Missing engine flags, differences to the definition, or why the engine cannot be asked.
     pub problems: Vec<EngineProblem>,
     /// Why the engine's page of metrics is not read, if it is refused, too large or too slow.
@@ -38,6 +40,8 @@ pub struct EngineProblem {
     pub remedy: String,
     /// True if the worker's matches are missing or wrong because of it.
     pub alarm: bool,
+    /// The name of the engine flag that corrects it.
+    pub flag: Option<&'static str>,
 }
 
 impl EngineProblem {
@@ -53,6 +57,7 @@ impl EngineProblem {
             message: message.into(),
             remedy: remedy.into(),
             alarm: false,
+            flag: None,
         }
     }
 }

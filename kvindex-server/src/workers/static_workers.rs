@@ -16,7 +16,7 @@ use tokio::sync::watch;
 use super::reconciler::{Changeset, FailedChange, Reconciler, WorkerRemoval};
 use crate::cluster::Cluster;
 use crate::config::Config;
-use crate::engines::Engines;
+use crate::engines::{CompletionError, Engines};
 use crate::node::{Node, WorkerOrigin};
 use kvindex_engines::workers::WorkerDefinition;
 
@@ -24,6 +24,8 @@ use kvindex_engines::workers::WorkerDefinition;
 const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 /// Longest delay before failed changes are retried.
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// Delay before an engine that has not answered is asked again. It idles for up to this long after it has loaded.
+const ENGINE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Time limit for catching up with a worker's shard.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of engines that are asked for their settings at the same time.
@@ -34,6 +36,15 @@ const MAX_LOGGED: usize = 3;
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct WaitLabels {
     change: &'static str,
+}
+
+/// Why a worker that leaves fields to its engine is not registered.
+#[derive(Debug)]
+enum Obstacle {
+    /// The engine has not described itself, for this reason.
+    SilentEngine(String),
+    /// The engine has answered, but the worker cannot be registered, for this reason.
+    Refused(String),
 }
 
 /// Keeps the registered workers equal to the list in the configuration file.
@@ -50,6 +61,8 @@ pub(crate) struct StaticWorkers {
     to_unregister: BTreeMap<WorkerId, WorkerRemoval>,
     /// Registered workers whose engines cannot be followed.
     unfollowed: Vec<FailedChange>,
+    /// Listed workers whose engines have not answered, with the last reason.
+    silent: BTreeMap<WorkerId, String>,
     backoff: Duration,
     /// Workers with failed changes at the last log line.
     last_logged: BTreeSet<WorkerId>,
@@ -77,6 +90,7 @@ impl StaticWorkers {
             to_register: Vec::new(),
             to_unregister: BTreeMap::new(),
             unfollowed: Vec::new(),
+            silent: BTreeMap::new(),
             backoff: FIRST_BACKOFF,
             last_logged: BTreeSet::new(),
             waiting,
@@ -163,44 +177,62 @@ impl StaticWorkers {
     }
 
     /// Returns the definition with what its engine tells.
-    async fn complete(&self, worker: &WorkerDefinition) -> Result<WorkerDefinition, String> {
+    async fn complete(&self, worker: &WorkerDefinition) -> Result<WorkerDefinition, Obstacle> {
         let registered = self.reconciler.known_worker(&worker.spec.id);
-        let completed = self.engines.complete(worker, registered.as_ref()).await;
-        let completed = completed.map_err(|error| error.to_string())?;
+        let completed = self
+            .engines
+            .ask_and_complete(worker, registered.as_ref())
+            .await;
+        let completed = completed.map_err(|error| match error {
+            CompletionError::NotDescribed { reason, .. } => Obstacle::SilentEngine(reason),
+            CompletionError::Unusable(error) => Obstacle::Refused(error.to_string()),
+        })?;
         if worker.check_told_ranks(&completed).is_err() {
             // So many ranks are compared with the registered ones, which a node that has just started may not know.
             let cluster = self.reconciler.cluster();
             let caught_up = cluster.barrier_of(&worker.spec.id, BARRIER_TIMEOUT).await;
-            caught_up.map_err(|error| error.to_string())?;
+            caught_up.map_err(|error| Obstacle::Refused(error.to_string()))?;
         }
         Ok(completed)
     }
 
-    /// Asks the engines of the pending workers that leave fields to them, and registers these workers. Returns the
-    /// changes that have failed.
-    async fn apply_asked(&self) -> Vec<FailedChange> {
+    /// Asks the engines of the pending workers that leave fields to them.
+    async fn ask_engines(&self) -> Vec<(WorkerId, Result<WorkerDefinition, Obstacle>)> {
         let ask = |worker: WorkerDefinition| async move {
             let completed = self.complete(&worker).await;
-            completed.map_err(|reason| FailedChange {
-                worker: worker.spec.id,
-                reason,
-            })
+            (worker.spec.id, completed)
         };
         let mut pending = self.to_register.clone();
         pending.retain(|worker| !worker.from_engine.is_empty());
-        let asked: Vec<_> = stream::iter(pending)
+        stream::iter(pending)
             .map(ask)
             .buffered(MAX_CONCURRENT_QUESTIONS)
             .collect()
-            .await;
-        let register = asked.iter().flatten().cloned().collect();
+            .await
+    }
+
+    /// Registers the pending workers whose engines answer. Returns the changes that have failed in spite of an answer.
+    async fn apply_asked(&mut self) -> Vec<FailedChange> {
+        let mut register = Vec::new();
+        let mut silent = BTreeMap::new();
+        let mut failed = Vec::new();
+        for (worker, completed) in self.ask_engines().await {
+            match completed {
+                Ok(definition) => register.push(definition),
+                Err(Obstacle::SilentEngine(reason)) => {
+                    silent.insert(worker, reason);
+                }
+                Err(Obstacle::Refused(reason)) => failed.push(FailedChange { worker, reason }),
+            }
+        }
+        self.log_new_reasons(&silent);
+        self.silent = silent;
         let changes = Changeset {
             unregister: Vec::new(),
             register,
             origin: WorkerOrigin::Static,
         };
-        let mut failed = self.reconciler.apply(changes).await.failed;
-        failed.extend(asked.into_iter().filter_map(Result::err));
+        failed.extend(self.reconciler.apply(changes).await.failed);
         failed
     }
 
@@ -208,20 +240,45 @@ impl StaticWorkers {
     async fn apply_pending(&mut self) {
         let mut failed = self.apply_written().await;
         failed.extend(self.apply_asked().await);
-        let failed_workers: BTreeSet<&WorkerId> =
-            failed.iter().map(|change| &change.worker).collect();
+        let failed_workers: BTreeSet<&WorkerId> = failed
+            .iter()
+            .map(|change| &change.worker)
+            .chain(self.silent.keys())
+            .collect();
         self.to_register
             .retain(|worker| failed_workers.contains(&worker.spec.id));
         let unfollowed = self.reconciler.cluster().failed_subscriptions().into_iter();
         self.unfollowed = unfollowed
             .map(|(worker, reason)| FailedChange { worker, reason })
             .collect();
-        self.backoff = if failed.is_empty() && self.unfollowed.is_empty() {
+        self.backoff = if !self.silent.is_empty() {
+            ENGINE_RETRY_INTERVAL
+        } else if failed.is_empty() && self.unfollowed.is_empty() {
             MAX_BACKOFF
         } else {
             (self.backoff * 2).min(MAX_BACKOFF)
         };
         self.log_failures(&failed);
+    }
+
+    /// Logs the engines whose reason for not answering has changed, with one line for each reason. For example, an
+    /// engine first refuses connections while it loads, and then refuses the API key.
+    fn log_new_reasons(&self, silent: &BTreeMap<WorkerId, String>) {
+        let mut by_reason: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        for (worker, reason) in silent {
+            if self.silent.get(worker) != Some(reason) {
+                by_reason.entry(reason).or_default().push(worker.as_str());
+            }
+        }
+        for (reason, workers) in by_reason {
+            let first = workers[..workers.len().min(MAX_LOGGED)].join(", ");
+            tracing::warn!(
+                engines = workers.len(),
+                first,
+                reason,
+                "engines are not ready; retrying"
+            );
+        }
     }
 
     /// Updates the metric, and logs one line if the set of affected workers has changed.

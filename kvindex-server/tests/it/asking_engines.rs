@@ -201,24 +201,69 @@ async fn written_streams_get_the_rank_header_and_told_fields_outlast_a_silent_en
     }
 }
 
+const SOURCES: &str = "/kv_event_sources";
+
+type Fault = fn(&ScriptedEngine);
+
 #[tokio::test(flavor = "multi_thread")]
-async fn refusal_names_the_flag_to_add() {
-    let mut server = TestNode::start().await;
-    type Fault = fn(&ScriptedEngine);
-    const SOURCES: &str = "/kv_event_sources";
-    let cases: [(Fault, &str); 5] = [
+async fn engine_without_usable_events_is_registered_with_a_warning() {
+    let cases: [(Fault, &str); 3] = [
         (
             |engine| engine.answer(SOURCES, "{}"),
-            "start it with --kv-events-config",
+            "start the engine with --kv-events-config",
         ),
         (
             |engine| engine.answer(SOURCES, NO_ROUTE),
-            "--endpoint tcp://127.0.0.1:5557",
+            "--endpoint tcp://HOST:5557",
         ),
         (
             |engine| engine.answer(SOURCES, r#"{"0": {"endpoint": "tcp://private.example:1"}}"#),
-            "or give --endpoint",
+            "or give the endpoints",
         ),
+    ];
+    for (fault, remedy) in cases {
+        let mut server = TestNode::start().await;
+        let engine = start_engine();
+        fault(&engine);
+        let response = server.ingest.register(by_address(&engine)).await.unwrap();
+        assert!(response.into_inner().without_events);
+        assert_eq!(summary(&server.running), "llama 0.34.0 ");
+        let id = engine.address().to_string();
+        wait_for_report(&server, &id, |report| report.is_described).await;
+        let worker = listed(&mut server).await;
+        assert!(worker.without_events);
+        let problems = format!("{:?}", worker.problems);
+        assert!(problems.contains(remedy), "{problems}");
+        assert!(!problems.contains("private"), "{problems}");
+        assert!(worker.problems.iter().all(|problem| !problem.alarm));
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn worker_follows_restarts_with_and_without_events() {
+    let engine = start_engine();
+    engine.answer(SOURCES, "{}");
+    let mut server = TestNode::start().await;
+    server.register_as(by_address(&engine)).await;
+    // A new name shows each restart at once.
+    for (model, sources, expected) in [
+        ("a", r#"{"0": {"endpoint": "tcp://*:2"}}"#, "a 0.34.0 :2"),
+        ("b", "another format", "b 0.34.0 :2"),
+        ("c", "{}", "c 0.34.0 "),
+    ] {
+        engine.answer(SOURCES, sources);
+        engine.answer("/v1/models", Json(json!({"data": [{"id": model}]})));
+        wait::until("the worker follows", async || {
+            wait::equal(summary(&server.running), expected)
+        })
+        .await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn refusal_names_the_remedy() {
+    let mut server = TestNode::start().await;
+    let cases: [(Fault, &str); 2] = [
         (
             |engine| engine.answer("/v1/models", NO_ROUTE),
             "the engine's HTTP port",

@@ -2,16 +2,14 @@
 //!
 //! A definition with an address, and without an id or a model, leaves its empty fields to the engine. It remembers which
 //! fields these are, so that they follow the engine when it restarts with other settings.
+//!
+//! An engine whose events cannot be followed still serves requests, so its worker has no streams until that changes.
 
 use crate::{EngineAddress, EngineDescription, EventSource};
-use kvindex_core::EngineKind;
-use kvindex_scheduler::Role;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-use super::{
-    Choice, FieldError, RankRouting, RawStream, RawWorker, StreamSource, WorkerDefinition, sources,
-};
+use super::{Choice, FieldError, RankRouting, RawStream, RawWorker, WorkerDefinition, sources};
 
 /// Most ranks that a registered worker gets because its engine tells them. Each rank costs every node several sockets,
 /// and an engine needs no token to change its answer.
@@ -27,6 +25,27 @@ pub enum EngineField {
     EngineVersion,
     Role,
     Streams,
+}
+
+/// Why kvindex cannot follow the KV events of an engine from its own account.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum UnusableEvents {
+    /// The engine publishes none.
+    Off,
+    /// The engine does not tell whether and where it publishes, as vLLM before 0.31.
+    NotTold,
+    /// The ranks run on several machines, whose addresses the engine does not tell.
+    SeveralMachines,
+    /// This rank does not publish on a TCP port of the engine's host.
+    OtherHost(u32),
+}
+
+impl UnusableEvents {
+    /// Returns why the events of the engine at this address cannot be followed; `None` if they can.
+    #[must_use]
+    pub fn of(told: &EngineDescription, engine: &EngineAddress) -> Option<Self> {
+        told_streams(told, engine).err()
+    }
 }
 
 impl RawWorker {
@@ -66,8 +85,13 @@ impl WorkerDefinition {
     /// Returns true if the worker cannot be registered before its engine has told its model or its streams.
     #[must_use]
     pub fn needs_engine(&self) -> bool {
-        self.spec.model.is_empty()
-            || self.from_engine.contains(&EngineField::Streams) && self.streams.is_empty()
+        self.spec.model.is_empty() || self.lacks_events()
+    }
+
+    /// Returns true if the streams are left to the engine, and it has told none that can be followed.
+    #[must_use]
+    pub fn lacks_events(&self) -> bool {
+        self.from_engine.contains(&EngineField::Streams) && self.streams.is_empty()
     }
 
     /// Returns the definition with what its engine has told for the `registered` worker, if that has the same address.
@@ -113,8 +137,8 @@ impl WorkerDefinition {
     /// Returns the definition with the engine's values in the fields that are left to it.
     ///
     /// # Errors
-    /// Returns an error if the engine is too old, if it does not tell usable event endpoints (with the flag to add), or
-    /// if the hash profile does not fit the engine.
+    /// Returns an error if the engine is too old, if the endpoints that it tells contradict each other, or if the
+    /// hash profile does not fit the engine.
     pub fn completed(&self, told: &EngineDescription) -> Result<Self, FieldError> {
         // Also if the definition names another release, because the engine's own answer counts.
         told.check_version()
@@ -132,14 +156,12 @@ impl WorkerDefinition {
                 EngineField::Engine => spec.engine = told.kind.unwrap_or_default(),
                 EngineField::EngineVersion => spec.engine_version.clone_from(&told.version),
                 EngineField::Role => spec.role = told.role.map(|role| role.name().to_owned()),
-                // A decode worker is useful without events. Its role is known here, because the fields are sorted.
-                EngineField::Streams
-                    if Role::of_label(spec.role.as_deref()) == Role::Decode
-                        && told.events.as_ref().is_some_and(Vec::is_empty) =>
-                {
-                    completed.streams.clear();
-                }
-                EngineField::Streams => completed.streams = told_streams(told, &engine)?,
+                EngineField::Streams => match told_streams(told, &engine) {
+                    Ok(streams) => completed.streams = sources::from_streams(&streams)?,
+                    // One response in another format must not cost a worker its streams and blocks.
+                    Err(UnusableEvents::NotTold) => {}
+                    Err(_) => completed.streams.clear(),
+                },
             }
         }
         // Also for written streams, because no field sets the header. Discovery has its own rules.
@@ -160,57 +182,27 @@ impl WorkerDefinition {
     }
 }
 
-/// Returns the flag that turns an engine's KV events on.
-pub fn events_flag(kind: EngineKind) -> String {
-    let switch = if kind == EngineKind::Vllm {
-        r#""enable_kv_cache_events": true, "#
-    } else {
-        ""
-    };
-    let sockets = r#""endpoint": "tcp://*:5557", "replay_endpoint": "tcp://*:6590""#;
-    format!(r#"--kv-events-config '{{{switch}"publisher": "zmq", {sockets}}}'"#)
-}
-
 fn told_streams(
     told: &EngineDescription,
     engine: &EngineAddress,
-) -> Result<Vec<StreamSource>, FieldError> {
-    let host = engine.host();
-    let message = match told.events.as_deref() {
-        None => format!(
-            "the engine does not tell where it publishes KV events (it has no /kv_event_sources or /server_info); give \
-             the ports of its --kv-events-config, as in --endpoint tcp://{host}:5557 --replay-endpoint tcp://{host}:6590"
-        ),
-        Some([]) => {
-            format!("the engine publishes no KV events; start it with {}", events_flag(told.kind.unwrap_or_default()))
-        }
+) -> Result<Vec<RawStream>, UnusableEvents> {
+    match told.events.as_deref() {
+        None => Err(UnusableEvents::NotTold),
+        Some([]) => Err(UnusableEvents::Off),
         Some([_, _, ..]) if told.machines.is_some_and(|machines| machines > 1) => {
-            "the engine's ranks run on several machines, whose addresses it does not tell; list each rank with its \
-             endpoint in the worker's `streams`"
-                .into()
+            Err(UnusableEvents::SeveralMachines)
         }
-        Some(ranks) => {
-            let streams: Result<Vec<_>, _> = ranks.iter().map(|rank| told_stream(rank, engine)).collect();
-            return sources::from_streams(&streams?);
-        }
-    };
-    Err(FieldError::new("endpoint", message))
+        Some(ranks) => ranks.iter().map(|rank| told_stream(rank, engine)).collect(),
+    }
 }
 
-fn told_stream(source: &EventSource, engine: &EngineAddress) -> Result<RawStream, FieldError> {
+fn told_stream(source: &EventSource, engine: &EngineAddress) -> Result<RawStream, UnusableEvents> {
     let rank = source.rank;
-    let Some(endpoint) = source
+    let endpoint = source
         .publisher
         .as_ref()
         .and_then(|socket| socket.endpoint(engine))
-    else {
-        let message = format!(
-            "rank {rank} does not publish on a TCP port of {}, and kvindex follows no other address that an engine \
-             names; set \"endpoint\": \"tcp://*:5557\" in its --kv-events-config, or give --endpoint",
-            engine.host()
-        );
-        return Err(FieldError::new("endpoint", message));
-    };
+        .ok_or(UnusableEvents::OtherHost(rank))?;
     let replay = source
         .replay
         .as_ref()

@@ -19,8 +19,7 @@ use kvindex_core::worker::{CopyPolicy, DEFAULT_TENANT, PodRef};
 use kvindex_core::{DpRank, EngineKind, WorkerId, WorkerSpec};
 
 pub use choice::Choice;
-pub use from_engine::EngineField;
-pub use from_engine::events_flag;
+pub use from_engine::{EngineField, UnusableEvents};
 pub use hash_profile::RawHashProfile;
 pub use kv_groups::{RawGroup, RawGroupKind};
 use kvindex_net::{Host, HostPort};

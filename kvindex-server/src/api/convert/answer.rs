@@ -459,6 +459,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         rank_header: listed.definition.rank_header(stream.dp_rank),
     };
     let streams = listed.streams.into_iter().map(stream).collect();
+    let without_events = listed.definition.lacks_events();
     let WorkerDefinition {
         spec,
         gap_policy,
@@ -514,6 +515,11 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         https,
         drained: listed.drained,
         pod_unready,
+        without_events,
+        described: listed
+            .report
+            .as_ref()
+            .is_some_and(|report| report.is_described),
         served: listed.report.as_deref().and_then(served),
         problems: listed
             .report
@@ -548,11 +554,13 @@ fn engine_problem(problem: &EngineProblem) -> v1::EngineProblem {
         message,
         remedy,
         alarm,
+        flag,
     } = problem.clone();
     v1::EngineProblem {
         message,
         remedy,
         alarm,
+        flag: flag.unwrap_or_default().to_owned(),
     }
 }
 

@@ -101,12 +101,14 @@ class StreamSource(_message.Message):
     def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ...) -> None: ...
 
 class RegisterResponse(_message.Message):
-    __slots__ = ("outcome", "worker_id")
+    __slots__ = ("outcome", "worker_id", "without_events")
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    WITHOUT_EVENTS_FIELD_NUMBER: _ClassVar[int]
     outcome: RegisterOutcome
     worker_id: str
-    def __init__(self, outcome: _Optional[_Union[RegisterOutcome, str]] = ..., worker_id: _Optional[str] = ...) -> None: ...
+    without_events: bool
+    def __init__(self, outcome: _Optional[_Union[RegisterOutcome, str]] = ..., worker_id: _Optional[str] = ..., without_events: bool = ...) -> None: ...
 
 class UnregisterRequest(_message.Message):
     __slots__ = ("worker_id",)

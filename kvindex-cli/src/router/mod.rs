@@ -1,4 +1,8 @@
-//! `kvindex router`: `serve` runs the router, `engine` runs a simulated engine for it.
+//! `kvindex router`: runs the router, also as `router serve`. `router engine` runs a simulated engine for it.
+
+mod announcer;
+mod inner_node;
+mod serving;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
@@ -6,27 +10,21 @@ use kvindex_client::{Client, v1};
 use kvindex_demo::engine::{Engine, EngineOptions, EventEndpoints};
 use kvindex_demo::testbed;
 use kvindex_engines::{EngineAddress, TransferOptions};
-use kvindex_gateway::{
-    AllowedOrigins, GatewayOptions, Policy, ProbeKey, QueueOptions, Router, RouterOptions, Rules,
-    ServingTls, read_authorities,
-};
+use kvindex_gateway::{GatewayOptions, Policy, ProbeKey, QueueOptions, Rules, read_authorities};
 use kvindex_net::{
-    ClientAuth, HostPort, ServerName, ServerTrust, TlsError, TlsFile, TlsFiles,
-    examine_public_certificate,
+    ClientAuth, ServerName, ServerTrust, TlsError, TlsFile, TlsFiles, examine_public_certificate,
 };
 use kvindex_server::config::{LogConfig, LogFormat};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
-use std::pin::pin;
 use std::process::ExitCode;
 use std::time::Duration;
-use tokio::net::TcpListener;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::connect::ServerArgs;
-use crate::logs::Logs;
 use crate::output::Output;
 use crate::{connect, failure, units};
+use serving::RouterServeArgs;
 
 /// Maximum lag of an index node. The gateway uses a node with more lag only if no other node is current. Readiness does
 /// not show the lag: a node stays ready while it is cut off from its cluster.
@@ -95,7 +93,8 @@ pub(crate) struct GatewayArgs {
     /// Name that the engines' certificates must contain in place of the called address, such as that of their Service
     #[arg(long, value_name = "NAME", requires = "engine_ca", value_parser = parse_server_name)]
     engine_server_name: Option<ServerName<'static>>,
-    /// File with the API key of the engines (their --api-key), which only probes of doubtful engines use; read at the start
+    /// File with the API key of the engines (their --api-key), for probes of doubtful engines, and for the questions of a
+    /// node inside the router. Requests keep their clients' keys
     #[arg(long, value_name = "PATH")]
     engine_key_file: Option<PathBuf>,
     /// Log level; info logs every request. `--output json` selects JSON logs
@@ -227,74 +226,34 @@ impl GatewayArgs {
         Client::connect(config).map_err(|error| failure::usage(format!("--server: {error}")))
     }
 
-    pub(crate) fn start_logging(
-        &self,
-        service: &'static str,
-        format: Output,
-    ) -> anyhow::Result<Logs> {
+    pub(crate) fn log_config(&self, format: Output) -> LogConfig {
         let format = if format == Output::Json {
             LogFormat::Json
         } else {
             LogFormat::Text
         };
-        Logs::start(
-            service,
-            &LogConfig {
-                format,
-                filter: self.log_filter.clone(),
-            },
-        )
+        LogConfig {
+            format,
+            filter: self.log_filter.clone(),
+        }
     }
 }
 
 #[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, arg_required_else_help = true)]
 pub(crate) struct RouterArgs {
     #[command(subcommand)]
-    command: RouterCommand,
+    command: Option<RouterCommand>,
+    #[command(flatten)]
+    serve: Box<RouterServeArgs>,
 }
 
 #[derive(Debug, Subcommand)]
 enum RouterCommand {
-    /// Run the router: the APIs of OpenAI and Anthropic in front of the engines registered in an index
+    /// Run the router; the same as without a command
     Serve(Box<RouterServeArgs>),
     /// Run a simulated engine and register it in an index
     Engine(Box<SimulatedEngineArgs>),
-}
-
-#[derive(Debug, Args)]
-struct RouterServeArgs {
-    /// Address to listen on
-    #[arg(long, default_value = "127.0.0.1:8080")]
-    listen: String,
-    /// Address for health checks, metrics and the status page [default: none]
-    #[arg(long, value_name = "ADDR")]
-    admin_listen: Option<std::net::SocketAddr>,
-    /// Proxy for requests to a prefill-decode group; it gets the chosen pair in headers. Without it the router calls
-    /// both engines itself
-    #[arg(long, value_name = "HOST:PORT", value_parser = HostPort::parse)]
-    proxy: Option<HostPort>,
-    /// Maximum time until an engine's first token, or its whole answer if that is not streamed; after it, the request
-    /// fails without a retry [default: no limit while the engine works]
-    #[arg(long, value_name = "DURATION", value_parser = units::time_limit)]
-    answer_timeout: Option<Duration>,
-    /// Believe the headers x-gateway-inference-objective and x-gateway-inference-fairness-id; only behind a gateway that
-    /// sets them. Without it, a client can only lower its priority, and its flow is its credential
-    #[arg(long)]
-    trust_gateway_headers: bool,
-    /// Origins of the web pages that may call the router from a browser (CORS), with commas; * for all, or none
-    #[arg(long, value_name = "ORIGINS", default_value = "*")]
-    allow_origins: AllowedOrigins,
-    /// File that keeps the last list of engines, so that the router can restart while no node answers [default: none]
-    #[arg(long, value_name = "PATH")]
-    engines_file: Option<std::path::PathBuf>,
-    /// Time to keep accepting requests after SIGTERM or Ctrl-C while /readyz fails, so that load balancers notice
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = units::wait)]
-    drain_delay: Duration,
-    /// Maximum time to finish open responses after --drain-delay; a second signal stops the router immediately
-    #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = units::wait)]
-    drain: Duration,
-    #[command(flatten)]
-    gateway: GatewayArgs,
 }
 
 #[derive(Debug, Args)]
@@ -342,8 +301,8 @@ fn parse_event_endpoints(text: &str) -> Result<EventEndpoints, serde_json::Error
 
 pub(crate) fn run(args: RouterArgs, format: Output) -> anyhow::Result<ExitCode> {
     let runtime = tokio::runtime::Runtime::new().context("cannot start the async runtime")?;
-    match args.command {
-        RouterCommand::Serve(args) => runtime.block_on(serve(*args, format))?,
+    match args.command.unwrap_or(RouterCommand::Serve(args.serve)) {
+        RouterCommand::Serve(args) => serving::run(*args, format, &runtime)?,
         RouterCommand::Engine(args) => runtime.block_on(engine(*args))?,
     }
     Ok(ExitCode::SUCCESS)
@@ -369,66 +328,6 @@ impl ShutdownSignals {
             _ = self.interrupt.recv() => {}
             _ = self.terminate.recv() => {}
         }
-    }
-}
-
-async fn serve(args: RouterServeArgs, format: Output) -> anyhow::Result<()> {
-    let raises_priority = args
-        .gateway
-        .objectives()
-        .values()
-        .any(|priority| *priority > 0);
-    if raises_priority && !args.trust_gateway_headers {
-        return Err(failure::usage(
-            "--objective: any client could claim a positive priority; put a gateway in front that sets the header, \
-             and add --trust-gateway-headers",
-        ));
-    }
-    let _logs = args.gateway.start_logging("kvindex-router", format)?;
-    let mut signals = ShutdownSignals::listen()?;
-    let client = args.gateway.connect()?;
-    let certificate = args.gateway.certificate()?;
-    let scheme = if certificate.is_some() {
-        "https"
-    } else {
-        "http"
-    };
-    let gateway = args.gateway.options()?;
-    let listener = TcpListener::bind(&args.listen)
-        .await
-        .with_context(|| format!("--listen {}", args.listen))?;
-    let bind =
-        |address| kvindex_net::listen(address).with_context(|| format!("--admin-listen {address}"));
-    let admin = args.admin_listen.map(bind).transpose()?;
-    println!(
-        "serving {scheme}://{} with index {}; Ctrl-C to stop",
-        listener.local_addr()?,
-        args.gateway.server.server
-    );
-    let options = RouterOptions {
-        proxy: args.proxy,
-        answer_timeout: args.answer_timeout,
-        trusts_gateway_headers: args.trust_gateway_headers,
-        engines_file: args.engines_file,
-        drain_delay: args.drain_delay,
-        allowed_origins: args.allow_origins,
-        tls: certificate.map_or(ServingTls::Plaintext, ServingTls::Files),
-        gateway,
-    };
-    let (end, ended) = tokio::sync::oneshot::channel::<()>();
-    let ended = async { ended.await.unwrap_or_default() };
-    let mut serving = pin!(Router::new(client, options).serve(listener, admin, ended));
-    tokio::select! {
-        served = &mut serving => return served,
-        () = signals.next() => drop(end),
-    }
-    tokio::select! {
-        served = serving => served,
-        () = tokio::time::sleep(args.drain_delay + args.drain) => {
-            eprintln!("open responses closed after the drain time of {:?}", args.drain);
-            Ok(())
-        }
-        () = signals.next() => Ok(()),
     }
 }
 

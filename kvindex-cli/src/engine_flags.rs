@@ -1,0 +1,90 @@
+//! The advice on engine flags that the router's first lines and `doctor` share.
+
+use kvindex_client::v1;
+use kvindex_core::EngineKind;
+use kvindex_engines::engine_command;
+
+/// Stands for the model in the engine command. An engine tells the name that it serves, not the path that it has loaded.
+const MODEL: &str = "MODEL";
+
+/// Returns the kind of a worker's engine.
+pub(crate) fn kind_of(engine: v1::EngineKind) -> EngineKind {
+    match engine {
+        v1::EngineKind::Unspecified | v1::EngineKind::Vllm => EngineKind::Vllm,
+        v1::EngineKind::Sglang => EngineKind::Sglang,
+    }
+}
+
+/// Returns a sentence, and below it the indented engine command.
+pub(crate) fn command_advice(kind: EngineKind) -> String {
+    let command = engine_command(kind, MODEL).replace('\n', "\n  ");
+    format!(
+        "This command has all flags. Keep your other flags; engines on one machine need different ports:\n  {command}"
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use std::path::Path;
+
+    /// The model of the documentation's examples.
+    const EXAMPLE_MODEL: &str = "Qwen/Qwen3-8B";
+
+    /// Returns the commands in a page's blocks of code that start an engine with KV events, without their indentation.
+    fn commands_in(page: &str, program: &str) -> Vec<String> {
+        let mut commands = Vec::new();
+        for block in page.split("```").skip(1).step_by(2) {
+            let mut lines = block.lines().map(str::trim);
+            while let Some(first) = lines.find(|line| line.starts_with(program)) {
+                let mut command = first.to_owned();
+                while command.ends_with('\\') {
+                    command += "\n  ";
+                    command += lines.next().unwrap();
+                }
+                commands.push(command);
+            }
+        }
+        commands.retain(|command| command.contains("--kv-events-config"));
+        commands
+    }
+
+    #[test]
+    fn every_page_has_the_same_engine_command() {
+        let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let folders = [
+            ".",
+            "docs",
+            "docs/how-to",
+            "docs/reference",
+            "deploy",
+            "python",
+        ];
+        let files = folders
+            .iter()
+            .flat_map(|folder| root.join(folder).read_dir().unwrap())
+            .map(|file| file.unwrap().path())
+            .filter(|file| file.extension() == Some("md".as_ref()));
+        let mut found = Vec::new();
+        for file in files {
+            let page = std::fs::read_to_string(&file).unwrap();
+            let name = file.file_name().unwrap().to_str().unwrap();
+            for (kind, program) in [
+                (EngineKind::Vllm, "vllm serve"),
+                (EngineKind::Sglang, "python -m sglang.launch_server"),
+            ] {
+                for command in commands_in(&page, program) {
+                    // A page may add further flags.
+                    let wanted = engine_command(kind, MODEL);
+                    let command = command.replace(EXAMPLE_MODEL, MODEL);
+                    assert!(command.starts_with(&wanted), "{name}:\n{command}");
+                    found.push(format!("{name} {}", kind.name()));
+                }
+            }
+        }
+        for expected in ["README.md vllm", "engines.md vllm", "engines.md sglang"] {
+            assert!(found.iter().any(|seen| seen == expected), "{expected}");
+        }
+    }
+}

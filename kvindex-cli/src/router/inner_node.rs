@@ -1,0 +1,241 @@
+//! The node inside `kvindex router HOST:PORT...`. It is the node of `kvindex serve`, with the engines as its static
+//! workers, and the router reaches it over its port like any other node.
+
+use anyhow::Context;
+use kvindex_engines::EngineAddress;
+use kvindex_gateway::Router;
+use kvindex_server::config::{Config, DescriptorBudget, Flags, LoadedConfig, LogConfig, MemoryLimit};
+use kvindex_server::{App, ListenError, Listeners, RunningApp};
+use std::collections::BTreeSet;
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, SocketAddr};
+use std::path::PathBuf;
+use tokio::runtime::Runtime;
+use tokio::signal::unix::{SignalKind, signal};
+
+use super::GatewayArgs;
+use crate::logs::Logs;
+use crate::serve::{self, ConfigSource, Reload};
+use crate::{connect, engine_address, failure};
+
+const LISTEN_KEY: &str = "server.listen";
+const CONNECTIONS_KEY: &str = "limits.max_connections";
+
+/// The flags that put a node into the router's process.
+#[derive(Debug, clap::Args)]
+pub(super) struct InnerNodeArgs {
+    /// Engines to route to, such as 10.0.0.7:8000; they may still be loading. The router then has its own node inside.
+    /// Without engines, it uses the workers of the node at --server
+    #[arg(value_name = "HOST:PORT", value_parser = engine_address::parse)]
+    engines: Vec<EngineAddress>,
+    /// Address of the node inside, for its status page and for commands such as `kvindex hits` [default: 127.0.0.1:9590,
+    /// or a free port if that is in use]
+    #[arg(long, value_name = "ADDR")]
+    node_listen: Option<SocketAddr>,
+    /// Configuration file of the node inside, as for `kvindex serve`; it may list further engines
+    #[arg(long, value_name = "PATH")]
+    config: Option<PathBuf>,
+}
+
+impl InnerNodeArgs {
+    pub(super) fn wants_node(&self) -> bool {
+        !self.engines.is_empty() || self.node_listen.is_some() || self.config.is_some()
+    }
+
+    /// Returns the node's configuration file, and the router's flags that apply to the node too.
+    fn source(&self, gateway: &GatewayArgs, log: &LogConfig) -> ConfigSource {
+        let mut flags = Flags::default();
+        flags.set("server.log_filter", log.filter.as_str());
+        flags.set("server.log_format", <&str>::from(log.format));
+        if let Some(address) = self.node_listen {
+            flags.set(LISTEN_KEY, address.to_string());
+        }
+        if let Some(path) = &gateway.engine_key_file {
+            flags.set("server.engine_key_file", path.to_string_lossy());
+        }
+        let mut seen = BTreeSet::new();
+        for engine in &self.engines {
+            if !seen.insert(engine.authority.to_ascii_lowercase()) {
+                let engine = engine.authority.as_str();
+                tracing::warn!(engine, "an engine is listed twice; using it once");
+                continue;
+            }
+            flags.add_engine(engine_address::for_worker(&EngineAddress {
+                authority: engine.authority.clone(),
+                // With a CA, the router calls every engine with TLS.
+                is_https: engine.is_https || gateway.engine_ca.is_some(),
+            }));
+        }
+        // The index's default cap follows from the memory that the router leaves.
+        let mut memory = MemoryLimit::of_this_process();
+        memory.bytes = memory.bytes.saturating_sub(gateway.memory_budget as u64);
+        ConfigSource {
+            file: self.config.clone(),
+            flags,
+            memory,
+        }
+    }
+}
+
+/// A node that serves in this process.
+pub(super) struct InnerNode {
+    running: RunningApp,
+    source: ConfigSource,
+    /// The default address, if the node has another because that was in use.
+    pub(super) taken_address: Option<SocketAddr>,
+    /// The ids of the static workers.
+    pub(super) listed: Vec<String>,
+}
+
+impl InnerNode {
+    /// Starts the node, and points the router's flags at it. Returns the node's own runtime too: its threads compute
+    /// queries, and must not delay the responses that the router relays.
+    pub(super) fn start(
+        args: &InnerNodeArgs,
+        gateway: &mut GatewayArgs,
+        log: &LogConfig,
+    ) -> anyhow::Result<(Self, Runtime)> {
+        let mut source = args.source(gateway, log);
+        let loaded = source.load_at_start()?;
+        serve::warn_of_unknown_variables(&loaded);
+        let may_move = has_default(&loaded, LISTEN_KEY);
+        let has_default_connections = has_default(&loaded, CONNECTIONS_KEY);
+        let mut config = loaded.config;
+        check_credentials(&config, gateway)?;
+        share_descriptors(&mut config, gateway.memory_budget);
+        if has_default_connections {
+            // The default is meant for a node of many routers, so accepting fewer is worth no warning.
+            let connections = DescriptorBudget::of(&config).public_connections;
+            config.net.max_connections = connections;
+            source.flags.set(CONNECTIONS_KEY, connections.to_string());
+        }
+        gateway.engine_key_file.clone_from(&config.engine_key_file);
+
+        let runtime = serve::runtime(&config)?;
+        let mut taken_address = None;
+        let listeners = {
+            let _context = runtime.enter();
+            match Listeners::bind(&config) {
+                Err(error) if may_move && is_listen_address_taken(&error) => {
+                    taken_address = Some(config.listen);
+                    let mut any_port = config.clone();
+                    any_port.listen.set_port(0);
+                    Listeners::bind(&any_port)?
+                }
+                Err(error) if error.key == LISTEN_KEY => anyhow::bail!(
+                    "the node cannot listen on {}: {}; choose another address with --node-listen",
+                    error.address,
+                    error.source
+                ),
+                bound => bound?,
+            }
+        };
+        point_at(gateway, &config, listeners.public.local_addr()?);
+        let listed = config.workers.iter();
+        let listed = listed.map(|worker| worker.spec.id.to_string()).collect();
+        let running = runtime.block_on(App::start(config, listeners))?;
+        let node = Self {
+            running,
+            source,
+            taken_address,
+            listed,
+        };
+        Ok((node, runtime))
+    }
+
+    /// Serves until `shutdown` resolves or the node fails, and reloads the configuration file if there is one.
+    pub(super) async fn run_until(
+        self,
+        logs: &Logs,
+        shutdown: impl Future<Output = ()>,
+    ) -> anyhow::Result<()> {
+        // Without a file, SIGHUP keeps its meaning: the terminal has closed, and the process ends.
+        if self.source.file.is_none() {
+            return Ok(self.running.run_until(shutdown).await?);
+        }
+        let hang_up = signal(SignalKind::hangup()).context("cannot wait for SIGHUP")?;
+        let reload = Reload::new(&self.source, &self.running, logs);
+        let shutdown = async {
+            tokio::select! {
+                () = shutdown => {}
+                () = reload.run(hang_up) => {}
+            }
+        };
+        Ok(self.running.run_until(shutdown).await?)
+    }
+}
+
+fn has_default(loaded: &LoadedConfig, key: &str) -> bool {
+    let mut settings = loaded.settings.iter();
+    settings.any(|setting| setting.key == key && setting.origin == "default")
+}
+
+fn is_listen_address_taken(error: &ListenError) -> bool {
+    error.key == LISTEN_KEY && error.source.kind() == ErrorKind::AddrInUse
+}
+
+/// Returns an error if the node would refuse every call of the router.
+fn check_credentials(config: &Config, gateway: &GatewayArgs) -> anyhow::Result<()> {
+    let server = &gateway.server;
+    if config.access.file.is_some() && connect::token(server.token_file.as_deref())?.is_none() {
+        return Err(failure::usage(
+            "the node has an access.file, so the router needs a token with the rights read and schedule; add --token-file",
+        ));
+    }
+    if config.tls.public.is_some() && server.ca.is_none() {
+        return Err(failure::usage(
+            "the node serves TLS, so the router needs the CA of its certificate; add --ca",
+        ));
+    }
+    Ok(())
+}
+
+/// Leaves the router the descriptors that it needs, but at most half of the process's. The node divides the others.
+fn share_descriptors(config: &mut Config, memory_budget_bytes: usize) {
+    let open_files = config.limits.open_files;
+    let needed = Router::descriptors_for(memory_budget_bytes);
+    let granted = needed.min(open_files / 2);
+    config.limits.open_files = open_files - granted;
+    if granted < needed {
+        tracing::warn!(
+            open_files,
+            needed = 2 * needed,
+            "the limit of open files is low, so many clients at once can exhaust it; raise `ulimit -Hn`, or lower \
+             --memory-budget"
+        );
+    }
+}
+
+/// Replaces the router's flags for a node, which the environment may have set for another one.
+fn point_at(gateway: &mut GatewayArgs, config: &Config, mut address: SocketAddr) {
+    if address.ip().is_unspecified() {
+        // A node on `[::]` accepts IPv4 too.
+        address.set_ip(Ipv4Addr::LOCALHOST.into());
+    }
+    let server = &mut gateway.server;
+    if config.tls.public.is_some() {
+        server.server = format!("https://{address}");
+        return;
+    }
+    server.server = format!("http://{address}");
+    server.ca = None;
+    server.client_cert = None;
+    server.client_key = None;
+    server.server_name = None;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvindex_gateway::DEFAULT_MEMORY_BUDGET_BYTES;
+
+    #[test]
+    fn node_divides_only_the_descriptors_that_the_router_leaves() {
+        for (limit, of_node) in [(1_024, 512), (16_384, 8_192), (65_536, 57_344)] {
+            let mut config = Config::defaults();
+            config.limits.open_files = limit;
+            share_descriptors(&mut config, DEFAULT_MEMORY_BUDGET_BYTES);
+            assert_eq!(config.limits.open_files, of_node);
+        }
+    }
+}

@@ -1,0 +1,317 @@
+//! Runs the router until a signal stops it, with a node inside or with the node at `--server`.
+
+use anyhow::Context;
+use clap::parser::ValueSource;
+use clap::{ArgMatches, Args, Command, FromArgMatches};
+use kvindex_gateway::{AllowedOrigins, Router, RouterOptions, ServingTls};
+use kvindex_net::HostPort;
+use std::net::SocketAddr;
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use tokio::runtime::Runtime;
+use tokio::sync::Notify;
+
+use super::announcer::{self, Announcer};
+use super::inner_node::{InnerNode, InnerNodeArgs};
+use super::{GatewayArgs, ShutdownSignals};
+use crate::logs::Logs;
+use crate::output::Output;
+use crate::{failure, units};
+
+/// Log directives that leave out what a node inside and its libraries say about a cluster that the user never set up.
+const QUIET_NODE: &str = "openraft=error,kube_runtime=error,kube_client=off,kvindex_server::cluster=warn,\
+    kvindex_server::app=warn,kvindex_client::balancer::resolve=warn";
+
+#[derive(Debug, Args)]
+pub(super) struct RouterServeArgs {
+    // Before `gateway`, which takes --server out of the parsed arguments.
+    #[command(flatten)]
+    server_source: ServerSource,
+    #[command(flatten)]
+    node: InnerNodeArgs,
+    /// Address for clients
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:8080")]
+    listen: String,
+    /// Address for health checks, and the router's own metrics and page [default: none]
+    #[arg(long, value_name = "ADDR")]
+    admin_listen: Option<SocketAddr>,
+    /// Proxy for requests to a prefill-decode group; it gets the chosen pair in headers. Without it the router calls
+    /// both engines itself
+    #[arg(long, value_name = "HOST:PORT", value_parser = HostPort::parse)]
+    proxy: Option<HostPort>,
+    /// Maximum time until an engine's first token, or its whole answer if that is not streamed; after it, the request
+    /// fails without a retry [default: no limit while the engine works]
+    #[arg(long, value_name = "DURATION", value_parser = units::time_limit)]
+    answer_timeout: Option<Duration>,
+    /// Believe the headers x-gateway-inference-objective and x-gateway-inference-fairness-id; only behind a gateway that
+    /// sets them. Without it, a client can only lower its priority, and its flow is its credential
+    #[arg(long)]
+    trust_gateway_headers: bool,
+    /// Origins of the web pages that may call the router from a browser (CORS), with commas; * for all, or none
+    #[arg(long, value_name = "ORIGINS", default_value = "*")]
+    allow_origins: AllowedOrigins,
+    /// File that keeps the last list of engines, so that the router can restart while no node answers [default: none]
+    #[arg(long, value_name = "PATH")]
+    engines_file: Option<PathBuf>,
+    /// Time to keep accepting requests after SIGTERM or Ctrl-C while /readyz fails, so that load balancers notice
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = units::wait)]
+    drain_delay: Duration,
+    /// Maximum time to finish open responses after --drain-delay; a second signal stops the router immediately
+    #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = units::wait)]
+    drain: Duration,
+    #[command(flatten)]
+    gateway: GatewayArgs,
+}
+
+/// Where the value of `--server` comes from. It adds no argument.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ServerSource {
+    Flag,
+    /// `KVINDEX_SERVER`, which a shell may have for other commands.
+    Environment,
+    Default,
+}
+
+impl FromArgMatches for ServerSource {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(match matches.value_source("server") {
+            Some(ValueSource::CommandLine) => Self::Flag,
+            Some(ValueSource::EnvVariable) => Self::Environment,
+            _ => Self::Default,
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+impl Args for ServerSource {
+    fn augment_args(command: Command) -> Command {
+        command
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        command
+    }
+}
+
+impl RouterServeArgs {
+    /// Returns an error if flags contradict each other.
+    fn check(&self) -> anyhow::Result<()> {
+        if self.node.wants_node() && self.server_source == ServerSource::Flag {
+            return Err(failure::usage(
+                "--server names a node, but engines, --config and --node-listen are for a node inside the router; leave \
+                 out --server, or give the engines to that node with `kvindex register`",
+            ));
+        }
+        let objectives = self.gateway.objectives();
+        let raises_priority = objectives.values().any(|priority| *priority > 0);
+        if raises_priority && !self.trust_gateway_headers {
+            return Err(failure::usage(
+                "--objective: any client could claim a positive priority; put a gateway in front that sets the header, \
+                 and add --trust-gateway-headers",
+            ));
+        }
+        Ok(())
+    }
+
+    fn options(&self) -> anyhow::Result<RouterOptions> {
+        let certificate = self.gateway.certificate()?;
+        Ok(RouterOptions {
+            proxy: self.proxy.clone(),
+            answer_timeout: self.answer_timeout,
+            trusts_gateway_headers: self.trust_gateway_headers,
+            engines_file: self.engines_file.clone(),
+            drain_delay: self.drain_delay,
+            allowed_origins: self.allow_origins.clone(),
+            tls: certificate.map_or(ServingTls::Plaintext, ServingTls::Files),
+            gateway: self.gateway.options()?,
+        })
+    }
+}
+
+/// The router's bound ports.
+struct Ports {
+    clients: TcpListener,
+    admin: Option<TcpListener>,
+}
+
+impl Ports {
+    async fn bind(args: &RouterServeArgs) -> anyhow::Result<Self> {
+        let clients = TcpListener::bind(&args.listen).await.map_err(|error| {
+            anyhow::anyhow!(
+                "--listen {}: {error}; choose another address with --listen",
+                args.listen
+            )
+        })?;
+        let bind = |address| {
+            kvindex_net::listen(address).with_context(|| format!("--admin-listen {address}"))
+        };
+        let admin = args.admin_listen.map(bind).transpose()?;
+        Ok(Self { clients, admin })
+    }
+
+    /// Returns the lines with the addresses that the user needs. Scripts wait for the first.
+    fn addresses(&self, gateway: &GatewayArgs) -> anyhow::Result<String> {
+        let scheme = if gateway.tls_cert.is_some() {
+            "https"
+        } else {
+            "http"
+        };
+        let mut lines = vec![
+            format!(
+                "Send requests to  {scheme}://{}",
+                self.clients.local_addr()?
+            ),
+            format!("Status page       {}", gateway.server.url()),
+        ];
+        if let Some(admin) = &self.admin {
+            lines.push(format!("Router's page     http://{}", admin.local_addr()?));
+        }
+        Ok(lines.join("\n"))
+    }
+}
+
+pub(super) fn run(
+    mut args: RouterServeArgs,
+    format: Output,
+    runtime: &Runtime,
+) -> anyhow::Result<()> {
+    args.check()?;
+    let mut log = args.gateway.log_config(format);
+    if args.node.wants_node() && log.filter.split(',').any(|directive| directive == "info") {
+        // First, so that the user's own directives replace them.
+        log.filter = format!("{QUIET_NODE},{}", log.filter);
+    }
+    let logs = runtime.block_on(async { Logs::start("kvindex-router", &log) })?;
+    let mut signals = runtime.block_on(async { ShutdownSignals::listen() })?;
+    // Before any port is bound, so that an unusable file is reported first.
+    let mut options = args.options()?;
+    let ports = runtime.block_on(Ports::bind(&args))?;
+    if !args.node.wants_node() {
+        return runtime.block_on(async {
+            let router = Router::new(args.gateway.connect()?, options);
+            announcer::print(&ports.addresses(&args.gateway)?);
+            serve(router, ports, &args, &mut signals, std::future::pending()).await
+        });
+    }
+
+    let url_of_commands = args.gateway.server.url();
+    let (node, node_runtime) = InnerNode::start(&args.node, &mut args.gateway, &log)?;
+    // The node's configuration file may have named the key.
+    options.gateway.probe_key = args.gateway.probe_key()?;
+    let served = runtime.block_on(async {
+        let client = args.gateway.connect()?;
+        let router = Router::new(client.clone(), options);
+        announcer::print(&ports.addresses(&args.gateway)?);
+        if let Some(hint) = server_hint(&args, &node, &url_of_commands) {
+            announcer::print(&hint);
+        }
+        // A task of its own, because a full pipe blocks it.
+        let announcing = tokio::spawn(Announcer::new(node.listed.clone()).run(client));
+        let node_ended = Notify::new();
+        let routing = async {
+            let routed = serve(router, ports, &args, &mut signals, node_ended.notified()).await;
+            announcing.abort();
+            routed
+        };
+        let router_ended = Notify::new();
+        let indexing = node.run_until(&logs, router_ended.notified());
+        both(
+            ending(routing, &router_ended),
+            ending(indexing, &node_ended),
+        )
+        .await
+    });
+    // After a failure, a thread may never return.
+    node_runtime.shutdown_background();
+    served
+}
+
+/// Returns a hint if commands without `--server` would not reach the node inside.
+fn server_hint(args: &RouterServeArgs, node: &InnerNode, url_of_commands: &str) -> Option<String> {
+    let url = args.gateway.server.url();
+    let cause = if url == url_of_commands {
+        return None;
+    } else if let Some(address) = node.taken_address {
+        format!("{address} is in use")
+    } else if args.server_source == ServerSource::Environment {
+        "KVINDEX_SERVER names another node".to_owned()
+    } else {
+        "The node has its own address".to_owned()
+    };
+    Some(format!(
+        "{cause}, so commands such as `kvindex hits` need --server {url}"
+    ))
+}
+
+/// Runs one half of the process, and then tells the other half to stop.
+async fn ending<T>(half: impl Future<Output = T>, other_half: &Notify) -> T {
+    let result = half.await;
+    other_half.notify_one();
+    result
+}
+
+/// Waits for both halves. The node outlasts the router, whose open responses still need it. If the node fails, the router
+/// finishes its open responses, and the process exits with the node's error, so that its supervisor restarts it.
+async fn both(
+    router: impl Future<Output = anyhow::Result<()>>,
+    node: impl Future<Output = anyhow::Result<()>>,
+) -> anyhow::Result<()> {
+    let (routed, indexed) = tokio::join!(router, node);
+    indexed.context("the node inside the router has failed")?;
+    routed
+}
+
+/// Serves until a signal arrives or `stop` resolves, and then finishes the open responses.
+async fn serve(
+    router: Arc<Router>,
+    ports: Ports,
+    args: &RouterServeArgs,
+    signals: &mut ShutdownSignals,
+    stop: impl Future<Output = ()>,
+) -> anyhow::Result<()> {
+    let draining = Notify::new();
+    let mut serving = pin!(router.serve(ports.clients, ports.admin, draining.notified()));
+    tokio::select! {
+        served = &mut serving => return served,
+        () = signals.next() => {}
+        () = stop => {}
+    }
+    draining.notify_one();
+    tokio::select! {
+        served = serving => served,
+        () = tokio::time::sleep(args.drain_delay + args.drain) => {
+            eprintln!("open responses closed after the drain time of {:?}", args.drain);
+            Ok(())
+        }
+        () = signals.next() => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn failure_of_either_half_stops_the_other_and_is_returned() {
+        for failing in ["router", "node"] {
+            let stop_router = Notify::new();
+            let stop_node = Notify::new();
+            let half = async |name: &str, stop: &Notify| {
+                anyhow::ensure!(name != failing, "{name} broke");
+                stop.notified().await;
+                Ok(())
+            };
+            let router = ending(half("router", &stop_router), &stop_node);
+            let node = ending(half("node", &stop_node), &stop_router);
+            let error = format!("{:?}", both(router, node).await);
+            assert!(error.contains(&format!("{failing} broke")), "{error}");
+        }
+    }
+}

@@ -1,0 +1,226 @@
+//! `kvindex router HOST:PORT...`, which has its node inside, and `register` with several engines.
+
+use kvindex_testkit::engine::{Json, ScriptedEngine, StatusCode};
+use kvindex_testkit::http::Request;
+use kvindex_testkit::{ReservedPort, wait};
+use kvindex_testkit_node::ServerProcess;
+use serde_json::{Value, json};
+use std::fs::File;
+use std::process::Command;
+
+use crate::node::{Folder, KVINDEX, kvindex, nowhere, run};
+
+/// Starts a vLLM without any of the flags that kvindex wants. Its completions have the id `model`.
+fn plain_engine(model: &str) -> ScriptedEngine {
+    let engine = ScriptedEngine::start();
+    serve_model(&engine, model);
+    engine.answer("/kv_event_sources", "{}");
+    engine.answer("/v1/completions", Json(json!({"id": model})));
+    engine
+}
+
+fn serve_model(engine: &ScriptedEngine, model: &str) {
+    let models = json!({"data": [{"id": model, "owned_by": "vllm"}]});
+    engine.answer("/v1/models", Json(models));
+}
+
+fn router_command(arguments: &[&str]) -> Command {
+    let mut command = kvindex(&["router"]);
+    command.args(arguments);
+    command.args(["--listen", "127.0.0.1:0", "--node-listen", "127.0.0.1:0"]);
+    command
+}
+
+/// Reads the router's second line.
+fn node_url(router: &mut ServerProcess) -> String {
+    let line = router.process.read_line();
+    line.strip_prefix("Status page").unwrap().trim().to_owned()
+}
+
+/// Reads the router's output up to the line that contains `last`.
+fn read_until(router: &mut ServerProcess, last: &str) -> String {
+    let mut text = String::new();
+    while !text.contains(last) {
+        text += &router.process.read_line();
+        text += "\n";
+    }
+    text
+}
+
+fn completion(router: &ServerProcess, model: &str) -> Request {
+    Request::post(format!("{}/v1/completions", router.url))
+        .json(&json!({"model": model, "prompt": "Hello"}))
+}
+
+fn wait_until_served(router: &ServerProcess, model: &str) {
+    wait::until_blocking("the router serves the model", || {
+        let response = completion(router, model).send_blocking();
+        wait::equal(response.text(), json!({"id": model}).to_string())
+    });
+}
+
+fn workers(node: &str) -> Vec<Value> {
+    let listed = run(&["workers", "--server", node, "--output", "json"]);
+    let listed: Value = serde_json::from_str(&listed.out).unwrap();
+    listed["workers"].as_array().unwrap().clone()
+}
+
+#[test]
+fn router_serves_engines_as_they_are_and_as_they_become_ready() {
+    let engines = ["first", "second"].map(plain_engine);
+    for engine in &engines {
+        engine.answer("/v1/models", StatusCode::SERVICE_UNAVAILABLE);
+    }
+    let first = engines[0].address().to_string();
+    let second = format!("http://{}/v1", engines[1].address());
+    let folder = Folder::new("router");
+    let log = folder.file("log");
+    let mut command = router_command(&[&first, &second, &first, &nowhere()]);
+    let mut router = KVINDEX.start_server(command.stderr(File::create(&log).unwrap()));
+    let node = node_url(&mut router);
+    let readiness = Request::get(format!("{}/readyz", router.url)).send_blocking();
+    assert_eq!(readiness.status, 503);
+    assert_eq!(completion(&router, "first").send_blocking().status, 503);
+    read_until(&mut router, "Waiting for 127.0.0.1:");
+
+    serve_model(&engines[0], "first");
+    wait_until_served(&router, "first");
+    let printed = read_until(&mut router, "replay_endpoint");
+    for part in [
+        format!("Ready: {first} (first on vllm 0.34.0, without KV events)").as_str(),
+        "--kv-events-config\n    kvindex then knows",
+        "--enable-scale-out\n    kvindex then",
+        "--enable-prompt-tokens-details, if it is not set",
+        "vllm serve MODEL",
+    ] {
+        assert!(printed.contains(part), "{part}: {printed}");
+    }
+    serve_model(&engines[1], "second");
+    wait_until_served(&router, "second");
+    assert_eq!(workers(&node).len(), 2);
+    let table = run(&["workers", "--server", &node]).out;
+    assert!(table.contains("no events"), "{table}");
+
+    assert!(router.end("-TERM").success());
+    let log = std::fs::read_to_string(log).unwrap();
+    assert!(log.contains("listed twice"), "{log}");
+    assert!(log.contains("engines are not ready"), "{log}");
+    assert!(!log.contains("cluster") && !log.contains("raft"), "{log}");
+}
+
+#[test]
+fn node_inside_gets_the_key_and_the_file_and_ignores_the_variable() {
+    let engines = ["listed", "written"].map(plain_engine);
+    engines[0].require_key("secret");
+    let folder = Folder::new("router");
+    let key = folder.file("key");
+    std::fs::write(&key, "secret\n").unwrap();
+    let config = folder.file("kvindex.toml");
+    let addresses = engines
+        .each_ref()
+        .map(|engine| engine.address().to_string());
+    let written = format!("[[workers]]\naddress = \"{}\"\n", addresses[1]);
+    std::fs::write(&config, written + "worker_id = \"mine\"\n").unwrap();
+    let mut command = router_command(&["serve", &addresses[0], &addresses[1]]);
+    command.args(["--config", &config, "--engine-key-file", &key]);
+    let mut router = KVINDEX.start_server(command.env("KVINDEX_SERVER", nowhere()));
+    let node = node_url(&mut router);
+    let hint = router.process.read_line();
+    assert!(hint.starts_with("KVINDEX_SERVER names another"), "{hint}");
+    assert!(hint.ends_with(&format!("--server {node}")), "{hint}");
+    let wait_for_ids = |expected: Value| {
+        wait::until_blocking("the node has these workers", || {
+            let workers = workers(&node);
+            let ids = workers.iter().map(|worker| worker["worker_id"].clone());
+            wait::equal(ids.collect::<Value>(), expected.clone())
+        });
+    };
+    wait_for_ids(json!([addresses[0], "mine"]));
+
+    // A reload keeps the engines of the command line.
+    let renamed = format!(
+        "[[workers]]\naddress = \"{}\"\nworker_id = \"renamed\"\n",
+        addresses[1]
+    );
+    std::fs::write(&config, renamed).unwrap();
+    router.process.signal("-HUP");
+    wait_for_ids(json!([addresses[0], "renamed"]));
+}
+
+#[test]
+fn node_leaves_its_default_port_to_another_router() {
+    let default_address = "127.0.0.1:9590";
+    // If this fails, the port is in use already.
+    let _taken = std::net::TcpListener::bind(default_address);
+    let mut command = kvindex(&["router", &nowhere(), "--listen", "127.0.0.1:0"]);
+    let mut router = KVINDEX.start_server(&mut command);
+    let node = node_url(&mut router);
+    assert!(workers(&node).is_empty());
+    if !node.ends_with(default_address) {
+        let hint = router.process.read_line();
+        assert!(hint.starts_with("127.0.0.1:9590 is in use"), "{hint}");
+    }
+
+    // An address that the user has chosen is never replaced.
+    let chosen = node.strip_prefix("http://").unwrap();
+    let refused = run(&["router", "--listen", "127.0.0.1:0", "--node-listen", chosen]);
+    assert_eq!(refused.code, 1, "{refused:?}");
+    assert!(refused.err.contains("--node-listen"), "{refused:?}");
+}
+
+#[test]
+fn wrong_usage_names_the_remedy() {
+    let cases: [(&[&str], &str); 4] = [
+        (&["router"], "kvindex router 10.0.0.7:8000"),
+        (&["router", "gpu-1"], "must be HOST:PORT"),
+        // With an unusable address, so that the command ends even if it overlooks the conflict.
+        (&["router", "a:1", "--server", "b", "--listen", "none"], "kvindex register"),
+        (
+            &["register", "a:1", "b:1", "--endpoint", "tcp://a:2"],
+            "one engine",
+        ),
+    ];
+    for (arguments, remedy) in cases {
+        let finished = run(arguments);
+        assert_eq!(finished.code, 2, "{finished:?}");
+        assert!(finished.err.contains(remedy), "{finished:?}");
+    }
+}
+
+#[test]
+fn register_takes_several_engines_and_goes_on_after_a_failure() {
+    let node = KVINDEX.serve(&[]);
+    let engines = [plain_engine("llama"), ScriptedEngine::start()];
+    let [plain, publishing] = engines
+        .each_ref()
+        .map(|engine| engine.address().to_string());
+    let closed = ReservedPort::new().unwrap();
+    let dead = closed.address().to_string();
+    let finished = node.run(&["register", &plain, &dead, &publishing, "--timeout", "60s"]);
+    assert_eq!(finished.code, 1, "{finished:?}");
+    let lines: Vec<&str> = finished.out.lines().collect();
+    assert!(lines[0].starts_with(&format!("{plain}: created, without KV events")));
+    assert_eq!(lines[1..], [format!("{publishing}: created")]);
+    assert!(
+        finished.err.contains(&format!("\n{dead}: ")),
+        "{finished:?}"
+    );
+
+    // The engine without events is a warning with the gain, and the advice has the whole command.
+    let findings = wait::until_blocking("doctor names the flag", || {
+        let printed = node.run(&["doctor", "--output", "json"]).out;
+        let findings: Vec<Value> = serde_json::from_str(&printed).unwrap();
+        printed
+            .contains("publishes no KV events")
+            .then_some(findings)
+    });
+    let advice_of = |part: &str| {
+        let mut found = findings.iter();
+        let finding = found.find(|finding| finding["what"].as_str().unwrap().contains(part));
+        let finding = finding.unwrap();
+        assert_eq!(finding["verdict"], "warning");
+        finding["next"].as_str().unwrap()
+    };
+    assert!(advice_of("publishes no KV events").contains("kvindex then knows"));
+    assert!(advice_of("flags are missing").contains("vllm serve MODEL"));
+}
