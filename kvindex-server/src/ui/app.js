@@ -1,11 +1,17 @@
 // Polls the node's API while the page is visible, and shows the responses.
 
 import { ApiError, callApi, getReadiness, getToken, setToken } from "./calls.js";
-import { byId, el, setText, time, updateChildren } from "./draw.js";
+import { drawCluster, drawPools, isSingleNode } from "./cluster.js";
+import { byId, el, modelKey, modelName, setText, time, updateChildren } from "./draw.js";
+import { drawEngines } from "./engines.js";
 import { explainHotPrefix, initExplain } from "./explain.js";
-import { drawCluster, drawHotPrefixes, drawNotices, drawPools, drawTiles, drawWorkers, streamsOf } from "./fleet.js";
-import { drawHits, hitAlarms } from "./hits.js";
+import { drawFigures } from "./figures.js";
+import { drawHits } from "./hits.js";
+import { drawHotPrefixes } from "./hot.js";
+import { drawLosses } from "./losses.js";
+import { drawNotices } from "./notices.js";
 import { drawSchedule } from "./schedule.js";
+import { drawIndexTiles, drawStreams, streamsOf } from "./streams.js";
 
 // Pause between two polls. Listing workers costs the node a few microseconds per stream. The pause grows with their number,
 // so that an open page uses well below 1 % of a core.
@@ -13,8 +19,21 @@ const POLL_PAUSE_MS = 3_000;
 const POLL_PAUSE_PER_STREAM_MS = 2;
 const POLL_PAUSE_AFTER_ERROR_MS = 10_000;
 
-// Last responses.
-const data = { streams: [], workers: [], pools: [], hot: undefined, hits: undefined, schedule: undefined, cluster: undefined, clusterError: "" };
+// The value of the choice "all models".
+const ALL_MODELS = "";
+
+// The last responses. Each is `undefined` until its first call has succeeded.
+const data = {
+  traffic: undefined,
+  workers: undefined,
+  hits: undefined,
+  hot: undefined,
+  schedule: undefined,
+  cluster: undefined,
+  clusterError: "",
+  pools: [],
+  streams: [],
+};
 let timer;
 let polling = false;
 let updatedAt = 0;
@@ -35,71 +54,132 @@ async function poll() {
 
 /** Reads all data and shows it. Returns the pause until the next poll. */
 async function update() {
-  const problems = [];
-  const errors = [];
-  const load = async (path, onSuccess, onError) => {
-    try {
-      onSuccess(await callApi(path));
-    } catch (error) {
-      if (!(error instanceof ApiError)) throw error;
-      errors.push(error);
-      onError(error);
-    }
-  };
-  const report = (what) => (error) => problems.push({ level: error.status === 403 ? "" : "bad", text: `${what}: ${error.message}`, details: "" });
-  const now = Date.now();
-  const [readiness] = await Promise.all([
-    getReadiness(),
-    load("v1/workers", (response) => ([data.workers, data.pools, data.streams] = [response.workers, response.pools, streamsOf(response.workers, now)]), report("Workers unavailable")),
-    load("v1/hot?limit=10", (response) => (data.hot = response), report("Hot prefixes unavailable")),
-    load(`v1/hits?minutes=${byId("hit-minutes").value}`, (response) => (data.hits = response), report("Hit rate unavailable")),
-    load("v1/schedule", (response) => (data.schedule = response), report("Scheduler unavailable")),
-    load("v1/cluster?probe=true", (response) => ([data.cluster, data.clusterError] = [response, ""]), onClusterError),
-  ]);
+  const [readiness, failures] = await Promise.all([getReadiness(), loadAll()]);
+  const errors = failures.map(({ error }) => error);
   const unauthorized = errors.find((error) => error.status === 401);
   if (unauthorized !== undefined) {
     openSignIn(unauthorized.message);
     return POLL_PAUSE_MS;
   }
   const unreachable = errors.find((error) => error.status === 0);
-  if (unreachable === undefined && problems.every((problem) => problem.level !== "bad")) updatedAt = Date.now();
-  draw(readiness, unreachable === undefined ? problems : [{ level: "bad", text: `Connection failed: ${unreachable.message}`, details: "The data below is outdated." }]);
-  const retryAfter = Math.max(0, ...errors.map((error) => error.retryAfter)) * 1000;
-  return Math.max(pollPause(), retryAfter, unreachable === undefined ? 0 : POLL_PAUSE_AFTER_ERROR_MS);
+  if (unreachable !== undefined) {
+    draw(readiness, [{ level: "bad", text: `Connection failed: ${unreachable.message}`, details: "The data on this page is outdated." }]);
+    return Math.max(pollPause(), POLL_PAUSE_AFTER_ERROR_MS);
+  }
+  const problems = failures.filter(({ title }) => title !== undefined).map(problemOf);
+  if (problems.every(({ level }) => level !== "bad")) updatedAt = Date.now();
+  draw(readiness, problems);
+  const retryAfterMs = Math.max(0, ...errors.map((error) => error.retryAfter)) * 1000;
+  return Math.max(pollPause(), retryAfterMs);
 }
 
-const pollPause = () => POLL_PAUSE_MS + data.streams.length * POLL_PAUSE_PER_STREAM_MS;
+// A token may lack a right on purpose, so that is no fault.
+const problemOf = ({ title, error }) => ({ level: error.status === 403 ? "" : "bad", text: `${title} unavailable: ${error.message}` });
 
-function onClusterError(error) {
-  data.cluster = undefined;
-  data.clusterError = error.message;
+/** Makes all calls, and stores their responses in `data`. Returns the calls that have failed. */
+async function loadAll() {
+  const failures = [];
+  const load = async (path, title) => {
+    try {
+      return await callApi(path);
+    } catch (error) {
+      if (!(error instanceof ApiError)) throw error;
+      failures.push({ path, title, error });
+      return undefined;
+    }
+  };
+  const startedAt = Date.now();
+  const clusterPath = "v1/cluster?probe=true";
+  const [traffic, listing, hits, hot, schedule, cluster] = await Promise.all([
+    load("v1/traffic", "Requests"),
+    load("v1/workers", "Workers"),
+    load(`v1/hits?minutes=${byId("hit-minutes").value}`, "Cache losses"),
+    load("v1/hot?limit=10", "Hot prefixes"),
+    load("v1/schedule", "Scheduler"),
+    // Most tokens may not see the cluster, so its error appears only in its own section.
+    load(clusterPath, undefined),
+  ]);
+  data.traffic = traffic ?? data.traffic;
+  data.hits = hits ?? data.hits;
+  data.hot = hot ?? data.hot;
+  data.schedule = schedule ?? data.schedule;
+  data.cluster = cluster;
+  data.clusterError = failures.find(({ path }) => path === clusterPath)?.error.message ?? "";
+  if (listing !== undefined) {
+    data.workers = listing.workers;
+    data.pools = listing.pools;
+    data.streams = streamsOf(listing.workers, startedAt);
+  }
+  return failures;
 }
+
+const pollPause = () => POLL_PAUSE_MS + (data.streams.length + workersWithoutEvents()) * POLL_PAUSE_PER_STREAM_MS;
+
+const workersWithoutEvents = () => (data.workers ?? []).filter((worker) => worker.without_events).length;
 
 function draw(readiness, problems) {
-  drawNotices(data.streams, data.cluster, readiness, [...problems, ...hitAlarms(data.hits)]);
-  drawTiles(data.workers, data.streams, data.hot);
-  drawWorkers(data.streams, byId("filter").value);
-  drawPools(data.pools);
+  drawModelChoice();
+  drawSelectedModels();
+  drawNotices(data, readiness, problems);
+  drawIndexTiles(data.streams, data.hot);
+  drawStreams(data.streams, byId("stream-filter").value);
   drawSchedule(data.schedule);
-  drawHits(data.hits);
   drawHotPrefixes(data.hot, explainHotPrefix);
+  drawPools(data.pools);
   drawCluster(data.cluster, data.clusterError);
-  const node = data.cluster ? `node ${data.cluster.node_id}, cluster of ${data.cluster.nodes.length}, ` : "";
+  drawSuggestions(data.workers ?? []);
+  const hasPeers = data.cluster !== undefined && !isSingleNode(data.cluster);
+  const node = hasPeers ? `node ${data.cluster.node_id} of ${data.cluster.nodes.length}, ` : "";
   setText("node", node + location.host);
   byId("sign-out").hidden = getToken() === "";
-  const options = (values) => [...new Set(values)].sort().map((value) => ({ key: value, value }));
-  const option = ({ value }) => el("option", { value });
-  updateChildren(byId("models"), options(data.workers.map((worker) => worker.model)), option);
-  updateChildren(byId("tenants"), options(data.workers.map((worker) => worker.tenant)), option);
-  if (byId("explain-model").value === "" && data.workers.length > 0) byId("explain-model").value = data.workers[0].model;
   drawAge();
+}
+
+/** Offers the models, if there are several. A model that has left is no longer selected. */
+function drawModelChoice() {
+  const models = data.traffic?.models ?? [];
+  const choices = models.map((model) => ({ value: modelKey(model), name: modelName(model) }));
+  choices.unshift({ value: ALL_MODELS, name: `all ${models.length} models` });
+  const selected = byId("model").value;
+  const option = ({ value, name }) => Object.assign(el("option", {}, name), { value });
+  updateChildren(byId("model"), choices.map((choice) => ({ key: choice.value, ...choice })), option);
+  const isOffered = models.length > 1 && choices.some(({ value }) => value === selected);
+  byId("model").value = isOffered ? selected : ALL_MODELS;
+  byId("model-choice").hidden = models.length < 2;
+}
+
+/** Draws the sections that follow the choice of a model. */
+function drawSelectedModels() {
+  const selected = byId("model").value;
+  const isSelected = (model) => selected === ALL_MODELS || modelKey(model) === selected;
+  const models = data.traffic?.models.filter(isSelected) ?? [];
+  const workers = data.workers?.filter(isSelected);
+  const hits = data.hits && { ...data.hits, models: data.hits.models.filter(isSelected) };
+  if (data.traffic !== undefined) {
+    const series = selected === ALL_MODELS ? data.traffic.total : models[0].series;
+    drawFigures({ traffic: data.traffic, series, workers, hits });
+  }
+  if (workers !== undefined) drawEngines(workers, models);
+  if (hits !== undefined) {
+    drawLosses(hits);
+    drawHits(hits);
+  }
+}
+
+/** Fills the lists from which the form of Explain suggests models and tenants. */
+function drawSuggestions(workers) {
+  const items = (values) => [...new Set(values)].sort().map((value) => ({ key: value, value }));
+  const option = ({ value }) => el("option", { value });
+  updateChildren(byId("models"), items(workers.map((worker) => worker.model)), option);
+  updateChildren(byId("tenants"), items(workers.map((worker) => worker.tenant)), option);
+  if (byId("explain-model").value === "" && workers.length > 0) byId("explain-model").value = workers[0].model;
 }
 
 /** Shows the age of the data if it is outdated. */
 function drawAge() {
   const age = Date.now() - updatedAt;
   const outdated = updatedAt > 0 && age > POLL_PAUSE_AFTER_ERROR_MS + pollPause();
-  setText("age", updatedAt === 0 ? "" : outdated ? `last update ${time(age)} ago` : "up to date");
+  if (updatedAt > 0) setText("age", outdated ? `last update ${time(age)} ago` : "up to date");
   byId("age").classList.toggle("bad", outdated);
 }
 
@@ -128,7 +208,22 @@ byId("sign-out").addEventListener("click", () => {
 
 byId("hit-minutes").addEventListener("change", poll);
 
-byId("filter").addEventListener("input", () => drawWorkers(data.streams, byId("filter").value));
+byId("model").addEventListener("change", drawSelectedModels);
+byId("engine-filter").addEventListener("input", drawSelectedModels);
+byId("all-engines").addEventListener("click", () => {
+  const isExpanded = byId("all-engines").ariaExpanded === "true";
+  byId("all-engines").ariaExpanded = `${!isExpanded}`;
+  drawSelectedModels();
+});
+byId("stream-filter").addEventListener("input", () => drawStreams(data.streams, byId("stream-filter").value));
+
+/** Unfolds the section that a link such as `#explain` names. */
+function unfold(hash) {
+  const section = hash.length > 1 ? byId(hash.slice(1)) : null;
+  if (section instanceof HTMLDetailsElement) section.open = true;
+}
+
+for (const link of document.querySelectorAll("nav a")) link.addEventListener("click", () => unfold(link.hash));
 
 document.addEventListener("visibilitychange", () => (document.hidden ? clearTimeout(timer) : poll()));
 
@@ -146,6 +241,7 @@ byId("theme").addEventListener("click", () => setTheme(THEMES[(THEMES.indexOf(do
 const savedTheme = sessionStorage.getItem(THEME_KEY);
 setTheme(THEMES.includes(savedTheme) ? savedTheme : "auto");
 initExplain();
+unfold(location.hash);
 poll();
 // Updates the displayed age of the data even if no responses arrive.
 setInterval(() => document.hidden || drawAge(), 5_000);

@@ -21,7 +21,8 @@ function addContent(element, attributes, children) {
   for (const [name, value] of Object.entries(attributes)) {
     if (value !== undefined && value !== "") element.setAttribute(name, value);
   }
-  element.append(...children.flat().filter((child) => child !== undefined && child !== null && child !== ""));
+  const isEmpty = (child) => child === undefined || child === null || child === "" || child === false;
+  element.append(...children.flat().filter((child) => !isEmpty(child)));
   return element;
 }
 
@@ -57,6 +58,45 @@ export function row(...cells) {
   return el("tr", {}, cells.map(([column, classes, ...children]) => el(`td${classes}`, { "data-name": column }, ...children)));
 }
 
+/** Creates a bar that is filled to a share from 0 to 1, with the share as text. */
+export function shareBar(share, label = percent(share)) {
+  const filled = el("i");
+  filled.style.width = `${Math.min(1, share) * 100}%`;
+  return el("div.share", {}, el("div.bar", { "aria-hidden": "true" }, filled), el("b", {}, label));
+}
+
+/** Returns the parts of a text as children for an element. Words between backticks become `code` elements. */
+export const withCode = (text) => text.split(/`([^`]+)`/).map((part, index) => (index % 2 === 0 ? part : el("code", {}, part)));
+
+/** Sets an element's text like `setText`, with `code` elements for the words between backticks. */
+export function setTextWithCode(id, text) {
+  const items = text === "" ? [] : [{ key: "text", text }];
+  updateChildren(byId(id), items, () => el("span", {}, withCode(text)));
+}
+
+/** Stands for a value that was not measured. */
+export const NOT_MEASURED = "–";
+
+/** Returns true unless the API has left the value out. */
+export const isMeasured = (value) => value !== undefined && value !== null;
+
+/** Formats a value with `format`, or returns a dash if it was not measured. */
+export const measured = (value, format) => (isMeasured(value) ? format(value) : NOT_MEASURED);
+
+export const sum = (values) => values.reduce((total, value) => total + value, 0);
+
+/** Returns the name of a model, with its tenant unless that is the default one. */
+export const modelName = ({ tenant, model }) => (tenant === "default" ? model : `${model} of tenant ${tenant}`);
+
+/** Returns a text that differs for each tenant and model. */
+export const modelKey = ({ tenant, model }) => JSON.stringify([tenant, model]);
+
+/** Joins the first `max` names, and counts the others: "a, b and 3 more". */
+export function someNames(names, max) {
+  const shown = names.slice(0, max).join(", ");
+  return names.length > max ? `${shown} and ${number(names.length - max)} more` : shown;
+}
+
 const integerFormat = new Intl.NumberFormat("en", { maximumFractionDigits: 0 });
 const compactFormat = new Intl.NumberFormat("en", { notation: "compact", maximumSignificantDigits: 3 });
 
@@ -68,18 +108,23 @@ export const compact = (value) => (value < 100_000 ? integerFormat : compactForm
 
 /** Formats a rate per second. */
 export function rate(value) {
-  if (value === undefined) return "–";
+  if (value === undefined) return NOT_MEASURED;
   if (value >= 100) return compact(Math.round(value));
   return value >= 10 || value === 0 ? value.toFixed(0) : value.toFixed(value < 1 ? 2 : 1);
 }
 
-/** Formats 0.123 as 12 %. */
-export const percent = (share) => `${(share * 100).toFixed(share < 0.1 ? 1 : 0)} %`;
+/** Formats 0.123 as 12 %, and 0.0123 as 1.2 %. Only 0 is 0 %. */
+export function percent(share) {
+  const value = share * 100;
+  if (value === 0 || value >= 9.95) return `${value.toFixed(0)} %`;
+  return value < 0.1 ? "<0.1 %" : `${value.toFixed(1)} %`;
+}
 
 /** Formats 1234 ms as 1.2 s. */
 export function time(ms) {
-  if (ms === undefined || ms === null) return "–";
-  if (ms < 1000) return `${integerFormat.format(ms)} ms`;
+  if (!isMeasured(ms)) return NOT_MEASURED;
+  if (ms < 9.95 && !Number.isInteger(ms)) return `${ms.toFixed(1)} ms`;
+  if (ms < 999.5) return `${integerFormat.format(ms)} ms`;
   if (ms < 120_000) return `${(ms / 1000).toFixed(1)} s`;
   if (ms < 7_200_000) return `${integerFormat.format(ms / 60_000)} min`;
   return `${integerFormat.format(ms / 3_600_000)} h`;

@@ -1,8 +1,8 @@
 // Shows why a prompt hits or misses: for each worker the cached blocks, coloured by tier, and the reason why they end.
 
 import { ApiError, callApi } from "./calls.js";
-import { stateLabel } from "./fleet.js";
-import { byId, count, el, number, percent, setText, svg } from "./draw.js";
+import { stateLabel } from "./streams.js";
+import { byId, count, el, number, percent, setText, someNames, svg } from "./draw.js";
 
 // Maximum workers shown, best matches first.
 const MAX_WORKERS = 500;
@@ -41,6 +41,7 @@ function showFormat() {
 
 /** Fills the form with a hot prefix and runs the query. */
 export function explainHotPrefix({ tenant, model, lora, hash }) {
+  byId("explain").open = true;
   byId("explain").scrollIntoView();
   run(async () => {
     const { prefixes } = await callApi(`v1/hot?${new URLSearchParams({ tenant, model, sequence_hash: hash })}`);
@@ -134,8 +135,8 @@ function groupsOf(workers) {
 }
 
 function namesOf(group) {
-  const names = group.slice(0, MAX_NAMES).map(({ matched }) => (matched.dp_rank > 0 ? `${matched.worker_id} rank ${matched.dp_rank}` : matched.worker_id));
-  return names.join(", ") + (group.length > MAX_NAMES ? ` and ${number(group.length - MAX_NAMES)} more` : "");
+  const names = group.map(({ matched }) => (matched.dp_rank > 0 ? `${matched.worker_id} rank ${matched.dp_rank}` : matched.worker_id));
+  return someNames(names, MAX_NAMES);
 }
 
 const tierClass = (tier) => (TIERS.includes(tier) ? `t-${tier}` : "t-other");
@@ -165,14 +166,12 @@ function lengthOf({ matched, prompt_blocks: promptBlocks }, promptTokens) {
   return `${number(matched.matched_tokens)} of ${number(promptTokens)} tokens (${percent(share)}), ${number(matched.matched_blocks)} of ${count(promptBlocks, "block")}`;
 }
 
-/** Returns the node's reason why the match ends, with timestamps as local time. */
+/** Returns the node's reason why the match ends. */
 function reasonOf(worker) {
-  const clock = (_, ms) => new Date(Number(ms)).toLocaleTimeString("en-GB");
-  const detail = worker.detail.replace(/(\d{12,14}) ms\b/g, clock);
   const isIncomplete = worker.broke_at !== undefined && worker.broke_at !== null && worker.prompt_blocks > 0;
   const start = isIncomplete && el("b", {}, `missing from token ${number(worker.matched.matched_tokens)} on: `);
   const unusable = worker.held_beyond > 0 && el("span.muted", {}, `; ${count(worker.held_beyond, "later block is", "later blocks are")} cached`);
-  return [start || "", detail, unusable || ""];
+  return [start || "", worker.detail, unusable || ""];
 }
 
 /** Draws the prompt's blocks as a bar, with a mark where the match ends. */

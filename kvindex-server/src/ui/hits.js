@@ -1,26 +1,19 @@
 // Shows where the prompt tokens of each model went.
 
-import { byId, compact, el, percent, setText, svg, updateChildren } from "./draw.js";
+import { byId, compact, el, modelKey, modelName, percent, setText, svg, updateChildren } from "./draw.js";
 
 const MAX_MODELS = 8;
 // A model without queries is shown once its engines have computed this many tokens.
 const MIN_COMPUTED = 2000;
 
-const nameOf = ({ tenant, model }) => (tenant === "default" ? model : `${model} of tenant ${tenant}`);
-
-/** Returns a notice for each alarm. */
-export const hitAlarms = (hits) =>
-  (hits?.models ?? []).flatMap((model) =>
-    model.findings.filter(({ alarm }) => alarm).map(({ message, remedy }) => ({ level: "bad", text: `Model ${nameOf(model)}: ${message}`, details: remedy })));
-
 export function drawHits(hits) {
   if (hits === undefined) return;
   const traffic = (model) => model.prompt_tokens + model.computed_tokens;
-  const active = hits.models.filter((model) => model.prompt_tokens > 0 || model.engines || model.computed_tokens >= MIN_COMPUTED).sort((a, b) => traffic(b) - traffic(a));
+  const active = hits.models.filter((model) => model.prompt_tokens > 0 || model.engines || model.computed_tokens >= MIN_COMPUTED).sort((one, other) => traffic(other) - traffic(one));
   const latest = Math.max(Date.now() - (Date.now() % hits.period_ms), ...active.map(({ periods }) => periods.at(-1)?.start_ms ?? 0));
   const axis = { latest, step: hits.period_ms, slots: (hits.minutes * 60_000) / hits.period_ms + 1 };
-  const shown = active.slice(0, MAX_MODELS).sort((a, b) => nameOf(a).localeCompare(nameOf(b)));
-  updateChildren(byId("hit-models"), shown.map((model) => ({ key: nameOf(model), model, axis })), section);
+  const shown = active.slice(0, MAX_MODELS).sort((one, other) => modelName(one).localeCompare(modelName(other)));
+  updateChildren(byId("hit-models"), shown.map((model) => ({ key: modelKey(model), model, axis })), section);
   const notes = hits.missing_nodes.map((node) => `Node ${node} did not respond; its queries are missing.`);
   if (active.length === 0) notes.push("No queries and hardly any events in this time.");
   if (active.length > MAX_MODELS) notes.push(`These are the busiest of ${active.length} models; "kvindex hits" shows all.`);
@@ -30,13 +23,11 @@ export function drawHits(hits) {
 function section({ model, axis }) {
   const entry = ({ name, description, tokens }) =>
     el("li", {}, svg("svg", { viewBox: "0 0 1 1", "aria-hidden": "true" }, svg(`rect.bin-${name}`, { width: 1, height: 1 })), description, el("b", {}, percent(tokens / model.prompt_tokens)));
-  const finding = ({ alarm, message, remedy }) => el(alarm ? "li.bad" : "li.warn", {}, message, el("span.muted", {}, remedy));
   const legend = el("ul", {}, model.bins.filter(({ tokens }) => tokens > 0).map(entry).reverse());
   return el("div.hit-model", {},
-    el("p", {}, el("b", {}, `${nameOf(model)}: `), model.summary),
+    el("p", {}, el("b", {}, `${modelName(model)}: `), model.summary),
     model.prompt_tokens > 0 ? el("div.hit-chart", {}, chart(model, axis), legend) : "",
-    requestGroups(model),
-    el("ul.notices", {}, model.findings.map(finding)));
+    requestGroups(model));
 }
 
 /** Lists the requests by how much of them was queried, unless all were matched. */

@@ -30,22 +30,31 @@ const HEADERS: [(HeaderName, &str); 6] = [
 ];
 
 const SCRIPT: &str = "text/javascript; charset=utf-8";
+const STYLE: &str = "text/css; charset=utf-8";
 
 /// Path, type and content of every file.
-static FILES: [(&str, &str, &str); 10] = [
+static FILES: [(&str, &str, &str); 18] = [
     (
         "/ui",
         "text/html; charset=utf-8",
         include_str!("index.html"),
     ),
-    ("/ui/style.css", "text/css; charset=utf-8", PAGE_STYLE),
+    ("/ui/style.css", STYLE, PAGE_STYLE),
+    ("/ui/status.css", STYLE, include_str!("status.css")),
     ("/ui/app.js", SCRIPT, include_str!("app.js")),
     ("/ui/calls.js", SCRIPT, include_str!("calls.js")),
+    ("/ui/cluster.js", SCRIPT, include_str!("cluster.js")),
     ("/ui/draw.js", SCRIPT, include_str!("draw.js")),
-    ("/ui/fleet.js", SCRIPT, include_str!("fleet.js")),
-    ("/ui/schedule.js", SCRIPT, include_str!("schedule.js")),
-    ("/ui/hits.js", SCRIPT, include_str!("hits.js")),
+    ("/ui/engines.js", SCRIPT, include_str!("engines.js")),
     ("/ui/explain.js", SCRIPT, include_str!("explain.js")),
+    ("/ui/figures.js", SCRIPT, include_str!("figures.js")),
+    ("/ui/hits.js", SCRIPT, include_str!("hits.js")),
+    ("/ui/hot.js", SCRIPT, include_str!("hot.js")),
+    ("/ui/losses.js", SCRIPT, include_str!("losses.js")),
+    ("/ui/notices.js", SCRIPT, include_str!("notices.js")),
+    ("/ui/plot.js", SCRIPT, include_str!("plot.js")),
+    ("/ui/schedule.js", SCRIPT, include_str!("schedule.js")),
+    ("/ui/streams.js", SCRIPT, include_str!("streams.js")),
     ("/ui/icon.svg", "image/svg+xml", include_str!("icon.svg")),
 ];
 

@@ -4,14 +4,24 @@
 use kvindex_testkit::http::Response;
 use kvindex_testkit_node::{TestNode, config};
 
-const FILES: [(&str, &str); 8] = [
+const FILES: [(&str, &str); 18] = [
     ("/ui", "text/html"),
     ("/ui/style.css", "text/css"),
+    ("/ui/status.css", "text/css"),
     ("/ui/app.js", "text/javascript"),
     ("/ui/calls.js", "text/javascript"),
+    ("/ui/cluster.js", "text/javascript"),
     ("/ui/draw.js", "text/javascript"),
-    ("/ui/fleet.js", "text/javascript"),
+    ("/ui/engines.js", "text/javascript"),
     ("/ui/explain.js", "text/javascript"),
+    ("/ui/figures.js", "text/javascript"),
+    ("/ui/hits.js", "text/javascript"),
+    ("/ui/hot.js", "text/javascript"),
+    ("/ui/losses.js", "text/javascript"),
+    ("/ui/notices.js", "text/javascript"),
+    ("/ui/plot.js", "text/javascript"),
+    ("/ui/schedule.js", "text/javascript"),
+    ("/ui/streams.js", "text/javascript"),
     ("/ui/icon.svg", "image/svg+xml"),
 ];
 
@@ -88,6 +98,19 @@ async fn page_files_have_a_strict_content_security_policy() {
                 .any(|(path, _)| path.strip_prefix('/') == Some(name)),
             "{name}"
         );
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_imported_script_is_served() {
+    let server = TestNode::start().await;
+    for (path, _) in FILES {
+        let text = get(&server, path).await.text();
+        for name in text.split('"').filter_map(|word| word.strip_prefix("./")) {
+            let imported = format!("/ui/{name}");
+            let is_listed = FILES.iter().any(|(listed, _)| *listed == imported);
+            assert!(is_listed, "{path} imports {name}");
+        }
     }
 }
 

@@ -1,0 +1,141 @@
+// Shows the four figures at the top: hit rate, time to first token, errors and waiting requests.
+
+import { NOT_MEASURED, byId, count, el, isMeasured, measured, number, percent, setText, setTextWithCode, time, updateChildren } from "./draw.js";
+import { plot } from "./plot.js";
+
+// The plots leave out the minutes before the first request, but cover at least this many.
+const MIN_PLOT_MINUTES = 2;
+// The plot of errors reaches at least this share, so that one error in thousands does not look like an outage.
+const MIN_ERROR_SCALE = 0.05;
+// The same for waiting requests.
+const MIN_WAITING_SCALE = 4;
+// Shares of errors from which the figure has the colour of a warning, and of a fault. The dashboard has the same.
+const ERRORS_WARN = 0.01;
+const ERRORS_BAD = 0.05;
+
+// How an uncertain hit rate of `Hits` is introduced, by its source.
+const QUALIFIERS = { estimate: "about ", lower_bound: "at least " };
+
+/** Draws the figures of `series`, which is a part of the response `traffic`. `workers` and `hits` are of the same models. */
+export function drawFigures({ traffic, series, workers, hits }) {
+  const steps = recentSteps(series.steps, traffic.step_ms);
+  const figures = [hitRate(series, hits), firstToken(series), errors(series), waiting(series)];
+  const items = figures.map(({ read, format, minTop, ...texts }) => {
+    const values = steps.map(read);
+    const top = Math.max(minTop, ...values.filter(isMeasured));
+    return { key: texts.name, ...texts, curve: { values, top, format, stepMs: traffic.step_ms } };
+  });
+  updateChildren(byId("figures"), items, figureElement);
+  const notes = [`${number(series.summary.requests)} in the last ${traffic.minutes} minutes`];
+  for (const node of traffic.missing_nodes) notes.push(`node ${node} did not respond, so its requests are missing`);
+  setText("figures-note", notes.join("; "));
+  setTextWithCode("next-step", nextStep(series.summary, workers));
+}
+
+/** Returns the steps of the whole minutes since the first activity. */
+function recentSteps(steps, stepMs) {
+  const stepsPerMinute = 60_000 / stepMs;
+  const first = steps.findIndex((step) => step.requests > 0 || step.prompt_tokens > 0 || step.waiting > 0);
+  const activeSteps = first === -1 ? steps.length : steps.length - first;
+  const minutes = Math.max(MIN_PLOT_MINUTES, Math.ceil(activeSteps / stepsPerMinute));
+  return steps.slice(-minutes * stepsPerMinute);
+}
+
+function hitRate({ summary, hit_rate_origin: origin }, hits) {
+  const figure = { name: "Hit rate", kind: "hit-rate", read: (step) => step.hit_rate, format: percent, minTop: 1 };
+  if (isMeasured(summary.hit_rate)) {
+    const notes = {
+      engines: "of the prompt tokens, by the engines' counters",
+      responses: `by ${number(summary.usage_requests)} of ${count(summary.requests, "response")}`,
+      mixed: "by the engines' counters and by responses",
+    };
+    return { ...figure, value: percent(summary.hit_rate), note: notes[origin] };
+  }
+  // Without a measurement, the index may still have a figure. Those of several models have different sources, and are not added up.
+  const rated = hits?.models.filter((model) => model.prompt_tokens > 0) ?? [];
+  if (rated.length === 1 && isMeasured(rated[0].hit_rate)) {
+    const qualifier = QUALIFIERS[rated[0].hit_rate_source] ?? "about ";
+    return { ...figure, value: qualifier + percent(rated[0].hit_rate), note: `estimated from samples of ${count(hits.minutes, "minute")}` };
+  }
+  return { ...figure, value: NOT_MEASURED, note: summary.requests === 0 ? "no requests" : "no cached tokens reported" };
+}
+
+function firstToken({ summary }) {
+  const figure = { name: "Time to first token", kind: "first-token", read: (step) => step.first_token_p50_ms, format: time, minTop: 1 };
+  if (summary.first_token_requests === 0) {
+    return { ...figure, value: NOT_MEASURED, note: summary.requests === 0 ? "no requests" : "measured only in streamed responses" };
+  }
+  const note = `median; p95 ${time(summary.first_token_p95_ms)}; ${count(summary.first_token_requests, "stream")}`;
+  return { ...figure, value: time(summary.first_token_p50_ms), note };
+}
+
+function errors({ summary }) {
+  return {
+    name: "Errors",
+    kind: errorKind(summary.error_rate),
+    read: (step) => step.error_rate,
+    format: percent,
+    minTop: MIN_ERROR_SCALE,
+    value: measured(summary.error_rate, percent),
+    note: errorNote(summary),
+  };
+}
+
+function errorKind(share) {
+  if (share >= ERRORS_BAD) return "errors.bad";
+  return share >= ERRORS_WARN ? "errors.warn" : "errors";
+}
+
+function errorNote(summary) {
+  if (summary.requests === 0) return "no requests";
+  if (!isMeasured(summary.error_rate)) return "the gateway hides responses";
+  const note = `${number(summary.errors)} of ${count(summary.requests, "request")}`;
+  return summary.invalid_requests > 0 ? `${note}; ${number(summary.invalid_requests)} invalid` : note;
+}
+
+function waiting({ summary, waiting_now: now }) {
+  return {
+    name: "Waiting requests",
+    kind: "waiting",
+    read: (step) => step.waiting,
+    format: number,
+    minTop: MIN_WAITING_SCALE,
+    value: measured(now, number),
+    note: isMeasured(summary.waiting) ? `now; the peak was ${number(summary.waiting)}` : "no queue is known",
+  };
+}
+
+function figureElement({ name, kind, value, note, curve }) {
+  return el(
+    `article.headline.${kind}`,
+    {},
+    el("h3", {}, name),
+    el("p.value", {}, value),
+    el("p.note", {}, note),
+    plot({ ...curve, label: plotLabel(name, curve) }),
+  );
+}
+
+function plotLabel(name, { values, format }) {
+  const known = values.filter(isMeasured);
+  if (known.length === 0) return `${name}: nothing was measured`;
+  return `${name}: between ${format(Math.min(...known))} and ${format(Math.max(...known))}, and last ${format(known.at(-1))}`;
+}
+
+/** Returns what the user can do to fill the first figure that is empty; an empty text if none is. */
+function nextStep(summary, workers) {
+  if (workers?.length === 0) {
+    return "No engine is registered. Add one with `kvindex register HOST:PORT`, in the configuration file or by discovery.";
+  }
+  if (summary.requests === 0) {
+    return "No request has ended in this time. Send requests to the address that `kvindex router` has printed, or through your gateway.";
+  }
+  if (summary.requests === summary.errors) return "";
+  if (!isMeasured(summary.hit_rate)) {
+    return "The engines report no cached tokens, so the hit rate is not measured. `kvindex doctor` names the flags that they need.";
+  }
+  if (summary.first_token_requests === 0) {
+    return 'No response was streamed, so the time to first token is not measured. Set `"stream": true` in a request.';
+  }
+  return "";
+}

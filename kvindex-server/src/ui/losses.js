@@ -1,0 +1,61 @@
+// Shows what broke the cache: the causes of lost prefixes, ranked by the tokens that were computed again.
+
+import { byId, count, el, modelKey, modelName, number, setTextWithCode, shareBar, updateChildren, withCode } from "./draw.js";
+
+// Maximum causes and findings of all models together. `kvindex hits` has all.
+const MAX_LOSSES = 6;
+const MAX_FINDINGS = 4;
+
+const TITLES = {
+  tools_changed: "The tools changed",
+  system_changed: "The system prompt changed",
+  message_changed: "An earlier message changed",
+  setting_changed: "A setting changed",
+  evicted: "The engine evicted the prefix",
+  detour: "The scheduler chose another engine",
+  engine_unavailable: "The engine was unavailable",
+  unexplained: "No cause is known",
+};
+
+export function drawLosses(hits) {
+  const hasSeveralModels = hits.models.length > 1;
+  const ofModels = (list) =>
+    hits.models.flatMap((model) =>
+      list(model).map((entry) => ({ ...entry, key: `${modelKey(model)} ${entry.cause}`, model: hasSeveralModels ? modelName(model) : "" })),
+    );
+
+  const losses = ofModels((model) => model.losses).sort((one, other) => other.tokens - one.tokens);
+  const shown = losses.slice(0, MAX_LOSSES).map((loss) => ({ ...loss, share: loss.tokens / losses[0].tokens }));
+  updateChildren(byId("loss-rows"), shown, lossElement);
+
+  // Alarms are among the page's notices, and changed requests among the losses.
+  const isAdvice = ({ alarm, cause }) => !alarm && !cause.endsWith("_changed");
+  const findings = ofModels((model) => model.findings.filter(isAdvice));
+  updateChildren(byId("hit-findings"), findings.slice(0, MAX_FINDINGS), findingElement);
+
+  const isCut = losses.length > MAX_LOSSES || findings.length > MAX_FINDINGS;
+  const notes = [
+    losses.length === 0 && "No lost prefix was found in this time. A router or picker compares each turn of a conversation with the one before it.",
+    isCut && "`kvindex hits` shows further causes.",
+    ...hits.missing_nodes.map((node) => `Node ${node} did not respond, so its requests are missing.`),
+  ];
+  setTextWithCode("loss-note", notes.filter(Boolean).join(" "));
+}
+
+function lossElement({ cause, model, requests, tokens, estimated_tokens: estimated, share, sources, remedy }) {
+  const amount = `${estimated > 0 ? "about " : ""}${number(tokens)} tokens`;
+  const scope = [count(requests, "request"), model].filter(Boolean).join(" · ");
+  return el(
+    "li",
+    {},
+    el("div.cause", {}, el("b", {}, TITLES[cause] ?? cause), el("span.muted", {}, scope)),
+    shareBar(share, amount),
+    el("ul", {}, sources.map((source) => el("li", {}, withCode(source.message)))),
+    remedy && el("p.muted", {}, withCode(remedy)),
+  );
+}
+
+function findingElement({ model, message, remedy }) {
+  const summary = el("summary", {}, model && el("b", {}, `${model}: `), withCode(message));
+  return el("li", {}, el("details", {}, summary, el("p.muted", {}, withCode(remedy))));
+}
