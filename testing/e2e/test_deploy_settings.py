@@ -3,11 +3,12 @@
 import gzip
 import json
 import re
+import shlex
 
 import pytest
 import yaml
 
-from rig import KVINDEX, ROOT, chart, processes, tools
+from rig import KVINDEX, ROOT, chart, processes, tools, web
 from rig.kubefake import Kubefake
 from rig.node import Node, start_cluster
 from rig.processes import ports, until
@@ -216,10 +217,11 @@ def test_nodes_accept_the_settings_of_the_compose_file():
 
 
 @pytest.mark.needs(tools.SYSTEMD)
-def test_systemd_accepts_the_unit_and_the_node_its_settings(folder):
-    unit = folder / "kvindex.service"
+@pytest.mark.parametrize("name", ["kvindex.service", "kvindex-router.service"])
+def test_systemd_accepts_the_unit_and_the_node_its_settings(name, folder):
+    unit = folder / name
     unit.write_text(
-        (DEPLOY / "systemd/kvindex.service")
+        (DEPLOY / "systemd" / name)
         .read_text()
         .replace("/usr/local/bin/kvindex", str(KVINDEX))
     )
@@ -235,3 +237,37 @@ def test_systemd_accepts_the_unit_and_the_node_its_settings(folder):
     # An unknown key is only a warning.
     assert unit.name not in done.stderr
     assert_accepted({"KVINDEX_CONFIG": DEPLOY / "systemd/kvindex.toml"})
+
+
+def router_arguments_of_unit():
+    unit = (DEPLOY / "systemd/kvindex-router.service").read_text()
+    settings = shlex.split((DEPLOY / "systemd/router.env").read_text(), comments=True)
+    variables = dict(setting.split("=", 1) for setting in settings)
+    arguments = re.search(r"^ExecStart=\S+ (.*)", unit, re.M)[1]
+    return re.sub(r"\$(\w+)", lambda name: variables[name[1]], arguments).split()
+
+
+def router_arguments_of_compose_file():
+    services = yaml.safe_load((DEPLOY / "compose/router.yaml").read_text())["services"]
+    command = services["router"]["command"]
+    return re.sub(
+        r"\$\{ENGINES:\?.*?\}", "10.0.0.7:8000 10.0.0.8:8000", command
+    ).split()
+
+
+@pytest.mark.parametrize(
+    "arguments", [router_arguments_of_unit, router_arguments_of_compose_file]
+)
+def test_router_runs_on_the_documented_ports(arguments, own_network):
+    router = processes.start("router", KVINDEX, *arguments())
+    until(
+        "the router waits for its engines",
+        lambda: "Waiting for 10.0.0.7:8000, 10.0.0.8:8000" in router.log.read_text(),
+        process=router,
+    )
+    assert web.send("127.0.0.1:8080", "/readyz").status == 503
+    assert "kvindex_router_" in web.call("127.0.0.1:8081", "/metrics")
+    # The health check of the compose file.
+    processes.run(KVINDEX, "workers")
+    router.terminate()
+    assert router.wait(timeout=60) == 0

@@ -1,4 +1,4 @@
-"""Runs the commands of the README's "Connect your engines" word for word, against real vLLM."""
+"""Runs the commands of the README's "Connect your engines" word for word, against two real vLLM servers."""
 
 import fcntl
 import json
@@ -17,72 +17,181 @@ from rig.requests import message, text
 
 README = Path(__file__).parents[2] / "README.md"
 MODEL = "Qwen/Qwen3-8B"
-HOST = "10.0.0.7"
+HOSTS = "10.0.0.7", "10.0.0.8"
+ENGINES = [f"{host}:8000" for host in HOSTS]
+ROUTER = "127.0.0.1:8080"
+FLAGS = "--kv-events-config", "--enable-scale-out", "--enable-prompt-tokens-details"
+# The reader's engines have a machine each. Here they share one, so each gets its host and its own event ports.
+VLLM_PROGRAM = """#!/bin/bash
+set -- "${@/:5557/:5${MACHINE}57}"
+set -- "${@/:6590/:6${MACHINE}90}"
+exec "$VLLM_FOLDER/bin/python" "$VLLM_FOLDER/bin/vllm" "$@" --host "10.0.0.$MACHINE"
+"""
 
 
 def add_loopback_address(address):
     set_interface_address = 0x8916  # SIOCSIFADDR
+    label = f"lo:{address}".encode()
     with socket.socket() as any_socket:
         request = struct.pack(
-            "16sH2x4s16x", b"lo:readme", socket.AF_INET, socket.inet_aton(address)
+            "16sH2x4s16x", label, socket.AF_INET, socket.inet_aton(address)
         )
         fcntl.ioctl(any_socket, set_interface_address, request)
 
 
-@pytest.mark.needs(tools.VLLM, tools.MODEL_FILES)
+class Reader:
+    """The reader's machine: the programs on the PATH, the engines' addresses, and a small model under the README's name."""
+
+    def __init__(self, folder):
+        self.folder = folder
+        (folder / "kvindex").symlink_to(KVINDEX)
+        (folder / "vllm").write_text(VLLM_PROGRAM)
+        (folder / "vllm").chmod(0o755)
+        (folder / MODEL).parent.mkdir()
+        (folder / MODEL).symlink_to(tools.MODEL_FILES / "files")
+        (folder / ".curlrc").write_text('noproxy = "*"\n')
+        for host in HOSTS:
+            add_loopback_address(host)
+        self.env = VLLM_ENV | {
+            "PATH": f"{folder}:{tools.SHELL / 'bin'}:{os.environ['PATH']}",
+            "CURL_HOME": folder,
+            "HF_HUB_OFFLINE": 1,
+            "OMP_NUM_THREADS": 1,
+            "HOME": tools.VLLM / "home",
+            "VLLM_FOLDER": tools.VLLM.folder,
+        }
+
+    def start(self, name, command, **variables):
+        return processes.start(name, "sh", "-c", command, env=self.env | variables)
+
+    def run(self, command):
+        return processes.run("sh", "-c", command, env=self.env, cwd=self.folder).stdout
+
+    def start_engines(self, command):
+        """Returns the processes of both engines, when they are ready."""
+        engines = [
+            self.start(f"vllm-{host}", command, MACHINE=host[-1]) for host in HOSTS
+        ]
+        for address, engine in zip(ENGINES, engines, strict=True):
+            until(
+                "vLLM is ready",
+                lambda address=address: web.send(address, "/health").status == 200,
+                seconds=900,
+                process=engine,
+            )
+        return engines
+
+    def workers(self):
+        return json.loads(self.run("kvindex workers --output json"))["workers"]
+
+
+def counted(kind):
+    """Returns each engine's own count of prompt tokens: `queries` for all, `hits` for the cached ones."""
+    series = f"vllm:prefix_cache_{kind}_total"
+    return [web.metric(engine, series) for engine in ENGINES]
+
+
+def send_turn(chat):
+    """Returns the engine that has served a chat, the tokens that it had cached, and the response's usage."""
+    asked_before = counted("queries")
+    cached_before = sum(counted("hits"))
+    usage = json.loads(web.call(ROUTER, CHAT, chat))["usage"]
+    until("an engine has counted it", lambda: counted("queries") != asked_before)
+    counts = zip(ENGINES, asked_before, counted("queries"), strict=True)
+    [engine] = [engine for engine, before, after in counts if after > before]
+    return engine, sum(counted("hits")) - cached_before, usage
+
+
+def converse(seed):
+    """Asserts that later turns stay at their engine and hit. Returns the last chat, its engine and its usage."""
+    # An odd number, so that taking turns between the engines would move every conversation.
+    conversations = [
+        [message("user", text((seed, number), 600))] for number in range(3)
+    ]
+    previous = {}
+    for turn in range(3):
+        for number, messages in enumerate(conversations):
+            chat = {"model": MODEL, "messages": list(messages), "max_tokens": 1}
+            engine, cached, usage = send_turn(chat)
+            if turn:
+                previous_engine, previous_tokens = previous[number]
+                assert engine == previous_engine
+                assert cached > 0.9 * previous_tokens
+            previous[number] = engine, usage["prompt_tokens"]
+            messages.append(message("assistant", text((number, turn), 20)))
+            messages.append(message("user", text((turn, number), 40)))
+    assert {engine for engine, _ in previous.values()} == set(ENGINES)
+    return chat, engine, usage
+
+
+def wait_until_announced(router, ending):
+    def is_announced():
+        lines = re.findall(rf"^Ready: .*{ending}$", router.log.read_text(), re.M)
+        return all(engine in "".join(lines) for engine in ENGINES)
+
+    until("the router has announced both engines", is_announced, process=router)
+
+
+def without_indentation(lines):
+    return "\n".join(line.strip() for line in lines.splitlines())
+
+
+@pytest.mark.needs(tools.VLLM, tools.MODEL_FILES, tools.SHELL)
 def test_connect_your_engines(own_network, folder):
     section = README.read_text().split("## Connect your engines")[1].split("\n## ")[0]
-    serve, commands = re.findall(r"```sh\n(.*?)```", section, re.S)
-    assert "`kvindex serve`" in section
+    route, request, serve = re.findall(r"```sh\n(.*?)```", section, re.S)
+    shown_start, shown_response = re.findall(r"```text\n(.*?)```", section, re.S)
+    advised_command = without_indentation(serve.replace(MODEL, "MODEL"))
+    reader = Reader(folder)
 
-    # The reader's machine: both programs on the PATH, the engine's address, and a small model under the README's name.
-    (folder / "kvindex").symlink_to(KVINDEX)
-    (folder / "vllm").write_text(
-        f'#!/bin/sh\nexec {tools.VLLM / "bin/python"} {tools.VLLM / "bin/vllm"} "$@"\n'
-    )
-    (folder / "vllm").chmod(0o755)
-    (folder / MODEL).parent.mkdir()
-    (folder / MODEL).symlink_to(tools.MODEL_FILES / "files")
-    add_loopback_address(HOST)
-    env = VLLM_ENV | {
-        "PATH": f"{folder}:{os.environ['PATH']}",
-        "HF_HUB_OFFLINE": 1,
-        "HOME": tools.VLLM / "home",
-    }
+    # The router starts before its engines.
+    router = reader.start("router", route)
+    until("it waits", lambda: "Waiting for" in router.log.read_text(), process=router)
+    assert web.send(ROUTER, "/readyz").status == 503
+    assert web.send(ROUTER, CHAT, {"model": MODEL, "messages": []}).status == 503
 
-    engine = processes.start("vllm", "sh", "-c", serve, env=env)
-    node = processes.start("node", "sh", "-c", "kvindex serve", env=env)
-    until(
-        "the node is ready", lambda: web.call("127.0.0.1:9590", "/readyz"), process=node
-    )
-    until(
-        "vLLM is ready",
-        lambda: web.send(f"{HOST}:8000", "/health").status == 200,
-        seconds=900,
-        process=engine,
-    )
-    chat = {
-        "model": MODEL,
-        "messages": [message("user", text("readme", 200))],
-        "max_tokens": 1,
-    }
+    # Engines without any flag.
+    engines = reader.start_engines(f"vllm serve {MODEL}")
+    wait_until_announced(router, r"without KV events\)")
+    until("the router is ready", lambda: web.call(ROUTER, "/readyz"))
+    printed = router.log.read_text()
+    for line in shown_start.splitlines():
+        # The engines may have become ready one after the other.
+        assert line in printed or line.startswith(("Ready: ", "…")), line
+    assert all(f"\n  {flag}" in printed for flag in FLAGS)
+    assert advised_command in without_indentation(printed)
+    assert json.loads(reader.run(request)) == json.loads(shown_response)
+    converse("plain")
+    advice = reader.run("kvindex doctor")
+    assert "publishes no KV events" in advice
+    assert advised_command in without_indentation(advice)
+
+    # The same router, after the engines have restarted with the README's command.
+    for engine in engines:
+        processes.kill(engine)
+    reader.start_engines(serve)
+    wait_until_announced(router, r"on vllm [\d.]+\)")
+    assert json.loads(reader.run(request))["model"] == MODEL
+    chat, engine, usage = converse("with flags")
+    assert usage["prompt_tokens_details"]["cached_tokens"] > 0
+    until("both are live", lambda: reader.run("kvindex workers").count(" live") == 2)
+    assert not any(worker["problems"] for worker in reader.workers())
+    findings = json.loads(reader.run("kvindex doctor --output json"))
+    assert not [finding for finding in findings if finding["check"] == "engine flags"]
+
+    # A separate node learns the same from the engines' replays.
+    other = "--server 127.0.0.1:9690"
+    node = reader.start("node", "kvindex serve --listen 127.0.0.1:9690")
+    until("it is ready", lambda: web.call("127.0.0.1:9690", "/readyz"), process=node)
+    registered = reader.run(f"kvindex register {' '.join(ENGINES)} {other}")
+    assert registered == "".join(f"{engine}: created\n" for engine in ENGINES)
     (folder / "chat.json").write_text(json.dumps(chat))
-    prompt_tokens = json.loads(web.call(f"{HOST}:8000", CHAT, chat))["usage"][
-        "prompt_tokens"
-    ]
-
-    def run(command):
-        return processes.run("sh", "-c", command, env=env, cwd=folder).stdout
-
-    register, match, doctor = commands.splitlines()
-    assert run(register) == f"{HOST}:8000: created\n"
-    until("the node has replayed the events", lambda: " live" in run("kvindex workers"))
+    block_size = reader.workers()[0]["served"]["block_size"]
+    cached = usage["prompt_tokens"] // block_size * block_size
     until(
-        "doctor names the flag that the README omits",
-        lambda: "--enable-scale-out" in run(doctor),
+        "the node has replayed the events",
+        lambda: reader.run(f"kvindex workers {other}").count(" live") == 2,
     )
-    block_size = json.loads(run("kvindex workers --output json"))["workers"][0][
-        "served"
-    ]["block_size"]
-    cached = prompt_tokens // block_size * block_size
-    assert cached and re.search(rf"{HOST}:8000 +0 +{HOST}:8000 +{cached} ", run(match))
+    for server in "", other:
+        matches = reader.run(f"kvindex match --request chat.json {server}")
+        assert cached and re.search(rf"{engine} +0 +{engine} +{cached} ", matches)

@@ -51,6 +51,12 @@ pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
 
 async fn check_streams(worker: &WorkerDefinition, findings: &mut Vec<Finding>) {
     let id = &worker.spec.id;
+    if worker.lacks_events() {
+        let what = format!("worker {id}: the engine has no KV events that a node can follow");
+        let next =
+            "the engine still gets requests; while a node runs, `kvindex doctor` names the cause";
+        findings.push(Finding::warning("engines", what, next));
+    }
     for stream in &worker.streams {
         let replay = stream
             .replay_endpoint
