@@ -3,14 +3,17 @@
 import gzip
 import hashlib
 import json
+import re
 import signal
 import time
-from itertools import pairwise
+from itertools import count, pairwise
 
 import pytest
 
 from rig import KVINDEX, ROOT, processes, tools, web
-from rig.endpoints import SimulatedEngine
+from rig.background import repeating
+from rig.endpoints import EchoEngine, SimulatedEngine
+from rig.gateway import BYTE_TOKENS, PATIENT, Router
 from rig.node import Node, start_cluster
 from rig.processes import until
 
@@ -24,6 +27,8 @@ RECORDINGS = {
     "offload": ROOT / "crates/demo/cases/offload-cpu",
 }
 BACKGROUND = "return getComputedStyle(document.body).backgroundColor"
+CHAT = "/v1/chat/completions"
+FIGURES = ["Hit rate", "Time to first token", "Errors", "Waiting requests"]
 
 
 def splitmix64(x):
@@ -140,12 +145,19 @@ def fleet():
     return nodes
 
 
+def unfold(browser):
+    browser.run(
+        "document.querySelectorAll('main > details').forEach(section => section.open = true)"
+    )
+
+
 @pytest.fixture
 def page(browser, fleet):
-    """The browser with the page of the fleet's first node. Its console must have no errors after the test."""
+    """The unfolded page of the fleet's first node. Its console must have no errors after the test."""
     browser.set_size(1200, 900)
     browser.set_color_scheme("light")
     browser.open(fleet[0])
+    unfold(browser)
     browser.wait_for("#worker-rows", "vllm-7")
     yield browser
     # A busy node may reject a call.
@@ -183,6 +195,27 @@ def explain(page, model, prompt, form="token_ids", block_size=""):
     )
 
 
+def select_model(page, model):
+    page.run(
+        "const choice = document.getElementById('model');"
+        "choice.value = JSON.stringify(['default', arguments[0]]);"
+        "choice.dispatchEvent(new Event('change'))",
+        model,
+    )
+
+
+def figure(page, name):
+    """Returns the value of one of the four figures."""
+    return page.text(f"#figures [data-key='{name}'] .value")
+
+
+def box(page, selector):
+    return page.run(
+        "return document.querySelector(arguments[0]).getBoundingClientRect().toJSON()",
+        selector,
+    )
+
+
 def test_workers_prefixes_shards_and_rates_are_shown(page):
     page.wait_for("#hot-rows", "chat")
     page.wait_for("#shards", "shard 7")
@@ -199,10 +232,29 @@ def test_markup_in_names_is_shown_as_text(page, fleet):
     page.wait_for("#worker-rows", MARKUP_ID)
     assert MARKUP_MODEL in page.text("#worker-rows")
     assert MARKUP_ID in explain(page, MARKUP_MODEL, "1 2 3 4 5 6 7 8")
-    assert page.count("body img, body script, #worker-rows b") == 0
+    page.wait_for("#model", MARKUP_MODEL)
+    select_model(page, MARKUP_MODEL)
+    assert MARKUP_ID in page.text("#engine-rows")
+    assert page.count("body img, body script, #worker-rows b, #engine-rows .sub b") == 0
     assert page.driver.title == "kvindex"
     fleet[0].command("unregister", MARKUP_ID)
     until("the worker disappears", lambda: MARKUP_ID not in page.text("#worker-rows"))
+
+
+def test_the_engines_can_be_narrowed_to_a_model_or_by_a_filter(page):
+    assert page.count("#engine-rows tr") == 8
+    page.click("#all-engines")
+    assert page.count("#engine-rows tr") > 8
+    page.run(
+        "const filter = document.getElementById('engine-filter');"
+        "filter.value = 'not-th';"
+        "filter.dispatchEvent(new Event('input'))"
+    )
+    assert page.count("#engine-rows tr") == 1
+    assert "events pending" in page.text("#engine-rows")
+    select_model(page, "simulated")
+    assert page.count("#engine-rows tr") == 1
+    assert "events live" in page.text("#engine-rows")
 
 
 def test_explain_takes_token_ids_text_and_hashes(page):
@@ -253,7 +305,7 @@ def test_tiers_have_their_colors(page, fleet, screenshot):
     screenshot("ui-tiers", "#explain-result", 600)
 
 
-def test_explanations_have_reasons_and_clock_times(page, fleet, screenshot):
+def test_explanations_have_reasons_without_raw_times(page, fleet, screenshot):
     tokens = most_varied_prompt(fleet[0], "chat")
     # Whether blocks have been removed yet depends on the machine's speed.
     has_removals = any(
@@ -277,27 +329,15 @@ def test_a_scheduled_request_is_shown_with_its_reason(page, fleet, screenshot):
     screenshot("ui-schedule", "#schedule", 600)
 
 
-def test_colors_follow_the_system_unless_the_switch_overrides_them(page, screenshot):
-    light = page.run(BACKGROUND)
-    screenshot("ui-light", "html", 1500)
-    page.set_color_scheme("dark")
-    dark = page.run(BACKGROUND)
-    assert light != dark
-    screenshot("ui-dark", "html", 1500)
-    for expected in [light, dark]:
-        page.click("#theme")
-        assert page.run(BACKGROUND) == expected
-    page.click("#theme")
-
-
-def test_a_narrow_screen_needs_no_horizontal_scrolling(page, fleet, screenshot):
+def test_a_narrow_screen_needs_no_horizontal_scrolling_with_all_unfolded(
+    page, fleet, screenshot
+):
     explain(page, "offload", most_varied_prompt(fleet[0], "offload"))
     page.set_size(390, 844)
     until(
         "the page fits",
         lambda: page.run("return document.documentElement.scrollWidth") <= 390,
     )
-    screenshot("ui-narrow", "html", 1500)
     screenshot("ui-narrow-explain", "#explain", 1100)
 
 
@@ -370,7 +410,7 @@ def test_the_page_asks_for_a_token_and_keeps_it_only_for_the_tab(browser, folder
     browser.submit("sign-in-form", {"sign-in-token": "wrong"})
     browser.wait_for("#sign-in-error", "rejected")
     browser.submit("sign-in-form", {"sign-in-token": token})
-    browser.wait_for("#worker-note", "No workers are registered")
+    browser.wait_for("#engine-note", "No engine is registered")
     browser.wait_for("#cluster-note", "right")
     assert token in browser.run("return Object.values(sessionStorage)")
     assert browser.run("return [localStorage.length, document.cookie]") == [0, ""]
@@ -416,6 +456,7 @@ def test_an_open_page_polls_rarely_and_a_hidden_one_never(browser, node):
         return node.metric('api_calls_total{method="list_workers",transport="http"}')
 
     browser.open(node)
+    unfold(browser)
     browser.wait_for("#worker-note", "more streams")
     until("the page has polled three times", lambda: len(calls("/v1/workers")) >= 3)
     starts = [call["startTime"] for call in calls("/v1/workers")]
@@ -432,3 +473,164 @@ def test_an_open_page_polls_rarely_and_a_hidden_one_never(browser, node):
     assert listings() - before <= 1, "only a request that was under way"
     browser.driver.close()
     browser.driver.switch_to.window(page)
+
+
+def test_empty_figures_say_what_to_do_next(browser, node):
+    browser.open(node)
+    browser.wait_for("#next-step", "kvindex register HOST:PORT")
+    assert [figure(browser, name) for name in FIGURES[:3]] == ["–"] * 3
+    assert box(browser, "#cluster")["height"] == 0
+
+    # This engine has no events, no counters, and no `usage` in its responses.
+    plain = {"worker_id": "plain", "model": "plain", "address": EchoEngine().address}
+    node.change("/v1/workers", plain)
+    browser.wait_for("#next-step", "Send requests to")
+
+    router = Router(node, *PATIENT)
+    router.wait("endpoints", 1)
+    web.call(router.address, CHAT, {"model": "plain", "messages": [user("Hello")]})
+    browser.wait_for("#next-step", "the hit rate is not measured")
+    assert [figure(browser, name) for name in FIGURES[:3]] == ["–", "–", "0 %"]
+
+    SimulatedEngine(node)
+    router.wait("endpoints", 2)
+    chat = {"model": "simulated", "max_tokens": 1, "messages": [user(STORY)]}
+    web.call(router.address, CHAT, chat)
+    browser.wait_for("#next-step", "No response was streamed")
+
+    web.call(router.address, CHAT, chat | {"stream": True})
+    until("no figure is empty", lambda: browser.text("#next-step") == "")
+    assert "–" not in [figure(browser, name) for name in FIGURES]
+    assert browser.console_errors("status of 429", "status of 503") == []
+
+
+def user(text):
+    return {"role": "user", "content": text}
+
+
+class Demo(Node):
+    """The node of `kvindex demo --stay`, with three simulated engines that have metrics and requests."""
+
+    def start(self, **_):
+        recording = ROOT / "crates/demo/cases/basic"
+        flags = ["--stay", "--recording", recording, "--listen", self.address]
+        self.process = processes.start("demo", KVINDEX, "demo", *flags)
+
+        def simulated_engines():
+            return [worker for worker in self.workers() if worker["address"]]
+
+        until(
+            "the demo has its engines",
+            lambda: len(simulated_engines()) == 3,
+            process=self.process,
+        )
+        for worker in self.workers():
+            if not worker["address"]:
+                self.command("unregister", worker["worker_id"])
+
+
+def converse(router, number):
+    """Holds a conversation that loses its prefix in the last turn, because the client changes an earlier part."""
+    system = {"role": "system", "content": f"Task {number}. " + STORY * 40}
+    messages = [system]
+    client = "planner/2.1" if number % 3 else "summarizer/0.9"
+    for turn in range(7):
+        if turn == 6 and number % 3:
+            system["content"] = f"Task {number}, now in plan mode. " + STORY * 40
+        elif turn == 6:
+            messages[3] = user(f"A summary of question 1 of task {number}.")
+        messages.append(user(f"Question {turn} of task {number}. " + STORY * 3))
+        chat = {
+            "model": "simulated",
+            "messages": messages,
+            "max_tokens": 8,
+            "stream": True,
+            "stream_options": {"include_usage": True},
+        }
+        web.call(router.address, CHAT, chat, headers={"user-agent": client})
+        answer = f"Answer {turn} of task {number}. " + STORY
+        messages.append({"role": "assistant", "content": answer})
+
+
+class TestWithTraffic:
+    @pytest.fixture(scope="class")
+    def demo(self, request):
+        """A single node whose engines have steady traffic, and lose some prefixes."""
+        with processes.scope("test_status_page/demo"):
+            node = Demo()
+            router = Router(node, *PATIENT, *BYTE_TOKENS)
+            router.wait("indexed_endpoints", 3)
+            numbers = count()
+
+            def is_filled():
+                steps = node.call("/v1/traffic")["total"]["steps"]
+                # The pictures of the documentation need a few minutes of data.
+                wanted = 18 if request.config.getoption("--write") else 1
+                return sum(step["requests"] > 0 for step in steps) >= wanted
+
+            with repeating(lambda: converse(router, next(numbers)), pause=8):
+                converse(router, next(numbers))
+                converse(router, next(numbers))
+                until("the plots have data", is_filled, seconds=600)
+                yield node
+
+    @pytest.fixture
+    def page(self, browser, demo):
+        browser.set_size(1440, 900)
+        browser.set_color_scheme("light")
+        browser.open(demo)
+        browser.wait_for("#loss-rows", "of planner")
+        browser.wait_for("#figures", "by the engines' counters")
+        yield browser
+        assert browser.console_errors("status of 429", "status of 503") == []
+
+    def test_the_first_screen_has_the_four_figures_and_then_the_engines(self, page):
+        names = page.run(
+            "return [...document.querySelectorAll('#figures h3')].map(name => name.textContent)"
+        )
+        assert names == FIGURES
+        assert re.fullmatch(r"[\d.]+ %", figure(page, "Hit rate"))
+        assert re.fullmatch(r"[\d.]+ m?s", figure(page, "Time to first token"))
+        assert page.count("#figures path.line[d]") == 4
+        assert page.count("#engine-rows tr") == 3
+        sections = ["#figures", "#engines", "#losses", "#explain", "#index"]
+        tops = [box(page, section)["top"] for section in sections]
+        assert tops == sorted(tops)
+        assert box(page, "#engine-rows")["bottom"] <= 900
+        assert box(page, "#cluster")["height"] == 0, "a single node shows no shards"
+
+    def test_losses_are_ranked_and_name_their_part_and_client(self, page, screenshot):
+        page.wait_for("#loss-rows", "of summarizer")
+        assert "messages[0]" in page.text("#loss-rows")
+        amounts = page.run(
+            "return [...document.querySelectorAll('#loss-rows .share b')].map(amount => amount.textContent)"
+        )
+        tokens = [int(re.sub(r"\D", "", amount)) for amount in amounts]
+        assert len(tokens) > 1 and tokens == sorted(tokens, reverse=True)
+        screenshot("ui-breaks", "#losses", 600)
+
+    def test_colors_follow_the_system_unless_the_switch_overrides_them(
+        self, page, screenshot
+    ):
+        light = page.run(BACKGROUND)
+        screenshot("ui-light", "html", 1200)
+        page.set_color_scheme("dark")
+        dark = page.run(BACKGROUND)
+        assert light != dark
+        screenshot("ui-dark", "html", 1200)
+        for expected in [light, dark]:
+            page.click("#theme")
+            assert page.run(BACKGROUND) == expected
+        page.click("#theme")
+
+    def test_a_narrow_page_is_short_and_needs_no_horizontal_scrolling(
+        self, page, screenshot
+    ):
+        page.set_size(390, 844)
+        until(
+            "the page fits",
+            lambda: page.run("return document.documentElement.scrollWidth") <= 390,
+        )
+        assert box(page, "#figures")["bottom"] <= 844
+        assert box(page, "html")["height"] <= 3 * 844
+        screenshot("ui-narrow", "html", 2000)
