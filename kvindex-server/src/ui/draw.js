@@ -36,7 +36,7 @@ export function setText(id, text) {
 
 /**
  * Replaces the children of `parent` by elements for `items`, in order. Children whose item has not changed are reused, which
- * keeps focus, selection and scroll position.
+ * keeps focus, selection and scroll position. A child that is replaced stays unfolded.
  */
 export function updateChildren(parent, items, create) {
   const oldByKey = new Map([...parent.children].map((child) => [child.dataset.key, child]));
@@ -47,6 +47,7 @@ export function updateChildren(parent, items, create) {
     const child = create(item);
     child.dataset.key = key;
     child.dataset.item = json;
+    if (old?.querySelector("details[open]")) child.querySelector("details")?.setAttribute("open", "");
     return child;
   });
   const unchanged = children.length === parent.children.length && children.every((child, i) => child === parent.children[i]);

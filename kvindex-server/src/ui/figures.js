@@ -45,7 +45,7 @@ function hitRate({ summary, hit_rate_origin: origin }, hits) {
   const figure = { name: "Hit rate", kind: "hit-rate", read: (step) => step.hit_rate, format: percent, minTop: 1 };
   if (isMeasured(summary.hit_rate)) {
     const notes = {
-      engines: "of the prompt tokens, by the engines' counters",
+      engines: "by the engines' counters",
       responses: `by ${number(summary.usage_requests)} of ${count(summary.requests, "response")}`,
       mixed: "by the engines' counters and by responses",
     };
