@@ -153,7 +153,7 @@ def test_connect_your_engines(own_network, folder):
     # Engines without any flag.
     engines = reader.start_engines(f"vllm serve {MODEL}")
     wait_until_announced(router, r"without KV events\)")
-    until("the router is ready", lambda: web.call(ROUTER, "/readyz"))
+    assert web.send(ROUTER, "/readyz").status == 200
     printed = router.log.read_text()
     for line in shown_start.splitlines():
         # The engines may have become ready one after the other.

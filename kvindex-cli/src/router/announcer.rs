@@ -6,7 +6,9 @@
 use kvindex_client::{Client, v1};
 use kvindex_core::EngineKind;
 use kvindex_engines::EngineFlag;
+use kvindex_gateway::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use crate::{engine_flags, output, printable};
@@ -84,14 +86,21 @@ impl Announcer {
     }
 
     /// Prints the news of a node's workers. Never returns.
-    pub(super) async fn run(mut self, client: Client) {
+    pub(super) async fn run(mut self, client: Client, fleet: Arc<Fleet>) {
         loop {
             tokio::time::sleep(INTERVAL).await;
             // The router logs it if the node does not answer.
             let Ok(listed) = client.list_workers(v1::ListWorkersRequest::default()).await else {
                 continue;
             };
-            for paragraph in self.news(&listed.workers) {
+            let news = self.news(&listed.workers);
+            // An engine that is called ready must get requests from then on.
+            if !news.is_empty()
+                && let Err(error) = fleet.refresh().await
+            {
+                tracing::debug!(%error, "cannot refresh the list of engines");
+            }
+            for paragraph in news {
                 print(&format!("\n{paragraph}"));
             }
         }

@@ -212,8 +212,9 @@ pub(super) fn run(
         if let Some(hint) = server_hint(&args, &node, &url_of_commands) {
             announcer::print(&hint);
         }
+        let announcer = Announcer::new(node.listed.clone());
         // A task of its own, because a full pipe blocks it.
-        let announcing = tokio::spawn(Announcer::new(node.listed.clone()).run(client));
+        let announcing = tokio::spawn(announcer.run(client, Arc::clone(router.fleet())));
         let node_ended = Notify::new();
         let routing = async {
             let routed = serve(router, ports, &args, &mut signals, node_ended.notified()).await;
