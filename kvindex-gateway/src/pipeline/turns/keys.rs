@@ -86,9 +86,13 @@ impl TurnScope {
         let messages = dialogue(parts);
         let answer = last_answer(messages);
         let mut keys = vec![self.key(Anchor::Whole, parts)];
-        // Many users send the same first message, each with a system prompt of their own.
         if answer.is_some() || self.has_session {
             keys.push(self.key(Anchor::Dialogue, messages));
+        } else {
+            // Many users send the same first message, each with a system prompt of their own.
+            let system_parts = section_of(parts, Section::System).count();
+            let start = parts.len() - messages.len() - system_parts;
+            keys.push(self.key(Anchor::Dialogue, &parts[start..]));
         }
         if let Some(answer) = answer {
             keys.push(self.key(Anchor::LastExchange, &messages[answer.start..]));

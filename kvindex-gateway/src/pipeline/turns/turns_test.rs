@@ -337,6 +337,18 @@ fn same_first_message_is_a_conversation_only_within_a_session() {
 }
 
 #[test]
+fn second_turn_with_another_tool_needs_no_session() {
+    let mut simulation = Simulation::new(1);
+    let mut conversation = simulation.conversation();
+    simulation.send_turns(&mut conversation, 1);
+    conversation.tools().remove(2);
+    assert_eq!(
+        simulation.next_turn(&mut conversation),
+        "tools_changed tools[2] removed"
+    );
+}
+
+#[test]
 fn questions_after_the_same_examples_are_no_turns() {
     let mut simulation = Simulation::new(1);
     let mut question = simulation.conversation();
