@@ -56,6 +56,8 @@ pub(super) struct WorkerRow {
     pub(super) tenant: String,
     pub(super) engine: String,
     pub(super) events_from: String,
+    /// Whether its engine has no KV events, and so no trust state.
+    pub(super) without_events: bool,
     #[serde(serialize_with = "serialize_trust")]
     pub(super) trust: TrustState,
     pub(super) reason: String,
@@ -65,6 +67,16 @@ pub(super) struct WorkerRow {
     pub(super) blocks: u64,
     /// `None` without an earlier sample, or if the engine restarted since.
     pub(super) batches_per_s: Option<f64>,
+}
+
+impl WorkerRow {
+    /// Returns the text of the column `trust`.
+    pub(super) fn trust_text(&self) -> &'static str {
+        if self.without_events && self.dp_rank.is_none() {
+            return "no events";
+        }
+        trust_name(self.trust)
+    }
 }
 
 fn serialize_trust<S: Serializer>(state: &TrustState, to: S) -> Result<S::Ok, S::Error> {
@@ -334,6 +346,7 @@ fn worker_rows(now: &Sample, before: Option<EarlierSample<'_>>) -> Vec<WorkerRow
             model: worker.model.clone(),
             tenant: worker.tenant.clone(),
             engine: worker.engine().to_string(),
+            without_events: worker.without_events,
             trust: TrustState::Unspecified,
             ..WorkerRow::default()
         };

@@ -6,7 +6,6 @@ use ratatui::widgets::TableState;
 use std::cmp::Ordering;
 
 use super::board::{Dashboard, WorkerRow};
-use crate::tables::trust_name;
 
 /// Column to sort the workers by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, strum::IntoStaticStr)]
@@ -101,7 +100,7 @@ impl View {
         let filter = self.filter.to_lowercase();
         let has = |text: &str| text.to_lowercase().contains(&filter);
         let wanted = |row: &&WorkerRow| {
-            has(&row.worker_id) || has(&row.model) || has(&row.tenant) || has(trust_name(row.trust))
+            has(&row.worker_id) || has(&row.model) || has(&row.tenant) || has(row.trust_text())
         };
         let mut rows: Vec<&WorkerRow> = board.workers.iter().filter(wanted).collect();
         rows.sort_by(|one, other| self.sort.order(one, other));

@@ -18,7 +18,6 @@ use super::format::{bytes, count, milliseconds, rate};
 use super::keys;
 use super::view::View;
 use crate::printable;
-use crate::tables::trust_name;
 use figures::TileGrid;
 
 /// Minimum width at which the table of workers has a column for the reason.
@@ -461,7 +460,7 @@ fn worker_row(row: &WorkerRow, layout: &WorkerColumns) -> Row<'static> {
                 .map_or_else(|| "-".into(), |rank| rank.to_string()),
         ),
         Cell::from(printable::shortened(&row.model, layout.model_width)),
-        Cell::from(Span::styled(trust_name(row.trust), style)),
+        Cell::from(Span::styled(row.trust_text(), style)),
         right(count(row.lag_ms)),
         right(row.generation.to_string()),
         right(count(row.blocks)),
@@ -475,6 +474,10 @@ fn worker_row(row: &WorkerRow, layout: &WorkerColumns) -> Row<'static> {
 
 /// Returns the values of a row that have no column.
 fn details_of(row: &WorkerRow) -> String {
+    if row.without_events {
+        let worker = printable::name(&row.worker_id);
+        return format!("{worker}: no KV events; `kvindex doctor` names the flag");
+    }
     let batch = row
         .applied_seq
         .map_or_else(|| "none".into(), |seq| seq.to_string());

@@ -13,6 +13,7 @@ fn board(workers: usize) -> Dashboard {
         tenant: "default".into(),
         engine: "vllm".into(),
         events_from: "tcp://10.0.0.1:5557".into(),
+        without_events: false,
         trust: if n == 1 {
             TrustState::Suspect
         } else {
@@ -207,6 +208,19 @@ fn figures_come_first_then_engines_then_the_index_at_every_usual_size() {
             );
         }
     }
+}
+
+#[test]
+fn engine_without_events_says_so_in_place_of_a_trust_state() {
+    let mut board = board(1);
+    board.workers[0].without_events = true;
+    board.workers[0].dp_rank = None;
+    let mut view = View::new(Column::Worker, "no events".into());
+    let screen = shown(&board, &mut view, None, 80, 24).join("\n");
+    assert!(
+        screen.contains(" no events ") && screen.contains("worker-0: no KV events"),
+        "{screen}"
+    );
 }
 
 #[test]
