@@ -21,6 +21,8 @@ const MIN_MISMATCHED_SHARE: f64 = 0.05;
 const MIN_STALE_SHARE: f64 = 0.01;
 /// Share of the tokens without `cached_tokens`, or with a known beginning, from which the text says so.
 const MIN_ESTIMATED_SHARE: f64 = 0.1;
+/// Share by which the length of a prompt may be wrong if it is estimated from the bytes of its text.
+const MAX_LENGTH_ERROR: f64 = 0.3;
 /// How to get `cached_tokens`.
 const ASK_FOR_CACHED_TOKENS: &str = "Start vLLM with --enable-prompt-tokens-details, and SGLang with \
     --enable-cache-report. A streamed chat or completion also needs \"stream_options\": {\"include_usage\": true}.";
@@ -287,7 +289,9 @@ fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
     let routed = counts.routed_tokens;
     let served = counts.engines.all;
     let bypassed = ratio(served - routed, served)?;
-    let (cause, remedy) = if bypassed >= MAX_DIFFERENCE {
+    // A response without `cached_tokens` may have no usage at all, and its prompt's length is then an estimate too.
+    let length_error = MAX_LENGTH_ERROR * counts.unmeasured_share();
+    let (cause, remedy) = if bypassed >= MAX_DIFFERENCE + length_error {
         (
             format!(
                 "No router has reported {} of the engines' prompt tokens.",

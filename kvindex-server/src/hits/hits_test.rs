@@ -637,7 +637,8 @@ fn a_difference_from_the_engines_is_named_with_its_cause() {
 
 #[test]
 fn estimate_that_the_engines_contradict_names_the_flag() {
-    let hits = with_readings("a", &[(0, 0, 0), (1, 10, 5)]);
+    // The estimate of the prompt's length is too low as well, which is no sign of other clients.
+    let hits = with_readings("a", &[(0, 0, 0), (1, 12, 6)]);
     let sample = miss(&hits, 0..10, 0);
     hits.report(served(sample), &worker("a"), 0);
     let [finding] = &findings(&all_counts(&hits))[..] else {
