@@ -445,6 +445,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn remedies_spell_flags_as_the_engine_command_does() {
+        use kvindex_core::EngineKind::{Sglang, Vllm};
+        use kvindex_engines::EngineFlag::{CachedTokens, Rendering};
+        assert!(ASK_FOR_CACHED_TOKENS.contains(&CachedTokens.advice(Vllm)));
+        assert!(ASK_FOR_CACHED_TOKENS.contains(&CachedTokens.advice(Sglang)));
+        assert!(remedy_without_match("no_render_route").contains(&Rendering.advice(Vllm)));
+    }
+
+    #[test]
     fn evictions_beside_empty_caches_are_blamed_on_the_router() {
         let mut counts = HitCounts {
             samples: 100.0,

@@ -36,7 +36,7 @@ impl NodeHits<'_> {
         } else {
             now_ms
         };
-        let events = if spec.address.is_some() && worker.definition.streams.is_empty() {
+        let events = if worker.definition.lacks_events() {
             EventSupply::Absent
         } else {
             EventSupply::Expected
