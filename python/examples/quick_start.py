@@ -13,7 +13,8 @@ prompt = client.tokenize(request).prompt  # the token ids of a request's body
 
 # Let kvindex choose. The request counts as load until the block ends.
 with client.schedule(prompt) as reservation:
-    print("send it to", reservation.engine.address)
+    # The address is empty if no node has answered in time.
+    print("send it to", reservation.engine.address or "any engine")
 
 # Or choose yourself, from the best 16 matches.
 for worker in client.match_tokens(prompt.model, prompt.token_ids).workers:
