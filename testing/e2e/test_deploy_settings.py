@@ -248,13 +248,15 @@ def router_arguments_of_unit():
 
 
 def router_arguments_of_compose_file():
-    services = yaml.safe_load((DEPLOY / "compose/router.yaml").read_text())["services"]
-    command = services["router"]["command"]
-    return re.sub(
-        r"\$\{ENGINES:\?.*?\}", "10.0.0.7:8000 10.0.0.8:8000", command
-    ).split()
+    program = tools.COMPOSE / "bin/docker-compose"
+    config = processes.run(
+        *(program, "-f", DEPLOY / "compose/router.yaml", "config", "--format", "json"),
+        env={"ENGINES": "10.0.0.7:8000 10.0.0.8:8000"},
+    )
+    return json.loads(config.stdout)["services"]["router"]["command"]
 
 
+@pytest.mark.needs(tools.COMPOSE)
 @pytest.mark.parametrize(
     "arguments", [router_arguments_of_unit, router_arguments_of_compose_file]
 )

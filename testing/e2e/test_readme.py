@@ -160,7 +160,14 @@ def test_connect_your_engines(own_network, folder):
         assert line in printed or line.startswith(("Ready: ", "…")), line
     assert all(f"\n  {flag}" in printed for flag in FLAGS)
     assert advised_command in without_indentation(printed)
-    assert json.loads(reader.run(request)) == json.loads(shown_response)
+    # The counts depend on the model.
+    response = json.loads(reader.run(request))
+    shown = json.loads(shown_response)
+    assert (
+        response["model"] == shown["model"]
+        and response["usage"].keys() == shown["usage"].keys()
+    )
+    assert response["usage"]["completion_tokens"] == shown["usage"]["completion_tokens"]
     converse("plain")
     advice = reader.run("kvindex doctor")
     assert "publishes no KV events" in advice

@@ -4,7 +4,9 @@
 use anyhow::Context;
 use kvindex_engines::EngineAddress;
 use kvindex_gateway::Router;
-use kvindex_server::config::{Config, DescriptorBudget, Flags, LoadedConfig, LogConfig, MemoryLimit};
+use kvindex_server::config::{
+    Config, DescriptorBudget, Flags, LoadedConfig, LogConfig, MemoryLimit,
+};
 use kvindex_server::{App, ListenError, Listeners, RunningApp};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;

@@ -174,7 +174,10 @@ fn wrong_usage_names_the_remedy() {
         (&["router"], "kvindex router 10.0.0.7:8000"),
         (&["router", "gpu-1"], "must be HOST:PORT"),
         // With an unusable address, so that the command ends even if it overlooks the conflict.
-        (&["router", "a:1", "--server", "b", "--listen", "none"], "kvindex register"),
+        (
+            &["router", "a:1", "--server", "b", "--listen", "none"],
+            "kvindex register",
+        ),
         (
             &["register", "a:1", "b:1", "--endpoint", "tcp://a:2"],
             "one engine",

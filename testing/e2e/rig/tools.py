@@ -268,6 +268,7 @@ SCHEMATHESIS = Tool(
 )
 # What the commands in the documentation need.
 SHELL = Tool("shell", conda=("curl", "jq"))
+COMPOSE = Tool("compose", conda=("docker-compose",))
 SYSTEMD = Tool("systemd", debian=("systemd", "libsystemd-shared"))
 # The oldest and the newest libraries that the Python client supports.
 OLDEST_GRPC = Tool("oldest-grpc", wheels=("grpcio==1.62.3", "protobuf==4.25.8"))
