@@ -113,8 +113,13 @@ fn details_title(hits: &v1::ModelHits) -> String {
     } else {
         "Details"
     };
+    let queries = if hits.samples == 1 {
+        "query"
+    } else {
+        "queries"
+    };
     format!(
-        "{subject}: {} prompt tokens, {} queries sampled",
+        "{subject}: {} prompt tokens, {} {queries} sampled",
         hits.prompt_tokens, hits.samples
     )
 }
@@ -135,11 +140,7 @@ fn bins(hits: &v1::ModelHits) -> comfy_table::Table {
 }
 
 fn breaks(hits: &v1::ModelHits) -> comfy_table::Table {
-    let mut breaks = table(&[
-        "known prefix ends",
-        ">prompts",
-        ">followed by repeated text",
-    ]);
+    let mut breaks = table(&["the match ends", ">prompts", ">followed by repeated text"]);
     for found in hits.breaks.iter().take(3) {
         breaks.add_row([
             format!("after {} tokens", found.token),

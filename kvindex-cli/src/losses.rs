@@ -5,7 +5,7 @@ use kvindex_client::v1;
 use crate::printable;
 use crate::wrap::wrapped;
 
-const TITLE: &str = "What broke the cache, largest cause first:";
+const TITLE: &str = "What broke the cache, largest loss first:";
 /// The indent of a cause's lines, which is the width of its number.
 const INDENT: &str = "   ";
 

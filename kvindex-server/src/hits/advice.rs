@@ -80,7 +80,7 @@ pub fn summary(counts: &HitCounts) -> String {
     if rate.is_disputed {
         text += " kvindex's own count differs, so it gives no causes and no forecast.";
     } else if counts.samples > 0.0 && counts.samples < MIN_SAMPLES {
-        text += " There are too few queries to name causes.";
+        text += &format!(" Some causes show only after {MIN_SAMPLES} matched requests.");
     } else if !alarms(counts).is_empty() {
         text += " The bins and the curve are unreliable while there is an alarm.";
     } else if let [_, today, doubled, _] = counts.curve()[..] {
