@@ -144,11 +144,15 @@ impl LiveState {
         requests.filter_map(OwnRequest::attempt).collect()
     }
 
-    /// Returns the number of waiting requests in the engine's metrics.
-    pub(crate) fn waiting_requests(&self) -> u64 {
+    /// Returns the number of waiting requests in the engine's metrics; `None` if they have none.
+    pub(crate) fn measured_waiting_requests(&self) -> Option<u64> {
         let health = self.health.lock();
-        let waiting = health.metrics().and_then(|metrics| metrics.waiting);
-        waiting.unwrap_or(0)
+        health.metrics().and_then(|metrics| metrics.waiting)
+    }
+
+    /// Like [`measured_waiting_requests`](Self::measured_waiting_requests), with 0 for an unknown number.
+    pub(crate) fn waiting_requests(&self) -> u64 {
+        self.measured_waiting_requests().unwrap_or(0)
     }
 
     pub(crate) fn last_chosen(&self) -> Option<Instant> {

@@ -84,6 +84,7 @@ fn engines(pipeline: &Pipeline) -> String {
     let mut engines = pipeline.fleet.all();
     engines.sort_by(|one, other| one.address.authority.cmp(&other.address.authority));
     let row = |engine: &Arc<Engine>| {
+        let waiting = engine.state.measured_waiting_requests();
         let worker = match engine.worker.as_str() {
             "" => "not in the index",
             worker => worker,
@@ -94,7 +95,7 @@ fn engines(pipeline: &Pipeline) -> String {
             engine.role.name().to_owned(),
             engine.condition_name().replace('_', " "),
             engine.state.own_requests().to_string(),
-            engine.state.waiting_requests().to_string(),
+            waiting.map_or_else(|| NOT_MEASURED.to_owned(), |count| count.to_string()),
         ]
     };
     let headings = [

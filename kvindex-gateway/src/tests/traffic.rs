@@ -145,5 +145,7 @@ async fn page_begins_with_the_figures_also_without_a_node() {
         .map(|text| body.find(text));
         assert!(positions[0].is_some() && positions.is_sorted(), "{body}");
         assert!(!body.contains("0ns"), "{body}");
+        // These engines have no metrics, so their queues are unknown.
+        assert!(body.contains("<td>ready<td>0<td>-"), "{body}");
     }
 }

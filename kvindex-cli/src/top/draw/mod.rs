@@ -108,7 +108,8 @@ fn sections(
     }
     schedule_table(frame, schedule, board);
     shard_table(frame, shards, &board.shards);
-    hot_table(frame, hot, &board.hot);
+    let hottest = board.hot.chunks(SECTION_ROWS).next().unwrap_or_default();
+    hot_table(frame, hot, hottest);
     frame.render_widget(Paragraph::new(footer_line(view)), footer);
 }
 
@@ -576,8 +577,8 @@ fn hot_table(frame: &mut Frame<'_>, area: Rect, hot: &[HotRow]) {
         Constraint::Length(9),
         Constraint::Length(9),
         Constraint::Length(7),
+        Constraint::Fill(3),
         Constraint::Fill(2),
-        Constraint::Fill(1),
         Constraint::Length(16),
     ];
     let row = |prefix: &HotRow| {
