@@ -298,7 +298,8 @@ def test_hits_names_the_tools_that_coding_clients_change(fleet, fronts, front, r
     assert loss["tokens"] == pytest.approx(lost_tokens, abs=2 * BLOCK_SIZE)
     assert loss["estimated_tokens"] == 0
     printed = fleet.node.command("hits").stdout
-    assert "1. The tools changed in 2 requests" in printed
+    # Its rank depends on the detours that the scheduler takes to spread these conversations.
+    assert "The tools changed in 2 requests" in printed
     assert "`tools[6]` changed in 1 request of opencode" in printed
     assert "`tools[7]` was added in 1 request of QwenCode" in printed
 

@@ -110,7 +110,7 @@ fn text_of(cause: LossCause) -> CauseText {
         },
         LossCause::Detour => CauseText {
             event: "The scheduler chose another engine",
-            remedy: "With the default policy, it does so if the previous engine is too busy. If that is frequent, add engines.",
+            remedy: "The default policy moves a turn if its engine has more load or more conversations than another. A few moves are normal.",
         },
         LossCause::EngineUnavailable => CauseText {
             event: "The previous engine could not serve",
