@@ -266,7 +266,7 @@ fn section(title: String) -> Block<'static> {
     Block::new()
         .borders(Borders::TOP)
         .border_style(DIM)
-        .title(Line::styled(title, BOLD))
+        .title(Line::styled(title, BOLD.remove_modifier(Modifier::DIM)))
 }
 
 fn workers_with_details(frame: &mut Frame<'_>, area: Rect, board: &Dashboard, view: &mut View) {
