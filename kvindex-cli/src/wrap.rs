@@ -2,11 +2,12 @@
 
 use unicode_width::UnicodeWidthStr;
 
-/// Wraps a text to lines of at most `max_width` columns. Longer words are split.
+/// Wraps a text to lines of at most `max_width` columns. Longer words are split. A command in backticks stays on one
+/// line if it fits.
 pub(crate) fn wrapped(text: &str, max_width: usize) -> Vec<String> {
     let max_width = max_width.max(8);
     let mut lines = vec![String::new()];
-    for word in text.split_whitespace() {
+    for word in words(text, max_width) {
         let mut rest = word;
         while let Some(line) = lines.last_mut() {
             let blank = usize::from(!line.is_empty());
@@ -26,6 +27,27 @@ pub(crate) fn wrapped(text: &str, max_width: usize) -> Vec<String> {
     lines
 }
 
+/// Splits a text at white space, except within a command of at most `max_width` columns.
+fn words(text: &str, max_width: usize) -> Vec<&str> {
+    let word_end = |text: &str| text.find(char::is_whitespace).unwrap_or(text.len());
+    let mut words = Vec::new();
+    let mut rest = text.trim_start();
+    while !rest.is_empty() {
+        let mut end = word_end(rest);
+        if rest[..end].matches('`').count() == 1
+            && let Some(closing) = rest[end..].find('`')
+        {
+            let command_end = end + closing + word_end(&rest[end + closing..]);
+            if rest[..command_end].width() <= max_width {
+                end = command_end;
+            }
+        }
+        words.push(&rest[..end]);
+        rest = rest[end..].trim_start();
+    }
+    words
+}
+
 /// Returns the length in bytes of the longest start of the text that fits, at least one character.
 fn fitting_len(text: &str, max_width: usize) -> usize {
     let mut end = 0;
@@ -41,4 +63,22 @@ fn fitting_len(text: &str, max_width: usize) -> usize {
         end = after;
     }
     end
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_stays_on_one_line_if_it_fits() {
+        let text = "then run `kvindex workers`, and look";
+        assert_eq!(
+            wrapped(text, 20),
+            ["then run", "`kvindex workers`,", "and look"]
+        );
+        assert_eq!(
+            wrapped(text, 17),
+            ["then run `kvindex", "workers`, and", "look"]
+        );
+    }
 }

@@ -57,6 +57,9 @@ enum Listener {
     MetricsPort,
     Engine,
     OtherHttp(StatusCode),
+    OtherHttps(StatusCode),
+    /// It answers HTTP/1 with an error of gRPC, as a picker does.
+    OtherGrpc,
     /// It completes a TLS handshake, but does not answer HTTP/1.
     OtherTls,
     /// It accepts connections, but answers neither HTTP/1 nor TLS.
@@ -83,6 +86,8 @@ pub(crate) async fn describe(
         let may_be_proxy = matches!(
             listener,
             Listener::OtherHttp(_)
+                | Listener::OtherHttps(_)
+                | Listener::OtherGrpc
                 | Listener::OtherTls
                 | Listener::OtherTcp
                 | Listener::NodeBehindTls
@@ -112,15 +117,13 @@ fn message(listener: Listener, address: &str, symptom: Symptom) -> Option<String
         Listener::Engine => format!(
             "an inference engine\nto route requests to this engine, run `kvindex router {address}`"
         ),
-        Listener::OtherHttp(status) => {
-            format!("an HTTP server that answers a node's routes with status {status}")
-        }
+        Listener::OtherHttp(status) => format!("another HTTP server (status {status})"),
+        Listener::OtherHttps(status) => format!("another HTTPS server (status {status})"),
+        Listener::OtherGrpc => "another gRPC server, such as a picker".to_owned(),
         Listener::OtherTls | Listener::OtherTcp if symptom == Symptom::UnknownCall => {
-            "another gRPC server, such as a picker or the port between a cluster's nodes".to_owned()
+            "another gRPC server, such as the port between a cluster's nodes".to_owned()
         }
-        Listener::OtherTls => {
-            "a TLS server that does not answer HTTP/1, such as a picker".to_owned()
-        }
+        Listener::OtherTls => "a TLS server that does not answer HTTP/1".to_owned(),
         Listener::OtherTcp => {
             "a server that does not answer HTTP, such as an engine's port for KV events".to_owned()
         }
@@ -158,6 +161,7 @@ impl Probe {
         };
         match self.classify(&format!("https://{authority}")).await {
             Ok(Listener::Node) => Some(Listener::NodeBehindTls),
+            Ok(Listener::OtherHttp(status)) => Some(Listener::OtherHttps(status)),
             Ok(listener) => Some(listener),
             Err(_) if plain.is_some() => plain,
             Err(HttpError::Broken(_)) => Some(Listener::OtherTls),
@@ -185,6 +189,9 @@ impl Probe {
         let has_engine_metrics = metrics.contains("vllm:") || metrics.contains("sglang:");
         if models.contains(r#""data""#) || has_engine_metrics {
             return Ok(Listener::Engine);
+        }
+        if response.headers().contains_key("grpc-status") {
+            return Ok(Listener::OtherGrpc);
         }
         Ok(Listener::OtherHttp(response.status()))
     }

@@ -72,7 +72,7 @@ fn paragraph(finding: &Finding, width: usize) -> String {
         let line = printable::name(line);
         // An indented line is part of a command, which the user copies.
         if line.starts_with("  ") {
-            lines.push(line.into_owned());
+            lines.extend(command_lines(&line, width.saturating_sub(MARGIN)));
         } else {
             lines.extend(wrapped(&line, width.saturating_sub(MARGIN)));
         }
@@ -83,6 +83,15 @@ fn paragraph(finding: &Finding, width: usize) -> String {
         label(finding.verdict),
         lines.join(&line_break)
     )
+}
+
+/// Returns a line of a command. A JSON argument that does not fit gets a line for each field, which a shell accepts.
+fn command_lines(line: &str, width: usize) -> Vec<String> {
+    if line.len() <= width || !line.contains("'{") {
+        return vec![line.to_owned()];
+    }
+    let broken = line.replace(", \"", ",\n      \"");
+    broken.lines().map(str::to_owned).collect()
 }
 
 fn counts(findings: &[Finding]) -> String {
@@ -132,6 +141,12 @@ warning  memory: little
 
 1 failed, 1 with warnings, 1 skipped, 1 ok; --all lists every check";
         assert_eq!(text(&findings, Detail::Problems, 80), expected);
+    }
+
+    #[test]
+    fn long_json_argument_is_broken_between_its_fields() {
+        let lines = command_lines(r#"  --flag '{"a": 1, "b": 2}'"#, 20);
+        assert_eq!(lines, [r#"  --flag '{"a": 1,"#, r#"      "b": 2}'"#]);
     }
 
     #[test]

@@ -95,7 +95,7 @@ fn wrong_server_is_named() {
         (router.url.clone(), "a kvindex router"),
         (engine.address().to_string(), "an inference engine"),
         (engine_with_key.address().to_string(), "an inference engine"),
-        (web_server.address().to_string(), "an HTTP server"),
+        (web_server.address().to_string(), "another HTTP server"),
         (admin_port.address().to_string(), "admin port"),
         (events.address().to_string(), "port for KV events"),
     ];
