@@ -131,7 +131,7 @@ impl FieldChange {
         }
         let mut lines = vec![headline + ":"];
         if !self.before.is_empty() {
-            lines.push(quote::labelled("  before", &self.before));
+            lines.push(quote::labelled("  context", &self.before));
         }
         if let Some(previous) = &self.previous {
             lines.push(quote::labelled("- previous", previous));
@@ -271,7 +271,7 @@ mod tests {
             r#"{"system": "Today is\nMonday.", "messages": [{"role": "user", "content": "u"}]}"#;
         let now = previous.replace("Monday", r"\u001b[2J");
         let expected = r#"`system` was changed:
-  before   "Today is\n"
+  context  "Today is\n"
 - previous "Monday."
 + now      "\u{1b}[2J.""#;
         assert_eq!(described(previous, &now), expected);

@@ -92,9 +92,9 @@ impl Excerpt {
         let mut lines = wrapped(&format!("{lead}{place}."), width);
         if let Some(text) = &self.text {
             let at = quote::beginning(&text.at, MAX_PRINTED_CHARS);
-            lines.push(quote::labelled("  before", &text.before));
+            lines.push(quote::labelled("  context", &text.before));
             lines.push(quote::labelled(&format!("> {label}"), &at));
-            lines.push(quote::labelled("  after", &text.after));
+            lines.push(quote::labelled("  context", &text.after));
         }
         if let Some(problem) = &self.problem {
             lines.extend(wrapped(&printable::name(problem), width));
