@@ -389,7 +389,10 @@ class TestLive:
         assert prometheus.overview_value("Hit rate", "simulated") is None
 
     def test_errors_are_zero_only_for_a_model_with_requests(self, prometheus):
-        assert prometheus.overview_value("Errors", ".*") > 0
+        until(
+            "the invalid requests count",
+            lambda: prometheus.overview_value("Errors", ".*") > 0,
+        )
         assert prometheus.overview_value("Errors", "simulated") == 0
         assert prometheus.overview_value("Errors", "demo-model") is None
 

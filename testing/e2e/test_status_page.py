@@ -341,9 +341,7 @@ def test_a_narrow_screen_needs_no_horizontal_scrolling_with_all_unfolded(
     screenshot("ui-narrow-explain", "#explain", 1100)
 
 
-def test_a_prompt_that_the_engine_renders_differently_causes_a_notice(
-    page, fleet, screenshot
-):
+def test_a_prompt_that_the_engine_renders_differently_causes_a_notice(page, fleet):
     node = fleet[0]
     node.call("/v1/workers", {"worker_id": "support-0", "model": "support"})
     for number in range(30):
@@ -386,7 +384,6 @@ def test_a_prompt_that_the_engine_renders_differently_causes_a_notice(
     page.wait_for("#hit-models", "unmatched (multimodal): 3")
     page.wait_for("#hit-models", "cached at the chosen worker")
     assert page.count("#hit-models figure rect.bin-never_seen") > 0
-    screenshot("ui-hits", "#hits", 1200)
 
 
 def test_a_node_that_is_down_causes_a_notice(page, fleet, screenshot, module_scope):
@@ -552,28 +549,29 @@ def converse(router, number):
         messages.append({"role": "assistant", "content": answer})
 
 
+@pytest.fixture(scope="class")
+def demo(request):
+    """A single node whose engines have steady traffic, and lose some prefixes."""
+    with processes.scope("test_status_page/demo"):
+        node = Demo()
+        router = Router(node, *PATIENT, *BYTE_TOKENS)
+        router.wait("indexed_endpoints", 3)
+        numbers = count()
+
+        def is_filled():
+            steps = node.call("/v1/traffic")["total"]["steps"]
+            # The pictures of the documentation need a few minutes of data.
+            wanted = 18 if request.config.getoption("--write") else 1
+            return sum(step["requests"] > 0 for step in steps) >= wanted
+
+        with repeating(lambda: converse(router, next(numbers)), pause=8):
+            converse(router, next(numbers))
+            converse(router, next(numbers))
+            until("the plots have data", is_filled, seconds=600)
+            yield node
+
+
 class TestWithTraffic:
-    @pytest.fixture(scope="class")
-    def demo(self, request):
-        """A single node whose engines have steady traffic, and lose some prefixes."""
-        with processes.scope("test_status_page/demo"):
-            node = Demo()
-            router = Router(node, *PATIENT, *BYTE_TOKENS)
-            router.wait("indexed_endpoints", 3)
-            numbers = count()
-
-            def is_filled():
-                steps = node.call("/v1/traffic")["total"]["steps"]
-                # The pictures of the documentation need a few minutes of data.
-                wanted = 18 if request.config.getoption("--write") else 1
-                return sum(step["requests"] > 0 for step in steps) >= wanted
-
-            with repeating(lambda: converse(router, next(numbers)), pause=8):
-                converse(router, next(numbers))
-                converse(router, next(numbers))
-                until("the plots have data", is_filled, seconds=600)
-                yield node
-
     @pytest.fixture
     def page(self, browser, demo):
         browser.set_size(1440, 900)
@@ -608,16 +606,18 @@ class TestWithTraffic:
         tokens = [int(re.sub(r"\D", "", amount)) for amount in amounts]
         assert len(tokens) > 1 and tokens == sorted(tokens, reverse=True)
         screenshot("ui-breaks", "#losses", 600)
+        unfold(page)
+        screenshot("ui-hits", "#hits", 600)
 
     def test_colors_follow_the_system_unless_the_switch_overrides_them(
         self, page, screenshot
     ):
         light = page.run(BACKGROUND)
-        screenshot("ui-light", "html", 1200)
+        screenshot("ui-light", "html", 900)
         page.set_color_scheme("dark")
         dark = page.run(BACKGROUND)
         assert light != dark
-        screenshot("ui-dark", "html", 1200)
+        screenshot("ui-dark", "html", 900)
         for expected in [light, dark]:
             page.click("#theme")
             assert page.run(BACKGROUND) == expected

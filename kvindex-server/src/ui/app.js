@@ -154,7 +154,9 @@ function drawSelectedModels() {
   const isSelected = (model) => selected === ALL_MODELS || modelKey(model) === selected;
   const models = data.traffic?.models.filter(isSelected) ?? [];
   const workers = data.workers?.filter(isSelected);
-  const hits = data.hits && { ...data.hits, models: data.hits.models.filter(isSelected) };
+  // The statistics remember a model after its engines have left, but advice about it is of no use then.
+  const keysInUse = new Set([...models, ...(workers ?? [])].map(modelKey));
+  const hits = data.hits && { ...data.hits, models: data.hits.models.filter((model) => keysInUse.has(modelKey(model))) };
   if (data.traffic !== undefined) {
     const series = selected === ALL_MODELS ? data.traffic.total : models[0].series;
     drawFigures({ traffic: data.traffic, series, workers, hits });

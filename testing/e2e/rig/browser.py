@@ -18,7 +18,8 @@ class Browser:
         port = next(ports)
         fonts = folder / "fonts.conf"
         fonts.write_text(
-            f"<fontconfig><dir>{tools.CHROMIUM / 'usr/share/fonts'}</dir><cachedir>{folder}</cachedir></fontconfig>"
+            f"<fontconfig><dir>{tools.CHROMIUM / 'usr/share/fonts'}</dir><cachedir>{folder}</cachedir>"
+            "<alias><family>monospace</family><prefer><family>DejaVu Sans Mono</family></prefer></alias></fontconfig>"
         )
         env = {
             "LD_LIBRARY_PATH": tools.CHROMIUM.library_path,
