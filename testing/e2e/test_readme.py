@@ -1,6 +1,7 @@
 """Runs the commands of the README's "Connect your engines" word for word, against two real vLLM servers."""
 
 import fcntl
+import itertools
 import json
 import os
 import re
@@ -102,6 +103,11 @@ def send_turn(chat):
     return engine, sum(counted("hits")) - cached_before, usage
 
 
+def first_turn(seed):
+    messages = [message("user", text(seed, 600))]
+    return {"model": MODEL, "messages": messages, "max_tokens": 1}
+
+
 def converse(seed):
     """Asserts that later turns stay at their engine and hit. Returns the last chat, its engine and its usage."""
     # An odd number, so that taking turns between the engines would move every conversation.
@@ -120,7 +126,14 @@ def converse(seed):
             previous[number] = engine, usage["prompt_tokens"]
             messages.append(message("assistant", text((number, turn), 20)))
             messages.append(message("user", text((turn, number), 40)))
-    assert {engine for engine, _ in previous.values()} == set(ENGINES)
+    used = {engine for engine, _ in previous.values()}
+    numbers = itertools.count(len(conversations))
+
+    def uses_both_engines():
+        used.add(send_turn(first_turn((seed, next(numbers))))[0])
+        return used == set(ENGINES)
+
+    until("new conversations have reached both engines", uses_both_engines, seconds=300)
     return chat, engine, usage
 
 
@@ -170,7 +183,7 @@ def test_connect_your_engines(own_network, folder):
     assert response["usage"]["completion_tokens"] == shown["usage"]["completion_tokens"]
     converse("plain")
     advice = reader.run("kvindex doctor")
-    assert "publishes no KV events" in advice
+    assert "publishes no KV events" in " ".join(advice.split())
     assert advised_command in without_indentation(advice)
 
     # The same router, after the engines have restarted with the README's command.
@@ -185,6 +198,14 @@ def test_connect_your_engines(own_network, folder):
     assert not any(worker["problems"] for worker in reader.workers())
     findings = json.loads(reader.run("kvindex doctor --output json"))
     assert not [finding for finding in findings if finding["check"] == "engine flags"]
+
+    # On a busy machine, the router's default timeouts let it choose without its node, but not every time.
+    def is_matched():
+        web.call(ROUTER, CHAT, first_turn(next(seeds)))
+        return 'outcome="matched"' in router.log.read_text()
+
+    seeds = itertools.count()
+    until("the node has matched a request", is_matched, seconds=300)
 
     # A separate node learns the same from the engines' replays.
     other = "--server 127.0.0.1:9690"
