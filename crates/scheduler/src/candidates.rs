@@ -17,6 +17,8 @@ pub struct Offer {
     pub excluded: EngineSet,
     /// What the index shows. It may name engines that are no candidates.
     pub matches: Matches,
+    /// The engines about which `matches` says nothing, although the index has answered for the others.
+    pub unseen_caches: EngineSet,
 }
 
 impl Offer {
@@ -27,6 +29,7 @@ impl Offer {
             candidates,
             excluded: EngineSet::default(),
             matches: Matches::default(),
+            unseen_caches: EngineSet::default(),
         }
     }
 
@@ -41,6 +44,13 @@ impl Offer {
     #[must_use]
     pub fn with_matches(mut self, matches: Matches) -> Self {
         self.matches = matches;
+        self
+    }
+
+    /// Sets the engines whose caches the index cannot see. An earlier turn counts as cached there without a match.
+    #[must_use]
+    pub fn with_unseen_caches(mut self, engines: EngineSet) -> Self {
+        self.unseen_caches = engines;
         self
     }
 }

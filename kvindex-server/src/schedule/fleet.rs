@@ -35,6 +35,8 @@ pub(crate) struct ModelFleet {
     pub(super) unusable: EngineSet,
     /// The engines that have sent events.
     pub(super) indexed: EngineSet,
+    /// The engines from which none are expected.
+    pub(super) without_events: EngineSet,
     pub(super) suspect: EngineSet,
     pub(super) trust_counts: TrustCounts,
     /// Tokens per block, for a prompt that the index has no blocks for yet.
@@ -160,6 +162,8 @@ impl ModelFleet {
             self.trust_counts[stream.state as usize] += 1;
             if stream.state != TrustState::Pending {
                 self.indexed.insert(engine.id);
+            } else if engine.lacks_events {
+                self.without_events.insert(engine.id);
             }
             if stream.state == TrustState::Suspect {
                 self.suspect.insert(engine.id);

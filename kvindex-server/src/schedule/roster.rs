@@ -21,6 +21,8 @@ pub(crate) struct FleetEngine {
     pub(crate) address: Option<String>,
     /// Whether the worker is drained, or its pod is not ready.
     pub(crate) is_withdrawn: bool,
+    /// Whether its engine has told no events that a node can follow.
+    pub(super) lacks_events: bool,
     /// `None` if the worker's definition has none.
     pub(super) role: Option<Role>,
     pub(super) group: Option<Arc<str>>,
@@ -96,6 +98,7 @@ impl Roster {
                     stream,
                     address: own_address.or_else(|| spec.address.clone()),
                     is_withdrawn: worker.drained || worker.definition.pod_unready,
+                    lacks_events: worker.definition.lacks_events(),
                     role: spec.role.as_deref().map(|role| Role::of_label(Some(role))),
                     group: spec.pd_group.as_deref().map(Arc::from),
                     registration: worker.registration,

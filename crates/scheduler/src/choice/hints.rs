@@ -2,6 +2,7 @@
 //!
 //! For example, the index has answered for the first 40,000 of 75,000 tokens, and the previous turn had 70,000. If the
 //! engine of that turn has the 40,000, it counts as having 70,000. If it lacks them, the whole prompt counts as its work.
+//! For an engine without events, the index has answered for no part.
 
 use super::Chooser;
 use crate::assignment::Reason;
@@ -64,6 +65,17 @@ impl Chooser<'_> {
         let Some(priced) = engines.find(|priced| priced.engine == engine) else {
             return;
         };
+        if reason == Reason::SameConversation && self.pending.offer.unseen_caches.contains(engine) {
+            // The part that another engine has is in common use, so this one has probably kept it too.
+            let shared = longest.min(end);
+            let expected = shared + (SENT_SHARE * f64::from(end - shared)) as u32;
+            if expected > priced.cached.all {
+                priced.hinted = Some(reason);
+                priced.cached = priced.cached.map(|tokens| tokens.max(expected));
+                priced.assumed = priced.cached;
+            }
+            return;
+        }
         if unknown == 0 || priced.cached.all < least_match(longest) {
             return;
         }

@@ -1,6 +1,6 @@
 //! Turns of which the index knows only the beginning.
 
-use kvindex_scheduler::{Cached, EngineId, Hint, Prefix, Reason, Request};
+use kvindex_scheduler::{Cached, EngineId, EngineSet, Hint, Prefix, Reason, Request};
 
 use crate::rig::{BLOCK_TOKENS, Prompt, Rig, SECOND, cached, only};
 
@@ -80,4 +80,18 @@ fn new_question_about_a_document_is_work_at_the_engine_of_the_last_one() {
     let question = turn(43_000, 0).with_hint(Hint::SentOnly(EngineId(0), KNOWN));
     let assignment = after_turn(42_000, 0).assign(question, &cached(&[KNOWN, 0]));
     assert_eq!(assignment.prefill.cached.all, KNOWN);
+}
+
+#[test]
+fn turn_stays_at_an_engine_without_events_although_another_has_its_system_prompt() {
+    let whole = turn(KNOWN + 1000, KNOWN).with_known_tokens(KNOWN + 1000);
+    for (request, last_tokens) in [(turn(71_000, 70_001), 70_001), (whole, KNOWN)] {
+        for system_tokens in [1600, 36_000] {
+            let offer =
+                cached(&[0, system_tokens]).with_unseen_caches(EngineSet::from_iter([EngineId(0)]));
+            let assignment = after_turn(last_tokens, 0).assign(request.clone(), &offer);
+            assert_eq!(assignment.prefill.engine, EngineId(0), "{system_tokens}");
+            assert_eq!(assignment.reason, Reason::SameConversation);
+        }
+    }
 }
