@@ -286,7 +286,7 @@ fn model_hits(
         recomputed_tokens: total.computed.recomputed as u64,
         samples: total.samples as u64,
         checks: total.checks as u64,
-        losses: total.losses.ranked(),
+        losses: total.losses.supported(rate).ranked(),
         requests: total
             .requests
             .iter()

@@ -27,6 +27,12 @@ const MAX_LENGTH_ERROR: f64 = 0.3;
 const ASK_FOR_CACHED_TOKENS: &str = "Start vLLM with --enable-prompt-tokens-details, and SGLang with \
     --enable-cache-report. A streamed chat or completion also needs \"stream_options\": {\"include_usage\": true}.";
 
+/// A bin and the lost turns both show these two causes, so they share their remedies.
+pub(super) const EVICTION_REMEDY: &str =
+    "Unless engines have restarted, enlarge the KV cache, offload it to host memory, or add engines.";
+pub(super) const DETOUR_REMEDY: &str = "A few moves are the price of an even load. If there are many, add engines, and \
+    use the default --policy. If your own router chooses, give matches more weight.";
+
 /// A cause of lost hits.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct HitFinding {
@@ -78,7 +84,7 @@ pub fn summary(counts: &HitCounts) -> String {
     let rate = HitRate::of(counts);
     let mut text = headline(counts);
     if rate.is_disputed {
-        text += " kvindex's own count differs, so it gives no causes and no forecast.";
+        text += " kvindex's own count differs, so the forecast and the causes that rest on it are left out.";
     } else if counts.samples > 0.0 && counts.samples < MIN_SAMPLES {
         text += &format!(" Some causes show only after {MIN_SAMPLES} matched requests.");
     } else if !alarms(counts).is_empty() {
@@ -130,7 +136,7 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     all.extend(prompt_forms(counts));
     all.extend(missing_router(counts));
     all.extend(large_bins(counts));
-    all.extend(counts.losses.findings(counts.prompt_tokens()));
+    all.extend(counts.losses.supported(HitRate::of(counts)).findings(counts.prompt_tokens()));
     all
 }
 
@@ -215,14 +221,13 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
             Bin::Elsewhere,
             "routed_past",
             "were cached at a worker that the router did not choose",
-            "kvindex chooses another worker if the one with the match is busy, or if --policy is not cost; add \
-             engines, or remove that flag. If your own router chooses, give matches more weight.",
+            DETOUR_REMEDY,
         ),
         (
             Bin::Evicted,
             Bin::Evicted.name(),
             "had been evicted",
-            "Enlarge the KV cache, offload it to host memory, or add workers.",
+            EVICTION_REMEDY,
         ),
         (
             Bin::Cleared,
@@ -242,6 +247,9 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
         }
         let share = percent(counts.share(bin));
         let mut message = format!("{share} of the prompt tokens {what}.");
+        if counts.losses.is_part_of(bin) {
+            message += " That includes the turns that have lost their prefix in this way.";
+        }
         // Only whole prompts count as unused.
         if by_beginning >= MIN_ESTIMATED_SHARE && bin != Bin::Unused {
             message += " The share is an estimate, because long conversations were matched by their beginnings.";

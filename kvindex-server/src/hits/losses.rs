@@ -9,7 +9,9 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::advice::HitFinding;
+use super::advice::{DETOUR_REMEDY, EVICTION_REMEDY, HitFinding};
+use super::counts::Bin;
+use super::rate::HitRate;
 
 /// Sources that a cause keeps in each period: about 1 KB. The further ones can still grow into the shown ones.
 const MAX_SOURCES: usize = 8;
@@ -47,6 +49,7 @@ struct SourceName {
 struct LossSum {
     requests: u64,
     tokens: u64,
+    estimated_requests: u64,
     estimated_tokens: u64,
 }
 
@@ -106,11 +109,11 @@ fn text_of(cause: LossCause) -> CauseText {
         },
         LossCause::Evicted => CauseText {
             event: "The previous turn was no longer cached",
-            remedy: "Unless engines have restarted, enlarge the KV cache, offload it to host memory, or add engines.",
+            remedy: EVICTION_REMEDY,
         },
         LossCause::Detour => CauseText {
             event: "The scheduler chose another engine",
-            remedy: "The default policy moves a turn if its engine has more load or more conversations than another. A few moves are normal.",
+            remedy: DETOUR_REMEDY,
         },
         LossCause::EngineUnavailable => CauseText {
             event: "The previous engine could not serve",
@@ -169,6 +172,7 @@ impl ReportedLoss {
             sum: LossSum {
                 requests: 1,
                 tokens,
+                estimated_requests: report.estimated.into(),
                 estimated_tokens: if report.estimated { tokens } else { 0 },
             },
         })
@@ -180,6 +184,15 @@ impl LossSum {
         self.requests = self.requests.saturating_add(other.requests);
         self.tokens = self.tokens.saturating_add(other.tokens);
         self.estimated_tokens = self.estimated_tokens.saturating_add(other.estimated_tokens);
+        self.estimated_requests = self.estimated_requests.saturating_add(other.estimated_requests);
+    }
+
+    fn remove_estimates(&mut self) {
+        *self = Self {
+            requests: self.requests.saturating_sub(self.estimated_requests),
+            tokens: self.tokens.saturating_sub(self.estimated_tokens),
+            ..Self::default()
+        };
     }
 
     fn requests_text(self) -> String {
@@ -307,6 +320,32 @@ impl Losses {
         }
     }
 
+    /// Returns the losses that may be shown beside `rate`. Estimates rest on matches, which the engines may contradict.
+    pub(crate) fn supported(&self, rate: HitRate) -> Self {
+        let mut losses = self.clone();
+        if rate.is_disputed {
+            for cause in losses.0.values_mut() {
+                cause.sum.remove_estimates();
+                for source in &mut cause.sources {
+                    source.sum.remove_estimates();
+                }
+                cause.sources.retain(|source| source.sum.requests > 0);
+            }
+            losses.0.retain(|_, cause| cause.sum.requests > 0);
+        }
+        losses
+    }
+
+    /// Returns true if a bin counts the tokens of one of these causes too.
+    pub(super) fn is_part_of(&self, bin: Bin) -> bool {
+        let cause = match bin {
+            Bin::Evicted => LossCause::Evicted,
+            Bin::Elsewhere => LossCause::Detour,
+            _ => return false,
+        };
+        self.0.contains_key(&i32::from(cause))
+    }
+
     /// Returns the causes, largest first. Leaves out those that only a later version knows.
     pub(crate) fn ranked(&self) -> Vec<v1::CacheLoss> {
         let mut ranked = Vec::new();
@@ -329,7 +368,7 @@ impl Losses {
                 continue;
             }
             let message = match loss.sources.first() {
-                Some(largest) => format!("{} Above all, {}.", loss.message, largest.message),
+                Some(largest) => format!("{} The largest part of that: {}.", loss.message, largest.message),
                 None => loss.message,
             };
             findings.push(HitFinding {
@@ -346,6 +385,8 @@ impl Losses {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use super::super::advice::findings;
+    use super::super::counts::HitCounts;
     use super::*;
 
     fn changed_tool(client: &str, tokens: u64) -> v1::LostPrefix {
@@ -403,6 +444,44 @@ mod tests {
         assert_eq!(loss.estimated_tokens, 1005);
         assert!(loss.message.contains("about 2,005"), "{}", loss.message);
         assert!(loss.sources[0].message.contains("estimate"));
+    }
+
+    #[test]
+    fn estimates_are_left_out_while_the_engines_contradict_the_matches() {
+        let estimated = |report| v1::LostPrefix {
+            estimated: true,
+            ..report
+        };
+        let all = losses([
+            estimated(evicted(9000)),
+            estimated(changed_tool("a", 5000)),
+            changed_tool("b", 1000),
+        ]);
+        let mut rate = HitRate::of(&HitCounts::default());
+        assert_eq!(all.supported(rate), all);
+        rate.is_disputed = true;
+        assert_eq!(all.supported(rate), losses([changed_tool("b", 1000)]));
+    }
+
+    #[test]
+    fn bin_and_loss_of_one_cause_have_one_remedy() {
+        for (bin, cause) in [
+            (Bin::Evicted, LossCause::Evicted),
+            (Bin::Elsewhere, LossCause::Detour),
+        ] {
+            let mut report = evicted(500);
+            report.set_cause(cause);
+            let mut counts = HitCounts {
+                samples: 100.0,
+                block_size: 16,
+                losses: losses([report]),
+                ..HitCounts::default()
+            };
+            counts.bins[bin as usize] = 1000.0;
+            let finding = findings(&counts).remove(0);
+            assert_eq!(finding.remedy, counts.losses.ranked()[0].remedy);
+            assert!(finding.message.contains("That includes"), "{finding:?}");
+        }
     }
 
     #[test]
