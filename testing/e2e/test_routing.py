@@ -93,10 +93,11 @@ def repair(engine):
 
 
 @pytest.fixture
-def fleet(engines):
+def fleet(engines, request):
+    """A parameter limits the number of engines."""
     for engine in engines:
         repair(engine)
-    return Fleet(engines)
+    return Fleet(engines[: getattr(request, "param", None)])
 
 
 @pytest.fixture
@@ -272,6 +273,7 @@ def test_a_long_conversation_stays_on_its_engine_without_token_ids(fleet, record
 
 
 @pytest.mark.parametrize("front", FRONTS)
+@pytest.mark.parametrize("fleet", [None, 1], ids=["all", "one"], indirect=True)
 def test_hits_names_the_tools_that_coding_clients_change(fleet, fronts, front, record):
     previous_prompts = {}
     lost_tokens = 0
@@ -298,7 +300,12 @@ def test_hits_names_the_tools_that_coding_clients_change(fleet, fronts, front, r
     assert loss["tokens"] == pytest.approx(lost_tokens, abs=2 * BLOCK_SIZE)
     assert loss["estimated_tokens"] == 0
     printed = fleet.node.command("hits").stdout
-    # Its rank depends on the detours that the scheduler takes to spread these conversations.
+    losses = fleet.node.call("/v1/hits")["models"][0]["losses"]
+    # The scheduler may take detours on purpose, to spread the conversations over empty engines.
+    avoidable = [loss["cause"] for loss in losses if loss["cause"] != "detour"]
+    assert avoidable[0] == "tools_changed", losses
+    if len(fleet.engines) == 1:
+        assert "1. The tools changed" in printed
     assert "The tools changed in 2 requests" in printed
     assert "`tools[6]` changed in 1 request of opencode" in printed
     assert "`tools[7]` was added in 1 request of QwenCode" in printed

@@ -29,6 +29,7 @@ mod demand;
 mod describe;
 mod detokenize;
 mod event_sources;
+pub mod fields;
 mod flags;
 mod form;
 mod json;

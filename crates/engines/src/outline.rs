@@ -7,49 +7,24 @@
 //! The same pass lists the request's parts, each with a hash of its own (`parts.rs`). Each text is hashed once for both.
 
 use kvindex_core::EngineKind;
+use std::sync::Arc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::body::RequestBody;
+use crate::fields::{
+    BILLING_LINE, CACHE_MARKER, CONTENT_FIELDS, SETTINGS, SYSTEM_PROMPTS, THOUGHT_FIELDS,
+};
 use crate::json::{for_each_field, for_each_item};
 use crate::parts::{PartField, PartKind, PartList, PartText, RequestPart};
+use crate::response::Needle;
 
-/// Fields besides the text that select a cache or change the rendered prompt. A field that is missing here makes an
-/// estimate worse, but no rendered prompt wrong.
-pub(crate) const SETTINGS: [&str; 18] = [
-    "model",
-    "cache_salt",
-    "extra_key",
-    "lora_path",
-    "chat_template",
-    "chat_template_kwargs",
-    "add_special_tokens",
-    "truncate_prompt_tokens",
-    "truncation_side",
-    "reasoning",
-    "reasoning_effort",
-    "thinking",
-    "output_config",
-    "response_format",
-    "tool_choice",
-    "tools",
-    "documents",
-    "previous_response_id",
-];
-/// The system prompts of Messages and of Responses.
-pub(crate) const SYSTEM_PROMPTS: [&str; 2] = ["system", "instructions"];
-/// The fields in which a message or a part has its text, or further parts.
-const CONTENT_FIELDS: [&str; 3] = ["content", "output", "text"];
 /// The roles of the messages that the model has not written, as JSON.
 const CLIENT_ROLES: [&str; 4] = [r#""system""#, r#""developer""#, r#""user""#, TOOL_ROLE];
 const TOOL_ROLE: &str = r#""tool""#;
 /// A part is media if its type or the name of a field contains one of these. An engine may download such a part.
 const MEDIA_WORDS: [&str; 6] = ["image", "audio", "video", "file", "document", "embeds"];
-/// The fields of an answer, or of a part of one, that have the model's thoughts.
-const THOUGHT_FIELDS: [&str; 3] = ["reasoning", "reasoning_content", "thinking"];
 /// Occurs in the tag that ends thoughts within an answer's text, however the tag's brackets are escaped.
-const THOUGHT_END: &[u8] = b"/think";
-/// Claude Code starts its system prompt with a line that changes in every request. vLLM removes it, and SGLang does not.
-const BILLING_PART: &str = "\"x-anthropic-billing-header";
+static THOUGHT_END: Needle = Needle::new("/think");
 
 /// Long texts are hashed in pieces of this size.
 const PIECE_BYTES: usize = 4096;
@@ -117,7 +92,7 @@ pub struct Outline {
     /// The key before the last answer of the model, where the previous request ended. In a first turn, it is `end`.
     pub previous_turn: PrefixKey,
     /// Its settings, tools, system prompts and messages; empty if it has more than 4,096.
-    pub parts: Vec<RequestPart>,
+    pub parts: Arc<[RequestPart]>,
     pub(crate) media: Option<MediaPosition>,
 }
 
@@ -222,7 +197,7 @@ impl OutlineBuilder {
 
     fn add_tool(&mut self, tools: PartField<'_>, tool: &str) {
         let is_object = for_each_field(tool, |name, value| {
-            if name != "cache_control" {
+            if name != CACHE_MARKER {
                 // Templates print the names too.
                 self.add_text(name.as_bytes());
                 self.add_text(value.as_bytes());
@@ -254,11 +229,12 @@ impl OutlineBuilder {
 
     /// Returns the part of a JSON string that may reach the prompt.
     fn rendered_text<'a>(&self, text: &'a str) -> &'a str {
-        if !self.removes_billing_line || !self.is_in_system || !text.starts_with(BILLING_PART) {
+        let is_billing = |inner: &str| inner.starts_with(BILLING_LINE);
+        let is_removed = self.removes_billing_line && self.is_in_system;
+        if !is_removed || !text.strip_prefix('"').is_some_and(is_billing) {
             return text;
         }
-        // A line end is an escape.
-        text.find('\\').map_or("", |line_end| &text[line_end..])
+        text.find(r"\n").map_or("", |line_end| &text[line_end..])
     }
 
     fn add_text(&mut self, text: &[u8]) {
@@ -297,10 +273,7 @@ impl OutlineBuilder {
                 PartKind::System
             }
             Some(role) if CLIENT_ROLES.contains(&role) => PartKind::Input,
-            _ if self.has_thoughts => PartKind::Reasoning,
-            _ if memchr::memmem::find(message.as_bytes(), THOUGHT_END).is_some() => {
-                PartKind::Reasoning
-            }
+            _ if self.has_thoughts || THOUGHT_END.is_in(message.as_bytes()) => PartKind::Reasoning,
             _ => PartKind::Answer,
         }
     }
@@ -344,8 +317,7 @@ impl OutlineBuilder {
         let mut is_media = depth > MAX_DEPTH;
         let names_media = |text: &str| MEDIA_WORDS.iter().any(|word| text.contains(word));
         let is_object = for_each_field(part, |name, value| match name {
-            // Clients move this marker with every turn.
-            _ if value == "null" || name == "cache_control" => {}
+            _ if value == "null" || name == CACHE_MARKER => {}
             // Not hashed, so that a string and a list with one text part are equal. An escape could hide a word.
             "type" => {
                 is_media |= names_media(value) || value.contains('\\');
@@ -408,7 +380,7 @@ impl OutlineBuilder {
 
     fn finish(self) -> Outline {
         let mut outline = self.outline;
-        outline.parts = self.listed.finish();
+        outline.parts = self.listed.finish().into();
         if !outline.has_history {
             outline.first_turn = outline.end;
             outline.previous_turn = outline.end;

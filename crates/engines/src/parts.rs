@@ -10,17 +10,8 @@ use std::str::FromStr;
 use strum::VariantArray;
 
 use crate::body::RequestBody;
-use crate::outline::{SETTINGS, SYSTEM_PROMPTS};
+use crate::fields::{PROMPT_FIELDS, SETTINGS, SYSTEM_PROMPTS};
 
-/// The fields in which the APIs have their messages, text or token ids.
-const PROMPT_FIELDS: [&str; 6] = [
-    "messages",
-    "input",
-    "prompt",
-    "token_ids",
-    "input_ids",
-    "text",
-];
 /// A request with more parts lists none. The longest conversations of agents have about 1,000 messages.
 const MAX_PARTS: usize = 4096;
 /// Beyond [`FREE_PARTS`], a request needs this many bytes of JSON for each part, which the shortest real message has.
@@ -385,7 +376,11 @@ mod tests {
     fn parts_for(kind: EngineKind, request: &Value) -> Vec<RequestPart> {
         let body = body(request);
         let api = Api::of_body(&body).unwrap();
-        PromptRequest::read(api, &body, kind).unwrap().outline.parts
+        PromptRequest::read(api, &body, kind)
+            .unwrap()
+            .outline
+            .parts
+            .to_vec()
     }
 
     fn parts(request: &Value) -> Vec<RequestPart> {

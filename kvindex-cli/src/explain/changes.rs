@@ -2,22 +2,28 @@
 //! `kvindex hits`; within a changed part, the comparison goes on to the first text that differs.
 
 use kvindex_core::EngineKind;
+use kvindex_engines::fields::CACHE_MARKER;
 use kvindex_engines::{Api, Edit, PartChange, PartKind, PromptRequest, RequestBody, RequestPart};
 use serde::Serialize;
+use std::sync::Arc;
 
 use super::json::{Json, field_path};
 use super::quote::{self, CONTEXT_CHARS, common_prefix};
 use crate::printable;
 
-/// Anthropic's marker, which clients move in each turn. It is no part of a prompt.
-const CACHE_MARKER: &str = "cache_control";
+/// What a changed billing line costs depends on the engine, which this comparison does not ask.
+const BILLING_NOTE: &str =
+    "vLLM removes this line. SGLang keeps it, and computes all after it again.";
 /// Characters of a tool's name that are printed. The APIs allow 64.
 const MAX_NAME_CHARS: usize = 64;
 
 /// A request with its parts.
 pub(super) struct ComparedRequest {
     body: RequestBody,
-    parts: Vec<RequestPart>,
+    /// As vLLM reads them.
+    parts: Arc<[RequestPart]>,
+    /// As SGLang reads them, which keeps Claude Code's billing line.
+    parts_with_billing: Arc<[RequestPart]>,
 }
 
 /// The first difference in the settings, the tools, the system prompt or the messages.
@@ -35,6 +41,8 @@ pub(super) struct FieldChange {
     previous: Option<String>,
     /// The same in the request.
     now: Option<String>,
+    /// Set if only some engines see the change.
+    note: Option<&'static str>,
 }
 
 /// The two values of a field.
@@ -53,13 +61,21 @@ impl ComparedRequest {
         let api = api
             .or_else(|| Api::of_body(&body))
             .ok_or("has no prompt; expected messages, prompt, input or text")?;
-        let request =
-            PromptRequest::read(api, &body, EngineKind::Vllm).map_err(|error| error.to_string())?;
-        let parts = request.outline.parts;
+        let parts_for = |kind| match PromptRequest::read(api, &body, kind) {
+            Ok(request) => Ok(request.outline.parts),
+            Err(error) => Err(error.to_string()),
+        };
+        let parts = parts_for(EngineKind::Vllm)?;
+        let parts_with_billing =
+            parts_for(EngineKind::Sglang).unwrap_or_else(|_| Arc::clone(&parts));
         if parts.is_empty() {
             return Err("has no tools and messages, or too many to compare".into());
         }
-        Ok(Self { body, parts })
+        Ok(Self {
+            body,
+            parts,
+            parts_with_billing,
+        })
     }
 
     fn value(&self, part: Option<RequestPart>) -> Option<Json> {
@@ -75,7 +91,16 @@ pub(super) fn between(previous: &ComparedRequest, now: &ComparedRequest) -> Vec<
         let new = now.value(change.next);
         FieldChange::new(change, old.as_ref(), new.as_ref())
     };
-    changes.iter().map(describe).collect()
+    let mut described = Vec::from_iter(changes.iter().map(describe));
+    for change in kvindex_engines::changes(&previous.parts_with_billing, &now.parts_with_billing) {
+        if changes.iter().all(|known| known.path != change.path) {
+            described.push(FieldChange {
+                note: Some(BILLING_NOTE),
+                ..describe(&change)
+            });
+        }
+    }
+    described
 }
 
 impl FieldChange {
@@ -120,6 +145,7 @@ impl FieldChange {
             before: quote::ending(before, CONTEXT_CHARS),
             previous: previous.as_deref().map(rest),
             now: now.as_deref().map(rest),
+            note: None,
         }
     }
 
@@ -139,6 +165,7 @@ impl FieldChange {
         if let Some(now) = &self.now {
             lines.push(quote::labelled("+ now", now));
         }
+        lines.extend(self.note.map(str::to_owned));
         lines
     }
 }
@@ -275,6 +302,22 @@ mod tests {
 - previous "Monday."
 + now      "\u{1b}[2J.""#;
         assert_eq!(described(previous, &now), expected);
+    }
+
+    #[test]
+    fn billing_line_is_named_and_hides_no_other_change() {
+        let request = |billing: u32, text: &str| {
+            let system = format!(
+                r#"[{{"text": "x-anthropic-billing-header: {billing}"}}, {{"text": "{text}"}}]"#
+            );
+            format!(r#"{{"system": {system}, "messages": [{{"role": "user", "content": "u"}}]}}"#)
+        };
+        let alone = described(&request(1, "a"), &request(2, "a"));
+        assert!(alone.starts_with("`system[0].text` was changed"), "{alone}");
+        assert!(alone.ends_with(BILLING_NOTE), "{alone}");
+        let both = described(&request(1, "a"), &request(2, "b"));
+        assert!(both.starts_with("`system[1].text` was changed"), "{both}");
+        assert!(both.ends_with(BILLING_NOTE), "{both}");
     }
 
     #[test]

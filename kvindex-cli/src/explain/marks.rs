@@ -11,40 +11,17 @@
 //!
 //! Without its marks, the copy must be the prompt. The marks then give each field's position in it.
 
+use kvindex_engines::fields::{BILLING_LINE, has_message_text, has_prompt};
 use serde::Serialize;
 use std::ops::Range;
 
 use super::json::{Json, field_path};
 use super::quote::{common_prefix, common_suffix};
 
-/// The fields of a request that contain its prompt, in any API.
-const PROMPT_FIELDS: [&str; 8] = [
-    "tools",
-    "documents",
-    "system",
-    "instructions",
-    "messages",
-    "input",
-    "prompt",
-    "text",
-];
-/// The fields that have free text. A mark in another one, such as a role or a type, could make the request invalid.
-const TEXT_FIELDS: [&str; 12] = [
-    "content",
-    "text",
-    "description",
-    "system",
-    "instructions",
-    "input",
-    "prompt",
-    "output",
-    "thinking",
-    "reasoning",
-    "reasoning_content",
-    "refusal",
-];
-/// vLLM removes a line with this beginning from the system prompt, and would keep it after a mark.
-const BILLING_LINE: &str = "x-anthropic-billing-header";
+/// The settings that templates print as text, beside the prompt.
+const PRINTED_SETTINGS: [&str; 2] = ["tools", "documents"];
+/// The fields that have free text, besides those of prompts and messages.
+const FURTHER_TEXT_FIELDS: [&str; 2] = ["description", "refusal"];
 /// The last letters of the marks before and after a text.
 const BEGIN: char = 'b';
 const END: char = 'e';
@@ -73,11 +50,11 @@ pub(super) struct Place {
 /// Which strings below a value get marks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Scope {
-    /// Those of [`TEXT_FIELDS`], and the arguments of tool calls.
+    /// Free texts, and the arguments of tool calls.
     Messages,
-    /// Those of [`TEXT_FIELDS`], and names.
+    /// Free texts, and names.
     Tools,
-    /// Only those of [`TEXT_FIELDS`], because `tool_choice` refers to a name.
+    /// Only free texts, because `tool_choice` refers to a name.
     ToolsWithChoice,
     /// All strings.
     Arguments,
@@ -121,6 +98,11 @@ struct Span<'a> {
     bytes: Range<usize>,
 }
 
+/// Returns false for a field in which a mark could make the request invalid, such as a role or a type.
+fn has_free_text(name: &str) -> bool {
+    has_prompt(name) || has_message_text(name) || FURTHER_TEXT_FIELDS.contains(&name)
+}
+
 impl MarkedRequest {
     /// Creates the copy. Returns `None` if the request has no text.
     pub(super) fn new(request: &str) -> Option<Self> {
@@ -139,7 +121,7 @@ impl MarkedRequest {
             return None;
         };
         for (name, value) in fields {
-            if PROMPT_FIELDS.contains(&name.as_str()) {
+            if has_prompt(name) || PRINTED_SETTINGS.contains(&name.as_str()) {
                 let scope = if name == "tools" {
                     tools
                 } else {
@@ -258,7 +240,7 @@ impl Marker {
             }
             Json::Text(text) => {
                 let is_name = scope == Scope::Tools && name == "name";
-                if scope == Scope::Arguments || is_name || TEXT_FIELDS.contains(&name) {
+                if scope == Scope::Arguments || is_name || has_free_text(name) {
                     self.enclose(text, path);
                 }
             }
@@ -286,6 +268,7 @@ impl Marker {
     /// Puts the marks inside the white space at the text's ends, because many templates remove that.
     fn enclose(&mut self, text: &mut String, path: &str) {
         let mut kept = text.as_str();
+        // vLLM would keep this line after a mark.
         if kept.starts_with(BILLING_LINE) {
             kept = kept.split_once('\n').map_or("", |(_, rest)| rest);
         }

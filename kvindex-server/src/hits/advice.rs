@@ -28,8 +28,7 @@ const ASK_FOR_CACHED_TOKENS: &str = "Start vLLM with --enable-prompt-tokens-deta
     --enable-cache-report. A streamed chat or completion also needs \"stream_options\": {\"include_usage\": true}.";
 
 /// A bin and the lost turns both show these two causes, so they share their remedies.
-pub(super) const EVICTION_REMEDY: &str =
-    "Unless engines have restarted, enlarge the KV cache, offload it to host memory, or add engines.";
+pub(super) const EVICTION_REMEDY: &str = "Unless engines have restarted, enlarge the KV cache, offload it to host memory, or add engines.";
 pub(super) const DETOUR_REMEDY: &str = "A few moves are the price of an even load. If there are many, add engines, and \
     use the default --policy. If your own router chooses, give matches more weight.";
 
@@ -136,7 +135,12 @@ pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     all.extend(prompt_forms(counts));
     all.extend(missing_router(counts));
     all.extend(large_bins(counts));
-    all.extend(counts.losses.supported(HitRate::of(counts)).findings(counts.prompt_tokens()));
+    all.extend(
+        counts
+            .losses
+            .supported(HitRate::of(counts))
+            .findings(counts.prompt_tokens()),
+    );
     all
 }
 

@@ -184,7 +184,9 @@ impl LossSum {
         self.requests = self.requests.saturating_add(other.requests);
         self.tokens = self.tokens.saturating_add(other.tokens);
         self.estimated_tokens = self.estimated_tokens.saturating_add(other.estimated_tokens);
-        self.estimated_requests = self.estimated_requests.saturating_add(other.estimated_requests);
+        self.estimated_requests = self
+            .estimated_requests
+            .saturating_add(other.estimated_requests);
     }
 
     fn remove_estimates(&mut self) {
@@ -368,7 +370,10 @@ impl Losses {
                 continue;
             }
             let message = match loss.sources.first() {
-                Some(largest) => format!("{} The largest part of that: {}.", loss.message, largest.message),
+                Some(largest) => format!(
+                    "{} The largest part of that: {}.",
+                    loss.message, largest.message
+                ),
                 None => loss.message,
             };
             findings.push(HitFinding {

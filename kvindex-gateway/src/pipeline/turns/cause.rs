@@ -29,7 +29,7 @@ const SUSPECTS: [Section; 4] = [
 
 /// Where a turn was computed, compared with its previous turn.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Placement {
+pub(super) enum TurnLocation {
     SameCache,
     /// The same engine, which has chosen one of its ranks itself.
     UnknownRank,
@@ -44,10 +44,10 @@ pub(super) enum Placement {
 pub(super) struct IndexAnswer {
     /// The beginning of the prompt that the index was asked about.
     pub(super) queried: u64,
-    /// The longest match of any engine.
-    pub(super) best: u64,
-    /// The match of the chosen engine.
-    pub(super) chosen: u64,
+    /// The most that the scheduler has expected at any engine; `None` unless the previous turn's engine has events.
+    pub(super) best: Option<u64>,
+    /// The same at the chosen engine; `None` unless that has events. Beyond `queried`, both are only assumed.
+    pub(super) chosen: Option<u64>,
 }
 
 /// A turn that has ended, and its previous turn.
@@ -58,7 +58,7 @@ pub(super) struct TurnPair<'a> {
     pub(super) next: &'a [RequestPart],
     pub(super) next_length: TokenCount,
     pub(super) reused: TokenCount,
-    pub(super) placement: Placement,
+    pub(super) location: TurnLocation,
     pub(super) index: Option<IndexAnswer>,
     /// `None` if the index has not answered.
     pub(super) block_tokens: Option<u64>,
@@ -140,7 +140,7 @@ impl TurnPair<'_> {
     /// Returns false if the engine has reused tokens far behind the change.
     fn may_have_broken(&self, change: &PartChange) -> bool {
         // Another engine lacks the prompt in any case, which tells nothing about a setting.
-        if change.section == Section::Settings && self.placement != Placement::SameCache {
+        if change.section == Section::Settings && self.location != TurnLocation::SameCache {
             return false;
         }
         let end_bytes = if change.section == Section::Messages {
@@ -160,27 +160,37 @@ impl TurnPair<'_> {
 
     /// Returns the cause of a loss that none of the changes explains.
     fn cause_besides(&self, found: &[PartChange]) -> LossCause {
-        match self.placement {
-            Placement::Displaced => LossCause::EngineUnavailable,
-            Placement::UnknownRank => LossCause::Unexplained,
-            // The previous engine would not have helped.
-            Placement::Detour
-                if self
-                    .index
-                    .is_some_and(|index| self.lacks(index, index.best)) =>
-            {
-                self.cause_of_absence(found)
+        match self.location {
+            TurnLocation::Displaced => LossCause::EngineUnavailable,
+            TurnLocation::UnknownRank => LossCause::Unexplained,
+            TurnLocation::Detour if self.is_absent_everywhere() => self.cause_of_absence(found),
+            TurnLocation::Detour => LossCause::Detour,
+            TurnLocation::SameCache if self.index_doubts_eviction() => LossCause::Unexplained,
+            TurnLocation::SameCache => self.cause_of_absence(found),
+        }
+    }
+
+    /// Returns true if the index shows that the previous engine would not have helped.
+    fn is_absent_everywhere(&self) -> bool {
+        self.index
+            .is_some_and(|index| index.best.is_some_and(|best| self.lacks(index, best)))
+    }
+
+    /// Returns true if the chosen engine's events speak against an eviction. They say nothing about the tokens behind
+    /// the queried ones, which an engine evicts first.
+    fn index_doubts_eviction(&self) -> bool {
+        let Some(index) = self.index else {
+            return false;
+        };
+        let Some(chosen) = index.chosen else {
+            return false;
+        };
+        match self.reused {
+            TokenCount::Counted(reused) => {
+                chosen.min(index.queried) >= reused + self.lost_tokens() / 2
             }
-            Placement::Detour => LossCause::Detour,
-            // The engine's events contradict an eviction.
-            Placement::SameCache
-                if self
-                    .index
-                    .is_some_and(|index| !self.lacks(index, index.chosen)) =>
-            {
-                LossCause::Unexplained
-            }
-            Placement::SameCache => self.cause_of_absence(found),
+            // The match is the only evidence, so it must show the eviction itself.
+            TokenCount::Estimated(_) => !self.lacks(index, chosen),
         }
     }
 

@@ -28,6 +28,8 @@ pub(super) struct SentTurn {
     /// The first one covers the whole request.
     pub(super) keys: Vec<TurnKey>,
     pub(super) destination: Destination,
+    /// Whether the index is known to have the events of `destination`.
+    pub(super) is_indexed: bool,
     /// The prompt's length, as it was known before the response.
     pub(super) expected_length: TokenCount,
     /// The prompt's tokens by the engine's count, once the response has ended.

@@ -28,7 +28,7 @@ use super::prompt::PreparedPrompt;
 use super::route::Route;
 use super::session::SessionId;
 use crate::access_log::TokenUsage;
-use cause::{IndexAnswer, Placement, TurnPair};
+use cause::{IndexAnswer, TurnLocation, TurnPair};
 use keys::{Anchor, TurnScope, bytes_of, dialogue, last_answer};
 use memory::{SentTurn, TurnMemory};
 
@@ -110,7 +110,7 @@ impl Turns {
     pub(super) fn begin(
         &self,
         sender: TurnSender,
-        parts: &[RequestPart],
+        parts: &Arc<[RequestPart]>,
         can_serve: impl FnOnce(&str) -> bool,
     ) -> Option<Arc<Turn>> {
         if dialogue(parts).is_empty() {
@@ -138,7 +138,7 @@ impl Turns {
             credential: caller.key,
             scope,
             client,
-            parts: parts.into(),
+            parts: Arc::clone(parts),
             previous,
             first_choice: OnceLock::new(),
         }))
@@ -161,11 +161,13 @@ impl Turns {
     /// Remembers a turn that the engine at `destination` has accepted. O(parts).
     pub(super) fn accept(&self, attempt: &mut TurnAttempt, destination: Destination) {
         let turn = &attempt.turn;
+        let has_events = attempt.index.is_some_and(|index| index.chosen.is_some());
         let sent = Arc::new(SentTurn {
             number: self.next_number.fetch_add(1, Ordering::Relaxed),
             continues: turn.previous.as_ref().map(|previous| previous.sent.number),
             parts: Arc::clone(&turn.parts),
             keys: turn.scope.keys(&turn.parts),
+            is_indexed: has_events && destination == attempt.chosen,
             destination,
             expected_length: attempt.expected_length,
             counted_tokens: OnceLock::new(),
@@ -207,13 +209,26 @@ impl TurnAttempt {
         ) {
             // Without events, the size is only a default.
             attempt.block_tokens = prompt.hashing.map(|hashing| hashing.block_size.into());
-            attempt.index = prompt.length.counted.map(|queried| IndexAnswer {
-                queried,
-                best: route.best_match,
-                chosen: prefill.scheduled.cached_tokens,
-            });
+            if let Some(queried) = prompt.length.counted {
+                attempt.record_answer(queried, route.best_match, &prefill.scheduled);
+            }
         }
         Some(attempt)
+    }
+
+    /// Keeps the parts of the index's answer that rest on events. An engine without events matches nothing, whatever it has.
+    fn record_answer(&mut self, queried: u64, best_match: u64, chosen: &v1::ScheduledEngine) {
+        let has_events = matches!(
+            chosen.state(),
+            v1::TrustState::Live | v1::TrustState::Rebuilding
+        );
+        let previous = self.turn.previous.as_ref();
+        let was_indexed = previous.is_some_and(|previous| previous.sent.is_indexed);
+        self.index = Some(IndexAnswer {
+            queried,
+            best: was_indexed.then_some(best_match),
+            chosen: has_events.then_some(chosen.cached_tokens),
+        });
     }
 
     fn new(turn: Arc<Turn>, chosen: Destination, estimated_tokens: u64) -> Self {
@@ -240,7 +255,7 @@ impl TurnAttempt {
         let index = if is_at_chosen { self.index } else { None };
         let reused = match usage.cached {
             Some(tokens) => TokenCount::Counted(tokens),
-            None => TokenCount::Estimated(index?.chosen),
+            None => TokenCount::Estimated(index?.chosen?),
         };
         let pair = TurnPair {
             previous: &previous.sent.parts,
@@ -248,7 +263,7 @@ impl TurnAttempt {
             next: &sent.parts,
             next_length: sent.length(),
             reused,
-            placement: self.placement(previous, &sent.destination, rank),
+            location: self.location(previous, &sent.destination, rank),
             index,
             block_tokens: self.block_tokens,
         };
@@ -257,24 +272,24 @@ impl TurnAttempt {
         Some(loss)
     }
 
-    fn placement(
+    fn location(
         &self,
         previous: &EarlierTurn,
         destination: &Destination,
         rank: RankKnowledge,
-    ) -> Placement {
+    ) -> TurnLocation {
         let before = &previous.sent.destination;
         if before.0 == destination.0 && rank == RankKnowledge::ChosenByEngine {
-            return Placement::UnknownRank;
+            return TurnLocation::UnknownRank;
         }
         if before == destination {
-            return Placement::SameCache;
+            return TurnLocation::SameCache;
         }
         let has_failed = self.turn.first_choice.get() == Some(before);
         if previous.is_eligible && !has_failed {
-            Placement::Detour
+            TurnLocation::Detour
         } else {
-            Placement::Displaced
+            TurnLocation::Displaced
         }
     }
 }

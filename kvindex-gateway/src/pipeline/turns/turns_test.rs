@@ -19,6 +19,9 @@ struct Simulation {
     caches: [Vec<String>; 2],
     random: fastrand::Rng,
     drops_thoughts: bool,
+    /// The states of the engines' events; `None` if the index is not asked.
+    streams: Option<[v1::TrustState; 2]>,
+    tells_cached_tokens: bool,
 }
 
 #[derive(Clone)]
@@ -67,6 +70,8 @@ impl Simulation {
             caches: Default::default(),
             random: fastrand::Rng::with_seed(seed),
             drops_thoughts: false,
+            streams: None,
+            tells_cached_tokens: true,
         }
     }
 
@@ -130,21 +135,35 @@ impl Simulation {
         let destination = (conversation.engine.to_string(), None);
         let mut attempt = TurnAttempt::new(turn, destination.clone(), 0);
         attempt.block_tokens = Some(1);
-        self.turns.accept(&mut attempt, destination);
 
         let prompt = self.render(&conversation.request);
-        let cache = &mut self.caches[conversation.engine];
+        let prompt_tokens = (prompt.len() / BYTES_PER_TOKEN) as u64;
         let shared = |cached: &String| {
             let pairs = cached.bytes().zip(prompt.bytes());
-            pairs.take_while(|(old, new)| old == new).count()
+            (pairs.take_while(|(old, new)| old == new).count() / BYTES_PER_TOKEN) as u64
         };
-        let cached_bytes = cache.iter().map(shared).max().unwrap_or(0);
+        let cached_at = |engine: usize| self.caches[engine].iter().map(shared).max().unwrap_or(0);
+        if let Some(streams) = self.streams {
+            let matches = [0, 1].map(|engine| match streams[engine] {
+                v1::TrustState::Live => cached_at(engine),
+                _ => 0,
+            });
+            let chosen = v1::ScheduledEngine {
+                cached_tokens: matches[conversation.engine],
+                state: streams[conversation.engine].into(),
+                ..v1::ScheduledEngine::default()
+            };
+            attempt.record_answer(prompt_tokens, matches[0].max(matches[1]), &chosen);
+        }
         let usage = TokenUsage {
-            prompt: Some((prompt.len() / BYTES_PER_TOKEN) as u64),
-            cached: Some((cached_bytes / BYTES_PER_TOKEN) as u64),
+            prompt: Some(prompt_tokens),
+            cached: self
+                .tells_cached_tokens
+                .then(|| cached_at(conversation.engine)),
             output: None,
         };
-        cache.push(prompt);
+        self.turns.accept(&mut attempt, destination);
+        self.caches[conversation.engine].push(prompt);
         attempt.end(usage, RankKnowledge::Known)
     }
 
@@ -407,37 +426,77 @@ fn index_corrects_the_cause_and_stands_in_for_a_missing_count() {
         .unwrap()
         .outline
         .parts;
-    let pair = |placement, best, chosen| TurnPair {
+    let pair = |location, best, chosen| TurnPair {
         previous: &parts,
         previous_length: TokenCount::Counted(4000),
         next: &parts,
         next_length: TokenCount::Counted(4100),
         reused: TokenCount::Counted(0),
-        placement,
+        location,
         index: Some(IndexAnswer {
             queried: 4100,
-            best,
-            chosen,
+            best: Some(best),
+            chosen: Some(chosen),
         }),
         block_tokens: Some(16),
     };
-    assert_eq!(described(pair(Placement::Detour, 4000, 0).loss()), "detour");
-    assert_eq!(described(pair(Placement::Detour, 0, 0).loss()), "evicted");
     assert_eq!(
-        described(pair(Placement::SameCache, 4000, 4000).loss()),
+        described(pair(TurnLocation::Detour, 4000, 0).loss()),
+        "detour"
+    );
+    assert_eq!(
+        described(pair(TurnLocation::Detour, 0, 0).loss()),
+        "evicted"
+    );
+    assert_eq!(
+        described(pair(TurnLocation::SameCache, 4000, 4000).loss()),
         "unexplained"
     );
 
-    let mut estimated = pair(Placement::SameCache, 0, 0);
+    let mut estimated = pair(TurnLocation::SameCache, 0, 0);
     estimated.reused = TokenCount::Estimated(0);
     let loss = estimated.loss().unwrap();
     assert!(loss.estimated && loss.cause() == LossCause::Evicted);
 
-    let mut large_blocks = pair(Placement::SameCache, 0, 0);
+    // Only a beginning was queried, and the engine has evicted the end.
+    let mut partial = pair(TurnLocation::SameCache, 0, 0);
+    partial.index = Some(IndexAnswer {
+        queried: 2000,
+        best: Some(4000),
+        chosen: Some(4000),
+    });
+    partial.reused = TokenCount::Counted(2400);
+    assert_eq!(described(partial.loss()), "evicted");
+    // Without the engine's count, nothing tells about that end.
+    partial.index = Some(IndexAnswer {
+        queried: 2000,
+        best: Some(2000),
+        chosen: Some(2000),
+    });
+    partial.reused = TokenCount::Estimated(2000);
+    assert_eq!(partial.loss(), None);
+
+    let mut large_blocks = pair(TurnLocation::SameCache, 0, 0);
     large_blocks.index = None;
     large_blocks.block_tokens = None;
     large_blocks.reused = TokenCount::Counted(3 * 1056);
     assert_eq!(large_blocks.loss(), None);
+}
+
+#[test]
+fn missing_events_are_no_eviction() {
+    use v1::TrustState::{Live, Pending, Suspect};
+    for state in [Pending, Suspect] {
+        for tells_cached_tokens in [true, false] {
+            let mut simulation = Simulation::new(1);
+            simulation.streams = Some([state, Live]);
+            simulation.tells_cached_tokens = tells_cached_tokens;
+            let mut conversation = simulation.conversation();
+            simulation.send_turns(&mut conversation, 4);
+            let expected = simulation.plant(Incident::Detour, &mut conversation);
+            assert_eq!(simulation.next_turn(&mut conversation), expected);
+        }
+    }
 }
 
 #[test]
