@@ -160,6 +160,8 @@ struct OutlineBuilder {
     unlisted: PartText,
     /// Whether the current message has thoughts of the model.
     has_thoughts: bool,
+    /// Number of the current message's parts that are results of tools.
+    tool_results: usize,
     removes_billing_line: bool,
     /// Whether the current text belongs to a system prompt.
     is_in_system: bool,
@@ -268,6 +270,8 @@ impl OutlineBuilder {
 
     fn kind_of_message(&self, message: &str, role: Option<&str>) -> PartKind {
         match role {
+            // In Messages, the results of tools have the user's role.
+            Some(r#""user""#) if self.tool_results >= self.parts.max(1) => PartKind::Input,
             Some(r#""user""#) => PartKind::User,
             Some(r#""system""# | r#""developer""#) if !self.listed.has_dialogue() => {
                 PartKind::System
@@ -283,6 +287,7 @@ impl OutlineBuilder {
         self.parts = 0;
         self.text_end = start;
         self.has_thoughts = false;
+        self.tool_results = 0;
         let role = self.add_part(message, 0);
         let kind = self.kind_of_message(message, role);
         self.list_part(field, message, kind);
@@ -322,6 +327,7 @@ impl OutlineBuilder {
             "type" => {
                 is_media |= names_media(value) || value.contains('\\');
                 self.has_thoughts |= value == r#""reasoning""#;
+                self.tool_results += usize::from(value == r#""tool_result""#);
             }
             _ if names_media(name) || name == "source" => is_media = true,
             _ => match CONTENT_FIELDS.iter().position(|field| *field == name) {
@@ -436,6 +442,20 @@ mod tests {
                 outline_at(&request, kind).end
             });
             assert_eq!(first == second, is_equal, "{kind:?} {role} {rests:?}");
+        }
+    }
+
+    #[test]
+    fn results_of_tools_are_no_words_of_the_user() {
+        let text = json!({"type": "text", "text": "Go on."});
+        let result = json!({"type": "tool_result", "content": [text]});
+        for (content, kind) in [
+            (json!([result, result]), PartKind::Input),
+            (json!([result, text]), PartKind::User),
+            (json!("tool_result"), PartKind::User),
+        ] {
+            let parts = outline(&chat(&[content])).parts;
+            assert_eq!(parts.last().unwrap().kind, kind);
         }
     }
 
