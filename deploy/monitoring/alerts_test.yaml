@@ -1079,6 +1079,8 @@ tests:
     input_series:
       - series: 'kvindex_picker_responses_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",model="a",status="200",end="served"}'
         values: '0+80x40'
+      - series: 'kvindex_picker_responses_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",model="a",status="200",end="served",result="other"}'
+        values: '0+900x40'
       - series: 'kvindex_picker_responses_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",model="a",status="200",end="engine_failed"}'
         values: '0+10x40'
       - series: 'kvindex_picker_responses_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",model="a",status="503",end="refused"}'

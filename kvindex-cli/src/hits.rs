@@ -2,13 +2,14 @@
 
 use clap::Args;
 use kvindex_client::v1;
+use kvindex_traffic::whole_percent as percent;
 use std::process::ExitCode;
-use unicode_width::UnicodeWidthStr;
 
 use crate::connect::{ServerArgs, with_client};
 use crate::output::Output;
 use crate::paint::OutputStyle;
 use crate::tables::{cell, lines, table};
+use crate::wrap::wrapped;
 use crate::{losses, output, printable, units};
 
 /// Columns of a bar for all tokens.
@@ -23,7 +24,7 @@ pub(crate) struct HitsArgs {
     #[arg(long)]
     tenant: Option<String>,
     /// How far to look back, in whole minutes up to 24h
-    #[arg(long, value_name = "DURATION", default_value = "15m", value_parser = units::duration::<60_000, 86_400_000>)]
+    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = units::duration::<60_000, 86_400_000>)]
     last: std::time::Duration,
     #[command(flatten)]
     server: ServerArgs,
@@ -78,10 +79,6 @@ pub(crate) fn model_name(hits: &v1::ModelHits) -> String {
     printable::name(&format!("model {}{tenant}", hits.model)).into_owned()
 }
 
-fn percent(share: f64) -> String {
-    format!("{:.0} %", 100.0 * share)
-}
-
 /// Returns a model's report: the hit rate, the causes of lost hits, and then the details.
 fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
     let title = format!("{}, last {minutes} min", model_name(hits));
@@ -96,7 +93,7 @@ fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
     let (alarms, causes): (Vec<_>, Vec<_>) = hits.findings.iter().partition(|found| found.alarm);
     parts.extend(alarms.into_iter().map(|found| finding("ALARM", found)));
     parts.extend(losses::section(hits, width));
-    let others = causes.into_iter().filter(|found| !losses::shows(found));
+    let others = causes.into_iter().filter(|found| !found.repeats_loss);
     parts.extend(others.map(|found| finding("cause", found)));
     if hits.prompt_tokens > 0 {
         parts.push(wrap(&details_title(hits), width));
@@ -107,8 +104,7 @@ fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
 }
 
 fn details_title(hits: &v1::ModelHits) -> String {
-    let mut causes = hits.findings.iter().map(|found| &found.cause);
-    let subject = if causes.any(|cause| cause == "engines_differ") {
+    let subject = if hits.disputed {
         "kvindex's own count, which the engines contradict"
     } else {
         "Details"
@@ -202,16 +198,6 @@ fn requests(hits: &v1::ModelHits) -> comfy_table::Table {
     groups
 }
 
-/// Breaks a text into lines, but not before a percent sign.
 fn wrap(text: &str, width: usize) -> String {
-    let mut lines: Vec<String> = Vec::new();
-    for word in text.split_whitespace() {
-        match lines.last_mut() {
-            Some(line) if word.starts_with('%') || line.width() + word.width() + 4 <= width => {
-                line.extend([" ", word]);
-            }
-            _ => lines.push(word.into()),
-        }
-    }
-    lines.join("\n")
+    wrapped(text, width).join("\n")
 }

@@ -31,8 +31,3 @@ fn item(marker: &str, text: &str, width: usize) -> String {
     let separator = format!("\n{}", " ".repeat(marker.len()));
     format!("{marker}{}", lines.join(&separator))
 }
-
-/// Returns true if [`section`] already shows a finding. The node has such findings for `kvindex doctor`.
-pub(crate) fn shows(finding: &v1::HitFinding) -> bool {
-    finding.cause.ends_with("_changed")
-}

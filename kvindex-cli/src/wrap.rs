@@ -3,7 +3,7 @@
 use unicode_width::UnicodeWidthStr;
 
 /// Wraps a text to lines of at most `max_width` columns. Longer words are split. A command in backticks stays on one
-/// line if it fits.
+/// line if it fits, and so does a number with its percent sign.
 pub(crate) fn wrapped(text: &str, max_width: usize) -> Vec<String> {
     let max_width = max_width.max(8);
     let mut lines = vec![String::new()];
@@ -27,7 +27,7 @@ pub(crate) fn wrapped(text: &str, max_width: usize) -> Vec<String> {
     lines
 }
 
-/// Splits a text at white space, except within a command of at most `max_width` columns.
+/// Splits a text at white space, except before a percent sign and within a command of at most `max_width` columns.
 fn words(text: &str, max_width: usize) -> Vec<&str> {
     let word_end = |text: &str| text.find(char::is_whitespace).unwrap_or(text.len());
     let mut words = Vec::new();
@@ -41,6 +41,9 @@ fn words(text: &str, max_width: usize) -> Vec<&str> {
             if rest[..command_end].width() <= max_width {
                 end = command_end;
             }
+        }
+        if rest[end..].starts_with(" %") {
+            end += 1 + word_end(&rest[end + 1..]);
         }
         words.push(&rest[..end]);
         rest = rest[end..].trim_start();
@@ -68,6 +71,14 @@ fn fitting_len(text: &str, max_width: usize) -> usize {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn percent_sign_stays_with_its_number() {
+        assert_eq!(
+            wrapped("it is only 70 %, or", 13),
+            ["it is only", "70 %, or"]
+        );
+    }
 
     #[test]
     fn command_stays_on_one_line_if_it_fits() {

@@ -1,7 +1,9 @@
 //! Reports about requests that have ended, and the figures that nodes derive from them.
 
+use kvindex_net::LogThrottle;
 use kvindex_proto::v1;
 use kvindex_proto::v1::traffic_service_client::TrafficServiceClient;
+use std::fmt::Display;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -88,13 +90,14 @@ impl Client {
 impl RequestReporter {
     /// Reports a request, once, when it has ended. Returns at once; a background task sends the reports in batches.
     ///
-    /// A report is lost if no node accepts it, or if 16,384 others wait for a slow node.
+    /// A report is lost if no node accepts it, or if 16,384 others wait for a slow node. That is logged as a warning.
     pub fn report(&self, request: v1::FinishedRequest) {
         let balancer = self.client.balancer();
         let finished = &balancer.finished_requests;
         let mut unsent = finished.unsent();
         if unsent.requests.len() >= MAX_UNSENT {
-            finished.lost.fetch_add(1, Ordering::Relaxed);
+            drop(unsent);
+            finished.count_lost(1, &"too many reports wait for a slow node");
             return;
         }
         unsent.requests.push((Arc::clone(&self.tenant), request));
@@ -120,6 +123,7 @@ pub(crate) struct FinishedRequests {
     has_unsent: Notify,
     is_flushed: Notify,
     lost: AtomicU64,
+    loss_warning: LogThrottle,
 }
 
 #[derive(Debug, Default)]
@@ -139,6 +143,18 @@ impl FinishedRequests {
     /// Ends the pause between two rounds, because a flush waits.
     pub(crate) fn hurry(&self) {
         self.is_flushed.notify_one();
+    }
+
+    fn count_lost(&self, count: u64, cause: &dyn Display) {
+        let lost_so_far = self.lost.fetch_add(count, Ordering::Relaxed) + count;
+        if self.loss_warning.is_due() {
+            tracing::warn!(
+                %cause,
+                lost_so_far,
+                "no node was told about some requests, so `kvindex top` and the status page lack them; \
+                 check the nodes with `kvindex doctor`"
+            );
+        }
     }
 
     fn unsent(&self) -> MutexGuard<'_, UnsentRequests> {
@@ -164,8 +180,8 @@ pub(crate) async fn run(balancer: Arc<Balancer>, timeout: Duration) {
             if outcome.is_ok() {
                 outcome = send(&balancer, batch, timeout).await;
             }
-            if outcome.is_err() {
-                finished.lost.fetch_add(count, Ordering::Relaxed);
+            if let Err(error) = &outcome {
+                finished.count_lost(count, error);
             }
         }
         if let Some(delivery) = delivery {
@@ -203,13 +219,8 @@ async fn send(
         return Err(balancer.no_usable_endpoint());
     };
     let mut service = TrafficServiceClient::new(endpoint.call_channel(Some(timeout)));
-    match with_timeout(timeout, service.report_requests(batch)).await {
-        Ok(_) => Ok(()),
-        Err((error, _)) => {
-            tracing::debug!(server = endpoint.server, %error, "requests not reported");
-            Err(error)
-        }
-    }
+    let answer = with_timeout(timeout, service.report_requests(batch)).await;
+    answer.map(drop).map_err(|(error, _)| error)
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@
 //! ```
 
 mod api;
+mod blind_reason;
 mod body;
 mod client;
 mod client_name;
@@ -50,6 +51,7 @@ mod usage;
 pub mod workers;
 
 pub use api::Api;
+pub use blind_reason::BlindReason;
 pub use body::{MAX_MODEL_BYTES, RequestBody, TRANSFER};
 pub use client::{EngineAddress, EngineCall, EngineClient, EngineError};
 pub use client_name::ClientName;

@@ -6,9 +6,9 @@ use kvindex_proto::v1::{self, HitRateOrigin};
 pub const NOT_MEASURED: &str = "-";
 
 /// The plot of errors reaches at least this share, so that one error in thousands does not look like an outage.
-const MIN_ERROR_SCALE: f64 = 0.05;
+pub const MIN_ERROR_SCALE: f64 = 0.05;
 /// The same for waiting requests.
-const MIN_WAITING_SCALE: f64 = 4.0;
+pub const MIN_WAITING_SCALE: f64 = 4.0;
 
 /// One figure at the top of a screen.
 #[derive(Debug, Clone, PartialEq)]
@@ -113,17 +113,12 @@ fn first_token(series: &v1::TrafficSeries, summary: &v1::TrafficFigures) -> Head
 }
 
 fn errors(series: &v1::TrafficSeries, summary: &v1::TrafficFigures) -> Headline {
-    let errors = summary.errors;
-    let requests = summary.requests;
-    let note = if requests == 0 {
+    let note = if summary.requests == 0 {
         "no requests".to_owned()
     } else if summary.error_rate.is_none() {
         "the gateway hides responses".to_owned()
-    } else if summary.invalid_requests > 0 {
-        let invalid = summary.invalid_requests;
-        format!("{errors} of {requests}; {invalid} invalid")
     } else {
-        format!("{errors} of {requests} requests")
+        error_counts(summary)
     };
     let curve = Curve::new(series, MIN_ERROR_SCALE, |step| step.error_rate);
     Headline {
@@ -132,6 +127,21 @@ fn errors(series: &v1::TrafficSeries, summary: &v1::TrafficFigures) -> Headline 
         note,
         plot: curve.heights(),
         scale: curve.scale(share_text),
+    }
+}
+
+/// Cancelled requests are no errors, but are named: if all engines hang, clients give up and nothing else fails.
+fn error_counts(summary: &v1::TrafficFigures) -> String {
+    let mut parts = vec![format!("{} of {}", summary.errors, summary.requests)];
+    if summary.invalid_requests > 0 {
+        parts.push(format!("{} invalid", summary.invalid_requests));
+    }
+    if summary.cancelled_requests > 0 {
+        parts.push(format!("{} cancelled", summary.cancelled_requests));
+    }
+    match parts.as_slice() {
+        [counts] => format!("{counts} requests"),
+        _ => parts.join("; "),
     }
 }
 
@@ -168,6 +178,12 @@ pub fn share_text(share: Option<f64>) -> String {
     } else {
         format!("{percent:.1} %")
     }
+}
+
+/// Returns a share of 0 to 1 as a percentage without decimals, for a number that rests on samples.
+#[must_use]
+pub fn whole_percent(share: f64) -> String {
+    format!("{:.0} %", 100.0 * share)
 }
 
 /// Returns a time in milliseconds as text, with a unit that suits it.
@@ -230,6 +246,17 @@ mod tests {
             ..v1::TrafficSeries::default()
         };
         assert_eq!(headlines(&series)[0].note, "by 1 of 80 responses");
+    }
+
+    #[test]
+    fn clients_that_give_up_are_named_beside_the_errors() {
+        let all_engines_hang = v1::TrafficFigures {
+            requests: 9,
+            cancelled_requests: 9,
+            error_rate: Some(0.0),
+            ..v1::TrafficFigures::default()
+        };
+        assert_eq!(texts(all_engines_hang)[2], "0 % 0 of 9; 9 cancelled");
     }
 
     #[test]

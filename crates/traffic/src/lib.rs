@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `steps.rs` | time in steps of 10 s, and a ring with a value for each recent step |
 //! | `log.rs` | the counts of a model or a gateway, and the figures that follow from them |
+//! | `sources.rs` | whether a hit rate comes from the engines' counters or from the routers' reports |
 //! | `engine.rs` | the counts of one engine |
 //! | `times.rs` | a histogram of times |
 //! | `headline.rs` | the figures in words, for a screen |
@@ -15,10 +16,15 @@
 mod engine;
 mod headline;
 mod log;
+mod sources;
 mod steps;
 mod times;
 
 pub use engine::{EngineLog, EngineSums};
-pub use headline::{Headline, NOT_MEASURED, headlines, share_text, time_text};
-pub use log::{TokenSums, TrafficLog, TrafficSum};
+pub use headline::{
+    Headline, MIN_ERROR_SCALE, MIN_WAITING_SCALE, NOT_MEASURED, headlines, share_text, time_text,
+    whole_percent,
+};
+pub use log::{TokenSums, TrafficLog, TrafficSum, sum_of_known};
+pub use sources::{MAX_DIFFERENCE, MIN_SHOWN_SHARE, SourceComparison};
 pub use steps::{MAX_MINUTES, STEP_MS, Step, Window};

@@ -3,6 +3,7 @@
 use kvindex_proto::v1::{self, HitRateOrigin, RequestResult};
 use serde::{Deserialize, Serialize};
 
+use crate::sources::SourceComparison;
 use crate::steps::{Step, StepRing, Window};
 use crate::times::TimeHistogram;
 
@@ -28,7 +29,8 @@ impl TokenSums {
         (cached <= prompt && prompt <= MAX_PROMPT_TOKENS).then_some(Self { prompt, cached })
     }
 
-    pub(crate) fn merge(&mut self, other: Self) {
+    /// Adds other tokens.
+    pub fn merge(&mut self, other: Self) {
         self.prompt = self.prompt.saturating_add(other.prompt);
         self.cached = self.cached.saturating_add(other.cached);
     }
@@ -65,9 +67,12 @@ struct RequestCounts {
     with_known_result: u64,
     errors: u64,
     invalid: u64,
+    cancelled: u64,
     first_token: TimeHistogram,
     with_usage: u64,
     usage: TokenSums,
+    /// Prompt tokens of the responses that did not tell their hit.
+    unmeasured_tokens: u64,
 }
 
 impl RequestCounts {
@@ -82,12 +87,19 @@ impl RequestCounts {
         if request.result() == RequestResult::Invalid {
             self.invalid += 1;
         }
+        if request.result() == RequestResult::Cancelled {
+            self.cancelled += 1;
+        }
         if let Some(time_ms) = first_token_ms(request) {
             self.first_token.add(time_ms);
         }
         if let Some(usage) = TokenSums::of_usage(request) {
             self.with_usage += 1;
             self.usage.merge(usage);
+        } else if request.cached_tokens.is_none()
+            && let Some(tokens @ 0..=MAX_PROMPT_TOKENS) = request.prompt_tokens
+        {
+            self.unmeasured_tokens += tokens;
         }
     }
 
@@ -96,9 +108,11 @@ impl RequestCounts {
         self.with_known_result += other.with_known_result;
         self.errors += other.errors;
         self.invalid += other.invalid;
+        self.cancelled += other.cancelled;
         self.first_token.merge(&other.first_token);
         self.with_usage += other.with_usage;
         self.usage.merge(other.usage);
+        self.unmeasured_tokens += other.unmeasured_tokens;
     }
 }
 
@@ -168,16 +182,35 @@ impl TrafficLog {
 
     /// Returns the one source of all hit rates in a window, so that a plot compares like with like.
     fn hit_rate_origin(&self, window: Window) -> HitRateOrigin {
-        let mut origin = HitRateOrigin::Unspecified;
+        let mut counted = TokenSums::default();
+        let mut measured = TokenSums::default();
+        let mut unmeasured_tokens = 0;
         for (_, counts) in self.steps.within(window) {
-            if counts.engine_tokens.prompt > 0 {
-                return HitRateOrigin::Engines;
-            }
-            if counts.requests.usage.prompt > 0 {
-                origin = HitRateOrigin::Responses;
-            }
+            counted.merge(counts.engine_tokens);
+            measured.merge(counts.requests.usage);
+            unmeasured_tokens += counts.requests.unmeasured_tokens;
         }
-        origin
+        let by_responses = match measured.prompt {
+            0 => HitRateOrigin::Unspecified,
+            _ => HitRateOrigin::Responses,
+        };
+        let Some(theirs) = counted.hit_rate() else {
+            return by_responses;
+        };
+        let reported_tokens = measured.prompt + unmeasured_tokens;
+        let unmeasured_share = share(unmeasured_tokens, reported_tokens).unwrap_or(0.0);
+        let at_least = share(measured.cached, reported_tokens).unwrap_or(theirs);
+        let comparison = SourceComparison {
+            counted_tokens: counted.prompt as f64,
+            reported_tokens: reported_tokens as f64,
+            unmeasured_share,
+            difference: (at_least - theirs).max(theirs - at_least - unmeasured_share),
+        };
+        if comparison.prefers_counters() {
+            HitRateOrigin::Engines
+        } else {
+            by_responses
+        }
     }
 }
 
@@ -204,6 +237,7 @@ impl RatedCounts {
             error_rate: share(requests.errors, requests.with_known_result),
             waiting: self.waiting,
             usage_requests: requests.with_usage,
+            cancelled_requests: requests.cancelled,
         }
     }
 }
@@ -270,7 +304,9 @@ impl TrafficSum {
     }
 }
 
-fn sum_of_known(one: Option<u64>, other: Option<u64>) -> Option<u64> {
+/// Returns the sum of the numbers that are known; `None` if neither is.
+#[must_use]
+pub fn sum_of_known(one: Option<u64>, other: Option<u64>) -> Option<u64> {
     one.into_iter().chain(other).reduce(u64::saturating_add)
 }
 

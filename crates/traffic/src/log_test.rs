@@ -69,6 +69,7 @@ fn errors_are_those_that_clients_got() {
     }
     let figures = summary(&log);
     assert_eq!((figures.requests, figures.errors), (5, 2));
+    assert_eq!(figures.cancelled_requests, 1);
     assert_eq!(
         (figures.invalid_requests, figures.error_rate),
         (1, Some(0.5))
@@ -120,6 +121,28 @@ fn engines_counters_outrank_responses_in_the_whole_window() {
     }
     assert_eq!(sum.series().hit_rate_origin(), HitRateOrigin::Mixed);
     assert_eq!(sum.series().summary.unwrap().hit_rate, Some(0.5));
+}
+
+#[test]
+fn counters_of_a_few_engines_do_not_stand_for_all() {
+    for (cached_tokens, counted, expected) in [
+        (Some(800), tokens(250, 100), HitRateOrigin::Responses),
+        (Some(800), tokens(980, 790), HitRateOrigin::Engines),
+        // The missing tenth cannot explain 70 points.
+        (Some(800), tokens(900, 90), HitRateOrigin::Engines),
+        (None, tokens(250, 100), HitRateOrigin::Unspecified),
+        (None, tokens(750, 100), HitRateOrigin::Engines),
+    ] {
+        let mut log = TrafficLog::default();
+        let request = v1::FinishedRequest {
+            cached_tokens,
+            ..with_usage(1000, 0)
+        };
+        log.add_request(NOW, &request);
+        log.add_engine_tokens(NOW, counted);
+        let origin = log.series(window()).hit_rate_origin();
+        assert_eq!(origin, expected, "{cached_tokens:?} {counted:?}");
+    }
 }
 
 #[test]

@@ -941,10 +941,10 @@ spec:
         - alert: KvindexRequestsFail
           expr: |
             (sum by (namespace, job, model) (
-              increase({__name__=~"kvindex_picker_responses_total|kvindex_router_responses_total", end="engine_failed"}[5m])
-                or increase({__name__=~"kvindex_picker_responses_total|kvindex_router_responses_total", end="refused", status=~"5.."}[5m])
+              increase({__name__=~"kvindex_picker_responses_total|kvindex_router_responses_total", result!="other", end="engine_failed"}[5m])
+                or increase({__name__=~"kvindex_picker_responses_total|kvindex_router_responses_total", result!="other", end="refused", status=~"5.."}[5m])
             ) >= 5)
-              / sum by (namespace, job, model) (increase({__name__=~"kvindex_picker_responses_total|kvindex_router_responses_total"}[5m])) > 0.05
+              / sum by (namespace, job, model) (increase({__name__=~"kvindex_picker_responses_total|kvindex_router_responses_total", result!="other"}[5m])) > 0.05
           for: 5m
           labels:
             severity: critical

@@ -31,7 +31,7 @@ fn printed_commands_work_until_ctrl_c() {
         let notes = [
             "by the engines' counters",
             "median; p95",
-            " requests",
+            "0 of ",
             "now; the peak was",
         ];
         wait::satisfies(text, |text| notes.iter().all(|note| text.contains(note)))

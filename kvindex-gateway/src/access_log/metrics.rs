@@ -1,5 +1,6 @@
 //! The metrics about requests that have ended.
 
+use kvindex_client::v1::RequestResult;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -8,6 +9,7 @@ use prometheus_client::registry::Registry;
 use std::collections::HashMap;
 use std::time::Duration;
 
+use super::traffic::result_of;
 use super::{RequestEnd, RequestFacts};
 use crate::status::CountsByLabel;
 
@@ -17,6 +19,8 @@ const MAX_MODELS: usize = 256;
 const UNKNOWN_MODEL: &str = "unknown";
 /// The label of the models beyond [`MAX_MODELS`].
 const OTHER_MODELS: &str = "other";
+/// The result of the requests that the four figures leave out.
+const OTHER_REQUESTS: &str = "other";
 
 type ByModel<M> = Family<[(&'static str, String); 1], M>;
 
@@ -25,7 +29,7 @@ type ByModel<M> = Family<[(&'static str, String); 1], M>;
 pub(crate) struct ResponseMetrics {
     /// The label of each model that has series.
     model_labels: Mutex<HashMap<String, String>>,
-    responses: Family<[(&'static str, String); 3], Counter>,
+    responses: Family<[(&'static str, String); 4], Counter>,
     refused: CountsByLabel,
     first_token: ByModel<Histogram>,
     duration: ByModel<Histogram>,
@@ -85,10 +89,12 @@ impl ResponseMetrics {
             Some(_) => "invalid".to_owned(),
             None => "none".to_owned(),
         };
+        let result = result_of(facts, end).map_or(OTHER_REQUESTS, RequestResult::name);
         let labels = [
             ("model", model),
             ("status", status),
             ("end", end.name().to_owned()),
+            ("result", result.to_owned()),
         ];
         self.responses.get_or_create(&labels).inc();
     }
@@ -116,7 +122,7 @@ impl ResponseMetrics {
     pub(crate) fn register(&self, registry: &mut Registry) {
         registry.register(
             "responses",
-            "Requests that have ended, by model, status and kind of end",
+            "Requests that have ended, by model, status, kind of end and result for the client",
             self.responses.clone(),
         );
         registry.register(

@@ -26,19 +26,19 @@ impl ReplicaTraffic {
     }
 
     pub(super) fn count(&self, facts: &mut RequestFacts, end: RequestEnd) {
-        if !is_inference(facts, end) {
+        let Some(result) = result_of(facts, end) else {
             return;
-        }
-        let request = finished_request(facts, end);
+        };
+        let request = finished_request(facts, result);
         let step = Step::at(SystemTime::now());
         self.log.lock().add_request(step, &request);
         self.reporter.report(request);
     }
 
-    /// Records how many requests wait now.
-    pub(crate) fn set_waiting(&self, waiting: u64) {
+    /// Records how many requests wait now; `None` if that is unknown.
+    pub(crate) fn set_waiting(&self, waiting: Option<u64>) {
         let step = Step::at(SystemTime::now());
-        self.log.lock().set_waiting(step, Some(waiting));
+        self.log.lock().set_waiting(step, waiting);
     }
 
     /// Returns the figures of the last [`MAX_MINUTES`].
@@ -54,17 +54,15 @@ impl ReplicaTraffic {
     }
 }
 
-/// Returns true if a request asks an engine to compute, or was refused before that could be known. Lists of models and
-/// a browser's request for its icon would only dilute the figures.
-fn is_inference(facts: &RequestFacts, end: RequestEnd) -> bool {
-    match end {
+/// Returns how a request counts in the four figures; `None` if it does not.
+///
+/// A request counts if it asks an engine to compute, or was refused before that could be known. Lists of models and a
+/// browser's request for its icon would only dilute the figures.
+pub(super) fn result_of(facts: &RequestFacts, end: RequestEnd) -> Option<RequestResult> {
+    let may_compute = match end {
         RequestEnd::Refused(reason) => facts.computes || reason != RefusalReason::OtherRoute,
         _ => facts.computes,
-    }
-}
-
-/// Returns the report about a request. Takes the names out of `facts`.
-fn finished_request(facts: &mut RequestFacts, end: RequestEnd) -> v1::FinishedRequest {
+    };
     let result = match end {
         RequestEnd::Served => RequestResult::Served,
         RequestEnd::Cancelled => RequestResult::Cancelled,
@@ -75,6 +73,11 @@ fn finished_request(facts: &mut RequestFacts, end: RequestEnd) -> v1::FinishedRe
         RequestEnd::Unreported if facts.status.is_some() => RequestResult::Served,
         RequestEnd::Unreported => RequestResult::Unknown,
     };
+    may_compute.then_some(result)
+}
+
+/// Returns the report about a request. Takes the names out of `facts`.
+fn finished_request(facts: &mut RequestFacts, result: RequestResult) -> v1::FinishedRequest {
     v1::FinishedRequest {
         model: facts.model.take().unwrap_or_default(),
         worker_id: std::mem::take(&mut facts.worker),

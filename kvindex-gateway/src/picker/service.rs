@@ -45,7 +45,7 @@ pub(super) async fn process(
     let open = picker.open_streams.lock().subscribe();
     picker.pipeline.status.open_streams.inc();
     let mut stream = GatewayStream {
-        record: RequestRecord::begin(&picker.pipeline.status.responses, &lease),
+        record: RequestRecord::begin(&picker.pipeline.status.ended, &lease),
         picker,
         lease: Arc::clone(&lease),
         input: MessageReader::new(body),

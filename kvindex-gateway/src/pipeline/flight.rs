@@ -57,7 +57,7 @@ pub(crate) struct InFlight {
     /// Whether the prompt is at the reserved rank. The hit statistics check only such requests.
     is_rank_known: bool,
     response: ResponseReader,
-    /// See [`Self::prompt_usage`].
+    /// The response's usage, in which `cached` is the prompt's hit. Only known after [`Self::record_response`].
     usage: Option<PromptUsage>,
     /// Events of a stream, each of which has about one token.
     events: u64,
@@ -549,12 +549,6 @@ impl InFlight {
         }
     }
 
-    /// Returns the response's usage, in which `cached` is the prompt's hit, or `None` if that is unknown. Only known
-    /// after [`Self::record_response`].
-    fn prompt_usage(&self) -> Option<PromptUsage> {
-        self.usage
-    }
-
     /// Returns the prompt's hit according to the response's usage.
     fn resolve_hit(&self, usage: PromptUsage) -> Option<u64> {
         let engine = self.usage_source.as_ref()?;
@@ -602,7 +596,7 @@ impl InFlight {
 
     /// Ends a served request, with what the hit statistics can learn from its response.
     fn report_usage(&self, mut shared: Reservation, output_tokens: u64) {
-        let usage = self.prompt_usage();
+        let usage = self.usage;
         shared.update(|record| {
             record.unverified = usage.is_none() || !self.is_rank_known;
             match usage {

@@ -173,7 +173,7 @@ impl Pipeline {
         tasks.spawn("engine monitor", Arc::clone(&self.fleet).monitor_loop());
         let probes = probe_loop(Arc::clone(&self.fleet), self.options.probe_key.clone());
         tasks.spawn("engine probes", probes);
-        let ended = Arc::clone(&self.status.responses);
+        let ended = Arc::clone(&self.status.ended);
         let samples = sample_waiting(ended, self.client.clone(), Arc::clone(&self.fleet));
         tasks.spawn("samples of waiting requests", samples);
         tasks

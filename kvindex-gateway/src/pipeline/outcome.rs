@@ -1,6 +1,7 @@
 //! How well the gateway knows where a request's prompt is cached, and why. docs/reference/routing.md has each reason.
 
-use kvindex_engines::{PartialPrompt, PromptError, TOO_SHORT};
+pub(crate) use kvindex_engines::BlindReason;
+use kvindex_engines::{PartialPrompt, TOO_SHORT};
 
 /// How well the gateway knows where a request's prompt is cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,28 +26,6 @@ pub(crate) enum MatchedPart {
     BeforeMedia,
     FirstOfBatch,
     FirstTokens,
-}
-
-/// Why the index has no reliable answer.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr, strum::VariantArray)]
-#[strum(serialize_all = "snake_case")]
-pub(crate) enum BlindReason {
-    NoPrompt,
-    StoredPrompt,
-    Multimodal,
-    TooLarge,
-    HiddenIdentity,
-    NoRenderRoute,
-    Truncated,
-    TokenizerRejected,
-    TokenizerFailed,
-    TokenizerLate,
-    TokenizerSkipped,
-    NewCredential,
-    Displaced,
-    IndexUnavailable,
-    NotIndexed,
-    Suspect,
 }
 
 /// A request in which the gateway finds no prompt.
@@ -93,21 +72,6 @@ impl From<PartialPrompt> for MatchedPart {
         match part {
             PartialPrompt::BeforeMedia => Self::BeforeMedia,
             PartialPrompt::FirstOfBatch => Self::FirstOfBatch,
-        }
-    }
-}
-
-impl From<PromptError> for BlindReason {
-    fn from(error: PromptError) -> Self {
-        match error {
-            PromptError::NoPrompt => Self::NoPrompt,
-            PromptError::Multimodal => Self::Multimodal,
-            PromptError::TooLarge => Self::TooLarge,
-            PromptError::HiddenIdentity => Self::HiddenIdentity,
-            PromptError::NoRenderRoute => Self::NoRenderRoute,
-            PromptError::Truncated => Self::Truncated,
-            PromptError::Rejected(_) => Self::TokenizerRejected,
-            PromptError::Failed(_) => Self::TokenizerFailed,
         }
     }
 }

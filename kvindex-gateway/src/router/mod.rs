@@ -329,7 +329,7 @@ async fn forward_request(
 
 /// Begins a request's record for the access log.
 fn begin_record(router: &Router, lease: &Arc<Lease>, request: &Request) -> RequestRecord {
-    let record = RequestRecord::begin(&router.pipeline.status.responses, lease);
+    let record = RequestRecord::begin(&router.pipeline.status.ended, lease);
     let id = request.headers().get(REQUEST_ID);
     record.adopt_id(id.and_then(|id| id.to_str().ok()));
     record

@@ -7,8 +7,9 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use axum::routing::get;
 use kvindex_client::Client;
+use kvindex_traffic::sum_of_known;
 use parking_lot::Mutex;
-use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
@@ -126,7 +127,7 @@ pub(crate) struct GatewayStatus {
     matched_tokens: Counter,
     picks: CountsByLabel,
     blind: CountsByLabel,
-    pub(crate) responses: Arc<EndedRequests>,
+    pub(crate) ended: Arc<EndedRequests>,
     served: CountsByLabel,
     reports: Counter,
     skipped_queue: Counter,
@@ -144,7 +145,7 @@ impl GatewayStatus {
             matched_tokens: Counter::default(),
             picks: Family::default(),
             blind: Family::default(),
-            responses: Arc::new(EndedRequests::new(client)),
+            ended: Arc::new(EndedRequests::new(client)),
             served: Family::default(),
             reports: Counter::default(),
             skipped_queue: Counter::default(),
@@ -205,7 +206,12 @@ impl GatewayStatus {
 
     pub(crate) fn registry(&self) -> Registry {
         let mut registry = Registry::with_prefix(format!("kvindex_{}", self.front));
-        self.responses.metrics.register(&mut registry);
+        self.ended.metrics.register(&mut registry);
+        registry.register(
+            "lost_reports",
+            "Requests that no node was told about, and that the nodes' screens therefore lack",
+            ConstCounter::new(self.ended.traffic.lost_reports()),
+        );
         for (name, help, counts) in [
             (
                 "requests",
@@ -278,12 +284,12 @@ fn labels(outcome: Outcome) -> [(&'static str, &'static str); 2] {
 pub(crate) async fn sample_waiting(ended: Arc<EndedRequests>, client: Client, fleet: Arc<Fleet>) {
     loop {
         let in_queue = kvindex_client::internal::queued_requests(&client) as u64;
-        let at_engines: u64 = fleet
-            .all()
-            .iter()
-            .map(|engine| engine.state.waiting_requests())
-            .sum();
-        ended.traffic.set_waiting(in_queue + at_engines);
+        // An empty queue alone does not show that nothing waits.
+        let mut waiting = Some(in_queue).filter(|count| *count > 0);
+        for engine in fleet.all() {
+            waiting = sum_of_known(waiting, engine.state.measured_waiting_requests());
+        }
+        ended.traffic.set_waiting(waiting);
         tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
 }

@@ -37,7 +37,7 @@ pub(super) async fn page(State(pipeline): State<Arc<Pipeline>>) -> Html<String> 
 }
 
 fn figures(pipeline: &Pipeline) -> String {
-    let traffic = &pipeline.status.responses.traffic;
+    let traffic = &pipeline.status.ended.traffic;
     let series = traffic.series();
     let tiles = headlines(&series).each_ref().map(tile).concat();
     let mut html = format!("<section class=figures>{tiles}</section>");

@@ -123,7 +123,11 @@ async fn stream_of_a_dead_engine_ends_with_the_error_event_of_its_api() {
             assert_eq!(data.pointer(pointer), Some(&expected), "{text}");
             assert!(data["error"]["message"].is_string(), "{text}");
         }
-        expect_responses(&rig, &[r#"{model="m",status="200",end="engine_failed"} 2"#]).await;
+        expect_responses(
+            &rig,
+            &[r#"{model="m",status="200",end="engine_failed",result="failed"} 2"#],
+        )
+        .await;
         assert_eq!(
             series(&rig, "refused_total"),
             [r#"{reason="engine_failed"} 2"#]
@@ -145,8 +149,8 @@ async fn other_bodies_and_complete_answers_get_no_error_event() {
         assert_eq!(read, Err("half".to_owned()));
     }
     let expected = [
-        r#"{model="m",status="200",end="engine_failed"} 2"#,
-        r#"{model="m",status="200",end="served"} 1"#,
+        r#"{model="m",status="200",end="engine_failed",result="failed"} 2"#,
+        r#"{model="m",status="200",end="served",result="served"} 1"#,
     ];
     expect_responses(&rig, &expected).await;
 }
@@ -172,10 +176,10 @@ async fn answers_and_errors_are_counted_once_and_clients_choose_no_label() {
         }
         rig.post("Bearer key", &prompt("a")).await;
         let expected = [
-            r#"{model="m",status="200",end="served"} 2"#,
-            r#"{model="m",status="401",end="engine_refused"} 1"#,
-            r#"{model="m",status="500",end="engine_failed"} 1"#,
-            r#"{model="unknown",status="400",end="refused"} 1"#,
+            r#"{model="m",status="200",end="served",result="served"} 2"#,
+            r#"{model="m",status="401",end="engine_refused",result="invalid"} 1"#,
+            r#"{model="m",status="500",end="engine_failed",result="failed"} 1"#,
+            r#"{model="unknown",status="400",end="refused",result="invalid"} 1"#,
         ];
         expect_responses(&rig, &expected).await;
         assert_eq!(series(&rig, "refused_total").len(), 3);
@@ -193,6 +197,26 @@ async fn answers_and_errors_are_counted_once_and_clients_choose_no_label() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn request_for_an_icon_is_no_error_in_the_metrics() {
+    let rig = Rig::start(Front::Router, gateway_options()).await;
+    let url = format!("http://{}/favicon.ico", rig.address);
+    http::Request::get(url).send().await;
+    let expected = r#"{model="unknown",status="404",end="refused",result="other"} 1"#;
+    expect_responses(&rig, &[expected]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reports_that_no_node_gets_are_counted() {
+    let mut rig = Rig::start(Front::Router, gateway_options()).await;
+    let _port = rig.index.take().unwrap().stop().await;
+    rig.post("Bearer key", &prompt("a")).await;
+    wait::until("the report is lost", async || {
+        wait::equal(series(&rig, "lost_reports_total"), [" 1"])
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn misspelt_model_is_an_error_of_the_client() {
     for front in FRONTS {
         let rig = Rig::start(front, gateway_options()).await;
@@ -203,8 +227,8 @@ async fn misspelt_model_is_an_error_of_the_client() {
             .await;
         rig.post("Bearer key", &prompt("a")).await;
         let expected = [
-            r#"{model="m",status="404",end="engine_failed"} 1"#,
-            r#"{model="m",status="404",end="engine_refused"} 1"#,
+            r#"{model="m",status="404",end="engine_failed",result="failed"} 1"#,
+            r#"{model="m",status="404",end="engine_refused",result="invalid"} 1"#,
         ];
         expect_responses(&rig, &expected).await;
     }
@@ -219,13 +243,13 @@ async fn requests_that_are_dropped_are_counted_with_the_cause() {
             reply = rig.post_beside_others(PATH, &[], &request) => panic!("{reply:?}"),
             () = until_engines_have(&rig, &request, 1) => {}
         }
-        let cancelled = r#"{model="m",status="none",end="cancelled"} 1"#;
+        let cancelled = r#"{model="m",status="none",end="cancelled",result="cancelled"} 1"#;
         expect_responses(&rig, &[cancelled]).await;
         let expire = async {
             until_engines_have(&rig, &request, 2).await;
             let later = tokio::time::Instant::now() + 2 * IDLE_TIMEOUT;
             rig.budget.expire(later);
-            let idle = r#"{model="m",status="504",end="refused"} 1"#;
+            let idle = r#"{model="m",status="504",end="refused",result="failed"} 1"#;
             expect_responses(&rig, &[idle, cancelled]).await;
         };
         let send = async {
@@ -249,7 +273,11 @@ async fn picker_counts_a_stream_that_the_gateway_closes_in_the_response() {
     call.next().await.unwrap();
     call.send(response_headers(200));
     call.output.send_data(Bytes::new(), true).unwrap();
-    expect_responses(&rig, &[r#"{model="m",status="200",end="cancelled"} 1"#]).await;
+    expect_responses(
+        &rig,
+        &[r#"{model="m",status="200",end="cancelled",result="cancelled"} 1"#],
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

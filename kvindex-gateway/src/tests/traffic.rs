@@ -59,7 +59,7 @@ async fn every_policy_is_measured_alike() {
                 post_streamed(&rig).await;
             }
             let model = traffic_after(&rig, 6).await.models.remove(0);
-            let own = rig.pipeline.status.responses.traffic.series();
+            let own = rig.pipeline.status.ended.traffic.series();
             for figures in [summary(model.series.as_ref()), summary(Some(&own))] {
                 let measured = (
                     figures.hit_rate,
@@ -138,7 +138,7 @@ async fn page_begins_with_the_figures_also_without_a_node() {
             "<path d=\"M",
             "time to first token",
             "0 of 1 requests",
-            "waiting requests",
+            "waiting requests</span><b>-",
             "<h2>Engines",
             "<h2>Last picks",
         ]

@@ -16,7 +16,8 @@ use crate::hits::{
     RateSource, RouteReport, RouteState, Timeline, UnmatchedRequest,
 };
 
-const DEFAULT_MINUTES: u32 = 15;
+/// The window of `Traffic`, so that all screens show the same time.
+const DEFAULT_MINUTES: u32 = kvindex_traffic::MAX_MINUTES;
 /// Share of the prompts from which a prefix break is listed.
 const MIN_BREAK_SHARE: f64 = 0.05;
 /// Maximum length of the reason why a request had no query.
@@ -245,11 +246,13 @@ fn model_hits(
         hit_rate: point.routed,
         perfect_hit_rate: point.perfect,
     };
+    let changes = total.losses.names_of_changes();
     let finding = |found: hits::HitFinding| v1::HitFinding {
         cause: found.cause.into(),
         alarm: found.is_alarm,
         message: found.message,
         remedy: found.remedy.into(),
+        repeats_loss: changes.contains(&found.cause),
     };
     v1::ModelHits {
         tenant,
@@ -262,13 +265,14 @@ fn model_hits(
         headline: hits::headline(&total),
         hit_rate: rate.share,
         hit_rate_source: v1::HitRateSource::from(rate.source).into(),
-        rated_tokens: rate.tokens,
+        disputed: rate.is_disputed,
         routed_hit_rate: total.hit_rate(),
         prompt_tokens: total.prompt_tokens(),
         bins: Bin::VARIANTS.iter().copied().map(bin).collect(),
         periods: timeline
             .periods()
-            .filter_map(|(start_ms, counts)| period(start_ms, counts, rate.source))
+            .filter(|(_, counts)| counts.prompt_tokens() > 0)
+            .map(|(start_ms, counts)| period(start_ms, counts))
             .collect(),
         curve: if rate.is_disputed {
             Vec::new()
@@ -295,26 +299,19 @@ fn model_hits(
             .map(|(scope, sum)| request_group(scope, sum.requests, sum.tokens))
             .collect(),
         engines: total.engines.hit_rate().map(|hit_rate| v1::EngineHits {
-            prompt_tokens: total.engines.all as u64,
-            cached_tokens: total.engines.cached as u64,
+            prompt_tokens: total.engines.prompt,
+            cached_tokens: total.engines.cached,
             hit_rate,
         }),
     }
 }
 
-/// Returns `None` if the period has no tokens.
-fn period(start_ms: u64, counts: &HitCounts, source: RateSource) -> Option<v1::HitPeriod> {
-    let rate = HitRate::by(source, counts);
-    if counts.prompt_tokens() == 0 && rate.share.is_none() {
-        return None;
-    }
+fn period(start_ms: u64, counts: &HitCounts) -> v1::HitPeriod {
     let tokens = Bin::VARIANTS.iter().map(|&bin| counts.tokens(bin));
-    Some(v1::HitPeriod {
+    v1::HitPeriod {
         start_ms,
         tokens: tokens.collect(),
-        hit_rate: rate.share,
-        rated_tokens: rate.tokens,
-    })
+    }
 }
 
 fn request_group(scope: &QueryScope, requests: f64, tokens: f64) -> v1::RequestGroup {

@@ -4,7 +4,7 @@ use kvindex_core::limits::MAX_PROMPT_TOKENS;
 use kvindex_core::worker::DEFAULT_TENANT;
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_proto::v1::{self, EngineStatus};
-use kvindex_traffic::{EngineSums, MAX_MINUTES, STEP_MS, Step, TrafficSum, Window};
+use kvindex_traffic::{EngineSums, MAX_MINUTES, STEP_MS, Step, TrafficSum, Window, sum_of_known};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
@@ -209,9 +209,6 @@ fn engine_traffic(node: &Node, worker: &WorkerDefinition, sums: EngineSums) -> v
         first_token_mean_ms: sums.first_token_mean_ms(),
         ..v1::EngineTraffic::default()
     };
-    let add = |sum: Option<u64>, more: Option<u64>| {
-        sum.into_iter().chain(more).reduce(u64::saturating_add)
-    };
     for page in BTreeSet::from_iter(pages_of(worker)) {
         let Some(reading) = node.readings().get(&page) else {
             continue;
@@ -223,8 +220,8 @@ fn engine_traffic(node: &Node, worker: &WorkerDefinition, sums: EngineSums) -> v
         let Some(metrics) = reading.metrics() else {
             continue;
         };
-        engine.running = add(engine.running, metrics.running);
-        engine.waiting = add(engine.waiting, metrics.waiting);
+        engine.running = sum_of_known(engine.running, metrics.running);
+        engine.waiting = sum_of_known(engine.waiting, metrics.waiting);
         let of_ranks = metrics
             .load
             .ranks()

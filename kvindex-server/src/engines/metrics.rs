@@ -14,15 +14,15 @@ use std::sync::atomic::AtomicU64;
 use crate::node::metrics::escape_label;
 use crate::node::{Node, PageReading};
 
-type Labels = [(&'static str, String); 4];
+type EngineLabels = [(&'static str, String); 4];
 
 /// The series of all pages.
 #[derive(Debug, Default)]
 struct ReadingSeries {
-    prompt_tokens: Family<Labels, Counter>,
-    cached_tokens: Family<Labels, Counter>,
-    running: Family<Labels, Gauge<f64, AtomicU64>>,
-    waiting: Family<Labels, Gauge<f64, AtomicU64>>,
+    prompt_tokens: Family<EngineLabels, Counter>,
+    cached_tokens: Family<EngineLabels, Counter>,
+    running: Family<EngineLabels, Gauge<f64, AtomicU64>>,
+    waiting: Family<EngineLabels, Gauge<f64, AtomicU64>>,
 }
 
 impl ReadingSeries {

@@ -1,9 +1,10 @@
 //! Puts a model's counts into words: a summary, and the causes of lost hits with their remedies.
 
-use kvindex_engines::TOO_SHORT;
+use kvindex_engines::{BlindReason, TOO_SHORT};
+use kvindex_traffic::{MAX_DIFFERENCE, MIN_SHOWN_SHARE, whole_percent as percent};
 
 use super::counts::{Bin, FailedChecks, HitCounts, ratio};
-use super::rate::{HitRate, MAX_DIFFERENCE, MIN_SHOWN_SHARE, RateSource};
+use super::rate::{HitRate, RateSource};
 use super::requests::{CALL_REPEATED, NO_EVENTS, QueryScope};
 
 /// Number of samples below which shares mean little.
@@ -43,10 +44,6 @@ pub struct HitFinding {
     pub message: String,
     /// What to do.
     pub remedy: &'static str,
-}
-
-fn percent(share: f64) -> String {
-    format!("{:.0} %", 100.0 * share)
 }
 
 /// Returns the hit rate and its source as a sentence. Scripts look for "hit rate is N %" and "is at least N %".
@@ -299,7 +296,7 @@ fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
     }
     let (own, theirs) = counts.hit_rate().zip(counts.engines.hit_rate())?;
     let routed = counts.routed_tokens;
-    let served = counts.engines.all;
+    let served = counts.engines.prompt as f64;
     let bypassed = ratio(served - routed, served)?;
     // A response without `cached_tokens` may have no usage at all, and its prompt's length is then an estimate too.
     let length_error = MAX_LENGTH_ERROR * counts.unmeasured_share();
@@ -359,30 +356,36 @@ fn unmatched_requests(counts: &HitCounts) -> Option<HitFinding> {
 
 /// Returns what to do about requests that had no match. Routers choose the reasons; these are the gateway's.
 fn remedy_without_match(reason: &str) -> &'static str {
-    match reason {
-        NO_EVENTS | "not_indexed" => {
+    let known = match reason {
+        NO_EVENTS => Some(BlindReason::NotIndexed),
+        _ => reason.parse().ok(),
+    };
+    match known {
+        Some(BlindReason::NotIndexed) => {
             "The index has no KV events from these engines, so kvindex cannot tell why they miss. `kvindex doctor` \
              prints the engine command that publishes them."
         }
-        "no_render_route" => {
+        Some(BlindReason::NoRenderRoute) => {
             "The engines do not give the token ids of this API. Start vLLM with --enable-scale-out."
         }
-        "tokenizer_late" | "tokenizer_skipped" => {
+        Some(BlindReason::TokenizerLate | BlindReason::TokenizerSkipped) => {
             "The engines were too slow in giving the token ids. Give them more CPU, or raise the --tokenize-timeout \
              of the router or picker."
         }
-        "tokenizer_failed" | "tokenizer_rejected" => {
+        Some(BlindReason::TokenizerFailed | BlindReason::TokenizerRejected) => {
             "The engines did not give the token ids. `kvindex explain --request FILE` shows their answer to a request."
         }
-        "index_unavailable" => {
+        Some(BlindReason::IndexUnavailable) => {
             "No node answered in time. Check the nodes with `kvindex doctor`, or raise the --match-timeout of the \
              router or picker."
         }
-        "displaced" => {
+        Some(BlindReason::Displaced) => {
             "Too many long prompts arrived at once. Add replicas of the router or picker."
         }
-        "suspect" => "The event streams were not reliable. `kvindex workers` shows why.",
-        "new_credential" => {
+        Some(BlindReason::Suspect) => {
+            "The event streams were not reliable. `kvindex workers` shows why."
+        }
+        Some(BlindReason::NewCredential) => {
             "An API key is matched only after an engine has accepted it. Reuse keys between requests."
         }
         _ => {

@@ -1,12 +1,12 @@
 //! The results for one model. All are sums, so periods and nodes can be added.
 
+use kvindex_traffic::TokenSums;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use strum::VariantArray;
 
 use super::RETENTION_MS;
 use super::curve::{CurvePoint, CurveSums};
-use super::engines::EngineTokens;
 use super::losses::Losses;
 use super::requests::{QueryScope, RequestGroups, UnmatchedRequest};
 
@@ -187,7 +187,7 @@ pub struct HitCounts {
     pub(crate) stale: FailedChecks,
     /// Tokens that engines computed.
     pub computed: ComputedTokens,
-    pub(crate) engines: EngineTokens,
+    pub(crate) engines: TokenSums,
 }
 
 /// Returns `part / whole` between 0 and 1; `None` if `whole` is no more than a rounding error.
@@ -346,7 +346,7 @@ impl Timeline {
         for (at_ms, counts) in other.0 {
             let queries = HitCounts {
                 computed: ComputedTokens::default(),
-                engines: EngineTokens::default(),
+                engines: TokenSums::default(),
                 ..counts
             };
             self.0.entry(at_ms).or_default().merge(&queries);

@@ -4,31 +4,10 @@
 use foldhash::{HashMap, HashSet};
 use kvindex_core::WorkerId;
 use kvindex_engines::PromptCounters;
-use serde::{Deserialize, Serialize};
-
-use super::counts::ratio;
+use kvindex_traffic::TokenSums;
 
 /// An increase counts for the minute in which it is read. After a longer pause, most of it belongs to other minutes.
 const MAX_READING_GAP_MS: u64 = 300_000;
-
-/// Prompt tokens according to the engines' own counters.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct EngineTokens {
-    pub(crate) all: f64,
-    pub(crate) cached: f64,
-}
-
-impl EngineTokens {
-    pub(super) fn merge(&mut self, other: Self) {
-        self.all += other.all;
-        self.cached += other.cached;
-    }
-
-    /// Returns the share of cached tokens; `None` if there are no tokens.
-    pub(crate) fn hit_rate(self) -> Option<f64> {
-        ratio(self.cached, self.all)
-    }
-}
 
 /// The last reading of the counters at one address.
 #[derive(Debug)]
@@ -95,7 +74,7 @@ impl KnownEngines {
         address: &str,
         new: PromptCounters,
         now_ms: u64,
-    ) -> Option<EngineTokens> {
+    ) -> Option<TokenSums> {
         let is_recent =
             |reading: &CounterReading| now_ms.abs_diff(reading.at_ms) <= MAX_READING_GAP_MS;
         let reading = CounterReading {
@@ -119,9 +98,9 @@ impl KnownEngines {
         } else {
             old
         };
-        Some(EngineTokens {
-            all: (new.tokens - old.tokens) as f64,
-            cached: (new.cached - old.cached) as f64,
+        Some(TokenSums {
+            prompt: new.tokens - old.tokens,
+            cached: new.cached - old.cached,
         })
     }
 }

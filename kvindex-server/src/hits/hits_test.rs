@@ -565,31 +565,31 @@ fn only_increases_of_the_engines_counters_count() {
             "earlier traffic",
             "a",
             [(0, 900, 800), (1, 950, 810), (2, 1000, 830)],
-            (100.0, 30.0),
+            (100, 30),
         ),
         (
             "restart",
             "a",
             [(0, 900, 800), (1, 950, 810), (2, 50, 20)],
-            (100.0, 30.0),
+            (100, 30),
         ),
         (
             "restart, then more tokens",
             "a",
             [(0, 40, 30), (1, 40, 30), (2, 100, 20)],
-            (100.0, 20.0),
+            (100, 20),
         ),
         (
             "long pause",
             "a",
             [(0, 0, 0), (3_600_000, 900, 800), (3_600_001, 1000, 830)],
-            (100.0, 30.0),
+            (100, 30),
         ),
         (
             "decode worker",
             "decode",
             [(0, 0, 0), (1, 50, 50), (2, 100, 100)],
-            (0.0, 0.0),
+            (0, 0),
         ),
     ] {
         let hits = with_readings(name, &readings);
@@ -597,7 +597,7 @@ fn only_increases_of_the_engines_counters_count() {
         // Every node reads all engines.
         timeline.add_node(timeline.clone());
         let engines = timeline.total().engines;
-        assert_eq!((engines.all, engines.cached), expected, "{case}");
+        assert_eq!((engines.prompt, engines.cached), expected, "{case}");
     }
 }
 

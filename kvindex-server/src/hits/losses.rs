@@ -304,6 +304,7 @@ impl CauseSum {
                 self.sum.tokens_text()
             ),
             remedy: text.remedy.to_owned(),
+            title: text.event.to_owned(),
             sources,
         }
     }
@@ -358,6 +359,14 @@ impl Losses {
         }
         ranked.sort_by_key(|loss| Reverse(loss.tokens));
         ranked
+    }
+
+    /// Returns the names of the causes that are changes of requests. Only these are also among the findings.
+    pub(crate) fn names_of_changes(&self) -> Vec<&'static str> {
+        let numbers = self.0.keys();
+        let causes = numbers.filter_map(|number| LossCause::try_from(*number).ok());
+        let changes = causes.filter(|cause| is_change(*cause));
+        changes.map(LossCause::name).collect()
     }
 
     /// Returns the changes of requests that have cost a notable share of `prompt_tokens`.
@@ -434,7 +443,9 @@ mod tests {
             ranked[0].sources[0].message,
             "`tools[6]` changed in 2 requests of opencode: 36,000 tokens computed again"
         );
+        assert_eq!(ranked[0].title, "The tools changed");
         assert_eq!(ranked[1].cause(), LossCause::Evicted);
+        assert_eq!(all.names_of_changes(), ["tools_changed"]);
         assert_eq!(all.findings(1_000_000).len(), 1);
         assert!(all.findings(10_000_000).is_empty());
     }

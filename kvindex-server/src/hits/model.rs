@@ -319,7 +319,7 @@ impl ModelHits {
         address: &str,
         counters: PromptCounters,
         now_ms: u64,
-    ) -> Option<super::engines::EngineTokens> {
+    ) -> Option<kvindex_traffic::TokenSums> {
         let state = &mut *self.state.lock();
         // Readings also arrive without requests, so the first requests after a busy time are all sampled again.
         self.sampler.reset_if_idle(&mut state.window, now_ms);

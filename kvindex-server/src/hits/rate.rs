@@ -3,7 +3,7 @@
 //! There are two figures. kvindex counts the requests that routers report; that count is measured where responses have
 //! `cached_tokens`, and estimated elsewhere. The engines count all their requests, but up to a second later, and only
 //! if they have metrics. Their figure is shown, because it needs no sampling and no estimate. The exception is when they
-//! have counted too little, and do not contradict kvindex.
+//! have counted too little, and do not contradict kvindex; [`SourceComparison`] decides that, also for `Traffic`.
 //!
 //! For example, kvindex has measured 80 % of 1,000 tokens:
 //!
@@ -13,15 +13,9 @@
 //! | 60 % of 500 | 80 %, by responses | they lack half of the tokens, which explains up to 50 points |
 //! | 50 % of 2,000 | 50 %, by engines | nothing explains the difference, so the bins are disputed |
 
-use super::counts::{Bin, HitCounts, ratio};
+use kvindex_traffic::{MIN_SHOWN_SHARE, SourceComparison};
 
-/// Difference from the engines' hit rate that sampling does not explain.
-pub(super) const MAX_DIFFERENCE: f64 = 0.03;
-/// Share of the tokens that rounds to 1 %.
-pub(super) const MIN_SHOWN_SHARE: f64 = 0.005;
-/// Share of the reported tokens that the engines' counters may lack, and still replace an estimate. With more, they
-/// describe only a few engines, or only the first of a few requests. For a measured figure it is [`MAX_DIFFERENCE`].
-const MAX_UNREAD_SHARE: f64 = 0.5;
+use super::counts::{Bin, HitCounts, ratio};
 
 /// Where a hit rate comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -37,14 +31,12 @@ pub(crate) enum RateSource {
     Unknown,
 }
 
-/// The hit rate that all screens show.
+/// The hit rate of `Hits`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub(crate) struct HitRate {
     /// From 0 to 1; `None` if the source has counted nothing.
     pub(crate) share: Option<f64>,
     pub(crate) source: RateSource,
-    /// The prompt tokens that `share` refers to.
-    pub(crate) tokens: u64,
     /// Whether the engines' counters contradict kvindex's figure. Its bins then explain nothing.
     pub(crate) is_disputed: bool,
 }
@@ -59,42 +51,41 @@ impl HitRate {
             (None, None) => return Self::by(RateSource::Unknown, counts),
         };
         let routed = counts.routed_tokens;
-        let served = counts.engines.all;
-        let unread = ratio(routed - served, routed).unwrap_or(0.0);
+        let served = counts.engines.prompt as f64;
         // The engines count a request at its first token, and kvindex at its end.
         let running = ratio(counts.running_tokens.min(served - routed), served).unwrap_or(0.0);
         let at_most = own + counts.routed_share(Bin::Unknown);
-        let unexplained = (own - theirs).max(theirs - at_most) - MAX_DIFFERENCE - unread;
-
-        let own_source = own_source(counts);
-        let max_unread = match own_source {
-            RateSource::Responses => MAX_DIFFERENCE,
-            _ => MAX_UNREAD_SHARE,
+        let comparison = SourceComparison {
+            counted_tokens: served,
+            reported_tokens: routed,
+            unmeasured_share: counts
+                .unmeasured_share()
+                .max(counts.routed_share(Bin::Unknown)),
+            difference: (own - theirs).max(theirs - at_most),
         };
-        let source = if unexplained > 0.0 || unread <= max_unread {
+        let source = if comparison.prefers_counters() {
             RateSource::Engines
         } else {
-            own_source
+            own_source(counts)
         };
         Self {
-            is_disputed: unexplained > running,
+            is_disputed: comparison.unexplained_difference() > running,
             ..Self::by(source, counts)
         }
     }
 
-    /// Returns the hit rate according to one source, as for the periods of a series.
-    pub(crate) fn by(source: RateSource, counts: &HitCounts) -> Self {
-        let (share, tokens) = match source {
-            RateSource::Engines => (counts.engines.hit_rate(), counts.engines.all),
+    /// Returns the hit rate according to one source.
+    fn by(source: RateSource, counts: &HitCounts) -> Self {
+        let share = match source {
+            RateSource::Engines => counts.engines.hit_rate(),
             RateSource::Responses | RateSource::Estimate | RateSource::LowerBound => {
-                (counts.hit_rate(), counts.routed_tokens)
+                counts.hit_rate()
             }
-            RateSource::Unknown => (None, 0.0),
+            RateSource::Unknown => None,
         };
         Self {
             share,
             source,
-            tokens: share.map_or(0, |_| tokens.round() as u64),
             is_disputed: false,
         }
     }
@@ -114,9 +105,9 @@ fn own_source(counts: &HitCounts) -> RateSource {
 #[cfg(test)]
 mod tests {
     use super::super::advice::{findings, headline};
-    use super::super::engines::EngineTokens;
     use super::RateSource::{Engines, Estimate, LowerBound, Responses, Unknown};
     use super::*;
+    use kvindex_traffic::TokenSums;
 
     /// Returns 1,000 reported tokens, of which 800 are in `bin` and the others were evicted.
     fn counts(bin: Bin, engines: [u32; 2]) -> HitCounts {
@@ -125,9 +116,9 @@ mod tests {
             block_size: 16,
             routed_tokens: if bin == Bin::Unreported { 0.0 } else { 1000.0 },
             measured_tokens: if bin == Bin::Reused { 1000.0 } else { 0.0 },
-            engines: EngineTokens {
+            engines: TokenSums {
                 cached: engines[0].into(),
-                all: engines[1].into(),
+                prompt: engines[1].into(),
             },
             ..HitCounts::default()
         };

@@ -4,7 +4,6 @@ use kvindex_core::internal::{PreparedQuery, StreamRef};
 use kvindex_core::{Query, WorkerId, WorkerSpec};
 use kvindex_engines::PromptCounters;
 use kvindex_scheduler::Role;
-use kvindex_traffic::TokenSums;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
@@ -85,10 +84,6 @@ impl NodeHits<'_> {
         if let Some((worker, hits)) = self.hits_of(worker)
             && let Some(increase) = hits.read_counters(&worker, address, counters, unix_ms())
         {
-            let increase = TokenSums {
-                prompt: increase.all as u64,
-                cached: increase.cached as u64,
-            };
             self.node.traffic().add_engine_tokens(&worker, increase);
         }
     }

@@ -5,9 +5,10 @@
 use kvindex_core::{WorkerId, WorkerSpec};
 use kvindex_proto::v1;
 use kvindex_traffic::{EngineLog, EngineSums, MAX_MINUTES, Step, TokenSums, TrafficLog, Window};
-use parking_lot::Mutex;
+use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use super::Node;
@@ -75,9 +76,34 @@ struct ModelLogs {
     engines: BTreeMap<String, EngineLog>,
 }
 
-/// The counts of all models. Its lock is taken before that of the registry.
+/// The counts of all models. Each has its own lock, so that a screen delays no reports about another model.
+///
+/// A model's lock is taken before that of the registry, and never together with that of the table.
 #[derive(Debug, Default)]
-pub(super) struct TrafficTable(Mutex<BTreeMap<TrafficKey, ModelLogs>>);
+pub(super) struct TrafficTable(RwLock<BTreeMap<TrafficKey, SharedLogs>>);
+
+type SharedLogs = Arc<Mutex<ModelLogs>>;
+
+impl TrafficTable {
+    /// Returns a model's counts, which it creates if needed.
+    fn logs(&self, key: &TrafficKey) -> SharedLogs {
+        let known = self.0.read().get(key).cloned();
+        known.unwrap_or_else(|| Arc::clone(self.0.write().entry(key.clone()).or_default()))
+    }
+
+    fn all(&self) -> Vec<(TrafficKey, SharedLogs)> {
+        Vec::from_iter(self.0.read().clone())
+    }
+
+    /// Drops a model's counts, unless another task is using them.
+    fn remove(&self, key: &TrafficKey) {
+        let mut table = self.0.write();
+        let is_unused = |logs: &SharedLogs| Arc::strong_count(logs) == 1;
+        if table.get(key).is_some_and(is_unused) {
+            table.remove(key);
+        }
+    }
+}
 
 /// The counts of a node; see [`Node::traffic`].
 #[derive(Debug, Clone, Copy)]
@@ -89,8 +115,8 @@ impl NodeTraffic<'_> {
     /// Counts requests that have ended. The caller has checked that `key` is not invented.
     pub(crate) fn add_requests(self, key: &TrafficKey, requests: &[&v1::FinishedRequest]) {
         let step = Step::at(SystemTime::now());
-        let mut table = self.node.traffic.0.lock();
-        let logs = table.entry(key.clone()).or_default();
+        let logs = self.node.traffic.logs(key);
+        let mut logs = logs.lock();
         for request in requests {
             logs.log.add_request(step, request);
             let worker = &request.worker_id;
@@ -110,8 +136,8 @@ impl NodeTraffic<'_> {
         }
         let step = Step::at(SystemTime::now());
         let key = TrafficKey::of_model(&worker.tenant, &worker.model);
-        let mut table = self.node.traffic.0.lock();
-        let logs = table.entry(key).or_default();
+        let logs = self.node.traffic.logs(&key);
+        let mut logs = logs.lock();
         logs.log.add_engine_tokens(step, increase);
         let engine = logs.engines.entry(worker.id.to_string()).or_default();
         engine.add_tokens(step, increase);
@@ -122,34 +148,50 @@ impl NodeTraffic<'_> {
     pub(crate) fn record_waiting(self, waiting: &BTreeMap<TrafficKey, u64>) {
         let step = Step::at(SystemTime::now());
         let window = Window::ending_with(step, MAX_MINUTES);
-        let mut table = self.node.traffic.0.lock();
+        let table = &self.node.traffic;
         for key in waiting.keys() {
-            table.entry(key.clone()).or_default();
+            table.logs(key);
         }
         let mut former_models = 0;
-        table.retain(|key, logs| {
-            logs.log.set_waiting(step, waiting.get(key).copied());
-            logs.engines
-                .retain(|worker, _| self.is_worker_of(key, worker));
-            let Some(model) = &key.model else {
-                return logs.log.has_requests(window);
-            };
-            if self.has_workers(&key.tenant, model) {
-                return true;
+        for (key, logs) in table.all() {
+            logs.lock()
+                .log
+                .set_waiting(step, waiting.get(&key).copied());
+            self.drop_former_engines(&key, &logs);
+            let model = key.model.as_deref();
+            if model.is_some_and(|model| self.has_workers(&key.tenant, model)) {
+                continue;
             }
-            if !logs.log.has_requests(window) {
-                return false;
+            let mut is_kept = logs.lock().log.has_requests(window);
+            if is_kept && model.is_some() {
+                former_models += 1;
+                is_kept = former_models <= MAX_FORMER_MODELS;
             }
-            former_models += 1;
-            former_models <= MAX_FORMER_MODELS
-        });
+            drop(logs);
+            if !is_kept {
+                table.remove(&key);
+            }
+        }
+    }
+
+    /// Asks the registry without the model's lock, for which reports would wait.
+    fn drop_former_engines(self, key: &TrafficKey, logs: &Mutex<ModelLogs>) {
+        let workers = Vec::from_iter(logs.lock().engines.keys().cloned());
+        for worker in workers {
+            if !self.is_worker_of(key, &worker) {
+                logs.lock().engines.remove(&worker);
+            }
+        }
     }
 
     /// Returns a copy of the selected counts.
     pub(crate) fn counts(self, selection: &TrafficSelection) -> Vec<(TrafficKey, TrafficCounts)> {
-        let table = self.node.traffic.0.lock();
         let mut selected = Vec::new();
-        for (key, logs) in table.iter().filter(|(key, _)| selection.contains(key)) {
+        for (key, logs) in self.node.traffic.all() {
+            if !selection.contains(&key) {
+                continue;
+            }
+            let logs = logs.lock();
             let engines = logs.engines.iter();
             let counts = TrafficCounts {
                 log: logs.log.clone(),
@@ -157,7 +199,7 @@ impl NodeTraffic<'_> {
                     .map(|(worker, log)| (worker.clone(), log.sums(selection.window)))
                     .collect(),
             };
-            selected.push((key.clone(), counts));
+            selected.push((key, counts));
         }
         selected
     }

@@ -159,7 +159,7 @@ function drawSelectedModels() {
   const hits = data.hits && { ...data.hits, models: data.hits.models.filter((model) => keysInUse.has(modelKey(model))) };
   if (data.traffic !== undefined) {
     const series = selected === ALL_MODELS ? data.traffic.total : models[0].series;
-    drawFigures({ traffic: data.traffic, series, workers, hits });
+    drawFigures({ traffic: data.traffic, series, workers });
   }
   if (workers !== undefined) drawEngines(workers, models);
   if (hits !== undefined) {

@@ -13,13 +13,10 @@ const MIN_WAITING_SCALE = 4;
 const ERRORS_WARN = 0.01;
 const ERRORS_BAD = 0.05;
 
-// How an uncertain hit rate of `Hits` is introduced, by its source.
-const QUALIFIERS = { estimate: "about ", lower_bound: "at least " };
-
-/** Draws the figures of `series`, which is a part of the response `traffic`. `workers` and `hits` are of the same models. */
-export function drawFigures({ traffic, series, workers, hits }) {
+/** Draws the figures of `series`, which is a part of the response `traffic`. `workers` are of the same models. */
+export function drawFigures({ traffic, series, workers }) {
   const steps = recentSteps(series.steps, traffic.step_ms);
-  const figures = [hitRate(series, hits), firstToken(series), errors(series), waiting(series)];
+  const figures = [hitRate(series), firstToken(series), errors(series), waiting(series)];
   const items = figures.map(({ read, format, minTop, ...texts }) => {
     const values = steps.map(read);
     const top = Math.max(minTop, ...values.filter(isMeasured));
@@ -41,21 +38,15 @@ function recentSteps(steps, stepMs) {
   return steps.slice(-minutes * stepsPerMinute);
 }
 
-function hitRate({ summary, hit_rate_origin: origin }, hits) {
+function hitRate({ summary, hit_rate_origin: origin }) {
   const figure = { name: "Hit rate", kind: "hit-rate", read: (step) => step.hit_rate, format: percent, minTop: 1 };
   if (isMeasured(summary.hit_rate)) {
     const notes = {
       engines: "by the engines' counters",
       responses: `by ${number(summary.usage_requests)} of ${count(summary.requests, "response")}`,
-      mixed: "by the engines' counters and by responses",
+      mixed: "by counters and responses",
     };
     return { ...figure, value: percent(summary.hit_rate), note: notes[origin] };
-  }
-  // Without a measurement, the index may still have a figure. Those of several models have different sources, and are not added up.
-  const rated = hits?.models.filter((model) => model.prompt_tokens > 0) ?? [];
-  if (rated.length === 1 && isMeasured(rated[0].hit_rate)) {
-    const qualifier = QUALIFIERS[rated[0].hit_rate_source] ?? "about ";
-    return { ...figure, value: qualifier + percent(rated[0].hit_rate), note: `estimated from samples of ${count(hits.minutes, "minute")}` };
   }
   return { ...figure, value: NOT_MEASURED, note: summary.requests === 0 ? "no requests" : "no cached tokens reported" };
 }
@@ -63,7 +54,7 @@ function hitRate({ summary, hit_rate_origin: origin }, hits) {
 function firstToken({ summary }) {
   const figure = { name: "Time to first token", kind: "first-token", read: (step) => step.first_token_p50_ms, format: time, minTop: 1 };
   if (summary.first_token_requests === 0) {
-    return { ...figure, value: NOT_MEASURED, note: summary.requests === 0 ? "no requests" : "measured only in streamed responses" };
+    return { ...figure, value: NOT_MEASURED, note: summary.requests === 0 ? "no requests" : "measured only in streams" };
   }
   const note = `median; p95 ${time(summary.first_token_p95_ms)}; ${count(summary.first_token_requests, "stream")}`;
   return { ...figure, value: time(summary.first_token_p50_ms), note };
@@ -89,8 +80,10 @@ function errorKind(share) {
 function errorNote(summary) {
   if (summary.requests === 0) return "no requests";
   if (!isMeasured(summary.error_rate)) return "the gateway hides responses";
-  const note = `${number(summary.errors)} of ${count(summary.requests, "request")}`;
-  return summary.invalid_requests > 0 ? `${note}; ${number(summary.invalid_requests)} invalid` : note;
+  const notes = [`${number(summary.errors)} of ${count(summary.requests, "request")}`];
+  if (summary.invalid_requests > 0) notes.push(`${number(summary.invalid_requests)} invalid`);
+  if (summary.cancelled_requests > 0) notes.push(`${number(summary.cancelled_requests)} cancelled`);
+  return notes.join("; ");
 }
 
 function waiting({ summary, waiting_now: now }) {

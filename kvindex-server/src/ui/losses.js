@@ -6,17 +6,6 @@ import { byId, count, el, modelKey, modelName, number, setTextWithCode, shareBar
 const MAX_LOSSES = 6;
 const MAX_FINDINGS = 4;
 
-const TITLES = {
-  tools_changed: "The tools changed",
-  system_changed: "The system prompt changed",
-  message_changed: "An earlier message changed",
-  setting_changed: "A setting changed",
-  evicted: "The engine evicted the prefix",
-  detour: "The scheduler chose another engine",
-  engine_unavailable: "The engine was unavailable",
-  unexplained: "No cause is known",
-};
-
 export function drawLosses(hits) {
   const hasSeveralModels = hits.models.length > 1;
   const ofModels = (list) =>
@@ -29,7 +18,7 @@ export function drawLosses(hits) {
   updateChildren(byId("loss-rows"), shown, lossElement);
 
   // Alarms are among the page's notices, and changed requests among the losses.
-  const isAdvice = ({ alarm, cause }) => !alarm && !cause.endsWith("_changed");
+  const isAdvice = (finding) => !finding.alarm && !finding.repeats_loss;
   const findings = ofModels((model) => model.findings.filter(isAdvice));
   updateChildren(byId("hit-findings"), findings.slice(0, MAX_FINDINGS), findingElement);
 
@@ -42,13 +31,13 @@ export function drawLosses(hits) {
   setTextWithCode("loss-note", notes.filter(Boolean).join(" "));
 }
 
-function lossElement({ cause, model, requests, tokens, estimated_tokens: estimated, share, sources, remedy }) {
+function lossElement({ title, model, requests, tokens, estimated_tokens: estimated, share, sources, remedy }) {
   const amount = `${estimated > 0 ? "about " : ""}${number(tokens)} tokens`;
   const scope = [count(requests, "request"), model].filter(Boolean).join(" · ");
   return el(
     "li",
     {},
-    el("div.cause", {}, el("b", {}, TITLES[cause] ?? cause), el("span.muted", {}, scope)),
+    el("div.cause", {}, el("b", {}, title), el("span.muted", {}, scope)),
     shareBar(share, amount),
     el("ul", {}, sources.map((source) => el("li", {}, withCode(source.message)))),
     remedy && el("p.muted", {}, withCode(remedy)),

@@ -156,7 +156,6 @@ async fn the_engines_own_counters_are_read() {
     assert!(hits.summary.starts_with(&hits.headline), "{hits:?}");
     assert_eq!(hits.hit_rate_source(), v1::HitRateSource::Engines);
     assert_eq!((hits.hit_rate, hits.routed_hit_rate), (Some(0.3), None));
-    assert_eq!(hits.periods[0].hit_rate, Some(0.3));
 }
 
 #[tokio::test(flavor = "multi_thread")]

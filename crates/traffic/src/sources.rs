@@ -1,0 +1,52 @@
+//! Chooses between the two sources of a hit rate, for `Traffic` and for `Hits`.
+//!
+//! The engines' counters need no sampling and include every request, so they are preferred. But they may describe only
+//! some of the engines, or lack the last second. Then the requests that routers have reported give the better figure.
+
+/// Difference between the two hit rates that sampling does not explain.
+pub const MAX_DIFFERENCE: f64 = 0.03;
+/// Share of the tokens that rounds to 1 %.
+pub const MIN_SHOWN_SHARE: f64 = 0.005;
+/// Share of the reported tokens that the engines' counters may lack, and still replace an incomplete figure. With more,
+/// they describe only a few engines, or only the first of a few requests.
+const MAX_UNREAD_SHARE: f64 = 0.5;
+
+/// What the engines have counted, beside what routers have reported for the same time.
+#[derive(Debug, Clone, Copy)]
+pub struct SourceComparison {
+    /// Prompt tokens by the engines' counters.
+    pub counted_tokens: f64,
+    /// Prompt tokens by the routers' reports.
+    pub reported_tokens: f64,
+    /// The share of the reported tokens whose responses did not tell their hit.
+    pub unmeasured_share: f64,
+    /// How far the engines' hit rate lies outside of what the reports allow.
+    pub difference: f64,
+}
+
+impl SourceComparison {
+    /// Returns the part of the difference that neither sampling nor missing counters explain; 0 or less if none.
+    #[must_use]
+    pub fn unexplained_difference(self) -> f64 {
+        self.difference - MAX_DIFFERENCE - self.unread_share()
+    }
+
+    /// Returns true if the engines' hit rate is to be shown: they have counted enough, or contradict the reports.
+    #[must_use]
+    pub fn prefers_counters(self) -> bool {
+        let max_unread = if self.unmeasured_share < MIN_SHOWN_SHARE {
+            MAX_DIFFERENCE
+        } else {
+            MAX_UNREAD_SHARE
+        };
+        self.unread_share() <= max_unread || self.unexplained_difference() > 0.0
+    }
+
+    /// Returns the share of the reported tokens that the counters lack.
+    fn unread_share(self) -> f64 {
+        if self.counted_tokens >= self.reported_tokens {
+            return 0.0;
+        }
+        1.0 - self.counted_tokens / self.reported_tokens
+    }
+}
