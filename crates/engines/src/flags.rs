@@ -205,3 +205,17 @@ pub fn engine_command(kind: EngineKind, model: &str) -> String {
     }
     lines.join(" \\\n  ")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::PromptError;
+
+    #[test]
+    fn errors_spell_the_flag_as_the_engine_command_does() {
+        let advice = EngineFlag::Rendering.advice(EngineKind::Vllm);
+        for error in [PromptError::NoRenderRoute, PromptError::Truncated] {
+            assert!(error.to_string().ends_with(&advice), "{error}");
+        }
+    }
+}

@@ -1022,7 +1022,7 @@ class HitsResponse(_message.Message):
     def __init__(self, models: _Optional[_Iterable[_Union[ModelHits, _Mapping]]] = ..., minutes: _Optional[int] = ..., period_ms: _Optional[int] = ..., missing_nodes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ModelHits(_message.Message):
-    __slots__ = ("tenant", "model", "summary", "findings", "hit_rate", "prompt_tokens", "bins", "periods", "curve", "breaks", "computed_tokens", "recomputed_tokens", "samples", "checks", "requests", "engines", "hit_rate_source", "headline", "rated_tokens", "routed_hit_rate", "losses")
+    __slots__ = ("tenant", "model", "summary", "findings", "hit_rate", "prompt_tokens", "bins", "periods", "curve", "breaks", "computed_tokens", "recomputed_tokens", "samples", "checks", "requests", "engines", "hit_rate_source", "headline", "disputed", "routed_hit_rate", "losses")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     SUMMARY_FIELD_NUMBER: _ClassVar[int]
@@ -1041,7 +1041,7 @@ class ModelHits(_message.Message):
     ENGINES_FIELD_NUMBER: _ClassVar[int]
     HIT_RATE_SOURCE_FIELD_NUMBER: _ClassVar[int]
     HEADLINE_FIELD_NUMBER: _ClassVar[int]
-    RATED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    DISPUTED_FIELD_NUMBER: _ClassVar[int]
     ROUTED_HIT_RATE_FIELD_NUMBER: _ClassVar[int]
     LOSSES_FIELD_NUMBER: _ClassVar[int]
     tenant: str
@@ -1062,13 +1062,13 @@ class ModelHits(_message.Message):
     engines: EngineHits
     hit_rate_source: HitRateSource
     headline: str
-    rated_tokens: int
+    disputed: bool
     routed_hit_rate: float
     losses: _containers.RepeatedCompositeFieldContainer[CacheLoss]
-    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., summary: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[HitFinding, _Mapping]]] = ..., hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., bins: _Optional[_Iterable[_Union[TokenBin, _Mapping]]] = ..., periods: _Optional[_Iterable[_Union[HitPeriod, _Mapping]]] = ..., curve: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., breaks: _Optional[_Iterable[_Union[PrefixBreak, _Mapping]]] = ..., computed_tokens: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., samples: _Optional[int] = ..., checks: _Optional[int] = ..., requests: _Optional[_Iterable[_Union[RequestGroup, _Mapping]]] = ..., engines: _Optional[_Union[EngineHits, _Mapping]] = ..., hit_rate_source: _Optional[_Union[HitRateSource, str]] = ..., headline: _Optional[str] = ..., rated_tokens: _Optional[int] = ..., routed_hit_rate: _Optional[float] = ..., losses: _Optional[_Iterable[_Union[CacheLoss, _Mapping]]] = ...) -> None: ...
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., summary: _Optional[str] = ..., findings: _Optional[_Iterable[_Union[HitFinding, _Mapping]]] = ..., hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., bins: _Optional[_Iterable[_Union[TokenBin, _Mapping]]] = ..., periods: _Optional[_Iterable[_Union[HitPeriod, _Mapping]]] = ..., curve: _Optional[_Iterable[_Union[CurvePoint, _Mapping]]] = ..., breaks: _Optional[_Iterable[_Union[PrefixBreak, _Mapping]]] = ..., computed_tokens: _Optional[int] = ..., recomputed_tokens: _Optional[int] = ..., samples: _Optional[int] = ..., checks: _Optional[int] = ..., requests: _Optional[_Iterable[_Union[RequestGroup, _Mapping]]] = ..., engines: _Optional[_Union[EngineHits, _Mapping]] = ..., hit_rate_source: _Optional[_Union[HitRateSource, str]] = ..., headline: _Optional[str] = ..., disputed: bool = ..., routed_hit_rate: _Optional[float] = ..., losses: _Optional[_Iterable[_Union[CacheLoss, _Mapping]]] = ...) -> None: ...
 
 class CacheLoss(_message.Message):
-    __slots__ = ("cause", "requests", "tokens", "estimated_tokens", "message", "remedy", "sources")
+    __slots__ = ("cause", "requests", "tokens", "estimated_tokens", "message", "remedy", "sources", "title")
     CAUSE_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -1076,6 +1076,7 @@ class CacheLoss(_message.Message):
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     REMEDY_FIELD_NUMBER: _ClassVar[int]
     SOURCES_FIELD_NUMBER: _ClassVar[int]
+    TITLE_FIELD_NUMBER: _ClassVar[int]
     cause: LossCause
     requests: int
     tokens: int
@@ -1083,7 +1084,8 @@ class CacheLoss(_message.Message):
     message: str
     remedy: str
     sources: _containers.RepeatedCompositeFieldContainer[LossSource]
-    def __init__(self, cause: _Optional[_Union[LossCause, str]] = ..., requests: _Optional[int] = ..., tokens: _Optional[int] = ..., estimated_tokens: _Optional[int] = ..., message: _Optional[str] = ..., remedy: _Optional[str] = ..., sources: _Optional[_Iterable[_Union[LossSource, _Mapping]]] = ...) -> None: ...
+    title: str
+    def __init__(self, cause: _Optional[_Union[LossCause, str]] = ..., requests: _Optional[int] = ..., tokens: _Optional[int] = ..., estimated_tokens: _Optional[int] = ..., message: _Optional[str] = ..., remedy: _Optional[str] = ..., sources: _Optional[_Iterable[_Union[LossSource, _Mapping]]] = ..., title: _Optional[str] = ...) -> None: ...
 
 class LossSource(_message.Message):
     __slots__ = ("part", "edit", "client", "requests", "tokens", "estimated_tokens", "message")
@@ -1142,16 +1144,18 @@ class EngineHits(_message.Message):
     def __init__(self, prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., hit_rate: _Optional[float] = ...) -> None: ...
 
 class HitFinding(_message.Message):
-    __slots__ = ("cause", "alarm", "message", "remedy")
+    __slots__ = ("cause", "alarm", "message", "remedy", "repeats_loss")
     CAUSE_FIELD_NUMBER: _ClassVar[int]
     ALARM_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     REMEDY_FIELD_NUMBER: _ClassVar[int]
+    REPEATS_LOSS_FIELD_NUMBER: _ClassVar[int]
     cause: str
     alarm: bool
     message: str
     remedy: str
-    def __init__(self, cause: _Optional[str] = ..., alarm: bool = ..., message: _Optional[str] = ..., remedy: _Optional[str] = ...) -> None: ...
+    repeats_loss: bool
+    def __init__(self, cause: _Optional[str] = ..., alarm: bool = ..., message: _Optional[str] = ..., remedy: _Optional[str] = ..., repeats_loss: bool = ...) -> None: ...
 
 class TokenBin(_message.Message):
     __slots__ = ("name", "description", "tokens")
@@ -1164,16 +1168,12 @@ class TokenBin(_message.Message):
     def __init__(self, name: _Optional[_Union[TokenFate, str]] = ..., description: _Optional[str] = ..., tokens: _Optional[int] = ...) -> None: ...
 
 class HitPeriod(_message.Message):
-    __slots__ = ("start_ms", "tokens", "hit_rate", "rated_tokens")
+    __slots__ = ("start_ms", "tokens")
     START_MS_FIELD_NUMBER: _ClassVar[int]
     TOKENS_FIELD_NUMBER: _ClassVar[int]
-    HIT_RATE_FIELD_NUMBER: _ClassVar[int]
-    RATED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     start_ms: int
     tokens: _containers.RepeatedScalarFieldContainer[int]
-    hit_rate: float
-    rated_tokens: int
-    def __init__(self, start_ms: _Optional[int] = ..., tokens: _Optional[_Iterable[int]] = ..., hit_rate: _Optional[float] = ..., rated_tokens: _Optional[int] = ...) -> None: ...
+    def __init__(self, start_ms: _Optional[int] = ..., tokens: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CurvePoint(_message.Message):
     __slots__ = ("cache_size", "hit_rate", "perfect_hit_rate")

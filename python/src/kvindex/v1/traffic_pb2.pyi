@@ -129,7 +129,7 @@ class TrafficSeries(_message.Message):
     def __init__(self, summary: _Optional[_Union[TrafficFigures, _Mapping]] = ..., steps: _Optional[_Iterable[_Union[TrafficFigures, _Mapping]]] = ..., hit_rate_origin: _Optional[_Union[HitRateOrigin, str]] = ..., waiting_now: _Optional[int] = ...) -> None: ...
 
 class TrafficFigures(_message.Message):
-    __slots__ = ("hit_rate", "prompt_tokens", "first_token_p50_ms", "first_token_p95_ms", "first_token_requests", "requests", "errors", "invalid_requests", "error_rate", "waiting", "usage_requests")
+    __slots__ = ("hit_rate", "prompt_tokens", "first_token_p50_ms", "first_token_p95_ms", "first_token_requests", "requests", "errors", "invalid_requests", "error_rate", "waiting", "usage_requests", "cancelled_requests")
     HIT_RATE_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     FIRST_TOKEN_P50_MS_FIELD_NUMBER: _ClassVar[int]
@@ -141,6 +141,7 @@ class TrafficFigures(_message.Message):
     ERROR_RATE_FIELD_NUMBER: _ClassVar[int]
     WAITING_FIELD_NUMBER: _ClassVar[int]
     USAGE_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    CANCELLED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     hit_rate: float
     prompt_tokens: int
     first_token_p50_ms: float
@@ -152,7 +153,8 @@ class TrafficFigures(_message.Message):
     error_rate: float
     waiting: int
     usage_requests: int
-    def __init__(self, hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., first_token_p50_ms: _Optional[float] = ..., first_token_p95_ms: _Optional[float] = ..., first_token_requests: _Optional[int] = ..., requests: _Optional[int] = ..., errors: _Optional[int] = ..., invalid_requests: _Optional[int] = ..., error_rate: _Optional[float] = ..., waiting: _Optional[int] = ..., usage_requests: _Optional[int] = ...) -> None: ...
+    cancelled_requests: int
+    def __init__(self, hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., first_token_p50_ms: _Optional[float] = ..., first_token_p95_ms: _Optional[float] = ..., first_token_requests: _Optional[int] = ..., requests: _Optional[int] = ..., errors: _Optional[int] = ..., invalid_requests: _Optional[int] = ..., error_rate: _Optional[float] = ..., waiting: _Optional[int] = ..., usage_requests: _Optional[int] = ..., cancelled_requests: _Optional[int] = ...) -> None: ...
 
 class EngineTraffic(_message.Message):
     __slots__ = ("worker_id", "status", "running", "waiting", "cache_use", "hit_rate", "requests", "errors", "first_token_mean_ms")
