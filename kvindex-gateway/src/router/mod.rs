@@ -170,6 +170,7 @@ impl Router {
                 paths::STORED_RESPONSE,
                 get(forward_request).delete(forward_request),
             )
+            .route(paths::VERSION, get(forward_request))
             .route(MODELS_PATH, get(models))
             .route("/v1/models/{*id}", get(models))
             .merge(readiness.routes())

@@ -13,6 +13,9 @@ use crate::refusal::{Refusal, RefusalReason};
 /// The path at which a stored response is read and deleted.
 pub(super) const STORED_RESPONSE: &str = "/v1/responses/{id}";
 
+/// The path at which vLLM tells its release. Any engine may answer.
+pub(super) const VERSION: &str = "/version";
+
 /// Routes of vLLM and SGLang with a JSON body, besides those of [`Api`]. They have no prompt that is matched.
 const JSON_PATHS: [&str; 30] = [
     "/v1/responses/{id}/cancel",

@@ -60,7 +60,8 @@ impl Readiness {
         self.is_stopping.store(true, Ordering::Relaxed);
     }
 
-    /// Returns the routes for probes: `/healthz` for liveness, and `/readyz` and vLLM's `/health` for readiness.
+    /// Returns the routes for probes: `/healthz` for liveness, and for readiness `/readyz`, and vLLM's `/health` and
+    /// `/ping`.
     pub(super) fn routes<S: Clone + Send + Sync + 'static>(self: &Arc<Self>) -> Routes<S> {
         let readiness = Arc::clone(self);
         let probe = move || {
@@ -72,6 +73,7 @@ impl Readiness {
         Routes::new()
             .route("/healthz", get(async || "ok\n"))
             .route("/health", get(probe.clone()))
+            .route("/ping", get(probe.clone()).post(probe.clone()))
             .route("/readyz", get(probe))
     }
 

@@ -44,7 +44,7 @@ impl Replica {
     /// Waits until all readiness probes have a status. The router is alive in any case.
     async fn wait_for(&self, expected: u16) {
         for port in [self.address, self.admin] {
-            for path in ["/health", "/readyz"] {
+            for path in ["/health", "/ping", "/readyz"] {
                 wait::until(format!("{path} answers {expected}"), async || {
                     wait::equal(status(port, path).await, expected)
                 })

@@ -85,6 +85,18 @@ async fn inference_routes_go_to_the_engine_of_their_model() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn version_is_that_of_an_engine() {
+    let rig = TwoModels::start(RouterOptions::default()).await;
+    let version = json!({"version": "0.36.0"});
+    for engine in &rig.engines {
+        engine.answer("/version", Json(version.clone()));
+    }
+    let response = rig.request("GET", "/version").send().await;
+    assert_eq!(response.status, 200);
+    assert_eq!(response.text(), version.to_string());
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn form_arrives_unchanged_and_only_at_a_route_for_forms() {
     const AUDIO: &str = "/v1/audio/transcriptions";
     let rig = TwoModels::start(RouterOptions::default()).await;
