@@ -1,6 +1,7 @@
 //! The `kvindex` binary: parses the command line, runs one command and returns its exit code.
 
 mod ask;
+mod awaited;
 mod cluster;
 mod command;
 mod config;

@@ -4,7 +4,7 @@ use comfy_table::{Cell, CellAlignment, Table, presets};
 use kvindex_client::v1::{self, TrustState};
 use std::fmt::Display;
 
-use crate::printable;
+use crate::{awaited, printable};
 
 /// Maximum width of a worker's name in a table of matches.
 const NAME_WIDTH: usize = 40;
@@ -161,12 +161,21 @@ pub(crate) fn explanations(response: &v1::ExplainResponse) -> String {
     format!("{}\n{summary}", lines(&rows))
 }
 
-/// Formats the response to `workers`, with a row for each stream.
+/// Formats the response to `workers`.
 pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
-    if response.workers.is_empty() {
+    let mut parts = awaited::lines(&response.awaited_workers);
+    if !response.workers.is_empty() {
+        parts.insert(0, registered_workers(response));
+    }
+    if parts.is_empty() {
         return "no workers; `kvindex register` adds one; with discovery, run `kvindex discover --explain`"
             .into();
     }
+    parts.join("\n")
+}
+
+/// Formats the registered workers, with a row for each stream.
+fn registered_workers(response: &v1::ListWorkersResponse) -> String {
     let mut rows = table(&[
         "worker",
         "model",

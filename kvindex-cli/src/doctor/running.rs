@@ -53,7 +53,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
             .iter()
             .any(|finding| finding.check == "cluster" && has_failed(finding));
         if !is_unready || !listed.workers.is_empty() {
-            findings.extend(serving::check(&client, &listed.workers).await);
+            findings.extend(serving::check(&client, &listed).await);
         }
         engines(&listed.workers, findings);
         findings.extend(engine_commands(&listed.workers));

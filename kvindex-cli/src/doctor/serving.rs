@@ -2,12 +2,15 @@
 
 use kvindex_client::Client;
 use kvindex_client::v1::{self, EngineStatus, TrustState};
+use kvindex_ingest::TrustReason;
+use kvindex_scheduler::Role;
 use kvindex_server::preflight::Finding;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-use super::SERVING_CHECK;
+use super::{SERVING_CHECK, has_failed};
+use crate::awaited;
 
 /// Time within which a node has called a new engine: its interval of 1 s and its time limit of 3 s.
 const FIRST_CALL_TIME: Duration = Duration::from_secs(4);
@@ -21,6 +24,8 @@ type Statuses = HashMap<String, EngineStatus>;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Obstacle {
     Unreachable,
+    /// Configured, but not registered yet.
+    Awaited,
     PodUnready,
     Asleep,
     Drained,
@@ -31,6 +36,7 @@ impl Obstacle {
     fn description(self) -> &'static str {
         match self {
             Self::Unreachable => "unreachable",
+            Self::Awaited => "not ready yet",
             Self::PodUnready => "in a pod that is not ready",
             Self::Asleep => "asleep",
             Self::Drained => "drained",
@@ -43,6 +49,9 @@ impl Obstacle {
             Self::Unreachable => {
                 "start the engines, or wait until they have loaded; `kvindex workers` lists them"
             }
+            Self::Awaited => {
+                "wait if the engines are loading, and otherwise check their addresses; the node keeps asking them"
+            }
             Self::PodUnready => "wait for the pods, or read the events of `kubectl describe pod`",
             Self::Asleep => "wake an engine up",
             Self::Drained => "`kvindex undrain WORKER` lets routers use an engine again",
@@ -51,19 +60,30 @@ impl Obstacle {
     }
 }
 
-/// Returns whether `workers` can serve, and a warning for each model that none of them can serve.
-pub(super) async fn check(client: &Client, workers: &[v1::Worker]) -> Vec<Finding> {
+/// Returns whether the workers can serve, a warning for each model that none of them can serve, and why the awaited ones
+/// are not ready.
+pub(super) async fn check(client: &Client, listed: &v1::ListWorkersResponse) -> Vec<Finding> {
+    let mut findings = ask(client, listed).await;
+    let lines = awaited::lines(&listed.awaited_workers).into_iter();
+    findings.extend(lines.map(|line| Finding::warning(SERVING_CHECK, line, Obstacle::Awaited.remedy())));
+    findings
+}
+
+/// Returns the findings for the statuses that the node reports, once it has called each new engine.
+async fn ask(client: &Client, listed: &v1::ListWorkersResponse) -> Vec<Finding> {
+    let workers = &listed.workers;
+    let awaited = listed.awaited_workers.len();
     let began = Instant::now();
     loop {
         let statuses = match statuses(client).await {
             Ok(statuses) => statuses,
             Err(error) => {
+                // The list alone can prove that no engine serves, but not that one does.
+                let mut proven = findings(workers, awaited, &Statuses::new());
+                proven.retain(has_failed);
                 let what = format!("the node does not report the state of its engines: {error}");
-                return vec![Finding::failed(
-                    SERVING_CHECK,
-                    what,
-                    "run this command again",
-                )];
+                proven.push(Finding::warning(SERVING_CHECK, what, "run this command again"));
+                return proven;
             }
         };
         let is_pending = |worker: &v1::Worker| {
@@ -73,7 +93,7 @@ pub(super) async fn check(client: &Client, workers: &[v1::Worker]) -> Vec<Findin
                 && statuses.get(&worker.worker_id) == Some(&EngineStatus::Unknown)
         };
         if !workers.iter().any(is_pending) || began.elapsed() >= FIRST_CALL_TIME {
-            return findings(workers, &statuses);
+            return findings(workers, awaited, &statuses);
         }
         sleep(POLL_INTERVAL).await;
     }
@@ -87,8 +107,12 @@ async fn statuses(client: &Client) -> Result<Statuses, kvindex_client::CallError
         .collect())
 }
 
-fn findings(workers: &[v1::Worker], statuses: &Statuses) -> Vec<Finding> {
+/// `awaited` is the number of configured workers that are not registered yet.
+fn findings(workers: &[v1::Worker], awaited: usize, statuses: &Statuses) -> Vec<Finding> {
     let mut obstacles: BTreeMap<Obstacle, usize> = BTreeMap::new();
+    if awaited > 0 {
+        obstacles.insert(Obstacle::Awaited, awaited);
+    }
     let mut served_models = BTreeSet::new();
     let mut other_models = BTreeMap::new();
     for worker in workers {
@@ -118,8 +142,9 @@ fn findings(workers: &[v1::Worker], statuses: &Statuses) -> Vec<Finding> {
             ),
         }];
     }
-    let serving = workers.len() - obstacles.values().sum::<usize>();
-    let mut what = format!("{serving} of {} engines can serve", workers.len());
+    let total = workers.len() + awaited;
+    let serving = total - obstacles.values().sum::<usize>();
+    let mut what = format!("{serving} of {total} engines can serve");
     if !counts.is_empty() {
         what += &format!("; {counts}");
     }
@@ -142,7 +167,7 @@ fn obstacle(worker: &v1::Worker, status: EngineStatus) -> Option<Obstacle> {
         Some(Obstacle::Asleep)
     } else if is_unreachable(worker, status) {
         Some(Obstacle::Unreachable)
-    } else if worker.role.as_deref() == Some("prefill") {
+    } else if !Role::of_label(worker.role.as_deref()).responds() {
         Some(Obstacle::OnlyPrefills)
     } else {
         None
@@ -172,7 +197,7 @@ pub(super) fn is_connected(stream: &v1::WorkerStream) -> bool {
         .as_ref()
         .is_some_and(|trust| match trust.state() {
             TrustState::Live | TrustState::Rebuilding => true,
-            TrustState::Pending => trust.reason.contains("announced nothing yet"),
+            TrustState::Pending => trust.reason.contains(TrustReason::NothingAnnounced.as_str()),
             TrustState::Suspect | TrustState::Unspecified => false,
         })
 }
@@ -213,7 +238,7 @@ mod tests {
             ("asleep".into(), EngineStatus::Asleep),
         ]);
         Vec::from_iter(
-            findings(workers, &statuses)
+            findings(workers, 0, &statuses)
                 .iter()
                 .map(|found| found.verdict),
         )
@@ -241,6 +266,10 @@ mod tests {
             },
             v1::Worker {
                 role: Some("prefill".into()),
+                ..up.clone()
+            },
+            v1::Worker {
+                role: Some("Prefill".into()),
                 ..up.clone()
             },
         ];

@@ -11,12 +11,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::awaited::names;
 use crate::{engine_flags, output, printable};
 
 /// Time between two looks at the workers. Engines that become ready within it share their lines.
 const INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum number of engines that one line names.
-const MAX_NAMED: usize = 3;
 
 /// The facts about an engine that are announced.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,22 +68,13 @@ impl EngineSetup {
 /// Remembers what has been printed.
 #[derive(Debug, Default)]
 pub(super) struct Announcer {
-    /// The listed workers that have not been announced yet.
-    awaited: BTreeSet<String>,
-    has_named_awaited: bool,
+    /// The workers that were not ready at the last look.
+    awaited: Vec<String>,
     announced: BTreeMap<String, EngineSetup>,
     explained: BTreeSet<(v1::EngineKind, EngineFlag)>,
 }
 
 impl Announcer {
-    /// Creates an announcer that expects the workers with these ids.
-    pub(super) fn new(listed: Vec<String>) -> Self {
-        Self {
-            awaited: listed.into_iter().collect(),
-            ..Self::default()
-        }
-    }
-
     /// Prints the news of a node's workers. Never returns.
     pub(super) async fn run(mut self, client: Client, fleet: Arc<Fleet>) {
         loop {
@@ -93,7 +83,7 @@ impl Announcer {
             let Ok(listed) = client.list_workers(v1::ListWorkersRequest::default()).await else {
                 continue;
             };
-            let news = self.news(&listed.workers);
+            let news = self.news(&listed);
             // An engine that is called ready must get requests from then on.
             if !news.is_empty()
                 && let Err(error) = fleet.refresh().await
@@ -107,14 +97,14 @@ impl Announcer {
     }
 
     /// Returns the paragraphs about what has changed since the last call.
-    fn news(&mut self, workers: &[v1::Worker]) -> Vec<String> {
+    fn news(&mut self, listed: &v1::ListWorkersResponse) -> Vec<String> {
+        let workers = &listed.workers;
         let ids: BTreeSet<&String> = workers.iter().map(|worker| &worker.worker_id).collect();
         self.announced.retain(|id, _| ids.contains(id));
         let mut groups: BTreeMap<EngineSetup, Vec<&str>> = BTreeMap::new();
         for worker in workers.iter().filter(|worker| worker.described) {
             let id = &worker.worker_id;
             let setup = EngineSetup::of(worker);
-            self.awaited.remove(id);
             if self.announced.get(id) != Some(&setup) {
                 self.announced.insert(id.clone(), setup.clone());
                 groups.entry(setup).or_default().push(id);
@@ -127,12 +117,27 @@ impl Announcer {
             lines.extend(self.flag_lines(&setup));
             paragraphs.push(lines.join("\n"));
         }
-        if !self.has_named_awaited && !self.awaited.is_empty() {
-            self.has_named_awaited = true;
-            let awaited: Vec<&str> = self.awaited.iter().map(String::as_str).collect();
-            paragraphs.push(format!("Waiting for {}", names(&awaited)));
-        }
+        paragraphs.extend(self.waiting_line(listed));
         paragraphs
+    }
+
+    /// Returns the line about the engines that have never been ready, if they are others than at the last look. So a
+    /// mistyped address is still the last line when all others are ready.
+    fn waiting_line(&mut self, listed: &v1::ListWorkersResponse) -> Option<String> {
+        let unregistered = listed.awaited_workers.iter();
+        let unregistered = unregistered.map(|worker| worker.worker_id.as_str());
+        let with_engine = listed.workers.iter();
+        let with_engine = with_engine.filter(|worker| worker.address.is_some());
+        let with_engine = with_engine.map(|worker| worker.worker_id.as_str());
+        let mut awaited: Vec<&str> = unregistered.chain(with_engine).collect();
+        awaited.retain(|id| !self.announced.contains_key(*id));
+        awaited.sort_unstable();
+        awaited.dedup();
+        if self.awaited == awaited {
+            return None;
+        }
+        self.awaited = awaited.iter().copied().map(str::to_owned).collect();
+        (!awaited.is_empty()).then(|| format!("Waiting for {}", names(&awaited)))
     }
 
     /// Returns the lines about the missing flags of a group of engines.
@@ -179,20 +184,6 @@ fn label(flag: EngineFlag, kind: EngineKind) -> String {
     }
 }
 
-/// Returns the first few ids, and the number of the others.
-fn names(ids: &[&str]) -> String {
-    let named: Vec<_> = ids
-        .iter()
-        .take(MAX_NAMED)
-        .map(|id| printable::name(id))
-        .collect();
-    let named = named.join(", ");
-    match ids.len().saturating_sub(MAX_NAMED) {
-        0 => named,
-        others => format!("{named} and {others} more"),
-    }
-}
-
 /// Prints a text. The router goes on if its output is closed.
 pub(super) fn print(text: &str) {
     if let Err(error) = output::line(text) {
@@ -218,6 +209,28 @@ mod tests {
         }
     }
 
+    fn listing(workers: &[v1::Worker], awaited: &[&str]) -> v1::ListWorkersResponse {
+        let awaited = awaited.iter().map(|id| v1::AwaitedWorker {
+            worker_id: (*id).to_owned(),
+            reason: "loading".into(),
+        });
+        v1::ListWorkersResponse {
+            workers: workers.to_vec(),
+            awaited_workers: awaited.collect(),
+            ..v1::ListWorkersResponse::default()
+        }
+    }
+
+    #[test]
+    fn engine_that_never_answers_stays_the_last_line() {
+        let mut announcer = Announcer::default();
+        let first = announcer.news(&listing(&[], &["a", "typo"]));
+        assert_eq!(first, ["Waiting for a, typo"]);
+        let later = listing(&[worker("a", &[])], &["typo"]);
+        assert_eq!(announcer.news(&later), ["Ready: a (m)", "Waiting for typo"]);
+        assert!(announcer.news(&later).is_empty());
+    }
+
     #[test]
     fn every_missing_flag_is_explained_with_its_gain_and_the_command() {
         for engine in [v1::EngineKind::Vllm, v1::EngineKind::Sglang] {
@@ -231,7 +244,7 @@ mod tests {
                     engine: engine.into(),
                     ..worker("a", &[name])
                 };
-                let text = Announcer::default().news(&[lacking]).concat();
+                let text = Announcer::default().news(&listing(&[lacking], &[])).concat();
                 let explanation = format!("{name}\n    {}", flag.gain());
                 assert!(text.contains(&explanation), "{text}");
                 assert!(
@@ -247,15 +260,15 @@ mod tests {
         let ids: Vec<String> = (100..200).map(|number| number.to_string()).collect();
         let lacking = |id: &String| worker(id, &["--enable-scale-out"]);
         let workers: Vec<v1::Worker> = ids.iter().map(lacking).collect();
-        let mut announcer = Announcer::new(ids);
-        let first = announcer.news(&workers[..98]);
+        let mut announcer = Announcer::default();
+        let first = announcer.news(&listing(&workers[..98], &["198", "199"]));
         assert!(first[0].starts_with("Ready: 100, 101, 102 and 95 more (m)\n"));
         assert_eq!(first[1..], ["Waiting for 198, 199"]);
         assert_eq!(
-            announcer.news(&workers),
+            announcer.news(&listing(&workers, &[])),
             ["Ready: 198, 199 (m)\n  would gain from --enable-scale-out"]
         );
-        assert!(announcer.news(&workers).is_empty());
+        assert!(announcer.news(&listing(&workers, &[])).is_empty());
     }
 
     #[test]
@@ -266,10 +279,10 @@ mod tests {
             ..worker("a", &[""])
         }];
         let mut announcer = Announcer::default();
-        assert_eq!(announcer.news(&before).len(), 1);
-        assert!(announcer.news(&down).is_empty());
-        assert!(announcer.news(&before).is_empty());
-        assert_eq!(announcer.news(&[worker("a", &[])]), ["Ready: a (m)"]);
+        assert_eq!(announcer.news(&listing(&before, &[])).len(), 1);
+        assert!(announcer.news(&listing(&down, &[])).is_empty());
+        assert!(announcer.news(&listing(&before, &[])).is_empty());
+        assert_eq!(announcer.news(&listing(&[worker("a", &[])], &[])), ["Ready: a (m)"]);
     }
 
     #[test]
@@ -279,7 +292,7 @@ mod tests {
             engine_version: Some("1\nReady".into()),
             ..worker("a\nReady", &[])
         };
-        let text = Announcer::default().news(&[forging]).concat();
+        let text = Announcer::default().news(&listing(&[forging], &[])).concat();
         assert_eq!(text.lines().count(), 1, "{text}");
     }
 }

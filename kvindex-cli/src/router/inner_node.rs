@@ -85,8 +85,6 @@ pub(super) struct InnerNode {
     source: ConfigSource,
     /// The default address, if the node has another because that was in use.
     pub(super) taken_address: Option<SocketAddr>,
-    /// The ids of the static workers.
-    pub(super) listed: Vec<String>,
 }
 
 impl InnerNode {
@@ -133,14 +131,11 @@ impl InnerNode {
             }
         };
         point_at(gateway, &config, listeners.public.local_addr()?);
-        let listed = config.workers.iter();
-        let listed = listed.map(|worker| worker.spec.id.to_string()).collect();
         let running = runtime.block_on(App::start(config, listeners))?;
         let node = Self {
             running,
             source,
             taken_address,
-            listed,
         };
         Ok((node, runtime))
     }

@@ -212,7 +212,7 @@ pub(super) fn run(
         if let Some(hint) = server_hint(&args, &node, &url_of_commands) {
             announcer::print(&hint);
         }
-        let announcer = Announcer::new(node.listed.clone());
+        let announcer = Announcer::default();
         // A task of its own, because a full pipe blocks it.
         let announcing = tokio::spawn(announcer.run(client, Arc::clone(router.fleet())));
         let node_ended = Notify::new();

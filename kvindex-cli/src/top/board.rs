@@ -5,6 +5,7 @@ use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 
 use super::sampler::Sample;
+use crate::awaited;
 use crate::tables::trust_name;
 
 /// Everything on the screen.
@@ -198,6 +199,7 @@ impl Dashboard {
             .chain(waits)
             .cloned()
             .chain(now.traffic.as_ref().ok().and_then(missing_nodes_note))
+            .chain(awaited::lines(&now.awaited_workers))
             .collect();
         let warning = now
             .cluster

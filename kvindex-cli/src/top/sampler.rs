@@ -25,6 +25,7 @@ const HOT_PREFIX_LIMIT: u32 = 20;
 pub(super) struct Sample {
     pub(super) at: Instant,
     pub(super) workers: Vec<v1::Worker>,
+    pub(super) awaited_workers: Vec<v1::AwaitedWorker>,
     /// The last minutes of requests, or why they are missing.
     pub(super) traffic: Result<v1::TrafficResponse, String>,
     /// The cluster's status, or why it is missing.
@@ -123,9 +124,11 @@ impl Sampler {
             self.page(),
         );
         let cluster = cluster.map_err(|error| error.to_string());
+        let listed = workers?;
         Ok(Sample {
             at,
-            workers: workers?.workers,
+            workers: listed.workers,
+            awaited_workers: listed.awaited_workers,
             traffic: traffic.map_err(|error| format!("no figures of requests: {error}")),
             cluster,
             page,

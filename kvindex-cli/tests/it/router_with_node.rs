@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use std::fs::File;
 use std::process::Command;
 
-use crate::node::{Folder, KVINDEX, kvindex, nowhere, run};
+use crate::node::{Folder, KVINDEX, kvindex, nowhere, run, unwrapped};
 
 /// Starts a vLLM without any of the flags that kvindex wants. Its completions have the id `model`.
 fn plain_engine(model: &str) -> ScriptedEngine {
@@ -106,6 +106,37 @@ fn router_serves_engines_as_they_are_and_as_they_become_ready() {
     assert!(log.contains("listed twice"), "{log}");
     assert!(log.contains("engines are not ready"), "{log}");
     assert!(!log.contains("cluster") && !log.contains("raft"), "{log}");
+}
+
+#[test]
+fn every_command_names_the_engines_that_are_not_ready() {
+    let engines = ["loading", "locked"].map(plain_engine);
+    engines[0].answer("/v1/models", StatusCode::SERVICE_UNAVAILABLE);
+    engines[1].require_key("secret");
+    let [loading, locked] = engines.each_ref().map(|engine| engine.address().to_string());
+    let mut router = KVINDEX.start_server(&mut router_command(&[&loading, &locked]));
+    let node = node_url(&mut router);
+    let wait_for = |command: &[&str], parts: &[&str]| {
+        wait::until_blocking("the command tells the engines' state", || {
+            let finished = run(&[command, &["--server", node.as_str()]].concat());
+            let text = unwrapped(&finished.out);
+            let has_parts = parts.iter().all(|part| text.contains(part));
+            has_parts.then_some(finished)
+        })
+    };
+    let is_locked = format!("waiting for {locked}: the engine answered");
+    let is_loading = format!("waiting for {loading}: the engine answered");
+    let both = [is_locked.as_str(), is_loading.as_str()];
+    wait_for(&["top", "--once", "--interval", "0.2s"], &both);
+    let listed = wait_for(&["workers"], &[both[0], "--engine-key-file", "has loaded"]);
+    assert!(!listed.out.contains("kvindex register"), "{listed:?}");
+    let examined = wait_for(&["doctor"], &[both[0], both[1], "serve: 2 not ready"]);
+    assert_eq!(examined.code, 1, "{examined:?}");
+    assert!(!unwrapped(&examined.out).contains("kvindex register"), "{examined:?}");
+
+    serve_model(&engines[0], "loading");
+    let examined = wait_for(&["doctor"], &[both[0], "1 of 2 engines can serve"]);
+    assert!(!unwrapped(&examined.out).contains(both[1]), "{examined:?}");
 }
 
 #[test]

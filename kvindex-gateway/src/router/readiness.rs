@@ -36,7 +36,7 @@ impl NotReady {
             Self::Stopping => "not ready: the router is shutting down\n",
             Self::NoEngines => {
                 "not ready: the router knows no engine; the engines may still be loading, or no node answers; \
-                 `kvindex workers` lists those that a node knows\n"
+                 `kvindex workers` lists those that a node knows or waits for\n"
             }
             Self::NoUsableEngine => {
                 "not ready: all engines that can decode are drained, unready, asleep or unreachable; see the status page of \

@@ -292,6 +292,13 @@ impl Api {
         };
         // Read first, so that the list is at least as new.
         let list_version = self.list_version();
+        // Before the workers, so that one that is just being registered is not missing from both lists.
+        let mut awaited = self.node.awaited_workers();
+        awaited.retain(|worker| is_listed(&worker.spec.tenant, &worker.spec.model));
+        let awaited = awaited.into_iter().map(|worker| v1::AwaitedWorker {
+            worker_id: worker.spec.id.to_string(),
+            reason: worker.reason,
+        });
         let workers = self.node.list_workers().into_iter();
         let workers = workers.filter(|listed| {
             is_listed(
@@ -321,6 +328,7 @@ impl Api {
                 .map(|(config, state)| convert::pool(config, &state))
                 .collect(),
             list_version: Some(list_version),
+            awaited_workers: awaited.collect(),
         })
     }
 

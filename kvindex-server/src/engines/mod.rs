@@ -279,6 +279,9 @@ fn remedy(error: &DescribeError, worker: &WorkerDefinition) -> &'static str {
             "check that the engine is ready, that the node can reach it, and that the address starts with https:// if \
              it serves HTTPS"
         }
+        DescribeError::Status(_, status) if status.is_server_error() => {
+            "wait until the engine has loaded, or read its log"
+        }
         DescribeError::Status(..) | DescribeError::NoModels => {
             "check that this is the engine's HTTP port"
         }

@@ -2,6 +2,7 @@
 //! shards' logs (`change.rs`, `apply.rs`) and answers queries (`query.rs`).
 
 mod apply;
+mod awaited;
 mod block_sizes;
 mod change;
 mod delays;
@@ -41,6 +42,8 @@ use kvindex_ingest::internal::StreamStatuses;
 
 use crate::config::{Config, DEFAULT_SHARDS, DescriptorBudget};
 use crate::hits::HitTracker;
+pub(crate) use awaited::AwaitedWorker;
+use awaited::AwaitedWorkers;
 pub(crate) use change::AppliedEntry;
 pub use change::{ChangeAnswer, IfDifferent, WorkerChange};
 #[cfg(test)]
@@ -87,6 +90,7 @@ pub struct Node {
     registry: RwLock<Registry>,
     /// Notified after a change of the registry.
     registry_changed: Notify,
+    awaited: AwaitedWorkers,
     reports: EngineReports,
     readings: PageReadings,
     feed: Feed,
@@ -116,6 +120,7 @@ impl Node {
             index_limits: config.index,
             registry: RwLock::default(),
             registry_changed: Notify::new(),
+            awaited: AwaitedWorkers::default(),
             reports: EngineReports::default(),
             readings: PageReadings::default(),
             feed: Feed::new(config.limits.watch_buffer),
@@ -336,6 +341,19 @@ impl Node {
     #[must_use]
     pub fn registered_worker(&self, worker: &WorkerId) -> Option<RegisteredWorker> {
         self.registry.read().get(worker).cloned()
+    }
+
+    /// Replaces the configured workers whose registration is pending.
+    pub(crate) fn set_awaited_workers(&self, workers: Vec<AwaitedWorker>) {
+        self.awaited.replace(workers);
+    }
+
+    /// Returns the configured workers that are not registered, sorted by id.
+    pub(crate) fn awaited_workers(&self) -> Vec<AwaitedWorker> {
+        let awaited = self.awaited.all();
+        let registry = self.registry.read();
+        let is_missing = |worker: &&AwaitedWorker| registry.get(&worker.spec.id).is_none();
+        awaited.iter().filter(is_missing).cloned().collect()
     }
 
     /// Returns every registered worker, sorted by id.

@@ -31,6 +31,7 @@ const data = {
   schedule: undefined,
   cluster: undefined,
   clusterError: "",
+  awaitedWorkers: [],
   pools: [],
   streams: [],
 };
@@ -107,6 +108,7 @@ async function loadAll() {
   data.clusterError = failures.find(({ path }) => path === clusterPath)?.error.message ?? "";
   if (listing !== undefined) {
     data.workers = listing.workers;
+    data.awaitedWorkers = listing.awaited_workers;
     data.pools = listing.pools;
     data.streams = streamsOf(listing.workers, startedAt);
   }
@@ -159,7 +161,7 @@ function drawSelectedModels() {
   const hits = data.hits && { ...data.hits, models: data.hits.models.filter((model) => keysInUse.has(modelKey(model))) };
   if (data.traffic !== undefined) {
     const series = selected === ALL_MODELS ? data.traffic.total : models[0].series;
-    drawFigures({ traffic: data.traffic, series, workers });
+    drawFigures({ traffic: data.traffic, series, workers, awaitedWorkers: data.awaitedWorkers });
   }
   if (workers !== undefined) drawEngines(workers, models);
   if (hits !== undefined) {

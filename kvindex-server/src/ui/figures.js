@@ -14,7 +14,7 @@ const ERRORS_WARN = 0.01;
 const ERRORS_BAD = 0.05;
 
 /** Draws the figures of `series`, which is a part of the response `traffic`. `workers` are of the same models. */
-export function drawFigures({ traffic, series, workers }) {
+export function drawFigures({ traffic, series, workers, awaitedWorkers }) {
   const steps = recentSteps(series.steps, traffic.step_ms);
   const figures = [hitRate(series), firstToken(series), errors(series), waiting(series)];
   const items = figures.map(({ read, format, minTop, ...texts }) => {
@@ -26,7 +26,7 @@ export function drawFigures({ traffic, series, workers }) {
   const notes = [`${number(series.summary.requests)} in the last ${traffic.minutes} minutes`];
   for (const node of traffic.missing_nodes) notes.push(`node ${node} did not respond, so its requests are missing`);
   setText("figures-note", notes.join("; "));
-  setTextWithCode("next-step", nextStep(series.summary, workers));
+  setTextWithCode("next-step", nextStep(series.summary, workers, awaitedWorkers));
 }
 
 /** Returns the steps of the whole minutes since the first activity. */
@@ -116,8 +116,9 @@ function plotLabel(name, { values, format }) {
 }
 
 /** Returns what the user can do to fill the first figure that is empty; an empty text if none is. */
-function nextStep(summary, workers) {
+function nextStep(summary, workers, awaitedWorkers) {
   if (workers?.length === 0) {
+    if (awaitedWorkers.length > 0) return "No engine is ready yet. The notices below say why.";
     return "No engine is registered. Add one with `kvindex register HOST:PORT`, in the configuration file or by discovery.";
   }
   if (summary.requests === 0) {

@@ -17,6 +17,7 @@ export function drawNotices(data, readiness, problems) {
   const notices = [
     ...problems,
     ...readinessNotices(readiness),
+    ...awaitedNotices(data.awaitedWorkers),
     ...hitAlarms(data.hits),
     ...clusterNotices(data.cluster),
     ...streamNotices(data.streams),
@@ -33,6 +34,14 @@ function noticeElement({ level, text, details }) {
 
 function readinessNotices({ ready, reason }) {
   return ready || reason === "" ? [] : [{ level: "bad", text: `This node is not ready: ${reason}` }];
+}
+
+/** Returns one notice for all configured workers that are not registered for the same reason. */
+function awaitedNotices(workers) {
+  return [...Map.groupBy(workers, ({ reason }) => reason)].map(([reason, group]) => {
+    const names = someNames(group.map((worker) => worker.worker_id), MAX_NAMES);
+    return { level: "warn", text: `Waiting for ${names}:`, details: reason };
+  });
 }
 
 function hitAlarms(hits) {

@@ -17,7 +17,7 @@ use super::reconciler::{Changeset, FailedChange, Reconciler, WorkerRemoval};
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::engines::{CompletionError, Engines};
-use crate::node::{Node, WorkerOrigin};
+use crate::node::{AwaitedWorker, Node, WorkerOrigin};
 use kvindex_engines::workers::WorkerDefinition;
 
 /// First delay before failed changes are retried.
@@ -32,6 +32,8 @@ const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_CONCURRENT_QUESTIONS: usize = 32;
 /// Maximum number of workers named in one log line.
 const MAX_LOGGED: usize = 3;
+/// The reason of an awaited worker until the first attempt has ended.
+const NOT_ASKED_YET: &str = "the node is asking the engine for the first time";
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct WaitLabels {
@@ -50,6 +52,7 @@ enum Obstacle {
 /// Keeps the registered workers equal to the list in the configuration file.
 #[derive(Debug)]
 pub(crate) struct StaticWorkers {
+    node: Arc<Node>,
     reconciler: Reconciler,
     engines: Arc<Engines>,
     config: watch::Receiver<Config>,
@@ -83,6 +86,7 @@ impl StaticWorkers {
             registry.register("workers_waiting", help, waiting.clone());
         });
         Self {
+            node: Arc::clone(node),
             reconciler: Reconciler::new(Arc::clone(node), cluster),
             engines,
             config,
@@ -100,7 +104,8 @@ impl StaticWorkers {
     /// Reads the current list and tries to apply it once. No engine is asked yet.
     pub(crate) async fn apply_once(&mut self) {
         self.reload_list();
-        self.apply_written().await;
+        let failed = self.apply_written().await;
+        self.publish_awaited(&failed);
     }
 
     /// Applies the list for as long as the node runs.
@@ -258,7 +263,22 @@ impl StaticWorkers {
         } else {
             (self.backoff * 2).min(MAX_BACKOFF)
         };
+        self.publish_awaited(&failed);
         self.log_failures(&failed);
+    }
+
+    /// Tells the node which workers are not registered yet and why, for its list of workers.
+    fn publish_awaited(&self, failed: &[FailedChange]) {
+        let failures = failed.iter().map(|change| (&change.worker, &change.reason));
+        let reasons: BTreeMap<&WorkerId, &String> = failures.chain(&self.silent).collect();
+        let awaited = self.to_register.iter().map(|worker| {
+            let reason = reasons.get(&worker.spec.id).copied().cloned();
+            AwaitedWorker {
+                spec: worker.spec.clone(),
+                reason: reason.unwrap_or_else(|| NOT_ASKED_YET.to_owned()),
+            }
+        });
+        self.node.set_awaited_workers(awaited.collect());
     }
 
     /// Logs the engines whose reason for not answering has changed, with one line for each reason. For example, an

@@ -55,6 +55,7 @@ fn sample(at: Instant, streams: &[(&str, u64, Option<u64>)], applied: Option<u64
         schedule: Vec::new(),
         at,
         workers,
+        awaited_workers: Vec::new(),
         cluster: Ok(cluster),
         page: Ok(MetricsPage::parse(page)),
         hot: None,

@@ -717,18 +717,28 @@ class ListWorkersRequest(_message.Message):
     def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., with_engine_states: bool = ...) -> None: ...
 
 class ListWorkersResponse(_message.Message):
-    __slots__ = ("workers", "pools", "list_version", "hashings", "engine_states")
+    __slots__ = ("workers", "pools", "list_version", "hashings", "engine_states", "awaited_workers")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     POOLS_FIELD_NUMBER: _ClassVar[int]
     LIST_VERSION_FIELD_NUMBER: _ClassVar[int]
     HASHINGS_FIELD_NUMBER: _ClassVar[int]
     ENGINE_STATES_FIELD_NUMBER: _ClassVar[int]
+    AWAITED_WORKERS_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[Worker]
     pools: _containers.RepeatedCompositeFieldContainer[Pool]
     list_version: ListVersion
     hashings: _containers.RepeatedCompositeFieldContainer[BlockHashing]
     engine_states: _containers.RepeatedCompositeFieldContainer[EngineState]
-    def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., list_version: _Optional[_Union[ListVersion, _Mapping]] = ..., hashings: _Optional[_Iterable[_Union[BlockHashing, _Mapping]]] = ..., engine_states: _Optional[_Iterable[_Union[EngineState, _Mapping]]] = ...) -> None: ...
+    awaited_workers: _containers.RepeatedCompositeFieldContainer[AwaitedWorker]
+    def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., list_version: _Optional[_Union[ListVersion, _Mapping]] = ..., hashings: _Optional[_Iterable[_Union[BlockHashing, _Mapping]]] = ..., engine_states: _Optional[_Iterable[_Union[EngineState, _Mapping]]] = ..., awaited_workers: _Optional[_Iterable[_Union[AwaitedWorker, _Mapping]]] = ...) -> None: ...
+
+class AwaitedWorker(_message.Message):
+    __slots__ = ("worker_id", "reason")
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    worker_id: str
+    reason: str
+    def __init__(self, worker_id: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class EngineState(_message.Message):
     __slots__ = ("tenant", "model", "address", "reading_id", "age_ms", "readable", "asleep", "progress", "running", "waiting", "ranks")

@@ -1,0 +1,29 @@
+//! The configured workers that are not registered yet. Only this node knows them: they are in no log.
+
+use arc_swap::ArcSwap;
+use kvindex_core::WorkerSpec;
+use std::sync::Arc;
+
+/// A configured worker that is not registered yet.
+#[derive(Debug, Clone)]
+pub(crate) struct AwaitedWorker {
+    /// Lacks the fields that are left to the engine.
+    pub(crate) spec: WorkerSpec,
+    /// Why the last attempt has failed.
+    pub(crate) reason: String,
+}
+
+/// The workers that were awaited after the last attempt to register them, sorted by id.
+#[derive(Debug, Default)]
+pub(super) struct AwaitedWorkers(ArcSwap<Vec<AwaitedWorker>>);
+
+impl AwaitedWorkers {
+    pub(super) fn replace(&self, mut workers: Vec<AwaitedWorker>) {
+        workers.sort_by(|one, other| one.spec.id.cmp(&other.spec.id));
+        self.0.store(Arc::new(workers));
+    }
+
+    pub(super) fn all(&self) -> Arc<Vec<AwaitedWorker>> {
+        self.0.load_full()
+    }
+}
