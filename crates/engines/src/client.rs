@@ -157,7 +157,7 @@ impl EngineClient {
     /// Creates a client whose connections count in `budget`.
     #[must_use]
     pub fn new(budget: ConnectionBudget) -> Self {
-        Self::create(budget, ServerTrust::AnyCertificate)
+        Self::with_budget_and_trust(budget, ServerTrust::AnyCertificate)
     }
 
     /// Creates a client that accepts the engines in `trust`, and has no limit on connections.
@@ -166,10 +166,12 @@ impl EngineClient {
     /// then uses TLS, also to an address without `https://`, so that a registration cannot switch the verification off.
     #[must_use]
     pub fn with_trust(trust: ServerTrust) -> Self {
-        Self::create(ConnectionBudget::default(), trust)
+        Self::with_budget_and_trust(ConnectionBudget::default(), trust)
     }
 
-    fn create(budget: ConnectionBudget, trust: ServerTrust) -> Self {
+    /// Like [`Self::with_trust`], but the connections count in `budget`.
+    #[must_use]
+    pub fn with_budget_and_trust(budget: ConnectionBudget, trust: ServerTrust) -> Self {
         let verification = match trust {
             ServerTrust::AnyCertificate => Verification::Off,
             ServerTrust::Authorities(_) | ServerTrust::SharedName { .. } => {

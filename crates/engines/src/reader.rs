@@ -64,11 +64,11 @@ pub struct AskedEngine {
 }
 
 impl EngineReader {
-    /// Creates a reader whose connections count in `budget`.
+    /// Creates a reader with the budget and the trust of [`EngineClient::with_budget_and_trust`].
     #[must_use]
-    pub fn new(budget: ConnectionBudget) -> Self {
+    pub fn with_budget_and_trust(budget: ConnectionBudget, trust: ServerTrust) -> Self {
         Self {
-            client: EngineClient::new(budget),
+            client: EngineClient::with_budget_and_trust(budget, trust),
         }
     }
 

@@ -62,11 +62,7 @@ impl InnerNodeArgs {
                 tracing::warn!(engine, "an engine is listed twice; using it once");
                 continue;
             }
-            flags.add_engine(engine_address::for_worker(&EngineAddress {
-                authority: engine.authority.clone(),
-                // With a CA, the router calls every engine with TLS.
-                is_https: engine.is_https || gateway.engine_ca.is_some(),
-            }));
+            flags.add_engine(engine_address::for_worker(engine));
         }
         // The index's default cap follows from the memory that the router leaves.
         let mut memory = MemoryLimit::of_this_process();
@@ -131,7 +127,8 @@ impl InnerNode {
             }
         };
         point_at(gateway, &config, listeners.public.local_addr()?);
-        let running = runtime.block_on(App::start(config, listeners))?;
+        let starting = App::start_with_engine_trust(config, listeners, gateway.engine_trust()?);
+        let running = runtime.block_on(starting)?;
         let node = Self {
             running,
             source,

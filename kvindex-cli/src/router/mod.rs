@@ -86,8 +86,8 @@ pub(crate) struct GatewayArgs {
     /// Private key of --tls-cert, in PEM format
     #[arg(long, value_name = "PATH", requires = "tls_cert")]
     tls_key: Option<PathBuf>,
-    /// CA certificates to verify engines with, in PEM format. All calls to engines then use TLS, and a certificate must
-    /// contain the address that is called [default: any certificate is accepted]
+    /// CA certificates to verify engines with, in PEM format. All calls of this process to engines then use TLS, and a
+    /// certificate must contain the address that is called [default: any certificate is accepted]
     #[arg(long, value_name = "PATH")]
     engine_ca: Option<PathBuf>,
     /// Name that the engines' certificates must contain in place of the called address, such as that of their Service

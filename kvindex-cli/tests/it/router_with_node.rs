@@ -1,5 +1,6 @@
 //! `kvindex router HOST:PORT...`, which has its node inside, and `register` with several engines.
 
+use kvindex_testkit::certificates::Authority;
 use kvindex_testkit::engine::{Json, ScriptedEngine, StatusCode};
 use kvindex_testkit::http::Request;
 use kvindex_testkit::{ReservedPort, wait};
@@ -176,6 +177,22 @@ fn node_inside_gets_the_key_and_the_file_and_ignores_the_variable() {
     std::fs::write(&config, renamed).unwrap();
     router.process.signal("-HUP");
     wait_for_ids(json!([addresses[0], "renamed"]));
+}
+
+#[test]
+fn node_inside_sends_nothing_to_an_engine_that_the_ca_does_not_accept() {
+    let engine = plain_engine("llama");
+    let folder = Folder::new("router");
+    let ca = folder.file("ca.pem");
+    std::fs::write(&ca, Authority::new("engines").pem).unwrap();
+    let address = engine.address().to_string();
+    let mut router = KVINDEX.start_server(&mut router_command(&[&address, "--engine-ca", &ca]));
+    let node = node_url(&mut router);
+    wait::until_blocking("the node has rejected the engine", || {
+        let listed = run(&["workers", "--server", &node]).out;
+        wait::satisfies(listed, |listed| listed.contains("--engine-ca accepts"))
+    });
+    assert!(engine.requests().is_empty());
 }
 
 #[test]

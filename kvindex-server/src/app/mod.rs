@@ -22,7 +22,7 @@ use crate::workers::{StaticWorkers, discovery};
 use cluster::ClusterRuntime;
 pub use cluster::read_data_dir;
 use kvindex_ingest::IngestError;
-use kvindex_net::{TaskFailure, Tasks, TlsError};
+use kvindex_net::{ServerTrust, TaskFailure, Tasks, TlsError};
 pub use listeners::{ListenError, Listeners};
 pub use unprotected::{UnprotectedListener, unprotected};
 
@@ -131,7 +131,18 @@ impl App {
         config: Config,
         listeners: impl Into<Listeners>,
     ) -> Result<RunningApp, StartError> {
-        let mut listeners = listeners.into();
+        Self::start_with_engine_trust(config, listeners.into(), ServerTrust::AnyCertificate).await
+    }
+
+    /// Like [`Self::start`], but the node's HTTP calls go only to the engines in `engine_trust`.
+    ///
+    /// # Errors
+    /// Returns the errors of [`Self::start`].
+    pub async fn start_with_engine_trust(
+        config: Config,
+        mut listeners: Listeners,
+        engine_trust: ServerTrust,
+    ) -> Result<RunningApp, StartError> {
         let local_addr = listeners
             .public
             .local_addr()
@@ -142,7 +153,7 @@ impl App {
         node.metrics()
             .register_module(|registry| counters.register(registry));
         let access = Arc::new(Access::open(&config, counters)?);
-        let engines = Arc::new(Engines::open(&config)?);
+        let engines = Arc::new(Engines::open_with_trust(&config, engine_trust)?);
         node.stream_budget()
             .set_tenant_limits(Arc::clone(&access) as _);
         if let (None, Some(wanted)) = (&listeners.metrics, config.net.metrics_listen) {

@@ -21,7 +21,7 @@ use std::time::Duration;
 
 use crate::config::{Config, DescriptorBudget};
 use kvindex_engines::workers::{FieldError, WorkerDefinition};
-use kvindex_net::{ConnectionBudget, FileWatcher, NameOwner, Tasks};
+use kvindex_net::{ConnectionBudget, FileWatcher, NameOwner, ServerTrust, Tasks};
 pub(crate) use metrics::readings_registry;
 pub(crate) use poller::Poller;
 pub(crate) use readings::{MetricsReader, pages_of};
@@ -81,13 +81,19 @@ impl Engines {
     /// # Errors
     /// Returns an error if the file cannot be read, or does not contain one line of text.
     pub fn open(config: &Config) -> Result<Self, EngineKeyError> {
+        Self::open_with_trust(config, ServerTrust::AnyCertificate)
+    }
+
+    /// Like [`Self::open`], but only the engines in `trust` are called.
+    pub(crate) fn open_with_trust(config: &Config, trust: ServerTrust) -> Result<Self, EngineKeyError> {
         let key_file = config.engine_key_file.as_deref();
         let credentials = key_file.map(read_key).transpose()?.unwrap_or_default();
         let max_connections = DescriptorBudget::of(config).outgoing_connections;
         let connections = ConnectionBudget::new(max_connections);
+        let client = EngineClient::with_budget_and_trust(connections.clone(), trust.clone());
         Ok(Self {
-            renderer: Renderer::new(EngineClient::new(connections.clone())),
-            reader: EngineReader::new(connections.clone()),
+            renderer: Renderer::new(client),
+            reader: EngineReader::with_budget_and_trust(connections.clone(), trust),
             turns: Turns::new(max_connections),
             connections,
             key_file: key_file.map(Path::to_owned),
