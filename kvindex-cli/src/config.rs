@@ -93,7 +93,7 @@ fn show(args: &ShowArgs, output: Output) -> anyhow::Result<()> {
     }
     let wanted = settings.iter().filter(|setting| {
         (args.keys.is_empty() || args.keys.iter().any(|key| is_named(setting, key)))
-            && !(args.changed && setting.origin == "default")
+            && !(args.changed && setting.is_default())
     });
     match output {
         Output::Json => {

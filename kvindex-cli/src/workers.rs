@@ -217,9 +217,11 @@ fn named_workers(args: &RegisterArgs) -> anyhow::Result<Vec<NamedWorker>> {
             _ if args.address.is_some() => (written.clone(), args.address.clone()),
             Ok(engine) => (String::new(), Some(engine_address::for_worker(&engine))),
             Err(_) if may_be_id => (written.clone(), None),
-            Err(reason) => anyhow::bail!(
-                "{written:?} {reason}; if it is the worker's ID, register it alone with --address or --model"
-            ),
+            Err(reason) => {
+                return Err(failure::usage(format!(
+                    "{written:?} {reason}; if it is the worker's ID, register it alone with --address or --model"
+                )));
+            }
         };
         Ok(NamedWorker {
             written: written.clone(),

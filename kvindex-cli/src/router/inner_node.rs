@@ -3,6 +3,7 @@
 
 use anyhow::Context;
 use kvindex_engines::EngineAddress;
+use kvindex_engines::workers::WorkerDefinition;
 use kvindex_gateway::Router;
 use kvindex_server::config::{
     Config, DescriptorBudget, Flags, LoadedConfig, LogConfig, MemoryLimit,
@@ -15,7 +16,7 @@ use std::path::PathBuf;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::GatewayArgs;
+use super::{GatewayArgs, own_address};
 use crate::logs::Logs;
 use crate::serve::{self, ConfigSource, Reload};
 use crate::{connect, engine_address, failure};
@@ -90,6 +91,7 @@ impl InnerNode {
         args: &InnerNodeArgs,
         gateway: &mut GatewayArgs,
         log: &LogConfig,
+        router: SocketAddr,
     ) -> anyhow::Result<(Self, Runtime)> {
         let mut source = args.source(gateway, log);
         let loaded = source.load_at_start()?;
@@ -108,6 +110,7 @@ impl InnerNode {
         gateway.engine_key_file.clone_from(&config.engine_key_file);
 
         let runtime = serve::runtime(&config)?;
+        runtime.block_on(check_engines(&config, router))?;
         let mut taken_address = None;
         let listeners = {
             let _context = runtime.enter();
@@ -161,11 +164,24 @@ impl InnerNode {
 
 fn has_default(loaded: &LoadedConfig, key: &str) -> bool {
     let mut settings = loaded.settings.iter();
-    settings.any(|setting| setting.key == key && setting.origin == "default")
+    settings.any(|setting| setting.key == key && setting.is_default())
 }
 
 fn is_listen_address_taken(error: &ListenError) -> bool {
     error.key == LISTEN_KEY && error.source.kind() == ErrorKind::AddrInUse
+}
+
+/// Returns an error if the router, which listens on `router`, is one of its own engines.
+async fn check_engines(config: &Config, router: SocketAddr) -> anyhow::Result<()> {
+    let workers = config.workers.iter();
+    let engines = workers.filter_map(WorkerDefinition::engine_address);
+    match own_address::find(engines.collect(), router).await {
+        Some(engine) => Err(failure::usage(format!(
+            "{} is the router's own address; list only engines, or give the router another port with --listen",
+            engine.authority
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Returns an error if the node would refuse every call of the router.

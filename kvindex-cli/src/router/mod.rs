@@ -2,6 +2,7 @@
 
 mod announcer;
 mod inner_node;
+mod own_address;
 mod serving;
 
 use anyhow::Context;

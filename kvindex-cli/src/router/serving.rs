@@ -5,6 +5,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use kvindex_gateway::{AllowedOrigins, Router, RouterOptions, ServingTls};
 use kvindex_net::HostPort;
+use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::pin::pin;
@@ -144,10 +145,12 @@ struct Ports {
 impl Ports {
     async fn bind(args: &RouterServeArgs) -> anyhow::Result<Self> {
         let clients = TcpListener::bind(&args.listen).await.map_err(|error| {
-            anyhow::anyhow!(
-                "--listen {}: {error}; choose another address with --listen",
-                args.listen
-            )
+            let listen = &args.listen;
+            if error.kind() == ErrorKind::InvalidInput {
+                let expected = "must be HOST:PORT, such as 127.0.0.1:8080 or 0.0.0.0:8080";
+                return failure::usage(format!("--listen {listen}: {expected}"));
+            }
+            anyhow::anyhow!("--listen {listen}: {error}; choose another address, such as 127.0.0.1:8081")
         })?;
         let bind = |address| {
             kvindex_net::listen(address).with_context(|| format!("--admin-listen {address}"))
@@ -202,7 +205,8 @@ pub(super) fn run(
     }
 
     let url_of_commands = args.gateway.server.url();
-    let (node, node_runtime) = InnerNode::start(&args.node, &mut args.gateway, &log)?;
+    let address = ports.clients.local_addr()?;
+    let (node, node_runtime) = InnerNode::start(&args.node, &mut args.gateway, &log, address)?;
     // The node's configuration file may have named the key.
     options.gateway.probe_key = args.gateway.probe_key()?;
     let served = runtime.block_on(async {

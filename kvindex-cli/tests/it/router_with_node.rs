@@ -218,9 +218,11 @@ fn node_leaves_its_default_port_to_another_router() {
 
 #[test]
 fn wrong_usage_names_the_remedy() {
-    let cases: [(&[&str], &str); 4] = [
+    let cases: [(&[&str], &str); 6] = [
         (&["router"], "kvindex router 10.0.0.7:8000"),
         (&["router", "gpu-1"], "must be HOST:PORT"),
+        (&["router", "a:1", "--listen", "8080"], "0.0.0.0:8080"),
+        (&["register", "a:1", "gpu-1"], "must be HOST:PORT"),
         // With an unusable address, so that the command ends even if it overlooks the conflict.
         (
             &["router", "a:1", "--server", "b", "--listen", "none"],

@@ -206,7 +206,7 @@ impl Reader {
     fn origin(&self, key: &str) -> String {
         self.written
             .get(key)
-            .map_or_else(|| "default".into(), |written| written.origin.clone())
+            .map_or_else(|| Setting::DEFAULT_ORIGIN.into(), |written| written.origin.clone())
     }
 }
 
@@ -255,7 +255,7 @@ impl Config {
     /// Returns every value in effect, with `default` as the origin.
     #[must_use]
     pub fn settings(&self) -> Vec<Setting> {
-        self.settings_from(|_| "default".into())
+        self.settings_from(|_| Setting::DEFAULT_ORIGIN.into())
     }
 
     fn settings_from(&self, origin: impl Fn(&str) -> String) -> Vec<Setting> {

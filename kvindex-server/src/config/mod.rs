@@ -206,6 +206,16 @@ pub struct Setting {
     pub origin: String,
 }
 
+impl Setting {
+    const DEFAULT_ORIGIN: &str = "default";
+
+    /// Returns true if the value is neither set nor derived from others.
+    #[must_use]
+    pub fn is_default(&self) -> bool {
+        self.origin == Self::DEFAULT_ORIGIN
+    }
+}
+
 /// A configuration with the origin of every value.
 #[derive(Debug)]
 pub struct LoadedConfig {
