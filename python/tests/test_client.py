@@ -332,6 +332,11 @@ class WithANode(unittest.TestCase):
         for error, state in (
             (ConnectionError, "failed"),
             (TimeoutError, "failed"),
+            (ConnectionResetError, "failed"),
+            (RuntimeError, "failed"),
+            (BrokenPipeError, "cancelled"),
+            (KeyError, "cancelled"),
+            (TypeError, "cancelled"),
             (asyncio.CancelledError, "cancelled"),
             (GeneratorExit, "cancelled"),
         ):

@@ -118,11 +118,16 @@ class Reporter:
         return False
 
 
+# A router's own bugs, and a write to a client that has left. Any client may be able to cause these at will.
+_NOT_THE_ENGINE = (AssertionError, AttributeError, LookupError, NameError, TypeError, BrokenPipeError)
+
+
 class Reservation:
     """A scheduled request. It counts as load until the end of its `with` block, or until `end`, `cancel` or `fail`.
 
     An exception that leaves the block counts as the engine's failure, so call `cancel` first if the fault is the
-    request's or its client's. The cancellation of a task blames no engine.
+    request's or its client's. No engine is blamed for the cancellation of a task, for `BrokenPipeError`, or for a
+    bug: `AssertionError`, `AttributeError`, `LookupError`, `NameError` or `TypeError`.
 
     False if no node has chosen an engine: choose one yourself then, and `announce` it. But if `retry_after` is
     set, refuse the request. No method waits.
@@ -192,10 +197,10 @@ class Reservation:
     def __exit__(self, _: object, error: Optional[BaseException], *__: object) -> None:
         if error is None:
             self.end()
-        elif isinstance(error, Exception):
+        elif isinstance(error, Exception) and not isinstance(error, _NOT_THE_ENGINE):
             self.fail()
         else:
-            # `CancelledError`, `GeneratorExit` and `KeyboardInterrupt` say nothing about the engine.
+            # `CancelledError`, `GeneratorExit` and `KeyboardInterrupt` say nothing about the engine either.
             self.cancel()
 
     def __del__(self) -> None:
