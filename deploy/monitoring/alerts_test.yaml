@@ -185,7 +185,7 @@ tests:
               dp_rank: '0'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
-              severity: 'info'
+              severity: 'warning'
               worker: 'a'
             exp_annotations:
               description: 'The engine is loading, idle since its start, or does not publish KV events.'
@@ -823,7 +823,7 @@ tests:
           - exp_labels:
               job: 'kvindex-peers'
               namespace: 'ai-inference'
-              severity: 'info'
+              severity: 'warning'
             exp_annotations:
               description: "Check that KV events are enabled and that the nodes can reach the engines' ports."
               runbook_url: 'docs/runbook.md#kvindexreadyenginewithoutevents'

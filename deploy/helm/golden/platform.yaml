@@ -599,7 +599,7 @@ spec:
               unless on (namespace, job) max by (namespace, job) (kvindex_discovery_active) == 1
           for: 30m
           labels:
-            severity: info
+            severity: warning
           annotations:
             summary: "{{ $labels.worker }}/{{ $labels.dp_rank }} has published no event for 30 minutes"
             description: "The engine is loading, idle since its start, or does not publish KV events."
@@ -698,7 +698,7 @@ spec:
           expr: 'sum by (namespace, job) (kvindex_discovery_engines{state="silent"}) > 0'
           for: 15m
           labels:
-            severity: info
+            severity: warning
           annotations:
             summary: "{{ $value }} engines are ready but have published no events"
             description: "Check that KV events are enabled and that the nodes can reach the engines' ports."
