@@ -65,7 +65,9 @@ impl Obstacle {
 pub(super) async fn check(client: &Client, listed: &v1::ListWorkersResponse) -> Vec<Finding> {
     let mut findings = ask(client, listed).await;
     let lines = awaited::lines(&listed.awaited_workers).into_iter();
-    findings.extend(lines.map(|line| Finding::warning(SERVING_CHECK, line, Obstacle::Awaited.remedy())));
+    findings.extend(
+        lines.map(|line| Finding::warning(SERVING_CHECK, line, Obstacle::Awaited.remedy())),
+    );
     findings
 }
 
@@ -82,7 +84,11 @@ async fn ask(client: &Client, listed: &v1::ListWorkersResponse) -> Vec<Finding> 
                 let mut proven = findings(workers, awaited, &Statuses::new());
                 proven.retain(has_failed);
                 let what = format!("the node does not report the state of its engines: {error}");
-                proven.push(Finding::warning(SERVING_CHECK, what, "run this command again"));
+                proven.push(Finding::warning(
+                    SERVING_CHECK,
+                    what,
+                    "run this command again",
+                ));
                 return proven;
             }
         };
@@ -197,7 +203,9 @@ pub(super) fn is_connected(stream: &v1::WorkerStream) -> bool {
         .as_ref()
         .is_some_and(|trust| match trust.state() {
             TrustState::Live | TrustState::Rebuilding => true,
-            TrustState::Pending => trust.reason.contains(TrustReason::NothingAnnounced.as_str()),
+            TrustState::Pending => trust
+                .reason
+                .contains(TrustReason::NothingAnnounced.as_str()),
             TrustState::Suspect | TrustState::Unspecified => false,
         })
 }

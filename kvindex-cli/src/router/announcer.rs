@@ -244,7 +244,9 @@ mod tests {
                     engine: engine.into(),
                     ..worker("a", &[name])
                 };
-                let text = Announcer::default().news(&listing(&[lacking], &[])).concat();
+                let text = Announcer::default()
+                    .news(&listing(&[lacking], &[]))
+                    .concat();
                 let explanation = format!("{name}\n    {}", flag.gain());
                 assert!(text.contains(&explanation), "{text}");
                 assert!(
@@ -282,7 +284,10 @@ mod tests {
         assert_eq!(announcer.news(&listing(&before, &[])).len(), 1);
         assert!(announcer.news(&listing(&down, &[])).is_empty());
         assert!(announcer.news(&listing(&before, &[])).is_empty());
-        assert_eq!(announcer.news(&listing(&[worker("a", &[])], &[])), ["Ready: a (m)"]);
+        assert_eq!(
+            announcer.news(&listing(&[worker("a", &[])], &[])),
+            ["Ready: a (m)"]
+        );
     }
 
     #[test]
@@ -292,7 +297,9 @@ mod tests {
             engine_version: Some("1\nReady".into()),
             ..worker("a\nReady", &[])
         };
-        let text = Announcer::default().news(&listing(&[forging], &[])).concat();
+        let text = Announcer::default()
+            .news(&listing(&[forging], &[]))
+            .concat();
         assert_eq!(text.lines().count(), 1, "{text}");
     }
 }

@@ -15,7 +15,9 @@ pub(super) async fn find(engines: Vec<EngineAddress>, router: SocketAddr) -> Opt
     for engine in engines {
         if engine.authority.ends_with(&port) {
             lookups.spawn(async move {
-                let mut found = tokio::net::lookup_host(engine.authority.clone()).await.ok()?;
+                let mut found = tokio::net::lookup_host(engine.authority.clone())
+                    .await
+                    .ok()?;
                 let is_router = found.any(|target| reaches(target, router.ip()));
                 is_router.then_some(engine)
             });
@@ -35,7 +37,8 @@ pub(super) async fn find(engines: Vec<EngineAddress>, router: SocketAddr) -> Opt
 /// Returns true if a connection to `target` arrives at a socket that listens on `listening`, with the same port.
 fn reaches(target: SocketAddr, listening: IpAddr) -> bool {
     if !listening.is_unspecified() {
-        return target.ip() == listening || (target.ip().is_unspecified() && listening.is_loopback());
+        return target.ip() == listening
+            || (target.ip().is_unspecified() && listening.is_loopback());
     }
     // A socket on `[::]` accepts IPv4 too.
     (listening.is_ipv6() || target.is_ipv4()) && is_of_this_machine(target)

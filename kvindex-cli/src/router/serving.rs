@@ -150,7 +150,9 @@ impl Ports {
                 let expected = "must be HOST:PORT, such as 127.0.0.1:8080 or 0.0.0.0:8080";
                 return failure::usage(format!("--listen {listen}: {expected}"));
             }
-            anyhow::anyhow!("--listen {listen}: {error}; choose another address, such as 127.0.0.1:8081")
+            anyhow::anyhow!(
+                "--listen {listen}: {error}; choose another address, such as 127.0.0.1:8081"
+            )
         })?;
         let bind = |address| {
             kvindex_net::listen(address).with_context(|| format!("--admin-listen {address}"))

@@ -114,7 +114,9 @@ fn every_command_names_the_engines_that_are_not_ready() {
     let engines = ["loading", "locked"].map(plain_engine);
     engines[0].answer("/v1/models", StatusCode::SERVICE_UNAVAILABLE);
     engines[1].require_key("secret");
-    let [loading, locked] = engines.each_ref().map(|engine| engine.address().to_string());
+    let [loading, locked] = engines
+        .each_ref()
+        .map(|engine| engine.address().to_string());
     let mut router = KVINDEX.start_server(&mut router_command(&[&loading, &locked]));
     let node = node_url(&mut router);
     let wait_for = |command: &[&str], parts: &[&str]| {
@@ -133,7 +135,10 @@ fn every_command_names_the_engines_that_are_not_ready() {
     assert!(!listed.out.contains("kvindex register"), "{listed:?}");
     let examined = wait_for(&["doctor"], &[both[0], both[1], "serve: 2 not ready"]);
     assert_eq!(examined.code, 1, "{examined:?}");
-    assert!(!unwrapped(&examined.out).contains("kvindex register"), "{examined:?}");
+    assert!(
+        !unwrapped(&examined.out).contains("kvindex register"),
+        "{examined:?}"
+    );
 
     serve_model(&engines[0], "loading");
     let examined = wait_for(&["doctor"], &[both[0], "1 of 2 engines can serve"]);

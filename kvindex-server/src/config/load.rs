@@ -204,9 +204,10 @@ impl Reader {
     }
 
     fn origin(&self, key: &str) -> String {
-        self.written
-            .get(key)
-            .map_or_else(|| Setting::DEFAULT_ORIGIN.into(), |written| written.origin.clone())
+        self.written.get(key).map_or_else(
+            || Setting::DEFAULT_ORIGIN.into(),
+            |written| written.origin.clone(),
+        )
     }
 }
 

@@ -85,7 +85,10 @@ impl Engines {
     }
 
     /// Like [`Self::open`], but only the engines in `trust` are called.
-    pub(crate) fn open_with_trust(config: &Config, trust: ServerTrust) -> Result<Self, EngineKeyError> {
+    pub(crate) fn open_with_trust(
+        config: &Config,
+        trust: ServerTrust,
+    ) -> Result<Self, EngineKeyError> {
         let key_file = config.engine_key_file.as_deref();
         let credentials = key_file.map(read_key).transpose()?.unwrap_or_default();
         let max_connections = DescriptorBudget::of(config).outgoing_connections;

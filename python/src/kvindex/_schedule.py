@@ -119,7 +119,14 @@ class Reporter:
 
 
 # A router's own bugs, and a write to a client that has left. Any client may be able to cause these at will.
-_NOT_THE_ENGINE = (AssertionError, AttributeError, LookupError, NameError, TypeError, BrokenPipeError)
+_NOT_THE_ENGINE = (
+    AssertionError,
+    AttributeError,
+    LookupError,
+    NameError,
+    TypeError,
+    BrokenPipeError,
+)
 
 
 class Reservation:
