@@ -142,14 +142,21 @@ impl PromptComparison {
             let lead = format!("The prompts differ from token {common_tokens} on");
             lines = difference.lines(&lead, "differs", width);
         }
-        let mut text = if self.has_other_cache {
-            "Another model, adapter or cache salt has its own cache. ".to_owned()
+        let shorter = common_tokens + lost_tokens;
+        let result = if self.has_other_cache {
+            format!(
+                "Another model, adapter or cache salt has its own cache, so all {shorter} are lost."
+            )
+        } else if *lost_tokens == 0 {
+            format!("The first {shorter} are the same, so none is lost.")
         } else {
-            String::new()
+            format!(
+                "Only the first {common_tokens} are the same, so {lost_tokens} of the {shorter} are lost. Engines reuse \
+                 whole blocks, so their count can differ by up to one block."
+            )
         };
-        text += &format!(
-            "{lost_tokens} tokens are lost: the request has {tokens} tokens, and can reuse {common_tokens} of the \
-             previous one's {previous_tokens}."
+        let mut text = format!(
+            "The previous prompt has {previous_tokens} tokens, and this one {tokens}. {result}"
         );
         if let Some(reason) = &self.estimate {
             text += &format!(" This is an estimate: {reason}.");

@@ -158,13 +158,13 @@ impl Tree<'_> {
                 tiers.push(&tier.tier);
             }
         }
-        let mut legend = String::from("left: tokens");
+        let mut legend = String::from("in the bars: ");
         for tier in tiers {
             let (letter, colour) = bar::letter(tier);
             let letter = self.paint.coloured(colour, &letter.to_string());
-            legend += &format!(", {letter} {}", printable::name(tier));
+            legend += &format!("{letter} {}, ", printable::name(tier));
         }
-        legend + ", . not cached"
+        legend + ". not cached"
     }
 
     fn branch(&self, branch: &Branch<'_>, lines: &mut Vec<String>) {
@@ -209,7 +209,7 @@ impl Tree<'_> {
             .map(|one| {
                 let id = printable::name(&one.worker_id);
                 match one.address.as_deref() {
-                    Some(address) if branch.len() == 1 => {
+                    Some(address) if branch.len() == 1 && address != one.worker_id => {
                         format!("{id} rank {}, {}", one.dp_rank, printable::name(address))
                     }
                     _ => format!("{id} rank {}", one.dp_rank),

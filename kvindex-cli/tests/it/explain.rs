@@ -73,6 +73,9 @@ async fn changed_message_is_named_among_equal_ones() {
     assert_eq!(compared["changes"][0]["field"], "messages[1].content");
     assert_eq!(compared["prompts"]["common_tokens"], 167);
     assert_eq!(compared["prompts"]["lost_tokens"], ids.len() - 167);
+    let out = unwrapped(&explain(&server, &request, &flags));
+    let loss = format!("so {} of the {} are lost.", ids.len() - 167, ids.len());
+    assert!(out.contains(&loss) && out.contains("whole blocks"), "{out}");
 
     let without_node = explain(&nowhere(), &request, &flags);
     assert!(

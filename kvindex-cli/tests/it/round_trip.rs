@@ -238,7 +238,7 @@ fn explain_draws_a_tree_of_where_each_match_ends() {
     assert!(lines[why].ends_with(" ago"), "{picture}");
     lines.remove(why);
     let expected = "\
-left: tokens, D device, . not cached
+in the bars: D device, . not cached
 
  64 ┬ end of the prompt
     │

@@ -28,6 +28,8 @@ const MAX_LENGTH_ERROR: f64 = 0.3;
 const ASK_FOR_CACHED_TOKENS: &str = "Start vLLM with --enable-prompt-tokens-details, and SGLang with \
     --enable-cache-report. A streamed chat or completion also needs \"stream_options\": {\"include_usage\": true}.";
 
+/// Name of the finding about tokens that another worker had cached.
+pub(super) const ROUTED_PAST: &str = "routed_past";
 /// A bin and the lost turns both show these two causes, so they share their remedies.
 pub(super) const EVICTION_REMEDY: &str = "Unless engines have restarted, enlarge the KV cache, offload it to host memory, or add engines.";
 pub(super) const DETOUR_REMEDY: &str = "A few moves are the price of an even load. If there are many, add engines, and \
@@ -198,7 +200,7 @@ fn missing_router(counts: &HitCounts) -> Option<HitFinding> {
     }
     let share = recomputed_share(counts).filter(|share| *share >= MIN_TOKEN_SHARE)?;
     Some(HitFinding {
-        cause: "routed_past",
+        cause: ROUTED_PAST,
         is_alarm: false,
         message: format!(
             "{} of the computed tokens were cached at another worker.",
@@ -220,7 +222,7 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
     for (bin, cause, what, remedy) in [
         (
             Bin::Elsewhere,
-            "routed_past",
+            ROUTED_PAST,
             "were cached at a worker that the router did not choose",
             DETOUR_REMEDY,
         ),
@@ -248,9 +250,6 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
         }
         let share = percent(counts.share(bin));
         let mut message = format!("{share} of the prompt tokens {what}.");
-        if counts.losses.is_part_of(bin) {
-            message += " That includes the turns that have lost their prefix in this way.";
-        }
         // Only whole prompts count as unused.
         if by_beginning >= MIN_ESTIMATED_SHARE && bin != Bin::Unused {
             message += " The share is an estimate, because long conversations were matched by their beginnings.";

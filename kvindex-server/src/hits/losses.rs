@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::advice::{DETOUR_REMEDY, EVICTION_REMEDY, HitFinding};
+use super::advice::{DETOUR_REMEDY, EVICTION_REMEDY, HitFinding, ROUTED_PAST};
 use super::counts::Bin;
 use super::rate::HitRate;
 
@@ -121,8 +121,9 @@ fn text_of(cause: LossCause) -> CauseText {
         },
         LossCause::Unexplained | LossCause::Unspecified => CauseText {
             event: "The cause is unknown",
-            remedy: "The chat template may rewrite earlier turns, for example by dropping their reasoning. \
-                     Save a request, and run `kvindex explain --request FILE`.",
+            remedy: "The engine may have evicted a part of the prompt, or the chat template may rewrite earlier \
+                     turns. To tell, save two successive requests, and run \
+                     `kvindex explain --request NEW --previous OLD`.",
         },
     }
 }
@@ -339,16 +340,6 @@ impl Losses {
         losses
     }
 
-    /// Returns true if a bin counts the tokens of one of these causes too.
-    pub(super) fn is_part_of(&self, bin: Bin) -> bool {
-        let cause = match bin {
-            Bin::Evicted => LossCause::Evicted,
-            Bin::Elsewhere => LossCause::Detour,
-            _ => return false,
-        };
-        self.0.contains_key(&i32::from(cause))
-    }
-
     /// Returns the causes, largest first. Leaves out those that only a later version knows.
     pub(crate) fn ranked(&self) -> Vec<v1::CacheLoss> {
         let mut ranked = Vec::new();
@@ -361,12 +352,16 @@ impl Losses {
         ranked
     }
 
-    /// Returns the names of the causes that are changes of requests. Only these are also among the findings.
+    /// Returns the names of the findings that would repeat one of these losses, with the same remedy.
     pub(crate) fn names_of_changes(&self) -> Vec<&'static str> {
         let numbers = self.0.keys();
         let causes = numbers.filter_map(|number| LossCause::try_from(*number).ok());
-        let changes = causes.filter(|cause| is_change(*cause));
-        changes.map(LossCause::name).collect()
+        let finding = |cause: LossCause| match cause {
+            LossCause::Evicted => Some(Bin::Evicted.name()),
+            LossCause::Detour => Some(ROUTED_PAST),
+            _ => is_change(cause).then_some(cause.name()),
+        };
+        causes.filter_map(finding).collect()
     }
 
     /// Returns the changes of requests that have cost a notable share of `prompt_tokens`.
@@ -445,7 +440,9 @@ mod tests {
         );
         assert_eq!(ranked[0].title, "The tools changed");
         assert_eq!(ranked[1].cause(), LossCause::Evicted);
-        assert_eq!(all.names_of_changes(), ["tools_changed"]);
+        let mut repeated = all.names_of_changes();
+        repeated.sort_unstable();
+        assert_eq!(repeated, ["evicted", "tools_changed"]);
         assert_eq!(all.findings(1_000_000).len(), 1);
         assert!(all.findings(10_000_000).is_empty());
     }
@@ -480,7 +477,7 @@ mod tests {
     }
 
     #[test]
-    fn bin_and_loss_of_one_cause_have_one_remedy() {
+    fn bin_and_loss_of_one_cause_have_one_remedy_and_are_shown_once() {
         for (bin, cause) in [
             (Bin::Evicted, LossCause::Evicted),
             (Bin::Elsewhere, LossCause::Detour),
@@ -496,7 +493,7 @@ mod tests {
             counts.bins[bin as usize] = 1000.0;
             let finding = findings(&counts).remove(0);
             assert_eq!(finding.remedy, counts.losses.ranked()[0].remedy);
-            assert!(finding.message.contains("That includes"), "{finding:?}");
+            assert_eq!(counts.losses.names_of_changes(), [finding.cause]);
         }
     }
 

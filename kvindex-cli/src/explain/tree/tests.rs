@@ -69,7 +69,7 @@ fn workers_branch_off_where_their_match_ends() {
     let picture = draw(&answer(vec![none("d"), behind, deep, none("c")]), &PLAIN);
     let expected = "\
 prompt of 100 tokens
-left: tokens, D device, H host, . not cached
+in the bars: D device, H host, . not cached
 
  100 ┬ end of the prompt
      │
@@ -93,6 +93,14 @@ left: tokens, D device, H host, . not cached
      │
    0 ┴ start of the prompt";
     assert_eq!(picture, expected);
+}
+
+#[test]
+fn address_that_is_the_id_is_shown_once() {
+    let mut named = worker("gpu1:8000", 0, Vec::new(), "never stored");
+    named.matched.as_mut().unwrap().address = Some("gpu1:8000".into());
+    let picture = draw(&answer(vec![named]), &PLAIN);
+    assert!(picture.contains("├─ gpu1:8000 rank 0, live"), "{picture}");
 }
 
 #[test]
