@@ -246,13 +246,13 @@ fn model_hits(
         hit_rate: point.routed,
         perfect_hit_rate: point.perfect,
     };
-    let changes = total.losses.names_of_changes();
+    let repeated = total.losses.repeated_findings();
     let finding = |found: hits::HitFinding| v1::HitFinding {
         cause: found.cause.into(),
         alarm: found.is_alarm,
         message: found.message,
         remedy: found.remedy.into(),
-        repeats_loss: changes.contains(&found.cause),
+        repeats_loss: repeated.contains(&found.cause),
     };
     v1::ModelHits {
         tenant,

@@ -353,7 +353,7 @@ impl Losses {
     }
 
     /// Returns the names of the findings that would repeat one of these losses, with the same remedy.
-    pub(crate) fn names_of_changes(&self) -> Vec<&'static str> {
+    pub(crate) fn repeated_findings(&self) -> Vec<&'static str> {
         let numbers = self.0.keys();
         let causes = numbers.filter_map(|number| LossCause::try_from(*number).ok());
         let finding = |cause: LossCause| match cause {
@@ -440,7 +440,7 @@ mod tests {
         );
         assert_eq!(ranked[0].title, "The tools changed");
         assert_eq!(ranked[1].cause(), LossCause::Evicted);
-        let mut repeated = all.names_of_changes();
+        let mut repeated = all.repeated_findings();
         repeated.sort_unstable();
         assert_eq!(repeated, ["evicted", "tools_changed"]);
         assert_eq!(all.findings(1_000_000).len(), 1);
@@ -493,7 +493,7 @@ mod tests {
             counts.bins[bin as usize] = 1000.0;
             let finding = findings(&counts).remove(0);
             assert_eq!(finding.remedy, counts.losses.ranked()[0].remedy);
-            assert_eq!(counts.losses.names_of_changes(), [finding.cause]);
+            assert_eq!(counts.losses.repeated_findings(), [finding.cause]);
         }
     }
 
