@@ -145,8 +145,9 @@ def wait_until_announced(router, ending):
     until("the router has announced both engines", is_announced, process=router)
 
 
-def without_indentation(lines):
-    return "\n".join(line.strip() for line in lines.splitlines())
+def on_one_line(lines):
+    """Returns the words of a text, because `doctor` indents its lines and breaks the long ones."""
+    return " ".join(lines.split())
 
 
 @pytest.mark.needs(tools.VLLM, tools.MODEL_FILES, tools.SHELL)
@@ -154,7 +155,7 @@ def test_connect_your_engines(own_network, folder):
     section = README.read_text().split("## Connect your engines")[1].split("\n## ")[0]
     route, request, serve = re.findall(r"```sh\n(.*?)```", section, re.S)
     shown_start, shown_response = re.findall(r"```text\n(.*?)```", section, re.S)
-    advised_command = without_indentation(serve.replace(MODEL, "MODEL"))
+    advised_command = on_one_line(serve.replace(MODEL, "MODEL"))
     reader = Reader(folder)
 
     # The router starts before its engines.
@@ -172,7 +173,7 @@ def test_connect_your_engines(own_network, folder):
         # The engines may have become ready one after the other.
         assert line in printed or line.startswith(("Ready: ", "…")), line
     assert all(f"\n  {flag}" in printed for flag in FLAGS)
-    assert advised_command in without_indentation(printed)
+    assert advised_command in on_one_line(printed)
     # The counts depend on the model.
     response = json.loads(reader.run(request))
     shown = json.loads(shown_response)
@@ -183,8 +184,8 @@ def test_connect_your_engines(own_network, folder):
     assert response["usage"]["completion_tokens"] == shown["usage"]["completion_tokens"]
     converse("plain")
     advice = reader.run("kvindex doctor")
-    assert "publishes no KV events" in " ".join(advice.split())
-    assert advised_command in without_indentation(advice)
+    assert "publishes no KV events" in on_one_line(advice)
+    assert advised_command in on_one_line(advice)
 
     # The same router, after the engines have restarted with the README's command.
     for engine in engines:
