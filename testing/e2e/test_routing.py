@@ -561,7 +561,7 @@ def test_at_most_one_percent_fail_with_a_failing_engine(fleet, fault, record):
     seconds = grace_seconds + COUNTED_SECONDS
     prefixes = {front: mixed_prefixes(fleet, faulty, seconds) for front in FRONTS}
     cause(faulty)
-    with hits_compared(fleet.node, healthy, record):
+    with hits_compared(fleet.node, healthy, record, figures=["routed_hit_rate"]):
         results = send_load(fronts, prefixes, seconds)
     for front, requests in results.items():
         failed = [(start, how) for start, how in requests if how]

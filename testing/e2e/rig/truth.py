@@ -112,8 +112,12 @@ def prompt_tokens(response):
 
 
 @contextlib.contextmanager
-def hits_compared(node, engines, record):
-    """Checks that `hits` is within 3 points of the engines' counters, for a new node and the block's requests."""
+def hits_compared(node, engines, record, figures=("hit_rate", "routed_hit_rate")):
+    """Checks that `hits` is within 3 points of the engines' counters, for a new node and the block's requests.
+
+    The headline, `hit_rate`, also counts requests that went straight to an engine before the block. A test that sends
+    many of them compares only `routed_hit_rate`.
+    """
 
     def counters():
         return map(
@@ -131,8 +135,7 @@ def hits_compared(node, engines, record):
         nonlocal model
         (model,) = node.call("/v1/hits")["models"]
         # Reports follow their responses.
-        # The headline is usually the engines' figure, so kvindex's own is compared too.
-        rates = model.get("hit_rate"), model.get("routed_hit_rate")
+        rates = [model.get(figure) for figure in figures]
         return model["prompt_tokens"] >= 0.9 * total and all(
             rate is not None and abs(rate - cached / total) <= 0.03 for rate in rates
         )
