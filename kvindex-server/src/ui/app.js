@@ -156,7 +156,7 @@ function drawSelectedModels() {
   const isSelected = (model) => selected === ALL_MODELS || modelKey(model) === selected;
   const models = data.traffic?.models.filter(isSelected) ?? [];
   const workers = data.workers?.filter(isSelected);
-  // The statistics remember a model after its engines have left, but advice about it is of no use then.
+  // Hit statistics outlast a model's engines. Show them only for models that still have engines or recent requests.
   const keysInUse = new Set([...models, ...(workers ?? [])].map(modelKey));
   const hits = data.hits && { ...data.hits, models: data.hits.models.filter((model) => keysInUse.has(modelKey(model))) };
   if (data.traffic !== undefined) {
