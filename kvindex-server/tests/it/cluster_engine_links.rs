@@ -162,6 +162,12 @@ impl RelayedEngine {
         let state = self.trust(rig, slot).state;
         matches!(state, TrustState::Live | TrustState::Rebuilding)
     }
+
+    /// Returns true if all nodes have applied the last published batch.
+    fn is_applied_everywhere(&self, rig: &TestCluster) -> bool {
+        let applied_at = |slot| self.trust(rig, slot).applied.map(|seq| seq.0);
+        (0..3).all(|slot| applied_at(slot) == self.socket.last_seq())
+    }
 }
 
 /// Starts three nodes with one shard. Returns them with the slot of the shard's preferred leader, which leads.
@@ -217,6 +223,14 @@ async fn check_missed_batches(silent_followers: usize) {
     };
     rig.wait("all nodes follow both engines", all_are_followed)
         .await;
+    // A batch that is still on its way could reach a silent follower but not the leader. That follower would then report
+    // a waiting batch, and never a missed one.
+    rig.wait("no batch is on its way", |rig| {
+        engines
+            .iter()
+            .all(|engine| engine.is_applied_everywhere(rig))
+    })
+    .await;
 
     // Each node receives one engine, so no leader would be better.
     leader_to_a.set_frozen(true);

@@ -100,6 +100,11 @@ impl EventSocket {
         self.publish_as(self.next_seq.load(Ordering::Relaxed), events);
     }
 
+    /// Returns the sequence number of the last published batch; `None` before the first.
+    pub fn last_seq(&self) -> Option<u64> {
+        self.next_seq.load(Ordering::Relaxed).checked_sub(1)
+    }
+
     /// Publishes a batch with any sequence number. [`Self::publish`] continues after it.
     pub fn publish_as(&self, seq: u64, events: &[Event]) {
         let batch = Batch {
