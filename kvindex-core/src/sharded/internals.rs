@@ -7,7 +7,7 @@ use super::changes::apply_or_recover;
 use super::shard::{IndexShard, ShardWriter};
 use super::{KvIndex, placement};
 use crate::command::Command;
-use crate::ids::{Registration, StreamId, WorkerId};
+use crate::ids::{Registration, StreamId, Tier, WorkerId};
 use crate::index::checksum::RunningSum;
 use crate::index::outcome::{ChangeEvent, Outcome};
 use crate::index::snapshot::{Snapshot, SnapshotError};
@@ -15,7 +15,7 @@ use crate::index::usage::{self, TenantUsage, Usage};
 use crate::index::workers::stream::Stream;
 use crate::index::{HeldBlock, Index, digest};
 use crate::namespace::Namespace;
-use crate::query::{Lengths, PromptKeys, QueryError, StreamNumbering, steps};
+use crate::query::{Filter, Lengths, PromptKeys, Query, QueryError, StreamNumbering, steps};
 
 /// An index with its internal methods, from `KvIndex::internal`. Methods that state no cost are O(log workers) at most.
 #[derive(Debug, Clone, Copy)]
@@ -80,9 +80,30 @@ impl<'a> IndexInternals<'a> {
         prompt: &PromptKeys,
     ) -> Result<Lengths, QueryError> {
         let query = prompt.query(model).with_tenant(tenant).with_lora(lora);
+        self.measure(&query, prompt)
+    }
+
+    /// Like [`lengths`](Self::lengths) for a prompt without an adapter, but only blocks on [`Tier::Host`] count. That is
+    /// the prefix that a peer can pull from each stream. It has only whole chunks, and all that each KV-cache group needs.
+    ///
+    /// # Errors
+    /// Returns an error if the prompt is invalid, see [`QueryError`].
+    pub fn host_lengths(
+        self,
+        tenant: &str,
+        model: &str,
+        prompt: &PromptKeys,
+    ) -> Result<Lengths, QueryError> {
+        let host = Tier::Host;
+        let filter = Filter::default().with_tier(Some(host.name()));
+        let query = prompt.query(model).with_tenant(tenant).with_filter(filter);
+        self.measure(&query, prompt)
+    }
+
+    fn measure(self, query: &Query<'_>, prompt: &PromptKeys) -> Result<Lengths, QueryError> {
         query.check()?;
         let shards = self.index.shards.iter().map(IndexShard::read);
-        let found = steps::find(shards, &mut prompt.hashed(&query));
+        let found = steps::find(shards, &mut prompt.hashed(query));
         Ok(found.lengths)
     }
 

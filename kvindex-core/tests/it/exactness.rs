@@ -1,10 +1,13 @@
 //! Compares random event histories with the naive oracle, with shrinking.
 
-use kvindex_core::{Command, IndexLimits, KvEvent, KvIndex, WorkerId};
+use kvindex_core::{Command, IndexLimits, KvEvent, KvIndex, Query, WorkerId};
 use proptest::prelude::*;
 
 use crate::oracle::{Oracle, TIERS};
-use crate::rig::{Feed, Rig, ask, compare_lengths, on_host, removed, spec, state, stored, stream};
+use crate::rig::{
+    Feed, MODEL, Rig, ask, compare_lengths, host_tokens, on_host, removed, spec, state, stored,
+    stream, tokens,
+};
 
 const WORKERS: [&str; 3] = ["a", "b", "c"];
 
@@ -131,6 +134,13 @@ impl OracleWorld {
 
     fn compare(&self, path: &[u8]) {
         compare_lengths(&self.rig.index, path);
+        let tokens = tokens(path);
+        for worker in WORKERS {
+            let on_host = |end: &usize| self.oracle.holds(worker, TIERS[1], &path[..*end]);
+            let blocks = (1..=path.len()).take_while(on_host).count();
+            let found = host_tokens(&self.rig.index, &Query::tokens(MODEL, &tokens), worker);
+            assert_eq!(found, blocks * 2, "{worker} on its host tier alone");
+        }
         for found in ask(&self.rig.index, path) {
             let worker = found.worker.id.as_str();
             let whole = self.oracle.prefix(worker, 2, path);

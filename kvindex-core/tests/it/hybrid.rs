@@ -4,11 +4,12 @@ use kvindex_core::engine::GroupKind;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::Group;
 use kvindex_core::{
-    BlockStored, Doubt, IndexLimits, KvEvent, KvIndex, Query, SequenceHash, WorkerMatch,
+    BlockStored, Doubt, IndexLimits, KvEvent, KvIndex, Query, SequenceHash, Tier, WorkerMatch,
 };
 
 use crate::rig::{
-    BLOCK, MODEL, Rig, ask, by_hashes, compare_lengths, engine_hash, find_checked, tokens,
+    BLOCK, MODEL, Rig, ask, by_hashes, compare_lengths, engine_hash, find_checked, host_tokens,
+    tokens,
 };
 
 fn one(
@@ -44,6 +45,36 @@ fn group_without_blocks_prevents_a_match() {
         vec![KvEvent::BlockStored(full), KvEvent::BlockStored(window)],
     );
     assert_eq!(only(&rig, b"xyz").matched_blocks, 0);
+}
+
+#[test]
+fn peer_can_pull_only_what_all_groups_have_on_the_host() {
+    let mut rig = Rig::new(&["a"]);
+    let full = |end: usize| one(0, Some(GroupKind::Full), b"xyz", &[1, 2, 3][..end], end);
+    let window = |end: usize| {
+        one(
+            1,
+            Some(GroupKind::SlidingWindow),
+            b"xyz",
+            &[1, 2, 3][..end],
+            end,
+        )
+        .with_sliding_window(Some(5))
+    };
+    let mut blocks_on_host_after = |events: Vec<BlockStored>| {
+        rig.send("a", events.into_iter().map(KvEvent::BlockStored).collect());
+        host_tokens(&rig.index, &Query::tokens(MODEL, &tokens(b"xyz")), "a") / BLOCK as usize
+    };
+    assert_eq!(blocks_on_host_after(vec![full(3), window(3)]), 0);
+    assert_eq!(blocks_on_host_after(vec![full(3).with_tier(Tier::Host)]), 0);
+    assert_eq!(
+        blocks_on_host_after(vec![window(2).with_tier(Tier::Host)]),
+        2
+    );
+    assert_eq!(
+        blocks_on_host_after(vec![window(3).with_tier(Tier::Host)]),
+        3
+    );
 }
 
 #[test]

@@ -14,7 +14,8 @@ use kvindex_core::{
 use proptest::prelude::*;
 
 use crate::rig::{
-    BLOCK, Feed, MODEL, Rig, by_hashes, engine_hash, find_checked, hashes, spec, state, tokens,
+    BLOCK, Feed, MODEL, Rig, by_hashes, engine_hash, find_checked, hashes, host_tokens, spec,
+    state, tokens,
 };
 
 /// Engines of a fleet: more than two words of streams.
@@ -176,6 +177,15 @@ fn step() -> impl Strategy<Value = LayoutStep> {
         1 => Just(LayoutStep::Clear),
         1 => Just(LayoutStep::Snapshot),
     ]
+}
+
+/// The tiers from which an engine's blocks are read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ReadFrom {
+    /// By the engine itself.
+    BothTiers,
+    /// By a peer.
+    HostAlone,
 }
 
 /// Number of copies by the prefix that ends with the block.
@@ -408,7 +418,7 @@ impl LayoutWorld {
     }
 
     /// Returns the longest prefix that every group can serve, in units.
-    fn reusable(&self, path: &[u8]) -> usize {
+    fn reusable(&self, path: &[u8], tiers: ReadFrom) -> usize {
         let chunk = self.chunk();
         let holds = |group: usize, end: usize| {
             let on_host = || {
@@ -416,7 +426,8 @@ impl LayoutWorld {
                     .contains_key(&path[..end.next_multiple_of(chunk).min(path.len())])
             };
             let in_chunk = group == 0 && end.next_multiple_of(chunk) <= path.len();
-            self.device[group].contains_key(&path[..end]) || in_chunk && on_host()
+            let on_device = self.device[group].contains_key(&path[..end]);
+            tiers == ReadFrom::BothTiers && on_device || in_chunk && on_host()
         };
         let serves = |end: &usize| {
             self.layout
@@ -449,8 +460,34 @@ impl LayoutWorld {
         (own.matched_tokens / BLOCK as usize, own.doubts)
     }
 
+    /// A peer is never promised more than the host tier has, and all of it wherever the events tell that.
+    fn compare_host_tier(&self, path: &[u8]) {
+        let expected = self.reusable(path, ReadFrom::HostAlone);
+        let shown = String::from_utf8_lossy(path);
+        let units =
+            |query: &Query<'_>| host_tokens(&self.rig.index, query, &self.worker) / BLOCK as usize;
+        let names = Vec::from_iter((1..=path.len()).map(|end| engine_hash("a", &path[..end])));
+        let by_name =
+            units(&Query::new(MODEL, Prompt::EngineHashes(&names)).with_block_size(Some(BLOCK)));
+        let by_tokens = units(&Query::tokens(MODEL, &tokens(path)));
+        assert!(
+            by_name.max(by_tokens) <= expected,
+            "{by_name} by engine hash and {by_tokens} by tokens instead of {expected} on the host, on {shown:?}"
+        );
+        if self.layout.registered {
+            assert_eq!(
+                by_name, expected,
+                "by engine hash on the host, on {shown:?}"
+            );
+            if matches!(self.layout.host, Host::Named(_)) {
+                assert_eq!(by_tokens, expected, "by tokens on the host, on {shown:?}");
+            }
+        }
+    }
+
     fn compare(&self, path: &[u8]) {
-        let expected = self.reusable(path);
+        self.compare_host_tier(path);
+        let expected = self.reusable(path, ReadFrom::BothTiers);
         let shown = String::from_utf8_lossy(path);
         let names: Vec<EngineBlockHash> = (1..=path.len())
             .map(|end| engine_hash("a", &path[..end]))

@@ -341,6 +341,26 @@ fn check_grouped_lengths(index: &KvIndex, query: &Query<'_>, all: &Matches) {
     assert_eq!(grouped, Vec::from_iter(expected));
 }
 
+/// Returns the tokens of a prompt that a worker holds on its host tier alone, as a node reads them for a pull.
+pub(crate) fn host_tokens(index: &KvIndex, query: &Query<'_>, worker: &str) -> usize {
+    let keys = PreparedQuery::new(index, query)
+        .unwrap()
+        .into_keys(|| BLOCK);
+    let lengths = index
+        .internal()
+        .host_lengths(query.tenant, query.model, &keys)
+        .unwrap();
+    for (numbering, groups) in grouped_lengths(&lengths) {
+        for group in groups {
+            let mut ids = group.numbers().map(|number| &numbering.ids()[number]);
+            if ids.any(|id| id.as_ref().unwrap().worker.as_str() == worker) {
+                return group.lengths.host as usize;
+            }
+        }
+    }
+    0
+}
+
 /// Returns the full answer. Checks that its lengths agree with it, and so do the answers with `top_k` and candidates.
 pub(crate) fn find_checked(index: &KvIndex, query: &Query<'_>) -> Matches {
     let all = index.find(query).unwrap();
