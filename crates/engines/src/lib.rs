@@ -43,6 +43,7 @@ mod models;
 mod outline;
 mod parts;
 mod prompt;
+mod pull_counters;
 mod reader;
 mod render;
 mod response;
@@ -73,6 +74,7 @@ pub use parts::{Edit, PartChange, PartKind, PartPath, RequestPart, Section, chan
 pub use prompt::{
     HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest, TOO_SHORT,
 };
+pub use pull_counters::PullCounters;
 pub use reader::{AskedEngine, EngineReader};
 pub use render::Renderer;
 pub use response::{EngineFault, PromptUsage, ResponsePiece, ResponseReader};

@@ -13,6 +13,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use crate::client::EngineError;
 use crate::load::{PageLoad, RankLoad};
 use crate::meter::ReadMeter;
+use crate::pull_counters::PullCounters;
 
 const WAITING: [&str; 6] = [
     "vllm:num_requests_waiting",
@@ -60,9 +61,9 @@ const MAX_REQUESTS: f64 = 100_000.0;
 const MAX_PAGE_BYTES: usize = 16 << 20;
 /// Maximum lines of a page. A rank of vLLM has about 600.
 const MAX_LINES: usize = 1 << 17;
-/// Maximum size of the lines that are kept. A rank of vLLM has about 2 KiB.
+/// Maximum size of the lines that are kept. A rank of vLLM has about 3 KiB.
 const MAX_KEPT_BYTES: usize = 1 << 20;
-/// The start of a line that decides whether it is kept; longer than every name above.
+/// The start of a line that decides whether it is kept; longer than every wanted name.
 const NAME_BYTES: usize = 64;
 /// Estimated time for receiving and scanning a byte.
 const BYTE_WORK: Duration = Duration::from_nanos(1);
@@ -176,11 +177,12 @@ impl<'a> MetricsScanner<'a> {
 }
 
 fn is_wanted(name: &[u8]) -> bool {
-    let lists: [&[&str]; 5] = [
+    let lists: [&[&str]; 6] = [
         &WAITING,
         &RUNNING,
         &PROGRESS,
         &PROMPTS,
+        &PullCounters::SERIES,
         &[SLEEP_STATE, CACHE_CONFIG],
     ];
     lists
@@ -215,6 +217,8 @@ pub struct EngineMetrics {
     pub progress: Option<u64>,
     /// The prompt tokens of all its requests.
     pub prompts: Option<PromptCounters>,
+    /// What it has pulled from other engines; `None` without a peer tier.
+    pub pulls: Option<PullCounters>,
 }
 
 impl EngineMetrics {
@@ -258,6 +262,7 @@ impl EngineMetrics {
             is_asleep: named(&[SLEEP_STATE]).any(sleeps),
             progress: progress.reduce(u64::wrapping_add),
             prompts: prompt_counters(&samples),
+            pulls: PullCounters::parse(&samples),
         }
     }
 
@@ -552,6 +557,32 @@ sglang:token_usage{dp_rank="10"} 0.5"#,
                 "{page}"
             );
         }
+    }
+
+    #[test]
+    fn pulls_are_read_only_from_a_peer_tier() {
+        let without_peers = r#"vllm:kv_offload_config_info{engine="0",tier="0:primary"} 1.0
+vllm:prompt_tokens_cached_by_source_total{engine="0",source="host"} 70.0
+vllm:prompt_tokens_cached_by_source_total{engine="0",source="p2p"} 4000.0
+vllm:prompt_tokens_cached_by_source_total{engine="1",source="p2p"} 96.0
+vllm:kv_offload_tiering_promotion_latency_seconds_count{engine="0",result="success",tier="1:fs"} 9.0
+vllm:kv_offload_tiering_promotion_latency_seconds_sum{engine="0",result="success",tier="1:fs"} 9.0
+"#;
+        let of_peers = r#"vllm:kv_offload_config_info{engine="0",tier="2:p2p"} 1.0
+vllm:kv_offload_tiering_promotion_latency_seconds_count{engine="0",result="success",tier="2:p2p"} 2.0
+vllm:kv_offload_tiering_promotion_latency_seconds_sum{engine="0",result="success",tier="2:p2p"} 0.25
+vllm:kv_offload_tiering_promotion_latency_seconds_count{engine="0",result="failure",tier="2:p2p"} 1.0
+vllm:kv_offload_tiering_promotion_latency_seconds_sum{engine="0",result="failure",tier="2:p2p"} 10.0
+"#;
+        assert_eq!(read_page(without_peers).pulls, None);
+        let expected = PullCounters {
+            tokens: 4096,
+            transfers: 2,
+            transfer_time: Duration::from_millis(250),
+            failed_transfers: 1,
+        };
+        let page = format!("{without_peers}{of_peers}");
+        assert_eq!(read_page(&page).pulls, Some(expected));
     }
 
     #[test]
