@@ -178,6 +178,7 @@ impl HitObserver {
                 state: cached_tokens.map_or(RouteState::Chosen, |_| RouteState::Served),
                 cached_tokens,
                 prompt_tokens: None,
+                pull_tokens: 0,
             };
             feed.nodes[node]
                 .hits

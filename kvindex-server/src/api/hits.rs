@@ -4,7 +4,6 @@ use kvindex_core::limits::MAX_PROMPT_TOKENS;
 use kvindex_core::replication::NodeId;
 use kvindex_core::{DpRank, WorkerId};
 use kvindex_proto::v1;
-use strum::VariantArray;
 
 use super::Api;
 use super::arrived::Arrived;
@@ -122,6 +121,7 @@ impl Api {
             dp_rank,
             cached_tokens,
             prompt_tokens,
+            pull_tokens,
             ..
         } = request;
         let worker = WorkerId::new(worker_id)
@@ -147,6 +147,7 @@ impl Api {
             state,
             cached_tokens,
             prompt_tokens: prompt_tokens.map(capped),
+            pull_tokens: capped(pull_tokens),
         };
         match sample_id >> 32 {
             node if node == self.node_id() => self.node.hits().report_route(report),
@@ -231,6 +232,7 @@ fn model_hits(
 ) -> v1::ModelHits {
     let total = timeline.total();
     let rate = HitRate::of(&total);
+    let bins = total.shown_bins();
     let bin = |bin: Bin| v1::TokenBin {
         name: v1::TokenFate::from(bin).into(),
         description: bin.description().into(),
@@ -268,11 +270,11 @@ fn model_hits(
         disputed: rate.is_disputed,
         routed_hit_rate: total.hit_rate(),
         prompt_tokens: total.prompt_tokens(),
-        bins: Bin::VARIANTS.iter().copied().map(bin).collect(),
+        bins: bins.iter().copied().map(bin).collect(),
         periods: timeline
             .periods()
             .filter(|(_, counts)| counts.prompt_tokens() > 0)
-            .map(|(start_ms, counts)| period(start_ms, counts))
+            .map(|(start_ms, counts)| period(start_ms, counts, &bins))
             .collect(),
         curve: if rate.is_disputed {
             Vec::new()
@@ -302,12 +304,13 @@ fn model_hits(
             prompt_tokens: total.engines.prompt,
             cached_tokens: total.engines.cached,
             hit_rate,
+            pulled_tokens: total.engines_pulled,
         }),
     }
 }
 
-fn period(start_ms: u64, counts: &HitCounts) -> v1::HitPeriod {
-    let tokens = Bin::VARIANTS.iter().map(|&bin| counts.tokens(bin));
+fn period(start_ms: u64, counts: &HitCounts, bins: &[Bin]) -> v1::HitPeriod {
+    let tokens = bins.iter().map(|&bin| counts.tokens(bin));
     v1::HitPeriod {
         start_ms,
         tokens: tokens.collect(),
@@ -346,6 +349,9 @@ impl From<Bin> for v1::TokenFate {
             Bin::Reused => Self::Reused,
             Bin::Unused => Self::Unused,
             Bin::AtChosen => Self::AtChosen,
+            Bin::Pulled => Self::Pulled,
+            Bin::PullPlanned => Self::PullPlanned,
+            Bin::PullFailed => Self::PullFailed,
             Bin::Elsewhere => Self::Elsewhere,
             Bin::Unreported => Self::Unreported,
             Bin::Evicted => Self::Evicted,

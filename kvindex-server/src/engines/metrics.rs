@@ -4,6 +4,7 @@
 //! The counters are the engines' own, so their ratio is the true hit rate, whatever the responses tell. A value that
 //! an engine does not report has no series.
 
+use kvindex_engines::PullCounters;
 use kvindex_scheduler::Role;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -23,6 +24,10 @@ struct ReadingSeries {
     cached_tokens: Family<EngineLabels, Counter>,
     running: Family<EngineLabels, Gauge<f64, AtomicU64>>,
     waiting: Family<EngineLabels, Gauge<f64, AtomicU64>>,
+    pulled_tokens: Family<EngineLabels, Counter>,
+    pull_transfers: Family<EngineLabels, Counter>,
+    failed_pull_transfers: Family<EngineLabels, Counter>,
+    pull_seconds: Family<EngineLabels, Counter<f64, AtomicU64>>,
 }
 
 impl ReadingSeries {
@@ -44,9 +49,13 @@ impl ReadingSeries {
             self.waiting.get_or_create(&labels).set(waiting as f64);
         }
         // A decode worker counts each prompt a second time, and as cached.
-        if let Some(prompts) = metrics.prompts
-            && role != Role::Decode
-        {
+        if role == Role::Decode {
+            return;
+        }
+        if let Some(pulls) = metrics.pulls {
+            self.add_pulls(&labels, pulls);
+        }
+        if let Some(prompts) = metrics.prompts {
             self.prompt_tokens
                 .get_or_create(&labels)
                 .inc_by(prompts.tokens);
@@ -54,6 +63,19 @@ impl ReadingSeries {
                 .get_or_create(&labels)
                 .inc_by(prompts.cached);
         }
+    }
+
+    fn add_pulls(&self, labels: &EngineLabels, pulls: PullCounters) {
+        for (family, count) in [
+            (&self.pulled_tokens, pulls.tokens),
+            (&self.pull_transfers, pulls.transfers),
+            (&self.failed_pull_transfers, pulls.failed_transfers),
+        ] {
+            family.get_or_create(labels).inc_by(count);
+        }
+        self.pull_seconds
+            .get_or_create(labels)
+            .inc_by(pulls.transfer_time.as_secs_f64());
     }
 
     fn into_registry(self) -> Registry {
@@ -77,6 +99,26 @@ impl ReadingSeries {
             "waiting_requests",
             "Requests that the engine reports as waiting in its own queue",
             self.waiting,
+        );
+        registry.register(
+            "pulled_tokens",
+            "Cached tokens that the engine has pulled from its peers, by its own counter; without decode workers",
+            self.pulled_tokens,
+        );
+        registry.register(
+            "pull_transfers",
+            "Successful transfers from a peer's host tier; one pull may take several",
+            self.pull_transfers,
+        );
+        registry.register(
+            "pull_transfer_seconds",
+            "Time of these transfers, without the lookup before and the load onto the device after",
+            self.pull_seconds,
+        );
+        registry.register(
+            "failed_pull_transfers",
+            "Transfers from a peer that began and failed; a source that does not answer causes none",
+            self.failed_pull_transfers,
         );
         registry
     }
@@ -138,5 +180,29 @@ mod tests {
         );
         assert!(exported(counting, Role::Decode).is_empty());
         assert!(exported(EngineMetrics::default(), Role::Prefill).is_empty());
+    }
+
+    #[test]
+    fn transfers_to_a_decode_worker_are_no_pulls() {
+        let pulling = EngineMetrics {
+            pulls: Some(PullCounters {
+                tokens: 4000,
+                transfers: 2,
+                transfer_time: std::time::Duration::from_millis(250),
+                failed_transfers: 1,
+            }),
+            ..EngineMetrics::default()
+        };
+        let labels = r#"{tenant="default",model="m\"",worker="w",address="a:1"}"#;
+        assert_eq!(
+            exported(pulling.clone(), Role::Aggregate),
+            [
+                format!("kvindex_engine_pulled_tokens_total{labels} 4000"),
+                format!("kvindex_engine_pull_transfers_total{labels} 2"),
+                format!("kvindex_engine_pull_transfer_seconds_total{labels} 0.25"),
+                format!("kvindex_engine_failed_pull_transfers_total{labels} 1"),
+            ]
+        );
+        assert!(exported(pulling, Role::Decode).is_empty());
     }
 }

@@ -22,6 +22,7 @@ use super::frozen::{FreezeWatch, SignsOfWork};
 use super::turns::{CallQueue, CallTurn};
 use crate::cluster::Cluster;
 use crate::cluster::schedule::{fetch_readings, is_scheduling_node, other_scheduling_node};
+use crate::hits::EngineCounters;
 use crate::node::{Node, PageKey, PageOutcome, PageReading};
 use crate::schedule::ModelKey;
 
@@ -273,8 +274,15 @@ impl MetricsReader {
     /// Passes a new reading to its users on this node.
     fn apply(&self, reading: &PageReading) {
         self.update_scheduler(&reading.page, Some(reading));
-        let Some(counters) = reading.metrics().and_then(|metrics| metrics.prompts) else {
+        let Some(metrics) = reading.metrics() else {
             return;
+        };
+        let Some(prompts) = metrics.prompts else {
+            return;
+        };
+        let counters = EngineCounters {
+            prompts,
+            pulls: metrics.pulls.unwrap_or_default(),
         };
         let hits = self.node.hits();
         hits.record_prompt_counters(&reading.worker, &reading.page.address, counters);

@@ -31,9 +31,11 @@ const ASK_FOR_CACHED_TOKENS: &str = "Start vLLM with --enable-prompt-tokens-deta
 /// Name of the finding about tokens that another worker had cached.
 pub(super) const ROUTED_PAST: &str = "routed_past";
 /// A bin and the lost turns both show these two causes, so they share their remedies.
-pub(super) const EVICTION_REMEDY: &str = "Unless engines have restarted, enlarge the KV cache, offload it to host memory, or add engines.";
+pub(super) const EVICTION_REMEDY: &str = "Unless engines have restarted, enlarge the KV cache, add a host tier or enlarge it, or add engines.";
 pub(super) const DETOUR_REMEDY: &str = "A few moves are the price of an even load. If there are many, add engines, and \
     use the default --policy. If your own router chooses, give matches more weight.";
+pub(super) const FAILED_PULL_REMEDY: &str = "Check that the engines reach each other at the host and port of their peer \
+    tiers, and that their host tiers are large enough. The status page shows the sources that have failed.";
 
 /// A cause of lost hits.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -81,6 +83,7 @@ pub(crate) fn headline(counts: &HitCounts) -> String {
 pub fn summary(counts: &HitCounts) -> String {
     let rate = HitRate::of(counts);
     let mut text = headline(counts);
+    text.extend(pulled_part(counts));
     if rate.is_disputed {
         text += " kvindex's own count differs, so the forecast and the causes that rest on it are left out.";
     } else if counts.samples > 0.0 && counts.samples < MIN_SAMPLES {
@@ -108,6 +111,11 @@ pub fn summary(counts: &HitCounts) -> String {
             " Of the tokens that engines computed, {} were cached at another engine.",
             percent(share)
         );
+        // Only the scheduler plans pulls, so without a router they are not the next step.
+        let is_routed = counts.hit_rate().is_some();
+        if share >= MIN_TOKEN_SHARE && is_routed && !has_pulls(counts) {
+            text += " vLLM engines with a peer tier can pull such tokens instead of computing them.";
+        }
     }
     let unmeasured = counts.unmeasured_share();
     if unmeasured >= MIN_ESTIMATED_SHARE && !rate.is_disputed {
@@ -117,6 +125,27 @@ pub fn summary(counts: &HitCounts) -> String {
         );
     }
     text
+}
+
+fn has_pulls(counts: &HitCounts) -> bool {
+    counts.engines_pulled > 0 || counts.has_planned_pulls()
+}
+
+/// Returns a sentence about the pulled part of the hit rate, from the same source as that; `None` if nothing was pulled.
+fn pulled_part(counts: &HitCounts) -> Option<String> {
+    let share = match HitRate::of(counts).source {
+        RateSource::Engines => ratio(counts.engines_pulled as f64, counts.engines.prompt as f64)?,
+        RateSource::Responses | RateSource::Estimate | RateSource::LowerBound => {
+            counts.routed_share(Bin::Pulled) + counts.routed_share(Bin::PullPlanned)
+        }
+        RateSource::Unknown => return None,
+    };
+    (share >= MIN_SHOWN_SHARE).then(|| {
+        format!(
+            " That includes the {} of the prompt tokens that engines pulled from each other.",
+            percent(share)
+        )
+    })
 }
 
 /// Returns the share of the computed tokens that another engine had cached; `None` if too few blocks were tracked.
@@ -243,6 +272,12 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
             Bin::Unused.name(),
             "were cached at the chosen worker, but it computed them again",
             "Look for long queues, in which a request outlasts its blocks.",
+        ),
+        (
+            Bin::PullFailed,
+            Bin::PullFailed.name(),
+            "were to be pulled from another worker, but were computed again",
+            FAILED_PULL_REMEDY,
         ),
     ] {
         if counts.share(bin) < MIN_TOKEN_SHARE {

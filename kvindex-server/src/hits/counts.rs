@@ -19,9 +19,14 @@ const HOUR_MS: u64 = 60 * MINUTE_MS;
 #[allow(missing_docs)] // see `description`
 pub enum Bin {
     Reused,
+    /// Reused behind the chosen worker's own match, in a request whose plan had a pull.
+    Pulled,
     Unused,
     /// `Reused` and `Unused` as one, if the report has no `cached_tokens`.
     AtChosen,
+    /// `Pulled` and `PullFailed` as one, if the report has no `cached_tokens`.
+    PullPlanned,
+    PullFailed,
     Elsewhere,
     /// The bins above as one, if there is no report.
     Unreported,
@@ -47,8 +52,11 @@ impl Bin {
     pub fn description(self) -> &'static str {
         match self {
             Self::Reused => "reused at the chosen worker",
+            Self::Pulled => "pulled from another worker",
             Self::Unused => "cached there, but not used",
             Self::AtChosen => "cached at the chosen worker (estimate)",
+            Self::PullPlanned => "pulled from another worker (estimate)",
+            Self::PullFailed => "not pulled as planned, and computed",
             Self::Elsewhere => "cached at another worker",
             Self::Unreported => "cached, but no route reported",
             Self::Evicted => "evicted before",
@@ -58,6 +66,18 @@ impl Bin {
             Self::NotQueried => "not queried, and computed",
             Self::Unknown => "not queried, outcome unknown",
         }
+    }
+
+    /// Returns true if the engine has not computed the bin's tokens, by a measurement or an estimate.
+    fn is_hit(self) -> bool {
+        matches!(
+            self,
+            Self::Reused | Self::Pulled | Self::AtChosen | Self::PullPlanned
+        )
+    }
+
+    fn is_of_pulls(self) -> bool {
+        matches!(self, Self::Pulled | Self::PullPlanned | Self::PullFailed)
     }
 }
 
@@ -188,6 +208,8 @@ pub struct HitCounts {
     /// Tokens that engines computed.
     pub computed: ComputedTokens,
     pub(crate) engines: TokenSums,
+    /// The part of the engines' cached tokens that they have pulled, by their own counters.
+    pub(crate) engines_pulled: u64,
 }
 
 /// Returns `part / whole` between 0 and 1; `None` if `whole` is no more than a rounding error.
@@ -220,6 +242,7 @@ impl HitCounts {
         self.stale.merge(&other.stale);
         self.computed.merge(other.computed);
         self.engines.merge(other.engines);
+        self.engines_pulled = self.engines_pulled.saturating_add(other.engines_pulled);
     }
 
     /// Adds `weight` requests for which the index had no match.
@@ -244,6 +267,22 @@ impl HitCounts {
     #[must_use]
     pub fn tokens(&self, bin: Bin) -> u64 {
         self.bins[bin as usize].round() as u64
+    }
+
+    /// Returns the bins that are shown: those of pulls only if a pull was planned.
+    pub(crate) fn shown_bins(&self) -> Vec<Bin> {
+        let mut bins = Bin::VARIANTS.to_vec();
+        if !self.has_planned_pulls() {
+            bins.retain(|bin| !bin.is_of_pulls());
+        }
+        bins
+    }
+
+    /// Returns true if the plan of a sampled request had a pull.
+    pub(super) fn has_planned_pulls(&self) -> bool {
+        Bin::VARIANTS
+            .iter()
+            .any(|bin| bin.is_of_pulls() && self.tokens(*bin) > 0)
     }
 
     /// Returns the tokens in all bins.
@@ -285,7 +324,8 @@ impl HitCounts {
     pub fn hit_rate(&self) -> Option<f64> {
         // A query without a report is left out: its request may be running, or be counted as unmatched because the
         // answer came too late.
-        let hits = self.bins[Bin::Reused as usize] + self.bins[Bin::AtChosen as usize];
+        let hit_bins = Bin::VARIANTS.iter().filter(|bin| bin.is_hit());
+        let hits: f64 = hit_bins.map(|bin| self.bins[*bin as usize]).sum();
         if self.routed_tokens.round() < self.tokens(Bin::Unreported) as f64 {
             return None;
         }
@@ -347,6 +387,7 @@ impl Timeline {
             let queries = HitCounts {
                 computed: ComputedTokens::default(),
                 engines: TokenSums::default(),
+                engines_pulled: 0,
                 ..counts
             };
             self.0.entry(at_ms).or_default().merge(&queries);

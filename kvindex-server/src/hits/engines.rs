@@ -3,18 +3,33 @@
 
 use foldhash::{HashMap, HashSet};
 use kvindex_core::WorkerId;
-use kvindex_engines::PromptCounters;
+use kvindex_engines::{PromptCounters, PullCounters};
 use kvindex_traffic::TokenSums;
 
 /// An increase counts for the minute in which it is read. After a longer pause, most of it belongs to other minutes.
 const MAX_READING_GAP_MS: u64 = 300_000;
+
+/// The counters on an engine's page of metrics.
+#[derive(Debug, Clone, Copy, Default)]
+pub(crate) struct EngineCounters {
+    pub(crate) prompts: PromptCounters,
+    /// All 0 without a peer tier.
+    pub(crate) pulls: PullCounters,
+}
+
+/// What an engine has counted between two readings.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct CounterIncrease {
+    pub(super) tokens: TokenSums,
+    pub(super) pulled_tokens: u64,
+}
 
 /// The last reading of the counters at one address.
 #[derive(Debug)]
 struct CounterReading {
     /// One of the workers at the address. The pods of a multi-pod engine share one.
     worker: WorkerId,
-    counters: PromptCounters,
+    counters: EngineCounters,
     at_ms: u64,
 }
 
@@ -72,9 +87,9 @@ impl KnownEngines {
         &mut self,
         worker: &WorkerId,
         address: &str,
-        new: PromptCounters,
+        new: EngineCounters,
         now_ms: u64,
-    ) -> Option<TokenSums> {
+    ) -> Option<CounterIncrease> {
         let is_recent =
             |reading: &CounterReading| now_ms.abs_diff(reading.at_ms) <= MAX_READING_GAP_MS;
         let reading = CounterReading {
@@ -92,15 +107,19 @@ impl KnownEngines {
             return None;
         };
         let old = std::mem::replace(last, reading).counters;
-        let has_restarted = new.tokens < old.tokens || new.cached < old.cached;
+        let has_restarted =
+            new.prompts.tokens < old.prompts.tokens || new.prompts.cached < old.prompts.cached;
         let old = if has_restarted {
-            PromptCounters::default()
+            EngineCounters::default()
         } else {
             old
         };
-        Some(TokenSums {
-            prompt: new.tokens - old.tokens,
-            cached: new.cached - old.cached,
+        Some(CounterIncrease {
+            tokens: TokenSums {
+                prompt: new.prompts.tokens - old.prompts.tokens,
+                cached: new.prompts.cached - old.prompts.cached,
+            },
+            pulled_tokens: new.pulls.since(old.pulls).tokens,
         })
     }
 }

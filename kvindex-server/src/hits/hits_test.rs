@@ -7,7 +7,7 @@ use kvindex_core::internal::{ChangeEvent, Namespace, StreamRef};
 use kvindex_core::{
     BatchSeq, DpRank, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId, WorkerSpec,
 };
-use kvindex_engines::PromptCounters;
+use kvindex_engines::{PromptCounters, PullCounters};
 use std::ops::Range;
 
 use super::*;
@@ -116,6 +116,7 @@ fn served(sample: u32) -> RouteReport {
         state: RouteState::Served,
         cached_tokens: None,
         prompt_tokens: None,
+        pull_tokens: 0,
     }
 }
 
@@ -450,6 +451,142 @@ fn a_match_of_a_beginning_stands_for_the_previous_turn_unless_the_engine_tells_i
     }
 }
 
+/// A request of 2,000 tokens for worker `a`, which has 200 of them and is told to pull from `b`.
+struct PullCase {
+    /// The tokens in the query, and the match at `b`.
+    queried: u64,
+    at_source: usize,
+    pull_tokens: u64,
+    cached_tokens: Option<u64>,
+}
+
+impl PullCase {
+    const WHOLE: Self = Self {
+        queried: 2000,
+        at_source: 1800,
+        pull_tokens: 1600,
+        cached_tokens: None,
+    };
+    /// The previous turn had 1,800 tokens, of which the router knows 1,000.
+    const BEGINNING: Self = Self {
+        queried: 1000,
+        at_source: 1000,
+        pull_tokens: 800,
+        cached_tokens: None,
+    };
+
+    fn with_cached(self, tokens: u64) -> Self {
+        Self {
+            cached_tokens: Some(tokens),
+            ..self
+        }
+    }
+
+    fn counts(&self) -> HitCounts {
+        let hits = ModelHits::new("t", "m", 0);
+        let match_at = |name: &str, tokens: usize| matches::FleetMatch {
+            key: history::stream_key(StreamRef {
+                worker: &worker(name).id,
+                dp_rank: DpRank(0),
+            }),
+            tokens,
+            is_decoder: false,
+        };
+        let found = FleetMatches {
+            streams: vec![match_at("a", 200), match_at("b", self.at_source)],
+            block_size: 1,
+        };
+        let hashes = hashes(0..self.queried);
+        let query = Query::new("m", Prompt::SequenceHashes(&hashes)).with_block_size(Some(1));
+        let context = QueryContext {
+            will_report: true,
+            is_scheduled: false,
+            total_tokens: if self.queried < 2000 { 2000 } else { 0 },
+            repeated_tokens: 1800,
+        };
+        for _ in 0..20 {
+            let sample = hits.record(2000, &query, &found, context, 1).unwrap();
+            let report = RouteReport {
+                cached_tokens: self.cached_tokens,
+                pull_tokens: self.pull_tokens,
+                ..served(sample)
+            };
+            hits.report(report, &worker("a"), 1);
+        }
+        all_counts(&hits)
+    }
+}
+
+#[test]
+fn pull_is_a_hit_of_its_own_and_never_a_detour() {
+    let bins = [Bin::Pulled, Bin::PullPlanned, Bin::PullFailed];
+    let no_cause: &[&str] = &[];
+    for (case, expected, hit_rate, causes) in [
+        (PullCase::WHOLE.with_cached(1800), [1600, 0, 0], 0.9, no_cause),
+        (PullCase::WHOLE, [0, 1600, 0], 0.9, no_cause),
+        (PullCase::WHOLE.with_cached(1000), [800, 0, 800], 0.5, &["pull_failed"][..]),
+        (PullCase::WHOLE.with_cached(200), [0, 0, 1600], 0.1, &["pull_failed"][..]),
+        (PullCase::BEGINNING.with_cached(1700), [1500, 0, 0], 0.85, no_cause),
+        (PullCase::BEGINNING, [0, 1600, 0], 0.9, no_cause),
+        (PullCase::BEGINNING.with_cached(200), [0, 0, 1600], 0.1, &["pull_failed"][..]),
+    ] {
+        let counts = case.counts();
+        assert_eq!(bins.map(|bin| counts.tokens(bin) / 20), expected);
+        assert_eq!(counts.tokens(Bin::Elsewhere), 0, "{expected:?}");
+        assert_eq!(counts.hit_rate(), Some(hit_rate), "{expected:?}");
+        let found = Vec::from_iter(findings(&counts).iter().map(|found| found.cause));
+        assert_eq!(found, causes, "{expected:?}");
+        assert!(counts.shown_bins().contains(&Bin::Pulled));
+    }
+}
+
+#[test]
+fn pulls_are_shown_only_if_there_are_some_and_advised_only_if_there_are_none() {
+    let with_recomputed_blocks = |case: PullCase| {
+        let mut counts = case.counts();
+        (0..100).for_each(|_| counts.computed.add_recomputed_block(16.0));
+        counts
+    };
+    let without = with_recomputed_blocks(PullCase {
+        pull_tokens: 0,
+        ..PullCase::WHOLE.with_cached(200)
+    });
+    assert!(!without.shown_bins().contains(&Bin::Pulled));
+    assert!(summary(&without).contains("peer tier"));
+    assert!(!summary(&without).contains("pulled"));
+
+    let with = summary(&with_recomputed_blocks(PullCase::WHOLE.with_cached(1800)));
+    assert!(with.contains("the 80 % of the prompt tokens that engines pulled"), "{with}");
+    assert!(!with.contains("peer tier"), "{with}");
+}
+
+#[test]
+fn pulled_tokens_by_the_engines_count_once_and_not_at_a_decode_worker() {
+    let hits = ModelHits::new("t", "m", 0);
+    for name in ["prefill", "decode"] {
+        for step in 1..3 {
+            let counters = EngineCounters {
+                prompts: PromptCounters {
+                    tokens: 1000 * step,
+                    cached: 800 * step,
+                },
+                pulls: PullCounters {
+                    tokens: 300 * step,
+                    ..PullCounters::default()
+                },
+            };
+            hits.read_counters(&worker(name), name, counters, step);
+        }
+    }
+    let mut timeline = hits.timeline(RETENTION_MS, 0);
+    timeline.add_node(timeline.clone());
+    assert_eq!(
+        summary(&timeline.total()),
+        "The hit rate is 80 %, by the engines' own counters. That includes the 30 % of the prompt tokens that \
+         engines pulled from each other."
+    );
+}
+
 #[test]
 fn sampled_and_unmatched_requests_add_up_to_the_true_hit_rate() {
     fastrand::seed(kvindex_testkit::seed());
@@ -547,12 +684,11 @@ fn with_readings(name: &str, readings: &[(u64, u64, u64)]) -> ModelHits {
     for &(now_ms, tokens, cached) in readings {
         // Two pods of the engine have the same address.
         for pod in [name, "follower"] {
-            hits.read_counters(
-                &worker(pod),
-                address,
-                PromptCounters { tokens, cached },
-                now_ms,
-            );
+            let counters = EngineCounters {
+                prompts: PromptCounters { tokens, cached },
+                pulls: PullCounters::default(),
+            };
+            hits.read_counters(&worker(pod), address, counters, now_ms);
         }
     }
     hits
@@ -744,7 +880,7 @@ fn few_requests_of_any_size_are_all_sampled_after_a_busy_time() {
     for request in 0..50_000 {
         send(2000, request / 5);
     }
-    hits.read_counters(&worker("a"), "a:1", PromptCounters::default(), 30_000);
+    hits.read_counters(&worker("a"), "a:1", EngineCounters::default(), 30_000);
     for (tokens, second) in [20, 90_000, 300, 20_000].repeat(10).into_iter().zip(30..) {
         assert_eq!(send(tokens, 1000 * second), Some(tokens));
     }

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use super::advice::{DETOUR_REMEDY, EVICTION_REMEDY, HitFinding, ROUTED_PAST};
+use super::advice::{DETOUR_REMEDY, EVICTION_REMEDY, FAILED_PULL_REMEDY, HitFinding, ROUTED_PAST};
 use super::counts::Bin;
 use super::rate::HitRate;
 
@@ -117,7 +117,12 @@ fn text_of(cause: LossCause) -> CauseText {
         },
         LossCause::EngineUnavailable => CauseText {
             event: "The previous engine could not serve",
-            remedy: "It had failed or left, or the prompt had become too long for it. See `kvindex workers`.",
+            remedy: "It had failed or left, or the prompt had become too long for it. See `kvindex workers`. \
+                     If you drain an engine before you stop it, vLLM engines with a peer tier pull its conversations.",
+        },
+        LossCause::PullFailed => CauseText {
+            event: "The pull of the previous turn failed",
+            remedy: FAILED_PULL_REMEDY,
         },
         LossCause::Unexplained | LossCause::Unspecified => CauseText {
             event: "The cause is unknown",
@@ -359,6 +364,7 @@ impl Losses {
         let finding = |cause: LossCause| match cause {
             LossCause::Evicted => Some(Bin::Evicted.name()),
             LossCause::Detour => Some(ROUTED_PAST),
+            LossCause::PullFailed => Some(Bin::PullFailed.name()),
             _ => is_change(cause).then_some(cause.name()),
         };
         causes.filter_map(finding).collect()

@@ -36,7 +36,7 @@ pub use advice::{HitFinding, findings, summary};
 pub(crate) use advice::{headline, with_uneven_caches};
 pub use counts::{Bin, ComputedTokens, HitCounts, Timeline};
 pub use curve::CurvePoint;
-pub(crate) use engines::EventSupply;
+pub(crate) use engines::{EngineCounters, EventSupply};
 pub use history::BlockChanges;
 use kvindex_net::is_within_fair_share;
 pub(crate) use losses::ReportedLoss;

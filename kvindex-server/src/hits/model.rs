@@ -9,7 +9,6 @@ use foldhash::HashMap;
 use kvindex_core::hash::HashScheme;
 use kvindex_core::internal::{HeldPrefix, StreamRef};
 use kvindex_core::{DpRank, Filter, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
-use kvindex_engines::PromptCounters;
 use kvindex_scheduler::Role;
 use kvindex_scheduler::internal::least_match_of_beginning;
 use parking_lot::Mutex;
@@ -21,7 +20,7 @@ use std::time::Duration;
 
 use super::counts::{Bin, HitCounts, Timeline};
 use super::curve::CurveSums;
-use super::engines::{EventSupply, KnownEngines};
+use super::engines::{EngineCounters, EventSupply, KnownEngines};
 use super::history::{
     BlockChanges, BlockHistory, PromptHistory, StreamKey, is_decoder, name_hash, stream_key,
 };
@@ -89,6 +88,8 @@ pub struct RouteReport {
     pub cached_tokens: Option<u64>,
     /// Tokens of the whole request. Replaces the number in the query.
     pub prompt_tokens: Option<u64>,
+    /// Tokens that the worker was told to pull from a peer; 0 without a pull.
+    pub pull_tokens: u64,
 }
 
 /// What has become of a request at the worker that a router has chosen.
@@ -317,7 +318,7 @@ impl ModelHits {
         &self,
         worker: &WorkerSpec,
         address: &str,
-        counters: PromptCounters,
+        counters: EngineCounters,
         now_ms: u64,
     ) -> Option<kvindex_traffic::TokenSums> {
         let state = &mut *self.state.lock();
@@ -328,8 +329,10 @@ impl ModelHits {
         if is_decoder(worker) {
             return None;
         }
-        state.timeline.at(now_ms).engines.merge(increase);
-        Some(increase)
+        let counts = state.timeline.at(now_ms);
+        counts.engines.merge(increase.tokens);
+        counts.engines_pulled = counts.engines_pulled.saturating_add(increase.pulled_tokens);
+        Some(increase.tokens)
     }
 
     /// Counts a request that had no query. Routers report all of these, so it stands only for itself. A request with an
@@ -866,6 +869,13 @@ impl QuerySample {
         }
     }
 
+    /// Returns the match at the chosen stream; `None` without a report.
+    fn chosen_match(&self) -> Option<f64> {
+        let route = self.route.as_ref()?;
+        let found = self.matches.iter().find(|(key, _)| *key == route.key);
+        Some(found.map_or(0.0, |(_, tokens)| *tokens))
+    }
+
     /// Divides the tokens of `weight` requests among the bins.
     fn count_bins(&self, counts: &mut HitCounts, weight: f64) {
         let report = self.route.as_ref().map(|route| &route.report);
@@ -885,39 +895,45 @@ impl QuerySample {
             counts.bins[bin as usize] += weight * (end - start);
             start = end;
         };
-        let chosen = self.route.as_ref().map(|route| {
-            let found = self.matches.iter().find(|(key, _)| *key == route.key);
-            found.map_or(0.0, |(_, tokens)| *tokens)
-        });
+        let chosen = self.chosen_match();
+        let pull = report.map_or(0.0, |report| report.pull_tokens as f64);
+        let has_pull = pull > 0.0;
         // If the engine had the beginning and has told its hit, nothing shows why it lacked a part of the rest.
-        let has_beginning = chosen.is_some_and(|chosen| chosen >= self.repeated.least_match);
+        let available = if has_pull { reused } else { chosen };
+        let has_beginning = available.is_some_and(|length| length >= self.repeated.least_match);
         let repeated = if has_beginning && reused.is_some() {
             RepeatedPart::default()
         } else {
             self.repeated
         };
         if let Some(chosen) = chosen {
+            let own_end = repeated.extend(chosen);
+            let best_end = repeated.extend(self.best);
             counts.routed_tokens += weight * tokens;
             if let Some(reused) = reused {
                 counts.measured_tokens += weight * tokens;
-                extend_to(Bin::Reused, reused);
+                if has_pull {
+                    extend_to(Bin::Reused, reused.min(own_end));
+                    extend_to(Bin::Pulled, reused);
+                } else {
+                    extend_to(Bin::Reused, reused);
+                }
                 // The engine has disproved an estimate, so the matches say nothing about the rest of its prompt.
                 if reused < chosen && !self.is_match_certain() {
                     extend_to(Bin::NotQueried, tokens);
                 }
+                extend_to(Bin::Unused, own_end);
+                extend_to(Bin::PullFailed, repeated.extend(own_end + pull).min(best_end));
+            } else {
+                extend_to(Bin::AtChosen, own_end);
+                extend_to(Bin::PullPlanned, repeated.extend(own_end + pull));
             }
-            extend_to(
-                if reused.is_some() {
-                    Bin::Unused
-                } else {
-                    Bin::AtChosen
-                },
-                repeated.extend(chosen),
-            );
-            extend_to(Bin::Elsewhere, repeated.extend(self.best));
+            extend_to(Bin::Elsewhere, best_end);
             if self.is_in_curve {
-                let chosen = self.repeated.extend(chosen);
                 let best = self.repeated.extend(self.best);
+                // A pull gives the chosen worker at most the best match.
+                let with_pull = (chosen + pull).min(self.best.max(chosen));
+                let chosen = self.repeated.extend(with_pull);
                 counts.curve.reported += weight * tokens;
                 counts.curve.hits += weight * reused.unwrap_or(chosen);
                 counts.curve.chosen_gain += weight * (chosen - self.mean);

@@ -2,18 +2,16 @@
 
 use kvindex_core::internal::{PreparedQuery, StreamRef};
 use kvindex_core::{Query, WorkerId, WorkerSpec};
-use kvindex_engines::PromptCounters;
 use kvindex_scheduler::Role;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::registry::Registry;
 use std::sync::Arc;
-use strum::VariantArray;
 
 use super::metrics::escape_label;
 use super::{Node, RegisteredWorker, TrustState, unix_ms};
 use crate::hits::{
-    Bin, EventSupply, FleetMatches, HotTenant, ModelHits, ModelTimeline, QueryContext,
+    EngineCounters, EventSupply, FleetMatches, HotTenant, ModelHits, ModelTimeline, QueryContext,
     ReportedLoss, RouteReport, StoredPrefix, UnmatchedRequest,
 };
 
@@ -79,7 +77,7 @@ impl NodeHits<'_> {
         self,
         worker: &WorkerId,
         address: &str,
-        counters: PromptCounters,
+        counters: EngineCounters,
     ) {
         if let Some((worker, hits)) = self.hits_of(worker)
             && let Some(increase) = hits.read_counters(&worker, address, counters, unix_ms())
@@ -213,7 +211,7 @@ impl NodeHits<'_> {
                 ("model", escape_label(&hits.model)),
             ];
             let with = |label, value: &str| [&model[..], &[(label, value.into())]].concat();
-            for &bin in Bin::VARIANTS {
+            for bin in total.shown_bins() {
                 bins.get_or_create(&with("bin", bin.name()))
                     .inc_by(total.tokens(bin));
             }

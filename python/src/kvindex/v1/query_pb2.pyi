@@ -137,6 +137,7 @@ class LossCause(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     LOSS_CAUSE_DETOUR: _ClassVar[LossCause]
     LOSS_CAUSE_ENGINE_UNAVAILABLE: _ClassVar[LossCause]
     LOSS_CAUSE_UNEXPLAINED: _ClassVar[LossCause]
+    LOSS_CAUSE_PULL_FAILED: _ClassVar[LossCause]
 
 class PartEdit(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -169,6 +170,9 @@ class TokenFate(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     TOKEN_FATE_PARTIAL_BLOCK: _ClassVar[TokenFate]
     TOKEN_FATE_NOT_QUERIED: _ClassVar[TokenFate]
     TOKEN_FATE_UNKNOWN: _ClassVar[TokenFate]
+    TOKEN_FATE_PULLED: _ClassVar[TokenFate]
+    TOKEN_FATE_PULL_PLANNED: _ClassVar[TokenFate]
+    TOKEN_FATE_PULL_FAILED: _ClassVar[TokenFate]
 
 class ChangeKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -265,6 +269,7 @@ LOSS_CAUSE_EVICTED: LossCause
 LOSS_CAUSE_DETOUR: LossCause
 LOSS_CAUSE_ENGINE_UNAVAILABLE: LossCause
 LOSS_CAUSE_UNEXPLAINED: LossCause
+LOSS_CAUSE_PULL_FAILED: LossCause
 PART_EDIT_UNSPECIFIED: PartEdit
 PART_EDIT_CHANGED: PartEdit
 PART_EDIT_ADDED: PartEdit
@@ -288,6 +293,9 @@ TOKEN_FATE_NEVER_SEEN: TokenFate
 TOKEN_FATE_PARTIAL_BLOCK: TokenFate
 TOKEN_FATE_NOT_QUERIED: TokenFate
 TOKEN_FATE_UNKNOWN: TokenFate
+TOKEN_FATE_PULLED: TokenFate
+TOKEN_FATE_PULL_PLANNED: TokenFate
+TOKEN_FATE_PULL_FAILED: TokenFate
 CHANGE_KIND_UNSPECIFIED: ChangeKind
 CHANGE_KIND_STORED: ChangeKind
 CHANGE_KIND_REMOVED: ChangeKind
@@ -988,7 +996,7 @@ class HotPrefix(_message.Message):
     def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., lora_name: _Optional[str] = ..., block_size: _Optional[int] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., sequence_hash: _Optional[int] = ..., share: _Optional[float] = ..., per_s: _Optional[float] = ..., held_by: _Optional[int] = ..., sequence_hashes: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReportRouteRequest(_message.Message):
-    __slots__ = ("sample_id", "worker_id", "dp_rank", "served", "cached_tokens", "prompt_tokens", "unmatched")
+    __slots__ = ("sample_id", "worker_id", "dp_rank", "served", "cached_tokens", "prompt_tokens", "unmatched", "pull_tokens")
     SAMPLE_ID_FIELD_NUMBER: _ClassVar[int]
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
@@ -996,6 +1004,7 @@ class ReportRouteRequest(_message.Message):
     CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     UNMATCHED_FIELD_NUMBER: _ClassVar[int]
+    PULL_TOKENS_FIELD_NUMBER: _ClassVar[int]
     sample_id: int
     worker_id: str
     dp_rank: int
@@ -1003,7 +1012,8 @@ class ReportRouteRequest(_message.Message):
     cached_tokens: int
     prompt_tokens: int
     unmatched: str
-    def __init__(self, sample_id: _Optional[int] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., served: bool = ..., cached_tokens: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., unmatched: _Optional[str] = ...) -> None: ...
+    pull_tokens: int
+    def __init__(self, sample_id: _Optional[int] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., served: bool = ..., cached_tokens: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., unmatched: _Optional[str] = ..., pull_tokens: _Optional[int] = ...) -> None: ...
 
 class ReportRouteResponse(_message.Message):
     __slots__ = ()
@@ -1144,14 +1154,16 @@ class RequestGroup(_message.Message):
     def __init__(self, kind: _Optional[_Union[RequestKind, str]] = ..., reason: _Optional[str] = ..., requests: _Optional[int] = ..., tokens: _Optional[int] = ...) -> None: ...
 
 class EngineHits(_message.Message):
-    __slots__ = ("prompt_tokens", "cached_tokens", "hit_rate")
+    __slots__ = ("prompt_tokens", "cached_tokens", "hit_rate", "pulled_tokens")
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     HIT_RATE_FIELD_NUMBER: _ClassVar[int]
+    PULLED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     prompt_tokens: int
     cached_tokens: int
     hit_rate: float
-    def __init__(self, prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., hit_rate: _Optional[float] = ...) -> None: ...
+    pulled_tokens: int
+    def __init__(self, prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., hit_rate: _Optional[float] = ..., pulled_tokens: _Optional[int] = ...) -> None: ...
 
 class HitFinding(_message.Message):
     __slots__ = ("cause", "alarm", "message", "remedy", "repeats_loss")
