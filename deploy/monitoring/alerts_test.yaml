@@ -303,6 +303,36 @@ tests:
               description: "The router's matches are too short. Its chat template, tokenizer, salt or adapter differs from the engine's."
               runbook_url: 'docs/runbook.md#kvindexpromptmismatch'
               summary: 'Router and engines of llama see different prompts in 25% of the requests'
+  - name: many pulls of one model fail, and few of another
+    interval: 1m
+    input_series:
+      - series: 'kvindex_schedule_pulls_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="llama",outcome="done"}'
+        values: '0+6x60'
+      - series: 'kvindex_schedule_pulls_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="llama",outcome="failed"}'
+        values: '0+1x60'
+      - series: 'kvindex_schedule_pulls_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="llama",outcome="slow"}'
+        values: '0+1x60'
+      - series: 'kvindex_schedule_pulls_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="llama",outcome="unknown"}'
+        values: '0+50x60'
+      - series: 'kvindex_schedule_pulls_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="qwen",outcome="done"}'
+        values: '0+30x60'
+      - series: 'kvindex_schedule_pulls_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",tenant="default",model="qwen",outcome="failed"}'
+        values: '0+1x60'
+    alert_rule_test:
+      - {eval_time: 2m, alertname: KvindexPullsFail, exp_alerts: []}
+      - eval_time: 30m
+        alertname: KvindexPullsFail
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-peers'
+              model: 'llama'
+              namespace: 'ai-inference'
+              severity: 'warning'
+              tenant: 'default'
+            exp_annotations:
+              description: "No request fails, but their first tokens come later. The engines may not reach each other's peer tiers."
+              runbook_url: 'docs/runbook.md#kvindexpullsfail'
+              summary: '25% of the pulls between the engines of llama fail or are slow'
   - name: engines serve prompts without events
     interval: 1m
     input_series:

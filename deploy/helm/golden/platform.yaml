@@ -674,6 +674,17 @@ spec:
             summary: "The index lacks the events of {{ $value | humanizePercentage }} of the requests to {{ $labels.model }}"
             description: "Engines serve prompts, but their streams deliver no events for them."
             runbook_url: https://runbooks.example/kvindex#kvindexservedpromptsmissing
+        - alert: KvindexPullsFail
+          expr: |
+            (sum by (namespace, job, tenant, model) (increase(kvindex_schedule_pulls_total{outcome=~"failed|slow"}[15m])) >= 5)
+              / sum by (namespace, job, tenant, model) (increase(kvindex_schedule_pulls_total{outcome!="unknown"}[15m])) >= 0.2
+          for: 5m
+          labels:
+            severity: warning
+          annotations:
+            summary: "{{ $value | humanizePercentage }} of the pulls between the engines of {{ $labels.model }} fail or are slow"
+            description: "No request fails, but their first tokens come later. The engines may not reach each other's peer tiers."
+            runbook_url: https://runbooks.example/kvindex#kvindexpullsfail
         - alert: KvindexWorkerCountDropped
           expr: |
             max by (namespace, job) (kvindex_index_workers)

@@ -4,6 +4,7 @@ use kvindex_client::v1::{self, TrustState};
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
 
+use super::pulls::PullTotals;
 use super::sampler::Sample;
 use crate::awaited;
 use crate::tables::trust_name;
@@ -20,6 +21,9 @@ pub(super) struct Dashboard {
     /// The engines that are being scheduled, longest backlog first.
     pub(super) schedule: Vec<ScheduleRow>,
     pub(super) queues: QueueTotals,
+    /// `None` if no engine has a peer tier.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) pulls: Option<PullTotals>,
     /// Data that is missing, and why.
     pub(super) notes: Vec<String>,
     /// Nodes that are down, and what one more loss would mean.
@@ -215,6 +219,7 @@ impl Dashboard {
             hot: hot_rows(now),
             schedule: schedule_rows(now),
             queues: queue_totals(now),
+            pulls: PullTotals::of(&now.schedule),
             notes,
             warning,
         }

@@ -7,6 +7,7 @@ mod format;
 mod keys;
 mod live;
 mod page;
+mod pulls;
 mod sampler;
 mod view;
 

@@ -114,7 +114,8 @@ pub fn summary(counts: &HitCounts) -> String {
         // Only the scheduler plans pulls, so without a router they are not the next step.
         let is_routed = counts.hit_rate().is_some();
         if share >= MIN_TOKEN_SHARE && is_routed && !has_pulls(counts) {
-            text += " vLLM engines with a peer tier can pull such tokens instead of computing them.";
+            text +=
+                " vLLM engines with a peer tier can pull such tokens instead of computing them.";
         }
     }
     let unmeasured = counts.unmeasured_share();

@@ -522,13 +522,38 @@ fn pull_is_a_hit_of_its_own_and_never_a_detour() {
     let bins = [Bin::Pulled, Bin::PullPlanned, Bin::PullFailed];
     let no_cause: &[&str] = &[];
     for (case, expected, hit_rate, causes) in [
-        (PullCase::WHOLE.with_cached(1800), [1600, 0, 0], 0.9, no_cause),
+        (
+            PullCase::WHOLE.with_cached(1800),
+            [1600, 0, 0],
+            0.9,
+            no_cause,
+        ),
         (PullCase::WHOLE, [0, 1600, 0], 0.9, no_cause),
-        (PullCase::WHOLE.with_cached(1000), [800, 0, 800], 0.5, &["pull_failed"][..]),
-        (PullCase::WHOLE.with_cached(200), [0, 0, 1600], 0.1, &["pull_failed"][..]),
-        (PullCase::BEGINNING.with_cached(1700), [1500, 0, 0], 0.85, no_cause),
+        (
+            PullCase::WHOLE.with_cached(1000),
+            [800, 0, 800],
+            0.5,
+            &["pull_failed"][..],
+        ),
+        (
+            PullCase::WHOLE.with_cached(200),
+            [0, 0, 1600],
+            0.1,
+            &["pull_failed"][..],
+        ),
+        (
+            PullCase::BEGINNING.with_cached(1700),
+            [1500, 0, 0],
+            0.85,
+            no_cause,
+        ),
         (PullCase::BEGINNING, [0, 1600, 0], 0.9, no_cause),
-        (PullCase::BEGINNING.with_cached(200), [0, 0, 1600], 0.1, &["pull_failed"][..]),
+        (
+            PullCase::BEGINNING.with_cached(200),
+            [0, 0, 1600],
+            0.1,
+            &["pull_failed"][..],
+        ),
     ] {
         let counts = case.counts();
         assert_eq!(bins.map(|bin| counts.tokens(bin) / 20), expected);
@@ -556,7 +581,10 @@ fn pulls_are_shown_only_if_there_are_some_and_advised_only_if_there_are_none() {
     assert!(!summary(&without).contains("pulled"));
 
     let with = summary(&with_recomputed_blocks(PullCase::WHOLE.with_cached(1800)));
-    assert!(with.contains("the 80 % of the prompt tokens that engines pulled"), "{with}");
+    assert!(
+        with.contains("the 80 % of the prompt tokens that engines pulled"),
+        "{with}"
+    );
     assert!(!with.contains("peer tier"), "{with}");
 }
 

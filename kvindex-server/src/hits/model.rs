@@ -923,7 +923,10 @@ impl QuerySample {
                     extend_to(Bin::NotQueried, tokens);
                 }
                 extend_to(Bin::Unused, own_end);
-                extend_to(Bin::PullFailed, repeated.extend(own_end + pull).min(best_end));
+                extend_to(
+                    Bin::PullFailed,
+                    repeated.extend(own_end + pull).min(best_end),
+                );
             } else {
                 extend_to(Bin::AtChosen, own_end);
                 extend_to(Bin::PullPlanned, repeated.extend(own_end + pull));

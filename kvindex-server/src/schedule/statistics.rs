@@ -140,6 +140,7 @@ impl ScheduleStatistics {
             queue_bytes: queue.bytes as u64,
             queue_overflows: queue.overflows + self.overflows,
             shed_requests: self.shed,
+            pulls: None,
             engines: engines
                 .map(|engine| self.describe_engine(scheduler, engine))
                 .collect(),
@@ -192,6 +193,7 @@ impl ScheduleStatistics {
             occupancy: load.occupancy,
             slowness: load.slowness,
             first_token_ms: self.first_token_ms.get(&engine.id).copied(),
+            peer: None,
         }
     }
 }

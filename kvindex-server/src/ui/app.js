@@ -10,6 +10,7 @@ import { drawHits } from "./hits.js";
 import { drawHotPrefixes } from "./hot.js";
 import { drawLosses } from "./losses.js";
 import { drawNotices } from "./notices.js";
+import { drawPulls } from "./pulls.js";
 import { drawSchedule } from "./schedule.js";
 import { drawIndexTiles, drawStreams, streamsOf } from "./streams.js";
 
@@ -164,6 +165,7 @@ function drawSelectedModels() {
     drawFigures({ traffic: data.traffic, series, workers, awaitedWorkers: data.awaitedWorkers });
   }
   if (workers !== undefined) drawEngines(workers, models);
+  drawPulls(data.schedule?.models.filter(isSelected) ?? []);
   if (hits !== undefined) {
     drawLosses(hits);
     drawHits(hits);

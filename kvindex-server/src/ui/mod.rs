@@ -33,7 +33,7 @@ const SCRIPT: &str = "text/javascript; charset=utf-8";
 const STYLE: &str = "text/css; charset=utf-8";
 
 /// Path, type and content of every file.
-static FILES: [(&str, &str, &str); 18] = [
+static FILES: [(&str, &str, &str); 19] = [
     (
         "/ui",
         "text/html; charset=utf-8",
@@ -53,6 +53,7 @@ static FILES: [(&str, &str, &str); 18] = [
     ("/ui/losses.js", SCRIPT, include_str!("losses.js")),
     ("/ui/notices.js", SCRIPT, include_str!("notices.js")),
     ("/ui/plot.js", SCRIPT, include_str!("plot.js")),
+    ("/ui/pulls.js", SCRIPT, include_str!("pulls.js")),
     ("/ui/schedule.js", SCRIPT, include_str!("schedule.js")),
     ("/ui/streams.js", SCRIPT, include_str!("streams.js")),
     ("/ui/icon.svg", "image/svg+xml", include_str!("icon.svg")),

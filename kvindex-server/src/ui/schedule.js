@@ -5,7 +5,7 @@ import { byId, compact, percent, row, setText, time, updateChildren } from "./dr
 const MAX_ENGINES = 32;
 const MAX_DECISIONS = 10;
 
-const nameOf = ({ worker_id, dp_rank }) => (worker_id || "not in the index") + (dp_rank > 0 ? `, rank ${dp_rank}` : "");
+export const nameOf = ({ worker_id, dp_rank }) => (worker_id || "not in the index") + (dp_rank > 0 ? `, rank ${dp_rank}` : "");
 
 export function drawSchedule(schedule) {
   const models = schedule?.models ?? [];

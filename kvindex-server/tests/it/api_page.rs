@@ -4,7 +4,7 @@
 use kvindex_testkit::http::Response;
 use kvindex_testkit_node::{TestNode, config};
 
-const FILES: [(&str, &str); 18] = [
+const FILES: [(&str, &str); 19] = [
     ("/ui", "text/html"),
     ("/ui/style.css", "text/css"),
     ("/ui/status.css", "text/css"),
@@ -20,6 +20,7 @@ const FILES: [(&str, &str); 18] = [
     ("/ui/losses.js", "text/javascript"),
     ("/ui/notices.js", "text/javascript"),
     ("/ui/plot.js", "text/javascript"),
+    ("/ui/pulls.js", "text/javascript"),
     ("/ui/schedule.js", "text/javascript"),
     ("/ui/streams.js", "text/javascript"),
     ("/ui/icon.svg", "image/svg+xml"),

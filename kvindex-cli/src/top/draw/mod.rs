@@ -66,13 +66,14 @@ fn sections(
     let free = frame
         .area()
         .height
-        .saturating_sub(fixed_lines(grid, &notes));
+        .saturating_sub(fixed_lines(grid, board, &notes));
     let [engines, workers, schedule, shards, hot] = heights::divide(table_lines(board, view), free);
     let heights = [
         1,
         notes.height() as u16,
         grid.height(),
         engines,
+        pull_lines(board),
         INDEX_LINES,
         workers,
         schedule,
@@ -86,6 +87,7 @@ fn sections(
         notes_area,
         tiles,
         engines,
+        pulls,
         index,
         workers,
         schedule,
@@ -102,6 +104,11 @@ fn sections(
         figures::draw(frame, tiles, grid, total);
     }
     engines::draw(frame, engines, &engines::rows(board, view));
+    if let Some(totals) = &board.pulls {
+        let text = Text::from_iter(totals.lines());
+        let title = " pulls since the scheduler's start ".to_owned();
+        frame.render_widget(Paragraph::new(text).block(section(title)), pulls);
+    }
     frame.render_widget(index_summary(&board.node), index);
     if !workers.is_empty() {
         workers_with_details(frame, workers, board, view);
@@ -114,9 +121,15 @@ fn sections(
 }
 
 /// Returns the lines of everything but the tables.
-fn fixed_lines(grid: TileGrid, notes: &Text<'_>) -> u16 {
+fn fixed_lines(grid: TileGrid, board: &Dashboard, notes: &Text<'_>) -> u16 {
     // The title and the footer have one each.
-    2 + notes.height() as u16 + grid.height() + INDEX_LINES
+    2 + notes.height() as u16 + grid.height() + pull_lines(board) + INDEX_LINES
+}
+
+/// Returns the lines about pulls, with their title and an empty line below; 0 without peer tiers.
+fn pull_lines(board: &Dashboard) -> u16 {
+    let pulls = board.pulls.as_ref();
+    pulls.map_or(0, |totals| totals.lines().len() as u16 + 2)
 }
 
 /// Returns the lines that the tables of engines, workers, scheduler, shards and hot prefixes need; 0 for a hidden one.
@@ -159,7 +172,7 @@ pub(super) fn as_text(board: &Dashboard, view: &View, width: usize) -> anyhow::R
         .iter()
         .map(|lines| lines + 1)
         .sum();
-    let height = fixed_lines(grid, &notes) + of_tables;
+    let height = fixed_lines(grid, board, &notes) + of_tables;
     let mut terminal = Terminal::new(TestBackend::new(width, height))?;
     terminal.draw(|frame| sections(frame, grid, board, &mut view, notes))?;
     let buffer = terminal.backend().buffer();

@@ -2,6 +2,7 @@
 
 use kvindex_client::v1;
 
+use super::super::pulls::PullTotals;
 use super::super::view::Column;
 use super::*;
 
@@ -55,6 +56,7 @@ fn board(workers: usize) -> Dashboard {
         traffic: None,
         schedule: Vec::new(),
         queues: QueueTotals::default(),
+        pulls: None,
         warning: None,
         node,
         workers: (0..workers).map(row).collect(),
@@ -359,4 +361,38 @@ fn control_characters_are_escaped_at_any_screen_size() {
         text.contains("a\\u{1b}[2J") && !text.contains('\u{7}'),
         "{text}"
     );
+}
+
+#[test]
+fn pulls_are_shown_only_with_peer_tiers() {
+    let text_of = |model: v1::ModelSchedule| {
+        let mut board = board_with_traffic(2);
+        board.pulls = PullTotals::of(&[model]);
+        as_text(&board, &View::new(Column::Worker, String::new()), 80).unwrap()
+    };
+    assert!(!text_of(v1::ModelSchedule::default()).contains("pull"));
+
+    let resting = v1::EngineSchedule {
+        worker_id: "worker-1".into(),
+        peer: Some(v1::PeerSchedule {
+            rest_ms: Some(20_000),
+            ..v1::PeerSchedule::default()
+        }),
+        ..v1::EngineSchedule::default()
+    };
+    let text = text_of(v1::ModelSchedule {
+        pulls: Some(v1::ModelPulls {
+            done: 12,
+            failed: 1,
+            pulled_tokens: 48_000,
+            timed: 10,
+            total_ms: 1200.0,
+            ..v1::ModelPulls::default()
+        }),
+        engines: vec![resting],
+        ..v1::ModelSchedule::default()
+    });
+    let expected =
+        "12 done, 1 failed   48000 tokens   about 120 ms each\nresting sources: worker-1";
+    assert!(text.contains(expected), "{text}");
 }

@@ -308,7 +308,7 @@ class ScheduleStatusResponse(_message.Message):
     def __init__(self, models: _Optional[_Iterable[_Union[ModelSchedule, _Mapping]]] = ...) -> None: ...
 
 class ModelSchedule(_message.Message):
-    __slots__ = ("tenant", "model", "node_id", "waiting_requests", "waiting_tokens", "engines", "decisions", "queue_bytes", "queue_overflows", "shed_requests", "demand_tokens")
+    __slots__ = ("tenant", "model", "node_id", "waiting_requests", "waiting_tokens", "engines", "decisions", "queue_bytes", "queue_overflows", "shed_requests", "demand_tokens", "pulls")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -320,6 +320,7 @@ class ModelSchedule(_message.Message):
     QUEUE_OVERFLOWS_FIELD_NUMBER: _ClassVar[int]
     SHED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     DEMAND_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    PULLS_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     model: str
     node_id: int
@@ -331,10 +332,11 @@ class ModelSchedule(_message.Message):
     queue_overflows: int
     shed_requests: int
     demand_tokens: int
-    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., node_id: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., waiting_tokens: _Optional[int] = ..., engines: _Optional[_Iterable[_Union[EngineSchedule, _Mapping]]] = ..., decisions: _Optional[_Iterable[_Union[ScheduleDecision, _Mapping]]] = ..., queue_bytes: _Optional[int] = ..., queue_overflows: _Optional[int] = ..., shed_requests: _Optional[int] = ..., demand_tokens: _Optional[int] = ...) -> None: ...
+    pulls: ModelPulls
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., node_id: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., waiting_tokens: _Optional[int] = ..., engines: _Optional[_Iterable[_Union[EngineSchedule, _Mapping]]] = ..., decisions: _Optional[_Iterable[_Union[ScheduleDecision, _Mapping]]] = ..., queue_bytes: _Optional[int] = ..., queue_overflows: _Optional[int] = ..., shed_requests: _Optional[int] = ..., demand_tokens: _Optional[int] = ..., pulls: _Optional[_Union[ModelPulls, _Mapping]] = ...) -> None: ...
 
 class EngineSchedule(_message.Message):
-    __slots__ = ("worker_id", "dp_rank", "requests", "waiting_requests", "backlog_tokens", "context_tokens", "other_requests", "slowness", "first_token_ms", "backlog_ms", "places", "occupancy", "discounted_requests")
+    __slots__ = ("worker_id", "dp_rank", "requests", "waiting_requests", "backlog_tokens", "context_tokens", "other_requests", "slowness", "first_token_ms", "backlog_ms", "places", "occupancy", "discounted_requests", "peer")
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
@@ -348,6 +350,7 @@ class EngineSchedule(_message.Message):
     PLACES_FIELD_NUMBER: _ClassVar[int]
     OCCUPANCY_FIELD_NUMBER: _ClassVar[int]
     DISCOUNTED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    PEER_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     dp_rank: int
     requests: int
@@ -361,7 +364,44 @@ class EngineSchedule(_message.Message):
     places: int
     occupancy: float
     discounted_requests: int
-    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., requests: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., context_tokens: _Optional[int] = ..., other_requests: _Optional[int] = ..., slowness: _Optional[float] = ..., first_token_ms: _Optional[float] = ..., backlog_ms: _Optional[float] = ..., places: _Optional[int] = ..., occupancy: _Optional[float] = ..., discounted_requests: _Optional[int] = ...) -> None: ...
+    peer: PeerSchedule
+    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., requests: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., context_tokens: _Optional[int] = ..., other_requests: _Optional[int] = ..., slowness: _Optional[float] = ..., first_token_ms: _Optional[float] = ..., backlog_ms: _Optional[float] = ..., places: _Optional[int] = ..., occupancy: _Optional[float] = ..., discounted_requests: _Optional[int] = ..., peer: _Optional[_Union[PeerSchedule, _Mapping]] = ...) -> None: ...
+
+class ModelPulls(_message.Message):
+    __slots__ = ("done", "slow", "failed", "unknown", "pulled_tokens", "timed", "total_ms", "ms_per_10k_tokens")
+    DONE_FIELD_NUMBER: _ClassVar[int]
+    SLOW_FIELD_NUMBER: _ClassVar[int]
+    FAILED_FIELD_NUMBER: _ClassVar[int]
+    UNKNOWN_FIELD_NUMBER: _ClassVar[int]
+    PULLED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    TIMED_FIELD_NUMBER: _ClassVar[int]
+    TOTAL_MS_FIELD_NUMBER: _ClassVar[int]
+    MS_PER_10K_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    done: int
+    slow: int
+    failed: int
+    unknown: int
+    pulled_tokens: int
+    timed: int
+    total_ms: float
+    ms_per_10k_tokens: float
+    def __init__(self, done: _Optional[int] = ..., slow: _Optional[int] = ..., failed: _Optional[int] = ..., unknown: _Optional[int] = ..., pulled_tokens: _Optional[int] = ..., timed: _Optional[int] = ..., total_ms: _Optional[float] = ..., ms_per_10k_tokens: _Optional[float] = ...) -> None: ...
+
+class PeerSchedule(_message.Message):
+    __slots__ = ("peers", "connected_peers", "rest_ms", "host_fill", "source_pulls", "bad_source_pulls")
+    PEERS_FIELD_NUMBER: _ClassVar[int]
+    CONNECTED_PEERS_FIELD_NUMBER: _ClassVar[int]
+    REST_MS_FIELD_NUMBER: _ClassVar[int]
+    HOST_FILL_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_PULLS_FIELD_NUMBER: _ClassVar[int]
+    BAD_SOURCE_PULLS_FIELD_NUMBER: _ClassVar[int]
+    peers: int
+    connected_peers: int
+    rest_ms: int
+    host_fill: float
+    source_pulls: int
+    bad_source_pulls: int
+    def __init__(self, peers: _Optional[int] = ..., connected_peers: _Optional[int] = ..., rest_ms: _Optional[int] = ..., host_fill: _Optional[float] = ..., source_pulls: _Optional[int] = ..., bad_source_pulls: _Optional[int] = ...) -> None: ...
 
 class ScheduleDecision(_message.Message):
     __slots__ = ("age_ms", "worker_id", "dp_rank", "reason", "prompt_tokens", "cached_tokens", "best_match_tokens", "backlog_tokens", "waited_ms")

@@ -1,0 +1,78 @@
+//! The pulls of all models together, and the line of the screen that shows them.
+
+use kvindex_client::v1;
+use kvindex_traffic::time_text;
+use serde::Serialize;
+
+use super::format::count;
+use crate::printable;
+
+/// The sums over all models, since their schedulers have started.
+#[derive(Debug, Clone, Default, PartialEq, Serialize)]
+pub(super) struct PullTotals {
+    done: u64,
+    slow: u64,
+    failed: u64,
+    unknown: u64,
+    pulled_tokens: u64,
+    /// An estimate; `None` if no pull was timed.
+    mean_ms: Option<f64>,
+    /// The workers that are no sources at the moment, because a pull from them has failed or was slow.
+    resting: Vec<String>,
+}
+
+impl PullTotals {
+    /// Returns `None` if no model has engines with a peer tier.
+    pub(super) fn of(models: &[v1::ModelSchedule]) -> Option<Self> {
+        let all = Vec::from_iter(models.iter().filter_map(|model| model.pulls.as_ref()));
+        if all.is_empty() {
+            return None;
+        }
+        let mut totals = Self::default();
+        let mut timed = 0;
+        let mut total_ms = 0.0;
+        for pulls in all {
+            totals.done += pulls.done;
+            totals.slow += pulls.slow;
+            totals.failed += pulls.failed;
+            totals.unknown += pulls.unknown;
+            totals.pulled_tokens += pulls.pulled_tokens;
+            timed += pulls.timed;
+            total_ms += pulls.total_ms;
+        }
+        totals.mean_ms = (timed > 0).then(|| total_ms / timed as f64);
+        for engine in models.iter().flat_map(|model| &model.engines) {
+            if engine.peer.is_some_and(|peer| peer.rest_ms.is_some()) {
+                totals.resting.push(engine.worker_id.clone());
+            }
+        }
+        // The ranks of a worker follow each other.
+        totals.resting.dedup();
+        Some(totals)
+    }
+
+    /// Returns a line about the counts, and one about resting sources if there are any.
+    pub(super) fn lines(&self) -> Vec<String> {
+        let mut parts = vec![
+            format!("{} done", count(self.done)),
+            format!("{} failed", count(self.failed)),
+        ];
+        for (pulls, outcome) in [(self.slow, "slow"), (self.unknown, "unknown")] {
+            if pulls > 0 {
+                parts.push(format!("{} {outcome}", count(pulls)));
+            }
+        }
+        let outcomes = parts.join(", ");
+        let tokens = count(self.pulled_tokens);
+        let time = match self.mean_ms {
+            Some(_) => format!("   about {} each", time_text(self.mean_ms)),
+            None => String::new(),
+        };
+        let mut lines = vec![format!("{outcomes}   {tokens} tokens{time}")];
+        if !self.resting.is_empty() {
+            let names = self.resting.join(", ");
+            lines.push(format!("resting sources: {}", printable::name(&names)));
+        }
+        lines
+    }
+}
