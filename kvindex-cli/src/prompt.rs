@@ -43,8 +43,8 @@ pub(crate) struct PromptArgs {
     text_file: Option<String>,
     /// File with the JSON body of a request for an engine; - for standard input
     ///
-    /// Chat, completions, Responses, Messages or a generate call. An engine renders it. Its model, adapter and cache
-    /// salt apply, unless a flag replaces them.
+    /// Chat, completions, Responses, Messages or a generate call. An engine renders it. Its model, adapter, cache
+    /// salt and images apply, unless a flag replaces them.
     #[arg(long, value_name = "PATH")]
     request: Option<String>,
     /// API of the request; needed only for Messages without `system`, which look like a chat
@@ -205,6 +205,11 @@ impl PromptArgs {
                 "--request: the check does not support cache_salt; use a request without it",
             ));
         }
+        if !prompt.items.is_empty() {
+            return Err(failure::usage(
+                "--request: the check does not support images; use a request without them",
+            ));
+        }
         Ok(kvindex_core::query::Tokens::LeBytes(&prompt.token_ids_le).to_vec())
     }
 
@@ -303,11 +308,16 @@ impl PromptConverter<'_> {
                 exact(PromptHashes::engine(self.model().await?, block_size, hashes).message())
             }
         };
+        let items = if args.items.is_empty() {
+            prompt.items
+        } else {
+            args.items.clone()
+        };
         let prompt = v1::Prompt {
             tenant: args.tenant.clone().unwrap_or_default(),
             lora_name: args.lora.clone().or(prompt.lora_name),
             cache_salt: args.salt.clone().or(prompt.cache_salt),
-            items: args.items.clone(),
+            items,
             block_size,
             ..prompt
         };

@@ -225,8 +225,9 @@ impl RequestBody {
         self.set(outer, object.to_bytes());
     }
 
-    pub(crate) fn fields(&self) -> impl Iterator<Item = (&String, &Bytes)> {
-        self.fields.iter()
+    /// Returns the size of the JSON text without the fields' names.
+    pub(crate) fn value_bytes(&self) -> usize {
+        self.fields.values().map(Bytes::len).sum()
     }
 
     /// Returns the memory that the fields take besides their values.

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, header};
 use kvindex_net::{
     ConnectionBudget, HttpClient, HttpClientOptions, HttpError, LogThrottle, NameOwner,
-    ReceivedBody, ServerTrust, read_body,
+    ReceivedBody, ServerTrust, next_chunk,
 };
 use std::fmt;
 use std::sync::Arc;
@@ -116,6 +116,9 @@ pub enum EngineError {
     /// The request may have arrived.
     #[error("the engine's response is missing or incomplete: {0}")]
     Broken(String),
+    /// The response's body exceeds this many bytes. The rest was not read.
+    #[error("the engine's response exceeds {0} bytes")]
+    TooLarge(usize),
 }
 
 impl From<HttpError> for EngineError {
@@ -273,8 +276,15 @@ impl EngineClient {
         call: EngineCall,
         max_bytes: usize,
     ) -> Result<(StatusCode, Bytes), EngineError> {
-        let response = read_body(self.send(engine, call).await?, max_bytes).await?;
-        Ok((response.status(), response.into_body()))
+        let (head, mut received) = self.send(engine, call).await?.into_parts();
+        let mut body = Vec::new();
+        while let Some(chunk) = next_chunk(&mut received).await? {
+            if body.len() + chunk.len() > max_bytes {
+                return Err(EngineError::TooLarge(max_bytes));
+            }
+            body.extend_from_slice(&chunk);
+        }
+        Ok((head.status, body.into()))
     }
 }
 

@@ -2,7 +2,7 @@
 
 /// Fields besides the text that select a cache or change the rendered prompt. A field that is missing here makes an
 /// estimate worse, but no rendered prompt wrong.
-pub(crate) const SETTINGS: [&str; 18] = [
+pub(crate) const SETTINGS: [&str; 20] = [
     "model",
     "cache_salt",
     "extra_key",
@@ -20,6 +20,8 @@ pub(crate) const SETTINGS: [&str; 18] = [
     "tool_choice",
     "tools",
     "documents",
+    "mm_processor_kwargs",
+    "media_io_kwargs",
     "previous_response_id",
 ];
 /// The system prompts of Messages and of Responses.

@@ -11,6 +11,8 @@
 //! 3. [`Renderer::token_ids`] has an engine render the request. The engine is the authority: this crate has no
 //!    tokenizer and no chat template. [`PromptMemory`] remembers the result, for requests with the same beginning.
 //!
+//! These token ids end before the request's first image. [`MediaRequest`] and [`Renderer::media`] go on from there.
+//!
 //! ```
 //! use kvindex_core::EngineKind;
 //! use kvindex_engines::{Api, PromptRequest, RequestBody};
@@ -29,6 +31,7 @@ mod client_name;
 mod demand;
 mod describe;
 mod detokenize;
+mod embedded_media;
 mod event_sources;
 pub mod fields;
 mod flags;
@@ -36,6 +39,10 @@ mod form;
 mod json;
 pub mod large_work;
 mod load;
+mod media;
+mod media_map;
+#[cfg(test)]
+mod media_test;
 mod memory;
 mod meter;
 mod metrics;
@@ -63,6 +70,7 @@ pub use event_sources::{EventSocket, EventSource};
 pub use flags::{EngineFlag, FlagState, engine_command};
 pub use form::RequestForm;
 pub use load::{PageLoad, RankLoad, ScheduledRank};
+pub use media::{MAX_MEDIA_REQUEST_BYTES, MediaError, MediaItem, MediaRequest, RenderedMedia};
 pub use memory::{BeginningSource, BlockHashing, KnownBeginning, PromptMemory, Renewal};
 pub use meter::ReadMeter;
 pub use metrics::{EngineMetrics, MetricsError, PromptCounters};

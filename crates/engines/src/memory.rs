@@ -3,17 +3,23 @@
 //! A prompt's hashes are stored once, under the key of its whole request. Keys of its leading parts refer to it. The
 //! engine does not say at which token a part ends, so that position is estimated from the bytes of text, unless a rendered
 //! request ended there.
+//!
+//! A request with media has two prompts: its text before the first media, and all of it. The second has only keys after a
+//! media, and these cover the media's bytes. So no request gets the blocks of an image that it does not contain.
 
-use kvindex_core::hash::HashScheme;
-use kvindex_core::query::Tokens;
+use kvindex_core::hash::{HashScheme, ItemForm};
+use kvindex_core::query::{PromptItem, Tokens};
 use kvindex_core::{Prompt, Query};
-use kvindex_scheduler::internal::{PartRelation, RenderTime, RenderedPart};
+use kvindex_scheduler::internal::{LONG_PROMPT_TOKENS, PartRelation, RenderTime, RenderedPart};
 use quick_cache::Weighter;
 use quick_cache::sync::Cache;
+use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
-use crate::outline::Outline;
+use crate::media::{MediaRequest, RenderedMedia};
+use crate::media_map::{MediaMap, Position};
+use crate::outline::{BYTES_PER_TOKEN, MEDIA_BYTES, Outline, PrefixKey};
 use crate::prompt::PromptRequest;
 
 /// Memory for block hashes: 250 million tokens in blocks of 16.
@@ -67,7 +73,7 @@ pub struct Renewal(Arc<RenderedPrompt>);
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct ScopedKey {
     scope: u64,
-    /// The hash of a [`PrefixKey`](crate::PrefixKey).
+    /// The hash of a [`PrefixKey`].
     hash: u64,
 }
 
@@ -83,6 +89,8 @@ struct RenderedPrompt {
     hashes: Box<[u64]>,
     tokens: usize,
     text_bytes: usize,
+    /// Set if it was rendered with its media.
+    media: Option<MediaMap>,
     /// Whether an engine that has served a request with its beginning has lacked that.
     was_missed: AtomicBool,
     /// Whether a [`Renewal`] exists.
@@ -103,7 +111,8 @@ struct ByBytes;
 
 impl Weighter<ScopedKey, Arc<RenderedPrompt>> for ByBytes {
     fn weight(&self, _: &ScopedKey, prompt: &Arc<RenderedPrompt>) -> u64 {
-        PROMPT_OVERHEAD + size_of_val(&*prompt.hashes) as u64
+        let map_bytes = prompt.media.as_ref().map_or(0, MediaMap::memory_bytes);
+        PROMPT_OVERHEAD + (size_of_val(&*prompt.hashes) + map_bytes) as u64
     }
 }
 
@@ -151,9 +160,33 @@ impl BlockHashing {
     /// Returns the sequence hashes of a prompt's whole blocks. `token_ids` are little-endian words. O(tokens).
     #[must_use]
     pub fn hashes(self, token_ids: &[u8], salt: Option<&str>) -> Vec<u64> {
-        let prompt = Prompt::tokens(Tokens::LeBytes(token_ids), salt, &[]);
-        let query = Query::new("", prompt);
-        query
+        self.hashes_of(Prompt::tokens(Tokens::LeBytes(token_ids), salt, &[]))
+    }
+
+    /// Like [`Self::hashes`], for a prompt with media.
+    pub(crate) fn media_hashes(self, rendered: &RenderedMedia, salt: Option<&str>) -> Vec<u64> {
+        let mut items = Vec::new();
+        for item in &rendered.items {
+            let offset = item.offset as u64;
+            items.push(PromptItem::new(&item.identifier, offset, item.length as u64));
+        }
+        let tokens = Tokens::LeBytes(&rendered.token_ids);
+        self.hashes_of(Prompt::tokens(tokens, salt, &items))
+    }
+
+    /// Returns true if the hashes tell images apart.
+    #[must_use]
+    pub fn covers_media(self) -> bool {
+        self.scheme.items != ItemForm::Hidden
+    }
+
+    /// Returns false if the index could not tell a prompt with this salt from those of other salts.
+    fn covers_salt(self, salt: Option<&str>) -> bool {
+        salt.is_none() || self.scheme.salt
+    }
+
+    fn hashes_of(self, prompt: Prompt<'_>) -> Vec<u64> {
+        Query::new("", prompt)
             .block_hashes(self.block_size, self.scheme)
             .iter()
             .map(|hash| hash.0)
@@ -170,26 +203,64 @@ impl PromptMemory {
         token_ids: &[u8],
         hashing: BlockHashing,
     ) {
-        let outline = &request.outline;
         let salt = request.cache_salt.as_deref();
-        // The index could not tell such a prompt from those of other salts.
-        if salt.is_some() && !hashing.scheme.salt {
+        if !hashing.covers_salt(salt) {
             return;
         }
-        let end = outline.rendered_end();
-        let hashes = hashing.hashes(token_ids, salt).into();
+        let end = request.outline.rendered_end();
         let prompt = RenderedPrompt {
             hashing,
-            hashes,
+            hashes: hashing.hashes(token_ids, salt).into(),
             tokens: token_ids.len() / 4,
             text_bytes: end.bytes.max(1),
+            media: None,
             was_missed: AtomicBool::new(false),
             is_being_renewed: AtomicBool::new(false),
         };
+        self.store(scope, &request.outline, end, prompt);
+    }
+
+    /// Like [`Self::remember`], for a request with its media. Only [`Self::recall_media`] finds it.
+    pub fn remember_media(
+        &self,
+        scope: u64,
+        request: &MediaRequest,
+        rendered: &RenderedMedia,
+        hashing: BlockHashing,
+    ) {
+        let salt = request.cache_salt.as_deref();
+        if !hashing.covers_salt(salt) || !hashing.covers_media() {
+            return;
+        }
+        let outline = &request.outline;
+        let end = outline.embedded_end();
+        let length = Position {
+            bytes: end.bytes,
+            tokens: rendered.token_ids.len() / 4,
+        };
+        let prompt = RenderedPrompt {
+            hashing,
+            hashes: hashing.media_hashes(rendered, salt).into(),
+            tokens: length.tokens,
+            text_bytes: length.bytes,
+            media: Some(MediaMap::new(&outline.embedded, &rendered.items, length)),
+            was_missed: AtomicBool::new(false),
+            is_being_renewed: AtomicBool::new(false),
+        };
+        self.store(scope, outline, end, prompt);
+    }
+
+    /// Stores the prompt of a request up to its key `end`.
+    fn store(&self, scope: u64, outline: &Outline, end: PrefixKey, prompt: RenderedPrompt) {
+        let prompt = Arc::new(prompt);
         self.prompts
-            .insert(ScopedKey::new(scope, end.hash), Arc::new(prompt));
+            .insert(ScopedKey::new(scope, end.hash), Arc::clone(&prompt));
+        let has_position = |key: &&PrefixKey| match &prompt.media {
+            Some(media) => media.has_position(key.bytes),
+            None => key.bytes <= end.bytes,
+        };
         let mut next_bytes = MIN_DISTANCE;
-        for key in outline.keys.iter().filter(|key| key.bytes <= end.bytes) {
+        for key in outline.keys.iter().filter(has_position) {
             let is_earlier_turn = *key != end
                 && self
                     .prompts
@@ -199,10 +270,11 @@ impl PromptMemory {
             if is_spaced {
                 next_bytes = key.bytes + MIN_DISTANCE.max(key.bytes / KEY_SPACING);
             }
-            if is_spaced || is_earlier_turn || [outline.first_turn, end].contains(key) {
+            let is_landmark = [outline.first_turn, end].contains(key) || outline.ends_media(*key);
+            if is_spaced || is_earlier_turn || is_landmark {
                 let known = self.beginnings.get(&ScopedKey::new(scope, key.hash));
                 let request_tokens = if *key == end {
-                    u32::try_from(token_ids.len() / 4).ok()
+                    u32::try_from(prompt.tokens).ok()
                 } else {
                     known.and_then(|known| known.request_tokens)
                 };
@@ -217,7 +289,7 @@ impl PromptMemory {
         }
     }
 
-    /// Returns the longest known beginning of a request. O(keys + blocks).
+    /// Returns the longest known beginning of a request that ends before its first media. O(keys + blocks).
     #[must_use]
     pub fn recall(
         &self,
@@ -225,31 +297,48 @@ impl PromptMemory {
         outline: &Outline,
         hashing: BlockHashing,
     ) -> Option<KnownBeginning> {
-        let rendered_bytes = outline.rendered_end().bytes;
-        let mut keys = outline
-            .keys
-            .iter()
-            .rev()
-            .skip_while(|key| key.bytes > rendered_bytes);
+        let lengths = 0..=outline.rendered_end().bytes;
+        self.recall_within(scope, outline, hashing, &lengths)
+    }
+
+    /// Returns the longest known beginning of a request that includes its first media. No request waits for media, so
+    /// its render time is never [`RenderTime::Now`]. O(keys + blocks).
+    #[must_use]
+    pub fn recall_media(
+        &self,
+        scope: u64,
+        outline: &Outline,
+        hashing: BlockHashing,
+    ) -> Option<KnownBeginning> {
+        let end = outline.embedded_end();
+        let lengths = outline.embedded.first()?.end.bytes..=end.bytes;
+        let mut known = self.recall_within(scope, outline, hashing, &lengths)?;
+        let has_new_media = outline.media_after(known.text_bytes) > 0;
+        // A short conversation is rendered in each turn, as it would be without its media.
+        let is_short = end.estimated_tokens() < u64::from(LONG_PROMPT_TOKENS);
+        let has_new_turn = outline.has_history && known.text_bytes < end.bytes;
+        if has_new_media || is_short && has_new_turn || known.render_time == RenderTime::Now {
+            known.render_time = RenderTime::Later;
+        }
+        Some(known)
+    }
+
+    /// Returns the longest known beginning with one of these `lengths`, in bytes. An engine renders up to the largest.
+    fn recall_within(
+        &self,
+        scope: u64,
+        outline: &Outline,
+        hashing: BlockHashing,
+        lengths: &RangeInclusive<usize>,
+    ) -> Option<KnownBeginning> {
+        let rendered_bytes = *lengths.end();
+        let longest_first = outline.keys.iter().rev();
+        let mut keys = longest_first.filter(|key| lengths.contains(&key.bytes));
         let (known_bytes, beginning, prompt) = keys.find_map(|key| {
             let beginning = self.beginnings.get(&ScopedKey::new(scope, key.hash))?;
             let prompt = self.prompts.get(&ScopedKey::new(scope, beginning.prompt))?;
             (prompt.hashing == hashing).then_some((key.bytes, beginning, prompt))
         })?;
-        // An estimate may include blocks of another branch, whose engine would then have the best match.
-        let (part_size, whole_size) = match beginning.request_tokens {
-            Some(tokens) => (tokens as usize, prompt.tokens.max(1)),
-            None => (known_bytes, prompt.text_bytes),
-        };
-        let blocks = prompt.hashes.len() * part_size.min(whole_size) / whole_size;
-        let known_tokens = (prompt.tokens * part_size / whole_size) as u64;
-        // A short prompt says little about the tokens for a byte: the template's own tokens outweigh its text.
-        let rest = if prompt.text_bytes < MIN_DISTANCE {
-            outline.end.estimated_tokens()
-        } else {
-            (prompt.tokens * outline.end.bytes.saturating_sub(known_bytes) / prompt.text_bytes)
-                as u64
-        };
         let is_own =
             !outline.has_history || known_bytes >= outline.first_turn.bytes.min(rendered_bytes);
         let relation = if !is_own {
@@ -271,18 +360,80 @@ impl PromptMemory {
         } else {
             part.render_time()
         };
-        // The tokens of the remembered prompt may all lie in the part that this one shares.
-        let most_known = (prompt.tokens.min(known_bytes) as u64).max(known_tokens);
-        let unknown_bytes = outline.end.bytes.saturating_sub(known_bytes) as u64;
-        (blocks > 0).then(|| KnownBeginning {
-            most_tokens: most_known + unknown_bytes,
-            hashes: prompt.hashes[..blocks].to_vec(),
+        let counted = beginning.request_tokens.map(|tokens| tokens as usize);
+        let estimate = match &prompt.media {
+            Some(media) => prompt.estimate_with_media(media, outline, known_bytes, counted),
+            None => prompt.estimate(outline, known_bytes, counted),
+        };
+        (estimate.blocks > 0).then(|| KnownBeginning {
+            most_tokens: estimate.most_tokens as u64,
+            hashes: prompt.hashes[..estimate.blocks].to_vec(),
             block_size: hashing.block_size,
             text_bytes: known_bytes,
-            total_tokens: known_tokens + rest,
+            total_tokens: estimate.total_tokens as u64,
             render_time,
             source: BeginningSource(Arc::clone(&prompt)),
         })
+    }
+}
+
+/// The lengths of a request that shares its beginning with a [`RenderedPrompt`]. See [`KnownBeginning`].
+struct LengthEstimate {
+    /// Blocks of the shared beginning.
+    blocks: usize,
+    total_tokens: usize,
+    most_tokens: usize,
+}
+
+impl RenderedPrompt {
+    /// Returns the lengths of a request that shares `known_bytes`. `counted` are the tokens of a request that ended there.
+    fn estimate(
+        &self,
+        outline: &Outline,
+        known_bytes: usize,
+        counted: Option<usize>,
+    ) -> LengthEstimate {
+        // An estimate may include blocks of another branch, whose engine would then have the best match.
+        let (part_size, whole_size) = match counted {
+            Some(tokens) => (tokens, self.tokens.max(1)),
+            None => (known_bytes, self.text_bytes),
+        };
+        let known_tokens = self.tokens * part_size / whole_size;
+        let unknown_bytes = outline.end.bytes.saturating_sub(known_bytes);
+        // A short prompt says little about the tokens for a byte: the template's own tokens outweigh its text.
+        let rest = if self.text_bytes < MIN_DISTANCE {
+            outline.end.estimated_tokens() as usize
+        } else {
+            self.tokens * unknown_bytes / self.text_bytes
+        };
+        // The tokens of the remembered prompt may all lie in the part that this one shares.
+        let most_known = self.tokens.min(known_bytes).max(known_tokens);
+        LengthEstimate {
+            blocks: self.hashes.len() * part_size.min(whole_size) / whole_size,
+            total_tokens: known_tokens + rest,
+            most_tokens: most_known + unknown_bytes,
+        }
+    }
+
+    /// Like [`Self::estimate`], for a prompt whose media say nothing about the tokens for a byte of text.
+    fn estimate_with_media(
+        &self,
+        media: &MediaMap,
+        outline: &Outline,
+        known_bytes: usize,
+        counted: Option<usize>,
+    ) -> LengthEstimate {
+        let known_tokens = media.tokens_before(known_bytes, counted);
+        let whole_blocks = known_tokens / self.hashing.block_size.max(1) as usize;
+        let unknown_bytes = outline.end.bytes.saturating_sub(known_bytes);
+        let new_media = outline.media_after(known_bytes);
+        let new_text_bytes = unknown_bytes.saturating_sub(new_media * MEDIA_BYTES);
+        let rest = media.tokens_of_media(new_media) + new_text_bytes / BYTES_PER_TOKEN;
+        LengthEstimate {
+            blocks: whole_blocks.min(self.hashes.len()),
+            total_tokens: known_tokens + rest,
+            most_tokens: known_tokens + rest + unknown_bytes,
+        }
     }
 }
 

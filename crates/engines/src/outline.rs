@@ -11,6 +11,7 @@ use std::sync::Arc;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use crate::body::RequestBody;
+use crate::embedded_media::is_embedded;
 use crate::fields::{
     BILLING_LINE, CACHE_MARKER, CONTENT_FIELDS, SETTINGS, SYSTEM_PROMPTS, THOUGHT_FIELDS,
 };
@@ -33,11 +34,13 @@ const PIECE_BYTES: usize = 4096;
 const MIN_KEY_DISTANCE: usize = 64;
 const MAX_KEY_DENSITY: usize = 4096;
 /// An image counts as this much text: about 500 tokens.
-const MEDIA_BYTES: usize = 2048;
+pub(crate) const MEDIA_BYTES: usize = 2048;
+/// Media beyond this number are not rendered. Each has a key, and real requests have a few hundred at most.
+const MAX_EMBEDDED_MEDIA: usize = 1024;
 /// Parts that are nested deeper count as media. A tool's result with text parts has depth 2.
 const MAX_DEPTH: usize = 4;
 /// Usual bytes of text for a token.
-const BYTES_PER_TOKEN: usize = 4;
+pub(crate) const BYTES_PER_TOKEN: usize = 4;
 
 /// Identifies a request from its start to some point.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -56,7 +59,7 @@ impl PrefixKey {
     }
 }
 
-/// The first image or other media in a request.
+/// Where an image or other media is in a request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct MediaPosition {
     /// Number of messages before the one with the media, and of that message's parts before the media.
@@ -64,6 +67,17 @@ pub(crate) struct MediaPosition {
     pub(crate) parts: usize,
     /// The end of the text before it.
     pub(crate) text_end: PrefixKey,
+}
+
+/// An image or other media whose bytes are in the request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct EmbeddedMedia {
+    /// Number of messages before the one with the media.
+    pub(crate) message: usize,
+    /// The key after it.
+    pub(crate) end: PrefixKey,
+    /// The size of its part in the request.
+    pub(crate) json_bytes: usize,
 }
 
 /// What the prompt field of an API contains.
@@ -93,7 +107,12 @@ pub struct Outline {
     pub previous_turn: PrefixKey,
     /// Its settings, tools, system prompts and messages; empty if it has more than 4,096.
     pub parts: Arc<[RequestPart]>,
+    /// The first media.
     pub(crate) media: Option<MediaPosition>,
+    /// The first media that the request does not contain, such as an image's URL.
+    pub(crate) linked_media: Option<MediaPosition>,
+    /// The media before that one.
+    pub(crate) embedded: Vec<EmbeddedMedia>,
 }
 
 impl Outline {
@@ -107,7 +126,7 @@ impl Outline {
         kind: EngineKind,
     ) -> Self {
         let mut builder = OutlineBuilder {
-            listed: PartList::new(body.fields().map(|(_, json)| json.len()).sum()),
+            listed: PartList::new(body.value_bytes()),
             removes_billing_line: kind == EngineKind::Vllm,
             ..OutlineBuilder::default()
         };
@@ -132,11 +151,43 @@ impl Outline {
         builder.finish()
     }
 
-    /// Returns the key at the end of the part that engines render: all before the first media.
+    /// Returns the key at the end of the part that every engine renders: all before the first media.
     #[must_use]
     pub fn rendered_end(&self) -> PrefixKey {
         self.media.map_or(self.end, |media| media.text_end)
     }
+
+    /// Returns true if the request contains the bytes of its first media, so that an engine can render it with that.
+    #[must_use]
+    pub fn has_embedded_media(&self) -> bool {
+        !self.embedded.is_empty()
+    }
+
+    /// Returns true if `key` is the key after an embedded media.
+    pub(crate) fn ends_media(&self, key: PrefixKey) -> bool {
+        let end_bytes = |media: &EmbeddedMedia| media.end.bytes;
+        self.embedded.binary_search_by_key(&key.bytes, end_bytes).is_ok()
+    }
+
+    /// Returns the number of embedded media that end after a position.
+    pub(crate) fn media_after(&self, bytes: usize) -> usize {
+        let is_later = |media: &&EmbeddedMedia| media.end.bytes > bytes;
+        self.embedded.iter().filter(is_later).count()
+    }
+
+    /// Returns the key at the end of the part that is rendered with its media.
+    pub(crate) fn embedded_end(&self) -> PrefixKey {
+        self.linked_media.map_or(self.end, |media| media.text_end)
+    }
+}
+
+/// The state of an [`OutlineBuilder`] before a part, which may turn out to be media only at its last field.
+#[derive(Clone, Copy)]
+struct PartStart {
+    end: PrefixKey,
+    keys: usize,
+    has_close_key: bool,
+    unlisted: PartText,
 }
 
 #[derive(Default)]
@@ -317,6 +368,12 @@ impl OutlineBuilder {
 
     /// Adds a message or a part of one, and returns the JSON text of its role.
     fn add_part<'a>(&mut self, part: &'a str, depth: usize) -> Option<&'a str> {
+        let start = PartStart {
+            end: self.outline.end,
+            keys: self.outline.keys.len(),
+            has_close_key: self.has_close_key,
+            unlisted: self.unlisted,
+        };
         let mut role = None;
         let mut contents = [None; CONTENT_FIELDS.len()];
         let mut is_media = depth > MAX_DEPTH;
@@ -347,6 +404,8 @@ impl OutlineBuilder {
             self.is_in_system = role == Some(r#""system""#);
         }
         if is_media || !is_object && part.starts_with(['{', '[']) {
+            // Its other fields are no text, and may have base64.
+            self.return_to(start);
             self.add_media(part);
         } else if is_object {
             contents
@@ -373,6 +432,13 @@ impl OutlineBuilder {
         });
     }
 
+    fn return_to(&mut self, start: PartStart) {
+        self.outline.end = start.end;
+        self.outline.keys.truncate(start.keys);
+        self.has_close_key = start.has_close_key;
+        self.unlisted = start.unlisted;
+    }
+
     fn add_media(&mut self, part: &str) {
         let position = MediaPosition {
             messages: self.messages,
@@ -380,8 +446,38 @@ impl OutlineBuilder {
             text_end: self.text_end,
         };
         self.outline.media.get_or_insert(position);
-        self.mix(part.as_bytes());
+        // Every field counts, because `uuid` and `detail` may change the engine's hash of the same bytes.
+        let is_object = for_each_field(part, |name, value| {
+            if name != CACHE_MARKER {
+                self.mix(name.as_bytes());
+                self.mix(value.as_bytes());
+            }
+        });
+        if !is_object {
+            self.mix(part.as_bytes());
+        }
         self.count_bytes(MEDIA_BYTES);
+        self.list_media(part, position);
+    }
+
+    /// Records the media that has just been hashed as embedded, or as the first linked one.
+    fn list_media(&mut self, part: &str, position: MediaPosition) {
+        let outline = &mut self.outline;
+        if outline.linked_media.is_some() {
+            return;
+        }
+        if outline.embedded.len() < MAX_EMBEDDED_MEDIA && is_embedded(part) {
+            outline.embedded.push(EmbeddedMedia {
+                message: position.messages,
+                end: outline.end,
+                json_bytes: part.len(),
+            });
+            return;
+        }
+        outline.linked_media = Some(position);
+        // A tool's result is cut off as a whole, with the media that it has before this one.
+        let is_kept = |media: &EmbeddedMedia| media.end.bytes <= position.text_end.bytes;
+        outline.embedded.retain(is_kept);
     }
 
     fn finish(self) -> Outline {
@@ -403,8 +499,12 @@ impl OutlineBuilder {
             outline.first_turn,
             outline.previous_turn,
             outline.rendered_end(),
+            outline.embedded_end(),
             outline.end,
         ]);
+        // Another question about the same image has these.
+        let media_ends = outline.embedded.iter().map(|media| media.end);
+        outline.keys.extend(media_ends);
         outline.keys.sort_by_key(|key| key.bytes);
         outline.keys.dedup();
         outline

@@ -28,7 +28,7 @@ const MEDIA_FIELDS: [&str; 3] = ["image_data", "audio_data", "video_data"];
 pub enum PromptError {
     #[error("the request has no prompt, or one of the wrong type")]
     NoPrompt,
-    #[error("the prompt begins with an image or other media; give token ids with items instead")]
+    #[error("the prompt begins with an image or other media that has no hash; give token ids with items instead")]
     Multimodal,
     #[error("the request's text exceeds the limit of {MAX_RENDERED_BYTES} bytes")]
     TooLarge,
@@ -62,7 +62,7 @@ impl PromptError {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum PartialPrompt {
-    /// The text before the first image or other media.
+    /// The part before the first image or other media that has no hash.
     BeforeMedia,
     /// The first of several prompts.
     FirstOfBatch,
@@ -106,13 +106,13 @@ impl RenderBody {
     /// Returns the size of the JSON text. That of shared fields leaves out their names.
     fn size(&self) -> usize {
         match self {
-            Self::Shared(body) => body.fields().map(|(_, value)| value.len()).sum(),
+            Self::Shared(body) => body.value_bytes(),
             Self::Copied(text) => text.len(),
         }
     }
 }
 
-/// The prompt of a request, before it is rendered. It shares the request's memory; see [`Self::detached`].
+/// The prompt of a request up to its first media, before it is rendered. It shares the request's memory; see [`Self::detached`].
 #[derive(Debug, Clone)]
 pub struct PromptRequest {
     pub(crate) api: Api,
@@ -152,7 +152,7 @@ impl PromptRequest {
         let source = if has_hidden_identity(body) {
             Err(PromptError::HiddenIdentity)
         } else if form == PromptForm::Messages {
-            messages_source(body, field, json, outline.media, kind)
+            messages_body(api, body, outline.media, kind).and_then(render_source)
         } else {
             plain_source(body, field, first, kind)
         };
@@ -300,30 +300,28 @@ fn plain_source(
         body.remove(unused);
     }
     body.set("prompt", prompt);
-    render_source(body, kind)
+    render_source(without_refused_fields(body, kind))
 }
 
-fn messages_source(
-    body: &RequestBody,
-    field: &str,
-    messages: &str,
-    media: Option<MediaPosition>,
+/// Returns a request with messages as an engine renders it. With `end`, its messages end before that media.
+pub(crate) fn messages_body(
+    api: Api,
+    request: &RequestBody,
+    end: Option<MediaPosition>,
     kind: EngineKind,
-) -> Result<IdSource, PromptError> {
-    let mut body = body.clone();
-    if let Some(media) = media {
-        // An engine would download and decode the media twice.
-        body.set(
-            field,
-            messages_before(messages, media).ok_or(PromptError::Multimodal)?,
-        );
+) -> Result<RequestBody, PromptError> {
+    let mut body = request.clone();
+    if let Some(media) = end {
+        let (field, messages) = prompt_field(api, request).ok_or(PromptError::NoPrompt)?;
+        let kept = messages_before(messages, media).ok_or(PromptError::Multimodal)?;
+        body.set(field, kept);
     }
     // `/tokenize` would render it in place of the messages.
     body.remove("prompt");
-    render_source(body, kind)
+    Ok(without_refused_fields(body, kind))
 }
 
-/// Returns the messages up to the first media; `None` if there are none.
+/// Returns the messages before a media; `None` if there are none.
 fn messages_before(messages: &str, media: MediaPosition) -> Option<String> {
     let cut_message = || {
         let mut message =
@@ -341,13 +339,17 @@ fn messages_before(messages: &str, media: MediaPosition) -> Option<String> {
 }
 
 /// Returns the whole request, without the fields that the engine's tokenizer would refuse.
-fn render_source(mut body: RequestBody, kind: EngineKind) -> Result<IdSource, PromptError> {
+fn without_refused_fields(mut body: RequestBody, kind: EngineKind) -> RequestBody {
     body.remove("stream");
     body.remove("stream_options");
     if kind == EngineKind::Sglang {
         // Its chat route ignores this field, and its `/tokenize` does not.
         body.remove("add_generation_prompt");
     }
+    body
+}
+
+fn render_source(body: RequestBody) -> Result<IdSource, PromptError> {
     let body = RenderBody::Shared(body);
     if body.size() > MAX_RENDERED_BYTES {
         return Err(PromptError::TooLarge);

@@ -199,8 +199,7 @@ impl MeteredCalls {
             meter.charge(JSON_BYTE_WORK, chunk.len());
             let length = body.len() + chunk.len();
             if length > max_bytes {
-                let limit = max_bytes >> 20;
-                return Err(EngineError::Broken(format!("it exceeds {limit} MiB")));
+                return Err(EngineError::TooLarge(max_bytes));
             }
             if length > LARGE_JSON_BYTES && large_answer.is_none() {
                 large_answer = meter.admit_large_answer().await;

@@ -1,7 +1,7 @@
 //! Has an engine render a request: apply the chat template, and tokenize.
 //!
 //! vLLM with `--enable-scale-out`, and `vllm launch render`, render every API at its path followed by `/render`. Other
-//! engines have `/tokenize`, which knows only chats and texts. Sources: vLLM's `entrypoints/serve/tokenize` and
+//! engines have `/tokenize`, which knows only chats and texts, and tells no hashes of media. Sources: vLLM's `entrypoints/serve/tokenize` and
 //! `entrypoints/scale_out`, and SGLang's `serving_tokenize.py`.
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use std::time::{Duration, Instant};
 use crate::api::Api;
 use crate::client::{EngineAddress, EngineCall, EngineClient, EngineError};
 use crate::large_work;
+use crate::media::{MediaError, MediaRequest, RenderedMedia};
 use crate::prompt::{IdSource, PromptError, PromptRequest, pack};
 use crate::reader::{AskedEngine, EngineReader, on_reader_thread};
 
@@ -20,7 +21,9 @@ use crate::reader::{AskedEngine, EngineReader, on_reader_thread};
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
 /// Time after which a missing route is tried again: the engine may have restarted with other flags.
 const MISSING_ROUTE_TIME: Duration = Duration::from_secs(60);
-/// Number of remembered missing routes.
+/// Time after which an engine that has sent tensors gets media again. Each attempt costs it a response of many megabytes.
+const TENSOR_SENDER_TIME: Duration = Duration::from_secs(600);
+/// Number of remembered missing routes, and of engines that send tensors.
 const MAX_MISSING_ROUTES: usize = 16_384;
 
 /// Gets the token ids of requests from engines, and learns which routes each engine has.
@@ -29,6 +32,8 @@ pub struct Renderer {
     client: EngineClient,
     /// When an engine last answered that it has no render route for an API.
     missing_routes: Cache<(EngineAddress, Api), Instant>,
+    /// When an engine last answered media with their tensors.
+    tensor_senders: Cache<EngineAddress, Instant>,
 }
 
 /// The engine that renders, and how its answers are read.
@@ -56,6 +61,7 @@ impl Renderer {
         Self {
             client,
             missing_routes: Cache::new(MAX_MISSING_ROUTES),
+            tensor_senders: Cache::new(MAX_MISSING_ROUTES),
         }
     }
 
@@ -93,6 +99,108 @@ impl Renderer {
         .await
     }
 
+    /// Returns the token ids and the items of a request with media. An engine may need half a second for an image, and
+    /// this function has no time limit.
+    ///
+    /// # Errors
+    /// If the engine fails, or does not tell the hashes. No error contains text of the response.
+    pub async fn media(
+        &self,
+        request: &MediaRequest,
+        engine: &EngineAddress,
+        headers: &HeaderMap,
+    ) -> Result<RenderedMedia, MediaError> {
+        self.render_media(request, RenderTarget::Trusted(engine), headers)
+            .await
+    }
+
+    /// Like [`Self::media`], for an engine that a tenant may control: `reader` calls it, and meters its answers.
+    ///
+    /// # Errors
+    /// Those of [`Self::media`].
+    pub async fn metered_media(
+        &self,
+        request: &MediaRequest,
+        reader: &EngineReader,
+        engine: &AskedEngine,
+    ) -> Result<RenderedMedia, MediaError> {
+        let target = RenderTarget::Metered(reader, engine);
+        self.render_media(request, target, &engine.headers).await
+    }
+
+    /// Returns false if the engine has recently shown that it cannot render the media of this API.
+    #[must_use]
+    pub fn may_render_media(&self, engine: &EngineAddress, api: Api) -> bool {
+        self.check_media(engine, api).is_ok()
+    }
+
+    fn check_media(&self, engine: &EngineAddress, api: Api) -> Result<(), MediaError> {
+        if self.is_known_missing(engine, api) {
+            return Err(PromptError::NoRenderRoute.into());
+        }
+        let sent = self.tensor_senders.get(engine);
+        if sent.is_some_and(|at| at.elapsed() < TENSOR_SENDER_TIME) {
+            return Err(MediaError::SendsTensors);
+        }
+        Ok(())
+    }
+
+    fn is_known_missing(&self, engine: &EngineAddress, api: Api) -> bool {
+        let missed = self.missing_routes.get(&(engine.clone(), api));
+        missed.is_some_and(|at| at.elapsed() < MISSING_ROUTE_TIME)
+    }
+
+    fn record_missing(&self, engine: &EngineAddress, api: Api) {
+        self.missing_routes
+            .insert((engine.clone(), api), Instant::now());
+    }
+
+    async fn render_media(
+        &self,
+        request: &MediaRequest,
+        engine: RenderTarget<'_>,
+        headers: &HeaderMap,
+    ) -> Result<RenderedMedia, MediaError> {
+        let address = engine.address();
+        self.check_media(address, request.api)?;
+        let call = EngineCall::post(render_path(request.api), request.body.clone())
+            .with_headers(headers.clone());
+        let max_bytes = request.max_response_bytes;
+        let mut result = self.call_with_media(engine, call.clone(), max_bytes).await;
+        let has_failed = matches!(result, Err(MediaError::Render(PromptError::Failed(_))));
+        if has_failed && self.lacks_route(engine, call).await {
+            result = Err(PromptError::NoRenderRoute.into());
+        }
+        match &result {
+            Err(MediaError::Render(PromptError::NoRenderRoute)) => {
+                self.record_missing(address, request.api);
+            }
+            Err(MediaError::SendsTensors) => {
+                self.tensor_senders.insert(address.clone(), Instant::now());
+            }
+            _ => {}
+        }
+        result
+    }
+
+    async fn call_with_media(
+        &self,
+        engine: RenderTarget<'_>,
+        call: EngineCall,
+        max_bytes: usize,
+    ) -> Result<RenderedMedia, MediaError> {
+        match engine {
+            RenderTarget::Trusted(address) => {
+                media_of(self.client.fetch(address, call, max_bytes).await).await
+            }
+            RenderTarget::Metered(reader, engine) => {
+                let calls = reader.calls_to(engine.clone());
+                let read = async move { media_of(calls.json_up_to(call, max_bytes).await).await };
+                on_reader_thread(read).await
+            }
+        }
+    }
+
     async fn render(
         &self,
         request: &PromptRequest,
@@ -107,18 +215,14 @@ impl Renderer {
         let call =
             |path: String| EngineCall::post(path, body.clone()).with_headers(headers.clone());
         let has_tokenize = !matches!(request.api, Api::Responses | Api::Messages);
-        let route = (engine.address().clone(), request.api);
-        let is_missing = self
-            .missing_routes
-            .get(&route)
-            .is_some_and(|at| at.elapsed() < MISSING_ROUTE_TIME);
+        let is_missing = self.is_known_missing(engine.address(), request.api);
         if !is_missing && request.api != Api::SglangGenerate {
             match self
-                .call_render_route(engine, call(format!("{}/render", request.api.path())))
+                .call_render_route(engine, call(render_path(request.api)))
                 .await
             {
                 Err(PromptError::NoRenderRoute) => {
-                    self.missing_routes.insert(route, Instant::now());
+                    self.record_missing(engine.address(), request.api);
                 }
                 // A proxy may allow only the routes that it knows.
                 Err(PromptError::Rejected(403 | 404)) if has_tokenize => {}
@@ -131,24 +235,26 @@ impl Renderer {
         unless_truncated(self.call(engine, call("/tokenize".into())).await?, request)
     }
 
-    /// A server that lacks the route may close the connection before it has read a long body. An empty request tells.
     async fn call_render_route(
         &self,
         engine: RenderTarget<'_>,
         call: EngineCall,
     ) -> Result<Bytes, PromptError> {
+        let result = self.call(engine, call.clone()).await;
+        let has_failed = matches!(result, Err(PromptError::Failed(_)));
+        if has_failed && self.lacks_route(engine, call).await {
+            return Err(PromptError::NoRenderRoute);
+        }
+        result
+    }
+
+    /// A server that lacks the route may close the connection before it has read a long body. An empty request tells.
+    async fn lacks_route(&self, engine: RenderTarget<'_>, failed: EngineCall) -> bool {
         let empty = EngineCall {
             body: "{}".into(),
-            ..call.clone()
+            ..failed
         };
-        let result = self.call(engine, call).await;
-        let is_missing = matches!(result, Err(PromptError::Failed(_)))
-            && self.call(engine, empty).await == Err(PromptError::NoRenderRoute);
-        if is_missing {
-            Err(PromptError::NoRenderRoute)
-        } else {
-            result
-        }
+        self.call(engine, empty).await == Err(PromptError::NoRenderRoute)
     }
 
     async fn call(&self, engine: RenderTarget<'_>, call: EngineCall) -> Result<Bytes, PromptError> {
@@ -166,11 +272,33 @@ impl Renderer {
     }
 }
 
+fn render_path(api: Api) -> String {
+    format!("{}/render", api.path())
+}
+
 async fn ids_of(response: Result<(StatusCode, Bytes), EngineError>) -> Result<Bytes, PromptError> {
+    let body = successful_body(response)?;
+    let ids = large_work::run(body.len(), || read_ids(&body)).await;
+    ids.ok_or_else(|| PromptError::Failed("the response has no token ids".into()))
+}
+
+async fn media_of(
+    response: Result<(StatusCode, Bytes), EngineError>,
+) -> Result<RenderedMedia, MediaError> {
+    if matches!(response, Err(EngineError::TooLarge(_))) {
+        return Err(MediaError::SendsTensors);
+    }
+    let body = successful_body(response)?;
+    let rendered = large_work::run(body.len(), || RenderedMedia::parse(&body)).await;
+    rendered.ok_or(MediaError::NoHashes)
+}
+
+fn successful_body(
+    response: Result<(StatusCode, Bytes), EngineError>,
+) -> Result<Bytes, PromptError> {
     let (status, body) = response.map_err(|error| PromptError::Failed(error.to_string()))?;
     if status.is_success() {
-        let ids = large_work::run(body.len(), || read_ids(&body)).await;
-        ids.ok_or_else(|| PromptError::Failed("the response has no token ids".into()))
+        Ok(body)
     } else if is_missing_route(status, &body) {
         Err(PromptError::NoRenderRoute)
     } else if status.is_server_error() {

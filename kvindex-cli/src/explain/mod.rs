@@ -185,7 +185,7 @@ async fn summarize(
             let response = explain(args, client, prompt.clone())
                 .await
                 .with_context(place)?;
-            summary.add(number, &prompt.token_ids_le, &response);
+            summary.add(number, &prompt, &response);
             no_match = response.no_match;
         }
     }

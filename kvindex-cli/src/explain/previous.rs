@@ -1,5 +1,6 @@
 //! `explain --previous`: shows what has changed between two requests, and how many cached tokens that costs.
 
+use kvindex_client::v1;
 use kvindex_core::query::Tokens;
 use serde::Serialize;
 use std::process::ExitCode;
@@ -91,6 +92,9 @@ async fn compare_prompts(
     if !has_other_cache {
         let pairs = old_ids.iter().zip(&new_ids);
         common_tokens = pairs.take_while(|(old, new)| old == new).count();
+        if let Some(offset) = first_other_item(&old.prompt.items, &new.prompt.items) {
+            common_tokens = common_tokens.min(offset);
+        }
     }
     let lost_tokens = old_ids.len().min(new_ids.len()) - common_tokens;
     let mut difference = None;
@@ -107,6 +111,13 @@ async fn compare_prompts(
         difference,
         estimate: new.estimate.or(old.estimate),
     })
+}
+
+/// Returns the position of the first item that only one prompt has. Different images have the same tokens.
+fn first_other_item(old: &[v1::PromptItem], new: &[v1::PromptItem]) -> Option<usize> {
+    let common = old.iter().zip(new).take_while(|(old, new)| old == new).count();
+    let others = old.get(common).into_iter().chain(new.get(common));
+    others.map(|item| item.offset as usize).min()
 }
 
 impl Comparison {

@@ -1,8 +1,9 @@
 //! `explain --prompts`: sums up, over many prompts, what the best worker has cached and why the rest is missing.
 
 use kvindex_client::v1;
-use kvindex_core::SequenceHash;
-use kvindex_core::hash::local_hash_of_le_bytes;
+use kvindex_core::hash::{HashScheme, ItemForm};
+use kvindex_core::query::{PromptItem, Tokens};
+use kvindex_core::{Prompt, Query, SequenceHash};
 use serde::Serialize;
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashSet};
@@ -29,9 +30,22 @@ pub(super) struct Summary {
     new_from: BTreeMap<u64, (u64, Vec<u64>)>,
 }
 
+/// Returns the hashes of a prompt's tokens and items. Different images have the same tokens.
+fn block_hashes(prompt: &v1::Prompt, block_size: u32) -> Vec<SequenceHash> {
+    let mut items = Vec::new();
+    for item in &prompt.items {
+        items.push(PromptItem::new(&item.identifier, item.offset, item.length));
+    }
+    let tokens = Tokens::LeBytes(&prompt.token_ids_le);
+    let scheme = HashScheme::default().with_items(ItemForm::WithOffset);
+    Query::new("", Prompt::tokens(tokens, None, &items))
+        .block_hashes(block_size, scheme)
+        .into_owned()
+}
+
 impl Summary {
-    /// Adds the prompt in `line`, with its packed token IDs.
-    pub(super) fn add(&mut self, line: u64, token_ids: &[u8], response: &v1::ExplainResponse) {
+    /// Adds the prompt in `line`, which has packed token IDs.
+    pub(super) fn add(&mut self, line: u64, prompt: &v1::Prompt, response: &v1::ExplainResponse) {
         self.prompts += 1;
         self.tokens += response.prompt_tokens;
         if let Some(no_match) = &response.no_match {
@@ -44,7 +58,7 @@ impl Summary {
         let Some(matched) = &worker.matched else {
             return;
         };
-        self.compare_with_earlier(line, token_ids, matched.block_size.max(1));
+        self.compare_with_earlier(line, prompt, matched.block_size.max(1));
         self.cached_tokens += matched.matched_tokens;
         let in_blocks = match matched.block_size {
             0 => response.prompt_tokens,
@@ -60,13 +74,10 @@ impl Summary {
         );
     }
 
-    fn compare_with_earlier(&mut self, line: u64, token_ids: &[u8], block_size: u32) {
-        let mut parent = None;
+    fn compare_with_earlier(&mut self, line: u64, prompt: &v1::Prompt, block_size: u32) {
         let mut repeated = 0;
         let mut new = 0;
-        for block in token_ids.chunks_exact(4 * block_size as usize) {
-            let hash = SequenceHash::chain(parent, local_hash_of_le_bytes(block));
-            parent = Some(hash);
+        for hash in block_hashes(prompt, block_size) {
             let count = if self.seen_blocks.insert(hash) {
                 &mut new
             } else {

@@ -19,7 +19,8 @@ mod workers;
 
 use futures_util::future::join_all;
 use kvindex_client::{Client, v1};
-use kvindex_core::hash::HashScheme;
+use kvindex_core::EngineKind;
+use kvindex_core::hash::{HashScheme, ItemForm};
 use kvindex_engines::{BlockHashing, EngineCall, EngineClient, EngineReader, ServedModels};
 use kvindex_kubernetes::PoolPod;
 use kvindex_net::ServerTrust;
@@ -275,7 +276,15 @@ impl Fleet {
         let (block_size, lookahead) = first;
         // A prompt without a salt has the same hashes, whether they would cover a salt or not.
         let salt = hashings.iter().all(|hashing| hashing.salt);
+        let has_items = engine.model.kind == EngineKind::Vllm
+            && hashings.iter().all(|hashing| hashing.item_offsets);
+        let items = if has_items {
+            ItemForm::WithOffset
+        } else {
+            ItemForm::Hidden
+        };
         let scheme = HashScheme::default()
+            .with_items(items)
             .with_salt(salt)
             .with_lookahead(lookahead.try_into().ok()?);
         hashings

@@ -49,6 +49,8 @@ pub(crate) struct RenderLoad {
     /// Calls with short prompts that have missed their deadline.
     pub(crate) overdue: usize,
     pub(crate) bytes: usize,
+    /// Calls with images or other media.
+    pub(crate) with_media: usize,
 }
 
 /// An engine's breaker, with a copy of its condition, so that reading that needs no lock of the whole fleet.

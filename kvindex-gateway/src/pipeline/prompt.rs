@@ -15,7 +15,7 @@ use super::caller::Caller;
 use super::candidates::EligibleEngines;
 use super::length::{PromptLength, most_computed_tokens};
 use super::outcome::{BlindReason, MatchedPart, OtherRequest, Outcome};
-use super::rendering::{RenderJob, Rendered};
+use super::rendering::{KnownMedia, MediaCredit, MediaJob, RenderJob, Rendered};
 use super::request::ClientRequest;
 use super::short_prompts::outcome_without_rendering;
 use super::turns::{Turn, TurnSender};
@@ -46,6 +46,8 @@ pub(crate) struct PreparedPrompt {
     pub(super) turn: Option<Arc<Turn>>,
     /// Where the query's hashes come from, if it has a known beginning.
     source: Option<BeginningSource>,
+    /// Set if that beginning has media, and an engine has served it in an earlier turn.
+    media_credit: Option<Arc<MediaCredit>>,
 }
 
 impl PreparedPrompt {
@@ -81,8 +83,17 @@ impl PreparedPrompt {
         };
         let tokens = query.sequence_hashes.len() as u32 * query.block_size;
         let least = least_match_of_beginning(tokens, query.block_size);
-        if self.outcome.unknown().is_none() && cached_tokens < u64::from(least) {
+        if self.outcome.unknown().is_some() {
+            return;
+        }
+        let is_missed = cached_tokens < u64::from(least);
+        if is_missed {
             source.record_missed();
+        }
+        match &self.media_credit {
+            Some(credit) if is_missed => credit.record_miss(),
+            Some(credit) => credit.record_hit(),
+            None => {}
         }
     }
 
@@ -169,6 +180,7 @@ impl Pipeline {
             affinity: None,
             turn: None,
             source: None,
+            media_credit: None,
         };
         let (prompt, caller) = match self.read_prompt(request, engines).await {
             Ok(found) => found,
@@ -189,6 +201,9 @@ impl Pipeline {
             Outcome::Blind(BlindReason::StoredPrompt)
         } else if prepared.query.is_none() {
             Outcome::Blind(BlindReason::NotIndexed)
+        } else if let Some(known) = self.known_media(request, engines, &prepared, &prompt) {
+            prepared.media_credit = known.credit;
+            prepared.add_rendered(Rendered::Beginning(known.beginning), &prompt)
         } else if let Some(outcome) =
             outcome_without_rendering(request, &prompt, engines, self.options.short_prompt_bytes)
         {
@@ -227,6 +242,30 @@ impl Pipeline {
             }
         }
         prepared
+    }
+
+    /// Returns the known beginning of a request if it includes an image. Has new images rendered for later requests.
+    fn known_media(
+        &self,
+        request: &ClientRequest,
+        engines: &EligibleEngines,
+        prepared: &PreparedPrompt,
+        prompt: &Arc<PromptRequest>,
+    ) -> Option<KnownMedia> {
+        if !prompt.outline.has_embedded_media() {
+            return None;
+        }
+        let job = MediaJob {
+            prompt: Arc::clone(prompt),
+            api: request.api.ok()?,
+            body: request.body.clone()?,
+            body_bytes: request.body_bytes,
+            credentials: request.credentials.clone(),
+            scope: prepared.caller?.scope,
+            hashing: prepared.hashing?,
+        };
+        let renderers = engines.for_rendering(request, prepared.length);
+        self.rendering.known_media(job, &renderers)
     }
 
     /// Returns the request as a turn, if it has all messages of its conversation.

@@ -10,6 +10,7 @@ mod ext_proc;
 mod fitting_engines;
 mod floods;
 mod hidden_responses;
+mod images;
 mod index_loss;
 mod long_prompts;
 mod losses;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use kvindex_core::WorkerId;
 use kvindex_core::query::Tokens;
 use kvindex_engines::{
-    Api as EngineApi, EngineAddress, EngineModel, MAX_RENDERED_BYTES, ModelSelection,
+    Api as EngineApi, EngineAddress, EngineModel, MAX_MEDIA_REQUEST_BYTES, MediaError, MediaItem, MediaRequest, ModelSelection,
     PartialPrompt, PromptError, PromptRequest, RequestBody, select_model,
 };
 use kvindex_proto::v1;
@@ -25,11 +25,17 @@ const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 const MAX_ATTEMPTS: usize = 2;
 /// Further time for each byte. An idle engine needs less than half of it.
 const MICROS_PER_BYTE: u64 = 2;
+/// Further time for each image, of which at most so many count. An idle engine needs up to half of it.
+const TIME_PER_MEDIA: Duration = Duration::from_secs(1);
+const MAX_TIMED_MEDIA: usize = 16;
 /// Number of models that an error lists.
 const MAX_LISTED_MODELS: usize = 10;
 
 /// The error if there is no engine to ask.
 const NO_ADDRESS: &str = "no worker of this model has an HTTP address";
+
+/// The render route's hashes do not have the prefix that vLLM adds to them with this flag.
+const ADAPTER_WITH_MEDIA: &str = "if the engine runs with --enable-tower-connector-lora, a match of an adapter ends at the first image";
 
 /// Fields that an engine must not get with the node's API key, each with the reason.
 const REFUSED_FIELDS: [(&str, &str); 3] = [
@@ -53,6 +59,25 @@ struct RenderingEngine {
     target: Option<(EngineAddress, HeaderMap)>,
 }
 
+/// The model of a request, and the workers that may render it.
+struct RenderingModel<'a> {
+    tenant: &'a str,
+    /// The name in the request.
+    name: Option<&'a str>,
+    /// The name in the index.
+    indexed: &'a str,
+    engines: &'a [RenderingEngine],
+}
+
+/// A request's prompt, or a part of it.
+struct TokenizedPrompt {
+    /// Little-endian words.
+    token_ids: Bytes,
+    items: Vec<MediaItem>,
+    /// Why it is only a part.
+    estimate: Option<String>,
+}
+
 impl Api {
     pub(super) async fn tokenize(
         &self,
@@ -62,7 +87,7 @@ impl Api {
         let tenant = caller.tenant(Right::Read, &request.tenant)?;
         self.take(caller, Resource::TokenizeCalls, 1)?;
         caller.budget().continue_long().await;
-        let mebibytes = (request.text.len() + request.request.len()).min(MAX_RENDERED_BYTES) >> 20;
+        let mebibytes = (request.text.len() + request.request.len()).min(MAX_MEDIA_REQUEST_BYTES) >> 20;
         self.charge_tenant(caller, tenant, 1 + mebibytes)?;
 
         let (api, mut body) = read_body(request)?;
@@ -96,34 +121,41 @@ impl Api {
                 json!(served_name(&first.model, name.as_deref().unwrap_or(&model))).to_string(),
             );
         }
-        let prompt = PromptRequest::read(api, &body, first.model.kind)
-            .map_err(|error| invalid_prompt(&error))?;
-        let ids = match prompt.ids_without_engine() {
-            Some(ids) => ids.map_err(|error| invalid_prompt(&error))?,
-            None => {
-                self.render(tenant, name.as_deref(), &model, &prompt, &engines)
-                    .await?
-            }
+        let kind = first.model.kind;
+        let prompt = PromptRequest::read(api, &body, kind).map_err(|error| invalid_prompt(&error))?;
+        let rendering = RenderingModel {
+            tenant,
+            name: name.as_deref(),
+            indexed: &model,
+            engines: &engines,
         };
-        self.take(caller, Resource::AnswerBytes, ids.len())?;
-        let token_ids = Tokens::LeBytes(&ids).to_vec();
+        let mut tokenized = if prompt.partial == Some(PartialPrompt::BeforeMedia) {
+            let media = MediaRequest::read(&prompt, &body, kind);
+            self.render_with_media(&rendering, &prompt, media).await?
+        } else {
+            self.render_text(&rendering, &prompt).await?
+        };
+        if adapter.is_some() && !tokenized.items.is_empty() {
+            tokenized.estimate.get_or_insert_with(|| ADAPTER_WITH_MEDIA.into());
+        }
+        self.take(caller, Resource::AnswerBytes, tokenized.answer_bytes())?;
+        let token_ids = Tokens::LeBytes(&tokenized.token_ids).to_vec();
         let mut text = None;
         if request.with_text {
-            let decoded = self
-                .detokenize(tenant, &model, &token_ids, &engines)
-                .await?;
+            let decoded = self.detokenize(&rendering, &token_ids).await?;
             self.take(caller, Resource::AnswerBytes, decoded.len())?;
             text = Some(decoded);
         }
         Ok(v1::TokenizeResponse {
             text,
-            estimate: prompt.partial.map_or("", estimate_reason).into(),
+            estimate: tokenized.estimate.unwrap_or_default(),
             prompt: Some(v1::Prompt {
                 model,
                 tenant: tenant.into(),
                 lora_name: adapter,
                 cache_salt: prompt.cache_salt,
                 token_ids,
+                items: tokenized.items.into_iter().map(item_message).collect(),
                 ..v1::Prompt::default()
             }),
         })
@@ -194,25 +226,93 @@ impl Api {
         ApiError::for_field(kind, "model", message)
     }
 
+    /// Returns a prompt with its media. If these get no hashes, it returns the text before them, with the cause.
+    async fn render_with_media(
+        &self,
+        model: &RenderingModel<'_>,
+        prompt: &PromptRequest,
+        media: Result<MediaRequest, MediaError>,
+    ) -> Result<TokenizedPrompt, ApiError> {
+        let rendered = match media {
+            Ok(request) => self.render_media(model, &request).await,
+            Err(error) => Err(error),
+        };
+        let error = match rendered {
+            Ok(tokenized) => return Ok(tokenized),
+            Err(error) => error,
+        };
+        let cause = match &error {
+            MediaError::Render(error) => format!("{error}{}", remedy(error)),
+            _ => error.to_string(),
+        };
+        if prompt.ids_without_engine() == Some(Err(PromptError::Multimodal)) {
+            let message = format!("{}. Cause: {cause}", PromptError::Multimodal);
+            return Err(ApiError::invalid("request", message));
+        }
+        let mut text = self.render_text(model, prompt).await?;
+        text.estimate = text.estimate.map(|part| format!("{part}: {cause}"));
+        Ok(text)
+    }
+
+    /// Asks only one server, because the text may have to be rendered afterwards.
+    async fn render_media(
+        &self,
+        model: &RenderingModel<'_>,
+        request: &MediaRequest,
+    ) -> Result<TokenizedPrompt, MediaError> {
+        let Some((address, headers)) = self.tokenizers(model).into_iter().next() else {
+            return Err(PromptError::Failed(NO_ADDRESS.into()).into());
+        };
+        let timed_media = request.media_count().min(MAX_TIMED_MEDIA) as u32;
+        let timeout = time_limit(request.bytes_to_render()) + TIME_PER_MEDIA * timed_media;
+        let rendered = self
+            .engines
+            .media(model.tenant, request, &address, headers, timeout)
+            .await?;
+        let cut_reason = |_| {
+            let cause = MediaError::NotEmbedded;
+            format!("the match ends before one of the request's images or other media: {cause}")
+        };
+        Ok(TokenizedPrompt {
+            token_ids: rendered.token_ids,
+            items: rendered.items,
+            estimate: request.partial().map(cut_reason),
+        })
+    }
+
+    /// Returns a prompt up to its first media.
+    async fn render_text(
+        &self,
+        model: &RenderingModel<'_>,
+        prompt: &PromptRequest,
+    ) -> Result<TokenizedPrompt, ApiError> {
+        let token_ids = match prompt.ids_without_engine() {
+            Some(ids) => ids.map_err(|error| invalid_prompt(&error))?,
+            None => self.render(model, prompt).await?,
+        };
+        Ok(TokenizedPrompt {
+            token_ids,
+            items: Vec::new(),
+            estimate: prompt.partial.map(estimate_reason).map(str::to_owned),
+        })
+    }
+
     /// Returns the token ids from the model's render service, or else from one of its engines.
     async fn render(
         &self,
-        tenant: &str,
-        name: Option<&str>,
-        model: &str,
+        model: &RenderingModel<'_>,
         prompt: &PromptRequest,
-        engines: &[RenderingEngine],
     ) -> Result<Bytes, ApiError> {
-        let bytes = prompt.bytes_to_render().unwrap_or(0);
-        let timeout = ENGINE_TIMEOUT + Duration::from_micros(MICROS_PER_BYTE * bytes as u64);
+        let RenderingModel { tenant, name, .. } = *model;
+        let timeout = time_limit(prompt.bytes_to_render().unwrap_or(0));
         let mut failure = format!("{NO_ADDRESS}; register one, or use token ids");
-        for (address, headers) in self.tokenizers(model, engines) {
+        for (address, headers) in self.tokenizers(model) {
             let ids = self
                 .engines
                 .token_ids(tenant, prompt, &address, headers, timeout);
             let error = match ids.await {
                 Ok(ids) => return Ok(ids),
-                Err(PromptError::Rejected(404)) if name.is_some_and(|name| name != model) => {
+                Err(PromptError::Rejected(404)) if name.is_some_and(|name| name != model.indexed) => {
                     return Err(self.model_error(tenant, name));
                 }
                 Err(error) => error,
@@ -229,18 +329,15 @@ impl Api {
     /// Returns the text of token ids, from the same servers as [`Self::render`].
     async fn detokenize(
         &self,
-        tenant: &str,
-        model: &str,
+        model: &RenderingModel<'_>,
         token_ids: &[u32],
-        engines: &[RenderingEngine],
     ) -> Result<String, ApiError> {
-        let bytes = size_of_val(token_ids) as u64;
-        let timeout = ENGINE_TIMEOUT + Duration::from_micros(MICROS_PER_BYTE * bytes);
+        let timeout = time_limit(size_of_val(token_ids));
         let mut failure = NO_ADDRESS.to_owned();
-        for (address, headers) in self.tokenizers(model, engines) {
+        for (address, headers) in self.tokenizers(model) {
             let text = self
                 .engines
-                .text(tenant, token_ids, &address, headers, timeout);
+                .text(model.tenant, token_ids, &address, headers, timeout);
             match text.await {
                 Ok(text) => return Ok(text),
                 Err(error) => failure = format!("{address}: {error}"),
@@ -250,15 +347,12 @@ impl Api {
     }
 
     /// Returns the servers to try, each with its headers: the model's render service, or else some of its engines.
-    fn tokenizers(
-        &self,
-        model: &str,
-        engines: &[RenderingEngine],
-    ) -> Vec<(EngineAddress, HeaderMap)> {
+    fn tokenizers(&self, model: &RenderingModel<'_>) -> Vec<(EngineAddress, HeaderMap)> {
+        let engines = model.engines;
         // A tenant's own model may have the name of the operator's.
         let service = self
             .render_services
-            .get(model)
+            .get(model.indexed)
             .filter(|_| engines.iter().any(|engine| !engine.by_tenant));
         match service {
             Some(service) => vec![(service.clone(), self.engines.operator_headers())],
@@ -269,6 +363,26 @@ impl Api {
                 .collect(),
         }
     }
+}
+
+impl TokenizedPrompt {
+    fn answer_bytes(&self) -> usize {
+        let identifiers = self.items.iter().map(|item| item.identifier.len());
+        self.token_ids.len() + identifiers.sum::<usize>()
+    }
+}
+
+fn item_message(item: MediaItem) -> v1::PromptItem {
+    v1::PromptItem {
+        identifier: item.identifier,
+        offset: item.offset as u64,
+        length: item.length as u64,
+    }
+}
+
+/// Returns the time that one engine has for a call with so many bytes.
+fn time_limit(bytes: usize) -> Duration {
+    ENGINE_TIMEOUT + Duration::from_micros(MICROS_PER_BYTE * bytes as u64)
 }
 
 /// Returns the API and the body of the request to render.

@@ -13,7 +13,7 @@ use axum::http::{HeaderMap, HeaderValue, header};
 use bytes::Bytes;
 use kvindex_engines::{
     AskedEngine, DescribeError, DetokenizeError, EngineAddress, EngineClient, EngineReader,
-    PromptError, PromptRequest, Renderer, detokenize,
+    MediaError, MediaRequest, PromptError, PromptRequest, RenderedMedia, Renderer, detokenize,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -58,6 +58,10 @@ pub struct Engines {
     key_file: Option<PathBuf>,
     /// The header with the key; empty without one.
     credentials: ArcSwap<HeaderMap>,
+}
+
+fn render_timeout(time_limit: Duration) -> PromptError {
+    PromptError::Failed(format!("no response within {} s", time_limit.as_secs()))
 }
 
 /// Returns what the reader needs for one call on behalf of a tenant.
@@ -169,15 +173,26 @@ impl Engines {
         let ids = self
             .renderer
             .metered_token_ids(prompt, &self.reader, &engine);
-        let timed_out = |_| {
-            let seconds = time_limit.as_secs();
-            Err(PromptError::Failed(format!(
-                "no response within {seconds} s"
-            )))
-        };
         tokio::time::timeout(time_limit, ids)
             .await
-            .unwrap_or_else(timed_out)
+            .map_err(|_| render_timeout(time_limit))?
+    }
+
+    /// Like [`Self::token_ids`], for a request with its media.
+    pub(crate) async fn media(
+        &self,
+        tenant: &str,
+        request: &MediaRequest,
+        address: &EngineAddress,
+        headers: HeaderMap,
+        time_limit: Duration,
+    ) -> Result<RenderedMedia, MediaError> {
+        let turn = self.turns.take(tenant, CallQueue::Registration).await;
+        let engine = asked_for(tenant, address, headers, &turn);
+        let rendered = self.renderer.metered_media(request, &self.reader, &engine);
+        tokio::time::timeout(time_limit, rendered)
+            .await
+            .map_err(|_| render_timeout(time_limit))?
     }
 
     /// Has an engine convert token ids to text for a tenant. `time_limit` begins with the tenant's turn.

@@ -403,6 +403,10 @@ fn remedy_without_match(reason: &str) -> &'static str {
         Some(BlindReason::NoRenderRoute) => {
             "The engines do not give the token ids of this API. Start vLLM with --enable-scale-out."
         }
+        Some(BlindReason::Multimodal) => {
+            "A new image has no match, because no request waits for its hash. Later requests with it are matched if \
+             they contain it as base64, and vLLM runs with --enable-scale-out."
+        }
         Some(BlindReason::TokenizerLate | BlindReason::TokenizerSkipped) => {
             "The engines were too slow in giving the token ids. Give them more CPU, or raise the --tokenize-timeout \
              of the router or picker."

@@ -200,6 +200,47 @@ async fn the_prompt_has_the_indexed_model_the_adapter_and_the_salt() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn embedded_images_become_items_or_the_estimate_names_the_cause() {
+    let engine = start_engine();
+    let mut server = TestNode::start().await;
+    register(&mut server, &engine).await;
+    let text = json!({"type": "text", "text": "a"});
+    let image = json!({"type": "image_url", "image_url": {"url": "data:,AA"}});
+    let link = json!({"type": "image_url", "image_url": {"url": "http://a"}});
+    let tokenize_parts = async |model: &str, parts: Value| {
+        let request = json!({"model": model, "messages": [{"role": "user", "content": parts}]});
+        tokenize(&server, &request.to_string(), "").await
+    };
+
+    let (_, response) = tokenize_parts("served", json!([text, image])).await;
+    assert_eq!(response["prompt"]["items"], json!([]));
+    let estimate = response["estimate"].as_str().unwrap();
+    assert!(estimate.contains("does not tell the hashes"), "{estimate}");
+    let (status, error) = tokenize_parts("served", json!([image])).await;
+    assert!(
+        status == 400 && error.to_string().contains("does not tell the hashes"),
+        "{error}"
+    );
+
+    let with_hashes = r#"{"token_ids": [1, 2], "features":
+        {"mm_hashes": {"image": ["h"]}, "mm_placeholders": {"image": [{"offset": 1, "length": 1}]}}}"#;
+    engine.answer("/v1/chat/completions/render", with_hashes);
+    for (model, parts, cause) in [
+        ("served", json!([image, text]), ""),
+        ("served", json!([image, link]), "base64"),
+        ("sql", json!([image]), "--enable-tower-connector-lora"),
+    ] {
+        let (_, response) = tokenize_parts(model, parts).await;
+        let item = json!({"identifier": "h", "offset": 1, "length": 1});
+        assert_eq!(response["prompt"]["items"], json!([item]), "{response}");
+        let estimate = response["estimate"].as_str().unwrap();
+        assert!(estimate.contains(cause), "{estimate}");
+        assert_eq!(estimate.is_empty(), cause.is_empty(), "{estimate}");
+    }
+    assert!(rendered(&engine).iter().all(|body| !body.contains("http://a")));
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn refused_requests_name_the_remedy_and_are_not_rendered() {
     let engine = start_engine();
     let mut server = TestNode::start().await;

@@ -1,5 +1,6 @@
 //! Converts answers to protocol messages.
 
+use kvindex_core::hash::ItemForm;
 use kvindex_core::engine::GroupKind;
 use kvindex_core::internal::Namespace;
 use kvindex_core::query::{NoMatch, Reason, TierMatch};
@@ -173,6 +174,7 @@ pub(crate) fn block_hashing(namespace: &Namespace) -> v1::BlockHashing {
         block_size: namespace.block_size,
         salt: namespace.scheme.salt,
         lookahead: namespace.scheme.lookahead.into(),
+        item_offsets: namespace.scheme.items == ItemForm::WithOffset,
     }
 }
 

@@ -807,18 +807,20 @@ class ShardPosition(_message.Message):
     def __init__(self, applied: _Optional[int] = ..., age_ms: _Optional[int] = ...) -> None: ...
 
 class BlockHashing(_message.Message):
-    __slots__ = ("tenant", "model", "block_size", "salt", "lookahead")
+    __slots__ = ("tenant", "model", "block_size", "salt", "lookahead", "item_offsets")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     BLOCK_SIZE_FIELD_NUMBER: _ClassVar[int]
     SALT_FIELD_NUMBER: _ClassVar[int]
     LOOKAHEAD_FIELD_NUMBER: _ClassVar[int]
+    ITEM_OFFSETS_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     model: str
     block_size: int
     salt: bool
     lookahead: int
-    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., block_size: _Optional[int] = ..., salt: bool = ..., lookahead: _Optional[int] = ...) -> None: ...
+    item_offsets: bool
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., block_size: _Optional[int] = ..., salt: bool = ..., lookahead: _Optional[int] = ..., item_offsets: bool = ...) -> None: ...
 
 class Pool(_message.Message):
     __slots__ = ("pool_id", "model", "tenant", "state", "reason")

@@ -3,6 +3,11 @@
 //! A long prompt with a known beginning does not wait: it is rendered later, and only if the next turns need that
 //! ([`RenderTime`]). Other prompts wait up to a deadline that grows with their length. A call goes on after its deadline,
 //! so that its result is remembered.
+//!
+//! All this is about the text before a prompt's first image. `media.rs` renders the rest, and no request waits for that.
+
+mod media;
+mod media_credit;
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
@@ -10,6 +15,7 @@ use kvindex_engines::{
     BlockHashing, EngineAddress, EngineClient, KnownBeginning, MAX_RENDERED_BYTES, PromptError,
     PromptMemory, PromptRequest, Renderer, Renewal, large_work,
 };
+use kvindex_net::LogThrottle;
 use kvindex_scheduler::internal::{LONG_PROMPT_TOKENS, RenderTime};
 use std::cmp::Reverse;
 use std::pin::pin;
@@ -22,6 +28,9 @@ use super::candidates::EligibleEngines;
 use super::outcome::BlindReason;
 use crate::budget::Budget;
 use crate::fleet::{Engine, LiveState};
+pub(super) use media::{KnownMedia, MediaJob};
+pub(super) use media_credit::MediaCredit;
+use media_credit::MediaCredits;
 
 /// A healthy engine renders this much within the deadline. Only such a call shows that its tokenizer is slow.
 const SHORT_BYTES: usize = 32 << 10;
@@ -84,6 +93,9 @@ pub(super) struct Rendering {
     budget: Arc<Budget>,
     timeout: Duration,
     service: Option<Tokenizer>,
+    media_credits: MediaCredits,
+    /// Limits the log lines about engines that render no media.
+    media_problems: LogThrottle,
 }
 
 /// An engine or the render service.
@@ -114,6 +126,8 @@ impl Rendering {
             budget: Budget::new(MAX_CALL_BYTES),
             timeout: options.tokenize_timeout,
             service: options.render_service.clone().map(service),
+            media_credits: MediaCredits::default(),
+            media_problems: LogThrottle::default(),
         })
     }
 
@@ -161,20 +175,31 @@ impl Rendering {
 
     /// Returns the tokenizer to call, and the one to call if that fails.
     fn tokenizers(&self, engines: &EligibleEngines) -> Vec<Tokenizer> {
+        self.tokenizers_among(engines, |_| true)
+    }
+
+    /// Like [`Self::tokenizers`], of the servers for which `accepts` is true. There may be none.
+    fn tokenizers_among(
+        &self,
+        engines: &EligibleEngines,
+        accepts: impl Fn(&EngineAddress) -> bool,
+    ) -> Vec<Tokenizer> {
+        let accepted = || engines.engines().rev().filter(|engine| accepts(&engine.address));
         // Of equal engines, the one that was chosen last is the least likely to get this request.
         let load = |engine: &&Arc<Engine>| {
             let renders = *engine.state.renders.lock();
             (renders, Reverse(engine.state.last_chosen()))
         };
-        let best = engines.engines().rev().min_by_key(load);
+        let best = accepted().min_by_key(load);
         let is_other = |engine: &&Arc<Engine>| best.is_none_or(|best| !Arc::ptr_eq(best, engine));
-        let second = engines.engines().rev().filter(is_other).min_by_key(load);
+        let second = accepted().filter(is_other).min_by_key(load);
         let tokenizer = |engine: &Arc<Engine>| Tokenizer {
             address: engine.address.clone(),
             state: Arc::clone(&engine.state),
             is_service: false,
         };
-        let service = self.service.clone().filter(|service| !service.is_slow());
+        let is_usable = |service: &Tokenizer| !service.is_slow() && accepts(&service.address);
+        let service = self.service.clone().filter(is_usable);
         service
             .into_iter()
             .chain(best.into_iter().chain(second).map(tokenizer))

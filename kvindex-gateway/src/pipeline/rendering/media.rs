@@ -1,0 +1,177 @@
+//! Matches prompts with images or other media by their known beginning, and has new media rendered in the background.
+//!
+//! An engine may need half a second for a new image, so no request waits for that. These calls take CPU time from the
+//! engines' own requests, so only a few are open at a time. A request that finds no free place is not rendered, and its next
+//! turn tries again. See `docs/decisions/0077-images.md`.
+
+use axum::http::HeaderMap;
+use kvindex_core::EngineKind;
+use kvindex_engines::{
+    Api, BlockHashing, EngineAddress, KnownBeginning, MAX_MEDIA_REQUEST_BYTES, MediaError,
+    MediaRequest, PromptError, PromptRequest, RenderedMedia, RequestBody, large_work,
+};
+use kvindex_scheduler::internal::RenderTime;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+use super::media_credit::MediaCredit;
+use super::{CALL_OVERHEAD, OVERTIME, OpenCall, Rendering, Tokenizer};
+use crate::pipeline::candidates::EligibleEngines;
+
+/// Open calls with media at one engine. Its own requests may wait behind each of them, and with a single one, the second of
+/// two conversations that begin together would not be rendered.
+const MAX_CALLS_PER_ENGINE: usize = 2;
+/// Time by which the request itself is ahead of its rendering, in case both go to one engine.
+const HEAD_START: Duration = Duration::from_millis(50);
+
+/// A request that contains the bytes of its first media.
+#[derive(Debug)]
+pub(in crate::pipeline) struct MediaJob {
+    pub(in crate::pipeline) prompt: Arc<PromptRequest>,
+    pub(in crate::pipeline) api: Api,
+    pub(in crate::pipeline) body: RequestBody,
+    pub(in crate::pipeline) body_bytes: usize,
+    pub(in crate::pipeline) credentials: HeaderMap,
+    /// The caller's scope, and the index's hashing.
+    pub(in crate::pipeline) scope: u64,
+    pub(in crate::pipeline) hashing: BlockHashing,
+}
+
+/// A known beginning that includes media.
+#[derive(Debug)]
+pub(in crate::pipeline) struct KnownMedia {
+    pub(in crate::pipeline) beginning: KnownBeginning,
+    /// Set in a later turn, whose match shows whether the hashes are those of the engines.
+    pub(in crate::pipeline) credit: Option<Arc<MediaCredit>>,
+}
+
+/// An open call with media. It never counts as overdue, because its time depends on the client's images.
+struct MediaCall(OpenCall);
+
+impl Rendering {
+    /// Returns the beginning of a request if a known one includes media, and renders the request later if it must.
+    pub(in crate::pipeline) fn known_media(
+        self: &Arc<Self>,
+        job: MediaJob,
+        engines: &EligibleEngines,
+    ) -> Option<KnownMedia> {
+        if !job.hashing.covers_media() || self.media_credits.is_paused(job.scope) {
+            return None;
+        }
+        let outline = &job.prompt.outline;
+        let beginning = self.memory.recall_media(job.scope, outline, job.hashing);
+        let known = beginning.map(|beginning| KnownMedia {
+            beginning,
+            credit: outline.has_history.then(|| self.media_credits.of(job.scope)),
+        });
+        let is_current = |known: &KnownMedia| known.beginning.render_time == RenderTime::Never;
+        if !known.as_ref().is_some_and(is_current) && job.body_bytes <= MAX_MEDIA_REQUEST_BYTES {
+            self.spawn_media(job, engines);
+        }
+        known
+    }
+
+    /// Renders in a task of its own, unless no server can take the call now.
+    fn spawn_media(self: &Arc<Self>, job: MediaJob, engines: &EligibleEngines) {
+        let accepts = |address: &EngineAddress| self.renderer.may_render_media(address, job.api);
+        let mut tokenizers = self.tokenizers_among(engines, accepts).into_iter();
+        let bytes = job.body_bytes;
+        // Opened at once, so that the next request sees it.
+        let Some(first) = tokenizers.find_map(|tokenizer| MediaCall::open(tokenizer, bytes)) else {
+            return;
+        };
+        // The service may lack a model or an adapter that the engines have. An image that has made an engine fail is not
+        // sent to another one.
+        let second = if first.0.tokenizer.is_service {
+            tokenizers.next()
+        } else {
+            None
+        };
+        let rendering = Arc::clone(self);
+        let kind = engines.kind();
+        let lease = self.budget.lease(2 * bytes + CALL_OVERHEAD);
+        tokio::spawn(async move {
+            let work = rendering.render_and_remember_media(job, kind, first, second);
+            // Without the memory, the request is not rendered, as without a free place.
+            let _ = lease.run(work).await;
+        });
+    }
+
+    async fn render_and_remember_media(
+        &self,
+        job: MediaJob,
+        kind: EngineKind,
+        mut call: MediaCall,
+        second: Option<Tokenizer>,
+    ) {
+        let MediaJob { prompt, body, .. } = job;
+        // The closure drops the client's request, which this task must not keep in memory.
+        let read = move || MediaRequest::read(&prompt, &body, kind);
+        let Ok(request) = large_work::run(job.body_bytes, read).await else {
+            return;
+        };
+        sleep(HEAD_START).await;
+        let mut rendered = self.call_with_media(&request, &job.credentials, &call).await;
+        if rendered.is_none()
+            && let Some(tokenizer) = second
+            && let Some(next) = MediaCall::open(tokenizer, job.body_bytes)
+        {
+            call = next;
+            rendered = self.call_with_media(&request, &job.credentials, &call).await;
+        }
+        if let Some(rendered) = rendered {
+            large_work::run(rendered.token_ids.len(), || {
+                self.memory
+                    .remember_media(job.scope, &request, &rendered, job.hashing);
+            })
+            .await;
+        }
+    }
+
+    async fn call_with_media(
+        &self,
+        request: &MediaRequest,
+        credentials: &HeaderMap,
+        call: &MediaCall,
+    ) -> Option<RenderedMedia> {
+        let address = &call.0.tokenizer.address;
+        let rendered = self.renderer.media(request, address, credentials);
+        let error = match timeout(OVERTIME, rendered).await {
+            Ok(Ok(rendered)) => return Some(rendered),
+            // The client gets the same error for its request.
+            Ok(Err(MediaError::Render(PromptError::Rejected(400 | 401 | 422)))) => return None,
+            Ok(Err(error)) => error,
+            Err(_) => PromptError::Failed("timed out".into()).into(),
+        };
+        if self.media_problems.is_due() {
+            tracing::warn!(
+                engine = address.authority,
+                %error,
+                "images not rendered; their prompts are matched up to the first image"
+            );
+        }
+        None
+    }
+}
+
+impl MediaCall {
+    /// Returns `None` if the engine is slow, or has its limit of calls. A render service has no other work to delay.
+    fn open(tokenizer: Tokenizer, bytes: usize) -> Option<Self> {
+        {
+            let mut renders = tokenizer.state.renders.lock();
+            let is_full = !tokenizer.is_service && renders.with_media >= MAX_CALLS_PER_ENGINE;
+            if is_full || renders.overdue > 0 {
+                return None;
+            }
+            renders.with_media += 1;
+        }
+        Some(Self(OpenCall::new(tokenizer, bytes)))
+    }
+}
+
+impl Drop for MediaCall {
+    fn drop(&mut self) {
+        self.0.tokenizer.state.renders.lock().with_media -= 1;
+    }
+}

@@ -1,0 +1,143 @@
+//! Stops matching a caller's images for a while if their hashes are not those of the engines' events.
+//!
+//! vLLM's hash of an image covers the model's path and the processor's flags, and with `--enable-tower-connector-lora` the
+//! adapter. So a server may render another hash than the engine that has the image. The scheduler then takes each turn for
+//! evicted, and moves conversations that would have stayed at their engines without any match.
+//!
+//! A later turn that finds its beginning earns a credit, and one that does not costs a credit. For example, a new caller has
+//! 4. After 100 good turns it has the maximum of 64, and a drained engine that moves 20 of its conversations leaves 44. With
+//! wrong hashes, the fourth turn uses the last credit, and the caller is matched only up to its first image for ten minutes.
+
+use kvindex_net::LogThrottle;
+use parking_lot::Mutex;
+use quick_cache::sync::Cache;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Turns that a new caller may miss. Each costs the prefill of a conversation.
+const FIRST_CREDITS: u32 = 4;
+/// Turns that may miss in a row after many hits: about the conversations of an engine that leaves.
+const MAX_CREDITS: u32 = 64;
+/// Time without matches of media. Afterwards the caller is new again, because the engines may have changed.
+const PAUSE: Duration = Duration::from_secs(600);
+/// Number of remembered callers. One that is forgotten is new again.
+const REMEMBERED: usize = 16_384;
+
+/// The credits of all callers, by their scope. A scope includes model and adapter.
+#[derive(Debug)]
+pub(super) struct MediaCredits {
+    by_scope: Cache<u64, Arc<MediaCredit>>,
+    pauses: Arc<LogThrottle>,
+}
+
+/// The evidence for the hashes of one caller's media.
+#[derive(Debug)]
+pub(in crate::pipeline) struct MediaCredit {
+    state: Mutex<CreditState>,
+    /// Limits the log lines of all callers.
+    pauses: Arc<LogThrottle>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum CreditState {
+    /// At least one credit is left.
+    Matching { credits: u32 },
+    Paused { until: Instant },
+}
+
+impl Default for MediaCredits {
+    fn default() -> Self {
+        Self {
+            by_scope: Cache::new(REMEMBERED),
+            pauses: Arc::default(),
+        }
+    }
+}
+
+impl MediaCredits {
+    /// Returns a caller's credit, and creates it for a new caller.
+    pub(super) fn of(&self, scope: u64) -> Arc<MediaCredit> {
+        if let Some(credit) = self.by_scope.get(&scope) {
+            return credit;
+        }
+        let credits = FIRST_CREDITS;
+        let credit = Arc::new(MediaCredit {
+            state: Mutex::new(CreditState::Matching { credits }),
+            pauses: Arc::clone(&self.pauses),
+        });
+        self.by_scope.insert(scope, Arc::clone(&credit));
+        credit
+    }
+
+    /// Returns true if a caller's media are neither rendered nor matched. Forgets a caller whose pause is over.
+    pub(super) fn is_paused(&self, scope: u64) -> bool {
+        let state = self.by_scope.get(&scope).map(|credit| *credit.state.lock());
+        let Some(CreditState::Paused { until }) = state else {
+            return false;
+        };
+        if Instant::now() < until {
+            return true;
+        }
+        self.by_scope.remove(&scope);
+        false
+    }
+}
+
+impl MediaCredit {
+    /// Records that the engine of a later turn has its beginning.
+    pub(in crate::pipeline) fn record_hit(&self) {
+        if let CreditState::Matching { credits } = &mut *self.state.lock() {
+            *credits = MAX_CREDITS.min(*credits + 1);
+        }
+    }
+
+    /// Records that the engine of a later turn lacks its beginning.
+    pub(in crate::pipeline) fn record_miss(&self) {
+        let mut state = self.state.lock();
+        let CreditState::Matching { credits } = &mut *state else {
+            return;
+        };
+        *credits -= 1;
+        if *credits > 0 {
+            return;
+        }
+        let until = Instant::now() + PAUSE;
+        *state = CreditState::Paused { until };
+        if self.pauses.is_due() {
+            tracing::warn!(
+                seconds = PAUSE.as_secs(),
+                "a client's conversations do not find their images; pausing these matches. Unless the images were evicted, give all engines and the render service the same model path and --mm-* flags"
+            );
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn misses_until_pause(credits: &MediaCredits, scope: u64) -> u32 {
+        let mut misses = 0;
+        while !credits.is_paused(scope) {
+            credits.of(scope).record_miss();
+            misses += 1;
+        }
+        misses
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn misses_pause_only_their_caller_and_only_for_a_while() {
+        let credits = MediaCredits::default();
+        assert_eq!(misses_until_pause(&credits, 1), FIRST_CREDITS);
+        credits.of(1).record_hit();
+        assert!(credits.is_paused(1) && !credits.is_paused(2));
+
+        tokio::time::advance(PAUSE).await;
+        assert!(!credits.is_paused(1));
+        for _ in 0..1000 {
+            credits.of(1).record_hit();
+        }
+        assert_eq!(misses_until_pause(&credits, 1), MAX_CREDITS);
+    }
+}
