@@ -7,6 +7,7 @@ import argparse
 import json
 import logging
 import random
+import re
 
 import aiohttp
 from aiohttp import web
@@ -17,6 +18,8 @@ from kvindex import AsyncClient, CallError, EngineList, v1
 ATTEMPTS = 2
 # A guess of the prompt's length, for a request without token ids.
 BYTES_PER_TOKEN = 4
+# An image or a sound, whose size says nothing about its tokens.
+BASE64 = re.compile(rb"[A-Za-z0-9+/]{256,}")
 # No limit for the whole request, because a long answer takes minutes.
 ENGINE_TIMEOUT = aiohttp.ClientTimeout(total=None, sock_connect=2)
 
@@ -65,7 +68,7 @@ class Router:
             return {
                 "prompt": v1.Prompt(model=self.model),
                 "unmatched": "tokenizer_failed",
-                "total_tokens": len(body) // BYTES_PER_TOKEN,
+                "total_tokens": len(BASE64.sub(b"", body)) // BYTES_PER_TOKEN,
             }
 
     async def choose(self, fields, failed):

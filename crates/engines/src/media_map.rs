@@ -98,7 +98,9 @@ impl MediaMap {
 
 fn span_around(media: &[EmbeddedMedia], items: &[MediaItem]) -> Span {
     let start = Position {
-        bytes: media.first().map_or(0, |first| first.end.bytes - MEDIA_BYTES),
+        bytes: media
+            .first()
+            .map_or(0, |first| first.end.bytes - MEDIA_BYTES),
         tokens: items.first().map_or(0, |first| first.offset),
     };
     let end = Position {

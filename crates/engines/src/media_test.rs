@@ -157,7 +157,8 @@ fn engine_gets_nothing_from_the_first_link_on() {
 #[test]
 fn media_are_not_rendered_if_their_hashes_would_mislead_or_cost_too_much() {
     let request = chat(&[&[image("A")]]);
-    let at_sglang = MediaRequest::read(&prompt_of(&request), &body_of(&request), EngineKind::Sglang);
+    let at_sglang =
+        MediaRequest::read(&prompt_of(&request), &body_of(&request), EngineKind::Sglang);
     assert_eq!(at_sglang.unwrap_err(), MediaError::NoHashes);
 
     let mut hidden = request;
@@ -166,7 +167,10 @@ fn media_are_not_rendered_if_their_hashes_would_mislead_or_cost_too_much() {
     for (request, error) in [
         (hidden, PromptError::HiddenIdentity.into()),
         (long_text, PromptError::TooLarge.into()),
-        (chat(&[&[image(&"A".repeat(33 << 20))]]), MediaError::TooLarge),
+        (
+            chat(&[&[image(&"A".repeat(33 << 20))]]),
+            MediaError::TooLarge,
+        ),
     ] {
         assert_eq!(media_request(&request).unwrap_err(), error);
     }
@@ -195,7 +199,9 @@ fn response(hashes: &Value, placeholders: &Value) -> String {
 #[test]
 fn items_of_all_modalities_are_read_or_none() {
     let at = |offset: i64, length: i64| json!({"offset": offset, "length": length});
-    let parse = |hashes: Value, placeholders: Value| RenderedMedia::parse(response(&hashes, &placeholders).as_bytes());
+    let parse = |hashes: Value, placeholders: Value| {
+        RenderedMedia::parse(response(&hashes, &placeholders).as_bytes())
+    };
     let rendered = parse(
         json!({"audio": ["s"], "image": ["a", "b"]}),
         json!({"audio": [at(4, 2)], "image": [at(1, 2), at(7, 3)]}),
@@ -255,7 +261,11 @@ fn next_turn_has_all_blocks_of_the_turn_before() {
     let known = recall(&memory, &second).unwrap();
     assert_eq!(known.hashes.len(), (IMAGE_TOKENS + 509) / 16);
     let rendered = render(&second, Template::InPlace);
-    assert!(hashing().media_hashes(&rendered, None).starts_with(&known.hashes));
+    assert!(
+        hashing()
+            .media_hashes(&rendered, None)
+            .starts_with(&known.hashes)
+    );
     let tokens = rendered.token_ids.len() as u64 / 4;
     assert!(known.total_tokens.abs_diff(tokens) < 16, "{known:?}");
 }
@@ -329,7 +339,12 @@ fn items_that_belong_to_no_single_part_are_known_only_together() {
     let mut rendered = render(&turns("B"), Template::InPlace);
     rendered.items.push(rendered.items[1].clone());
     let memory = PromptMemory::default();
-    memory.remember_media(1, &media_request(&turns("B")).unwrap(), &rendered, hashing());
+    memory.remember_media(
+        1,
+        &media_request(&turns("B")).unwrap(),
+        &rendered,
+        hashing(),
+    );
     assert!(recall(&memory, &turns("B")).is_some());
     assert!(recall(&memory, &turns("C")).is_none());
 }

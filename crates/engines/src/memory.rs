@@ -168,7 +168,11 @@ impl BlockHashing {
         let mut items = Vec::new();
         for item in &rendered.items {
             let offset = item.offset as u64;
-            items.push(PromptItem::new(&item.identifier, offset, item.length as u64));
+            items.push(PromptItem::new(
+                &item.identifier,
+                offset,
+                item.length as u64,
+            ));
         }
         let tokens = Tokens::LeBytes(&rendered.token_ids);
         self.hashes_of(Prompt::tokens(tokens, salt, &items))

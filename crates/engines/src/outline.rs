@@ -166,7 +166,9 @@ impl Outline {
     /// Returns true if `key` is the key after an embedded media.
     pub(crate) fn ends_media(&self, key: PrefixKey) -> bool {
         let end_bytes = |media: &EmbeddedMedia| media.end.bytes;
-        self.embedded.binary_search_by_key(&key.bytes, end_bytes).is_ok()
+        self.embedded
+            .binary_search_by_key(&key.bytes, end_bytes)
+            .is_ok()
     }
 
     /// Returns the number of embedded media that end after a position.

@@ -28,7 +28,9 @@ const MEDIA_FIELDS: [&str; 3] = ["image_data", "audio_data", "video_data"];
 pub enum PromptError {
     #[error("the request has no prompt, or one of the wrong type")]
     NoPrompt,
-    #[error("the prompt begins with an image or other media that has no hash; give token ids with items instead")]
+    #[error(
+        "the prompt begins with an image or other media that has no hash; give token ids with items instead"
+    )]
     Multimodal,
     #[error("the request's text exceeds the limit of {MAX_RENDERED_BYTES} bytes")]
     TooLarge,

@@ -115,7 +115,11 @@ async fn compare_prompts(
 
 /// Returns the position of the first item that only one prompt has. Different images have the same tokens.
 fn first_other_item(old: &[v1::PromptItem], new: &[v1::PromptItem]) -> Option<usize> {
-    let common = old.iter().zip(new).take_while(|(old, new)| old == new).count();
+    let common = old
+        .iter()
+        .zip(new)
+        .take_while(|(old, new)| old == new)
+        .count();
     let others = old.get(common).into_iter().chain(new.get(common));
     others.map(|item| item.offset as usize).min()
 }

@@ -132,7 +132,10 @@ async fn known_image_is_matched_for_its_caller() {
 
         let other_image = post(&rig, KEY, &conversation(&embedded("B"), 2)).await;
         let other_caller = post(&rig, "Bearer other", &conversation(&image, 2)).await;
-        assert_eq!([reason(&other_image), reason(&other_caller)], ["multimodal"; 2]);
+        assert_eq!(
+            [reason(&other_image), reason(&other_caller)],
+            ["multimodal"; 2]
+        );
     }
 }
 
@@ -170,7 +173,11 @@ async fn conversation_stays_at_its_engine_once_its_hashes_have_proved_wrong() {
         replies.push(post_and_render(&rig, KEY, &conversation(&embedded("A"), turns)).await);
     }
     let (matched, paused) = replies[1..].split_at(4);
-    assert!(matched.iter().all(|reply| reason(reply) == "known_beginning"));
+    assert!(
+        matched
+            .iter()
+            .all(|reply| reason(reply) == "known_beginning")
+    );
     for reply in paused {
         assert_eq!(reason(reply), "multimodal");
         assert_eq!(reply.header(ENGINE), matched[3].header(ENGINE));

@@ -6,8 +6,9 @@ use bytes::Bytes;
 use kvindex_core::WorkerId;
 use kvindex_core::query::Tokens;
 use kvindex_engines::{
-    Api as EngineApi, EngineAddress, EngineModel, MAX_MEDIA_REQUEST_BYTES, MediaError, MediaItem, MediaRequest, ModelSelection,
-    PartialPrompt, PromptError, PromptRequest, RequestBody, select_model,
+    Api as EngineApi, EngineAddress, EngineModel, MAX_MEDIA_REQUEST_BYTES, MediaError, MediaItem,
+    MediaRequest, ModelSelection, PartialPrompt, PromptError, PromptRequest, RequestBody,
+    select_model,
 };
 use kvindex_proto::v1;
 use serde_json::json;
@@ -87,7 +88,8 @@ impl Api {
         let tenant = caller.tenant(Right::Read, &request.tenant)?;
         self.take(caller, Resource::TokenizeCalls, 1)?;
         caller.budget().continue_long().await;
-        let mebibytes = (request.text.len() + request.request.len()).min(MAX_MEDIA_REQUEST_BYTES) >> 20;
+        let mebibytes =
+            (request.text.len() + request.request.len()).min(MAX_MEDIA_REQUEST_BYTES) >> 20;
         self.charge_tenant(caller, tenant, 1 + mebibytes)?;
 
         let (api, mut body) = read_body(request)?;
@@ -122,7 +124,8 @@ impl Api {
             );
         }
         let kind = first.model.kind;
-        let prompt = PromptRequest::read(api, &body, kind).map_err(|error| invalid_prompt(&error))?;
+        let prompt =
+            PromptRequest::read(api, &body, kind).map_err(|error| invalid_prompt(&error))?;
         let rendering = RenderingModel {
             tenant,
             name: name.as_deref(),
@@ -136,7 +139,9 @@ impl Api {
             self.render_text(&rendering, &prompt).await?
         };
         if adapter.is_some() && !tokenized.items.is_empty() {
-            tokenized.estimate.get_or_insert_with(|| ADAPTER_WITH_MEDIA.into());
+            tokenized
+                .estimate
+                .get_or_insert_with(|| ADAPTER_WITH_MEDIA.into());
         }
         self.take(caller, Resource::AnswerBytes, tokenized.answer_bytes())?;
         let token_ids = Tokens::LeBytes(&tokenized.token_ids).to_vec();
@@ -312,7 +317,9 @@ impl Api {
                 .token_ids(tenant, prompt, &address, headers, timeout);
             let error = match ids.await {
                 Ok(ids) => return Ok(ids),
-                Err(PromptError::Rejected(404)) if name.is_some_and(|name| name != model.indexed) => {
+                Err(PromptError::Rejected(404))
+                    if name.is_some_and(|name| name != model.indexed) =>
+                {
                     return Err(self.model_error(tenant, name));
                 }
                 Err(error) => error,

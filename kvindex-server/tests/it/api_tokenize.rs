@@ -237,7 +237,11 @@ async fn embedded_images_become_items_or_the_estimate_names_the_cause() {
         assert!(estimate.contains(cause), "{estimate}");
         assert_eq!(estimate.is_empty(), cause.is_empty(), "{estimate}");
     }
-    assert!(rendered(&engine).iter().all(|body| !body.contains("http://a")));
+    assert!(
+        rendered(&engine)
+            .iter()
+            .all(|body| !body.contains("http://a"))
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -63,7 +63,9 @@ impl Rendering {
         let beginning = self.memory.recall_media(job.scope, outline, job.hashing);
         let known = beginning.map(|beginning| KnownMedia {
             beginning,
-            credit: outline.has_history.then(|| self.media_credits.of(job.scope)),
+            credit: outline
+                .has_history
+                .then(|| self.media_credits.of(job.scope)),
         });
         let is_current = |known: &KnownMedia| known.beginning.render_time == RenderTime::Never;
         if !known.as_ref().is_some_and(is_current) && job.body_bytes <= MAX_MEDIA_REQUEST_BYTES {
@@ -112,13 +114,17 @@ impl Rendering {
             return;
         };
         sleep(HEAD_START).await;
-        let mut rendered = self.call_with_media(&request, &job.credentials, &call).await;
+        let mut rendered = self
+            .call_with_media(&request, &job.credentials, &call)
+            .await;
         if rendered.is_none()
             && let Some(tokenizer) = second
             && let Some(next) = MediaCall::open(tokenizer, job.body_bytes)
         {
             call = next;
-            rendered = self.call_with_media(&request, &job.credentials, &call).await;
+            rendered = self
+                .call_with_media(&request, &job.credentials, &call)
+                .await;
         }
         if let Some(rendered) = rendered {
             large_work::run(rendered.token_ids.len(), || {

@@ -42,8 +42,12 @@ pub(in crate::pipeline) struct MediaCredit {
 #[derive(Debug, Clone, Copy)]
 enum CreditState {
     /// At least one credit is left.
-    Matching { credits: u32 },
-    Paused { until: Instant },
+    Matching {
+        credits: u32,
+    },
+    Paused {
+        until: Instant,
+    },
 }
 
 impl Default for MediaCredits {

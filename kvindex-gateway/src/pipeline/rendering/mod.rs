@@ -184,7 +184,12 @@ impl Rendering {
         engines: &EligibleEngines,
         accepts: impl Fn(&EngineAddress) -> bool,
     ) -> Vec<Tokenizer> {
-        let accepted = || engines.engines().rev().filter(|engine| accepts(&engine.address));
+        let accepted = || {
+            engines
+                .engines()
+                .rev()
+                .filter(|engine| accepts(&engine.address))
+        };
         // Of equal engines, the one that was chosen last is the least likely to get this request.
         let load = |engine: &&Arc<Engine>| {
             let renders = *engine.state.renders.lock();

@@ -1,7 +1,7 @@
 //! Converts answers to protocol messages.
 
-use kvindex_core::hash::ItemForm;
 use kvindex_core::engine::GroupKind;
+use kvindex_core::hash::ItemForm;
 use kvindex_core::internal::Namespace;
 use kvindex_core::query::{NoMatch, Reason, TierMatch};
 use kvindex_core::{Doubt, EngineKind, WorkerMatch, WorkerSpec};
