@@ -33,6 +33,7 @@ mod serve;
 mod tables;
 mod token;
 mod top;
+mod transfer_args;
 mod units;
 mod watch;
 mod workers;

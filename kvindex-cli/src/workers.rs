@@ -9,6 +9,7 @@ use crate::engine_args::EngineArgs;
 use crate::hash_args::HashArgs;
 use crate::output::Output;
 use crate::prompt::parse_label;
+use crate::transfer_args::KvTransferArgs;
 use crate::{cluster, engine_address, failure, output, printable, tables};
 
 /// List registered workers and their event streams.
@@ -81,6 +82,11 @@ pub(crate) struct RegisterArgs {
     /// Replace an existing registration that differs
     #[arg(long)]
     replace: bool,
+    /// Host of the engine's p2p tier [default: what the engine tells, or the host of its address]
+    #[arg(long, value_name = "HOST")]
+    peer_host: Option<String>,
+    #[command(flatten)]
+    transfer: KvTransferArgs,
     #[command(flatten)]
     engine_facts: EngineArgs,
     #[command(flatten)]
@@ -147,9 +153,11 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
         data_parallel_size: args.data_parallel_size.unwrap_or(0),
         replace: args.replace,
         hash_profile: args.hashes.profile(),
+        peer_host: args.peer_host.unwrap_or_default(),
         ..v1::RegisterRequest::default()
     };
     args.engine_facts.fill(&mut shared);
+    args.transfer.fill(&mut shared);
     let total = named.len();
     let mut errors = with_client(&args.server, async |client| {
         let mut errors = Vec::new();
@@ -192,7 +200,13 @@ fn print_registration(response: &v1::RegisterResponse, format: Output) -> anyhow
         "{}: {}{note}",
         printable::name(&response.worker_id),
         response.outcome().name()
-    ))
+    ))?;
+    for problem in &response.problems {
+        let message = printable::name(&problem.message);
+        let remedy = printable::name(&problem.remedy);
+        output::line(&format!("warning: {message}; {remedy}"))?;
+    }
+    Ok(())
 }
 
 /// One argument of `register`.
@@ -209,6 +223,11 @@ fn named_workers(args: &RegisterArgs) -> anyhow::Result<Vec<NamedWorker>> {
     if args.workers.len() > 1 && (args.address.is_some() || args.endpoint.is_some()) {
         return Err(failure::usage(
             "--address and --endpoint belong to one engine; register each engine with its own command",
+        ));
+    }
+    if args.workers.len() > 1 && args.peer_host.is_some() {
+        return Err(failure::usage(
+            "--peer-host belongs to one engine; register each engine with its own command",
         ));
     }
     let may_be_id = args.workers.len() == 1 && args.model.is_some();

@@ -20,11 +20,15 @@ use crate::metrics::{CacheConfig, EngineMetrics};
 use crate::models::ServedModels;
 use crate::reader::MeteredCalls;
 use crate::render::is_missing_route;
+use crate::transfer_report::{ReportGap, SglangTransferInfo, TransferReport};
+use crate::workers::KvProperty;
 
 /// Time limit for asking an engine for its names, or for all that it tells. It fits into the deadline of a Register call.
 pub const DESCRIBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum memory of one engine's names, each with its `String`. Every list of workers contains them.
 const MAX_NAMES_BYTES: usize = 256 << 10;
+/// Maximum length of a model's path: Linux's `PATH_MAX`.
+const MAX_PATH_BYTES: usize = 4096;
 const MODELS_PATH: &str = "/v1/models";
 
 /// An engine's own account of itself. A value is `None` if the engine does not tell it.
@@ -54,6 +58,8 @@ pub struct EngineDescription {
     pub reports_cached_tokens: Option<bool>,
     /// Whether the engine renders Messages and Responses requests. Only vLLM can.
     pub renders_messages: Option<bool>,
+    /// Its connectors, weights and KV format. For vLLM, [`crate::EngineReader::complete_transfer_report`] adds more.
+    pub transfer: TransferReport,
 }
 
 impl EngineDescription {
@@ -76,6 +82,8 @@ pub struct ModelList {
     /// Whether the cards have the field `parent`, which is null for the base model.
     marks_adapters: bool,
     owner: Option<EngineKind>,
+    /// The folder or repository of the base model. SGLang has the model's name there.
+    root: Option<String>,
 }
 
 impl ModelList {
@@ -118,6 +126,8 @@ impl ModelList {
             return Err(DescribeError::TooManyNames);
         }
         let owner = cards.first().and_then(|card| card.owned_by.as_deref());
+        let base = cards.iter().find(|card| card.has_parent != Some(true));
+        let root = base.and_then(|card| card.root.as_str());
         let mut list = Self {
             served: ServedModels {
                 longest_sequence: cards.iter().filter_map(ModelCard::longest_sequence).max(),
@@ -125,6 +135,9 @@ impl ModelList {
             },
             marks_adapters: cards.iter().any(|card| card.has_parent.is_some()),
             owner: owner.and_then(|name| name.parse().ok()),
+            root: root
+                .filter(|path| path.len() <= MAX_PATH_BYTES)
+                .map(str::to_owned),
         };
         for card in cards.into_iter().filter(|card| is_name(&card.id)) {
             let ServedModels {
@@ -155,6 +168,8 @@ struct ModelCard {
     /// Of any type, so that an unexpected value does not hide the names.
     #[serde(default)]
     max_model_len: serde_json::Value,
+    #[serde(default)]
+    root: serde_json::Value,
 }
 
 impl ModelCard {
@@ -247,6 +262,7 @@ impl Questions {
         description
             .block_size
             .take_if(|size| !(1..=MAX_BLOCK_SIZE).contains(size));
+        description.complete_identity();
         Ok(description)
     }
 
@@ -272,7 +288,8 @@ impl Questions {
         match self.0.wanted_metrics().await {
             Ok((StatusCode::OK, lines)) => description.read_metrics(&lines),
             Ok((StatusCode::NOT_FOUND, _)) => description.has_metrics = Some(false),
-            _ => {}
+            Ok((status, _)) if !is_passing_failure(status) => {}
+            _ => description.transfer.gap = Some(ReportGap::Metrics),
         }
         Ok(())
     }
@@ -303,7 +320,7 @@ impl Questions {
     }
 }
 
-fn is_passing_failure(status: StatusCode) -> bool {
+pub(crate) fn is_passing_failure(status: StatusCode) -> bool {
     status == StatusCode::TOO_MANY_REQUESTS
         || status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
 }
@@ -326,6 +343,8 @@ struct ServerInfo {
     disable_radix_cache: Option<bool>,
     enable_metrics: Option<bool>,
     enable_cache_report: Option<bool>,
+    #[serde(flatten)]
+    transfer: SglangTransferInfo,
 }
 
 #[derive(Deserialize)]
@@ -372,6 +391,29 @@ impl EngineDescription {
         self.caches_prefixes = info.disable_radix_cache.map(|is_off| !is_off);
         self.has_metrics = info.enable_metrics;
         self.reports_cached_tokens = info.enable_cache_report;
+        if info.disaggregation_mode.is_some() {
+            self.transfer
+                .read_sglang_settings(&info.transfer, self.role);
+        }
+    }
+
+    /// Adds the properties of the KV that are also other parts of the description.
+    fn complete_identity(&mut self) {
+        let identity = &mut self.transfer.settings.identity;
+        if self.kind != Some(EngineKind::Sglang)
+            && let Some(path) = &self.models.root
+        {
+            identity.set(KvProperty::ModelPath, path);
+        }
+        if let Some(version) = &self.version {
+            identity.set(KvProperty::EngineVersion, version);
+        }
+        if let Some(tokens) = self.models.served.longest_sequence {
+            identity.set(KvProperty::MaxModelLen, &tokens.to_string());
+        }
+        if let Some(tokens) = self.block_size {
+            identity.set(KvProperty::BlockSize, &tokens.to_string());
+        }
     }
 
     fn read_metrics(&mut self, page: &str) {
@@ -381,6 +423,7 @@ impl EngineDescription {
         self.block_size = cache.block_size;
         self.cache_tokens = cache.tokens;
         self.caches_prefixes = cache.caches_prefixes;
+        self.transfer.read_metrics(page);
     }
 }
 

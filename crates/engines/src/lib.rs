@@ -55,6 +55,7 @@ mod reader;
 mod render;
 mod response;
 mod transfer_options;
+mod transfer_report;
 mod usage;
 pub mod workers;
 
@@ -87,3 +88,4 @@ pub use reader::{AskedEngine, EngineReader};
 pub use render::Renderer;
 pub use response::{EngineFault, PromptUsage, ResponsePiece, ResponseReader};
 pub use transfer_options::TransferOptions;
+pub use transfer_report::{ReportGap, TransferReport, read_vllm_transfer_config};

@@ -14,6 +14,7 @@ use crate::client::EngineError;
 use crate::load::{PageLoad, RankLoad};
 use crate::meter::ReadMeter;
 use crate::pull_counters::PullCounters;
+use crate::transfer_report::TransferReport;
 
 const WAITING: [&str; 6] = [
     "vllm:num_requests_waiting",
@@ -43,7 +44,7 @@ const PROGRESS: [&str; 5] = [
     "sglang:token_usage",
 ];
 const SLEEP_STATE: &str = "vllm:engine_sleep_state";
-const CACHE_CONFIG: &str = "vllm:cache_config_info";
+pub(crate) const CACHE_CONFIG: &str = "vllm:cache_config_info";
 /// The counters that [`prompt_counters`] reads.
 const PROMPTS: [&str; 7] = [
     "vllm:prompt_tokens_total",
@@ -177,12 +178,13 @@ impl<'a> MetricsScanner<'a> {
 }
 
 fn is_wanted(name: &[u8]) -> bool {
-    let lists: [&[&str]; 6] = [
+    let lists: [&[&str]; 7] = [
         &WAITING,
         &RUNNING,
         &PROGRESS,
         &PROMPTS,
         &PullCounters::SERIES,
+        &TransferReport::SERIES,
         &[SLEEP_STATE, CACHE_CONFIG],
     ];
     lists

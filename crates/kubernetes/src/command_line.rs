@@ -8,9 +8,29 @@ use serde_json::{Map, Value};
 
 use super::shell::{self, ShellCommand, UNKNOWN, Variables};
 use super::verdict::Verdict;
-use kvindex_engines::workers::RankRouting;
+use kvindex_engines::read_vllm_transfer_config;
+use kvindex_engines::workers::{KvIdentity, KvProperty, RankRouting, TransferSettings};
 
 const EVENTS_FLAG: &str = "--kv-events-config";
+const TRANSFER_FLAG: &str = "--kv-transfer-config";
+/// The flags of vLLM that decide its weights, and that it does not tell without its development mode.
+const WEIGHT_FLAGS: [(KvProperty, &[&str]); 4] = [
+    (KvProperty::Revision, &["--revision"]),
+    (KvProperty::DataType, &["--dtype"]),
+    (KvProperty::Quantization, &["--quantization", "-q"]),
+    (
+        KvProperty::ModelOverrides,
+        &[
+            "--hf-overrides",
+            "--hf-config-path",
+            "--quantization-config",
+            "--code-revision",
+            "--load-format",
+        ],
+    ),
+];
+/// Flags whose one value usually comes from a Secret, or from a field of the pod that discovery does not read.
+const OPAQUE_FLAGS: [&str; 3] = ["--api-key", "--hf-token", "--host"];
 /// Both engines use it if the flag has no `endpoint`.
 const DEFAULT_ENDPOINT: &str = "tcp://*:5557";
 /// Maximum characters of a value in a message.
@@ -27,6 +47,9 @@ pub(crate) struct EngineFlags {
     /// The ports of rank 0, or the reason why there are none.
     pub(crate) events: Result<EventPorts, Verdict>,
     pub(crate) ranks: RankLayout,
+    /// vLLM's connectors and weights, which it tells only in its development mode. `None` for SGLang, which always tells
+    /// them, and if the engine may get flags that the command line does not show.
+    pub(crate) transfer: Option<Box<TransferSettings>>,
     /// Settings that could not be read, one sentence each.
     pub(crate) notes: Vec<String>,
 }
@@ -71,6 +94,11 @@ impl EngineFlags {
         } else {
             line.vllm_ranks(group_index, &mut variables, &mut notes)
         };
+        let transfer = if is_sglang || line.may_hide_flags() {
+            None
+        } else {
+            Some(Box::new(line.vllm_transfer(&mut variables)))
+        };
         let default_port = if is_sglang { 30_000 } else { 8000 };
         Some(Self {
             is_sglang,
@@ -83,6 +111,7 @@ impl EngineFlags {
             is_https: line.value(&["--ssl-certfile", "--ssl-keyfile"]).is_some(),
             events: line.events(&mut notes),
             ranks,
+            transfer,
             notes,
         })
     }
@@ -227,6 +256,57 @@ impl FlagList {
             .windows(2)
             .find(|pair| pair[1].starts_with(UNKNOWN) && !pair[0].starts_with('-'))?;
         Some(unreadable("an argument", &pair[1], ""))
+    }
+
+    /// Returns true unless a flag that is missing here is certain to have its default. This is stricter than
+    /// [`Self::hidden_flags`], because a wrong default would let engines with different weights pull from each other.
+    fn may_hide_flags(&self) -> bool {
+        let may_be_flags = |pair: &[String]| {
+            pair[1].starts_with(UNKNOWN) && !OPAQUE_FLAGS.contains(&pair[0].as_str())
+        };
+        // Dynamo's launcher derives vLLM's settings from flags of its own.
+        self.has(&["--config", "dynamo.vllm"]) || self.0.windows(2).any(may_be_flags)
+    }
+
+    /// Returns each of these flags that is given, also in the form `--flag.field`, followed by its value.
+    fn settings_of(&self, flags: &[&str]) -> Vec<&[String]> {
+        let is_wanted = |pair: &&[String]| {
+            let name = pair[0].split('.').next().unwrap_or_default();
+            flags.contains(&name)
+        };
+        self.0.windows(2).filter(is_wanted).collect()
+    }
+
+    fn vllm_transfer(&self, variables: &mut Variables) -> TransferSettings {
+        let mut settings = TransferSettings::default();
+        for (property, flags) in WEIGHT_FLAGS {
+            let value = match self.settings_of(flags).as_slice() {
+                [] => KvIdentity::DEFAULT.to_owned(),
+                [[_, value]] if value == "auto" => KvIdentity::DEFAULT.to_owned(),
+                [[_, value]] if property != KvProperty::ModelOverrides => value.clone(),
+                several => several.concat().join(" "),
+            };
+            if value.contains(UNKNOWN) {
+                // Without any property, the engine needs a label for its weights.
+                settings.identity = KvIdentity::default();
+                break;
+            }
+            settings.identity.set(property, &value);
+        }
+        if let Some(seed) = variables.get("PYTHONHASHSEED") {
+            settings.identity.set(KvProperty::HashSeed, &shown(&seed));
+        }
+        let config = match self.settings_of(&[TRANSFER_FLAG]).as_slice() {
+            // This flag makes vLLM choose a connector.
+            [] if self.has(&["--kv-offloading-size"]) => None,
+            [] => Some(Value::Null),
+            [[flag, json]] if flag == TRANSFER_FLAG => serde_json::from_str(json).ok(),
+            _ => None,
+        };
+        if let Some(config) = config {
+            read_vllm_transfer_config(&mut settings, &config, |name| variables.get(name));
+        }
+        settings
     }
 
     fn names(&self, notes: &mut Vec<String>) -> Vec<String> {

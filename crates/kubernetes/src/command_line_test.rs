@@ -273,3 +273,41 @@ fn index_in_a_group_stands_in_for_what_a_script_hides() {
         assert_eq!([0, 1].map(is_follower), [false, true], "{command}");
     }
 }
+
+#[test]
+fn weights_are_known_only_if_no_flag_can_be_hidden() {
+    let revision = |flags: &str| {
+        let settings = script(&format!("vllm serve m {flags}")).transfer?;
+        let known = settings.identity.get(KvProperty::Revision);
+        known.map(str::to_owned)
+    };
+    for (flags, expected) in [
+        ("", Some("default")),
+        ("--revision=r1 --api-key $KEY", Some("r1")),
+        ("--revision $REVISION", None),
+        ("--revision r$NUMBER", None),
+        ("--enable-prefix-caching $MORE", None),
+        ("--config engine.yaml", None),
+    ] {
+        assert_eq!(revision(flags).as_deref(), expected, "{flags}");
+    }
+    let identity = |flags: &str| {
+        script(&format!("vllm serve m {flags}"))
+            .transfer
+            .unwrap()
+            .identity
+    };
+    for flags in ["--dtype float16", "-q fp8", "--hf-overrides.rope_theta 5"] {
+        assert_ne!(identity(flags), identity(""), "{flags}");
+    }
+    assert_eq!(identity("--dtype auto"), identity(""));
+}
+
+#[test]
+fn peer_tier_is_read_from_the_transfer_configuration() {
+    let config = r#"{"kv_connector": "OffloadingConnector", "kv_connector_extra_config": {"secondary_tiers": [{"type": "p2p"}]}}"#;
+    let text = format!(
+        "export VLLM_P2P_SIDE_CHANNEL_PORT=6000; vllm serve m --kv-transfer-config '{config}'"
+    );
+    assert_eq!(script(&text).transfer.unwrap().peer_port, Some(6000));
+}

@@ -14,6 +14,7 @@ use super::leaders::Leaders;
 use super::objects::Pod;
 use super::roles::{self, Prefills};
 use super::streams::{PodRanks, RankPorts, ranks_of};
+use super::transfer;
 use super::verdict::{PodReport, Verdict};
 use kvindex_engines::workers::{
     Choice, FieldError, RankRouting, RawStream, RawWorker, WorkerDefinition,
@@ -28,7 +29,7 @@ const MAX_LABEL: usize = kvindex_core::limits::MAX_NAME_BYTES;
 pub struct FoundEngine {
     /// The worker to register.
     pub definition: WorkerDefinition,
-    /// Whether the pod is ready.
+    /// Whether the pod is ready, and is not being deleted.
     pub ready: bool,
     /// If two engines claim one endpoint, the greater value wins.
     pub(super) recency: Recency,
@@ -151,18 +152,26 @@ pub(super) fn engine_of<'a>(
     }
     let server = http_server(pod, &context.leaders, &mut report.notes);
     let described = server.unwrap_or(*pod);
-    let raw = RawWorker {
+    let mut raw = RawWorker {
         worker_id,
         address: server.and_then(|server| server.http_address()),
         service: report.services.first().cloned(),
         streams: ranks.iter().map(|ports| stream(&host(ip), ports)).collect(),
         ..describe(pod, &described, context, &mut report.notes)?
     };
+    transfer::state_labels(pod, &described, &mut raw, &mut report.notes);
     let mut definition = raw
         .check(context.gap_policy)
         .map_err(|error| refusal(&error, pod))?;
     // A follower gets its requests through its leader, and often has no probe of its own.
-    definition.pod_unready = !described.pod.ready;
+    definition.pod_terminating = pod.pod.is_terminating() || described.pod.is_terminating();
+    definition.pod_unready = !described.pod.ready || definition.pod_terminating;
+    if definition.pod_terminating {
+        report.notes.push(
+            "the pod is being deleted: it gets no new requests, and stays a worker while its engine runs".into(),
+        );
+    }
+    definition.transfer.from_pod = transfer::of_command_line(&described, &definition);
     report.role = definition.spec.role.clone().unwrap_or_default();
     report.streams = definition
         .streams
@@ -175,7 +184,7 @@ pub(super) fn engine_of<'a>(
         .unwrap_or(0);
     Ok(FoundEngine {
         definition,
-        ready: pod.pod.ready,
+        ready: pod.pod.ready && !pod.pod.is_terminating(),
         recency: Recency {
             container_started: run.started,
             pod_created: pod.pod.created,

@@ -15,6 +15,8 @@ use crate::config::{DiscoveryConfig, PortRef};
 
 /// Maximum bytes of the pod's name within a worker id. With a namespace of 63 bytes the id stays below 256 bytes.
 const MAX_POD_NAME: usize = 170;
+/// Seconds by which this machine's clock may be ahead of the API server's, as `kvindex doctor` allows between nodes.
+const CLOCK_MARGIN_SECONDS: i64 = 5;
 /// Port of the routing sidecar in decode pods of llm-d and KServe.
 const SIDECAR_PORT: u16 = 8000;
 
@@ -29,13 +31,32 @@ pub(super) struct EnginePod<'a> {
 }
 
 impl<'a> EnginePod<'a> {
-    /// Finds the container, or returns the reason why the pod has no engine.
-    pub(super) fn find(pod: &'a Pod, config: &'a DiscoveryConfig) -> Result<Self, Verdict> {
-        if pod.terminating {
-            return Err(Verdict::Gone {
-                reason: "the pod is being deleted".into(),
-            });
-        }
+    /// Finds the container, or returns the reason why the pod has no engine. `now` is in seconds since the epoch.
+    ///
+    /// A terminating pod has an engine while that runs, so that other engines can pull its cache.
+    pub(super) fn find(
+        pod: &'a Pod,
+        config: &'a DiscoveryConfig,
+        now: i64,
+    ) -> Result<Self, Verdict> {
+        let found = Self::find_container(pod, config);
+        let Some(deleted_by) = pod.deleted_by else {
+            return found;
+        };
+        let reason = match found {
+            // The kubelet has killed the container by now, unless its node is lost.
+            Ok(_) if now >= deleted_by.saturating_add(CLOCK_MARGIN_SECONDS) => {
+                "the pod is being deleted, and its grace period has ended"
+            }
+            Ok(engine) if engine.container.run.is_some() => return Ok(engine),
+            _ => "the pod is being deleted, and runs no engine",
+        };
+        Err(Verdict::Gone {
+            reason: reason.into(),
+        })
+    }
+
+    fn find_container(pod: &'a Pod, config: &'a DiscoveryConfig) -> Result<Self, Verdict> {
         if matches!(pod.phase.as_str(), "Succeeded" | "Failed") {
             return Err(Verdict::Gone {
                 reason: format!("the pod's phase is {}", pod.phase),

@@ -42,12 +42,12 @@ pub fn evaluate(
     let engine_pods: Vec<_> = objects
         .pods
         .iter()
-        .map(|pod| EnginePod::find(pod, config))
+        .map(|pod| EnginePod::find(pod, config, objects.read_at))
         .collect();
     let found = || engine_pods.iter().flatten().copied();
     let context = PodContext {
         leaders: Leaders::new(found()),
-        prefills: Prefills::new(found()),
+        prefills: Prefills::new(found().filter(|found| !found.pod.is_terminating())),
         facts,
         gap_policy,
     };

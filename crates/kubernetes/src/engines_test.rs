@@ -44,7 +44,7 @@ pub(crate) fn pod(called: &str, address: &str) -> Pod {
         annotations: BTreeMap::new(),
         addresses: vec![address.parse().unwrap()],
         phase: "Running".into(),
-        terminating: false,
+        deleted_by: None,
         ready: true,
         created: 1000,
         containers: vec![Container {
@@ -64,6 +64,12 @@ pub(crate) fn pod(called: &str, address: &str) -> Pod {
             flags: None,
         }],
     }
+}
+
+/// Makes a pod one that is being deleted, and whose engine has stopped.
+pub(crate) fn end_deletion(pod: &mut Pod) {
+    pod.deleted_by = Some(2000);
+    pod.containers[0].run = None;
 }
 
 pub(crate) fn engine(called: &str, role: &str) -> (WorkerId, FoundEngine) {
@@ -240,12 +246,7 @@ fn excluded_pods_have_a_reason() {
             "not_selected",
             "no label app",
         ),
-        (
-            "deleted",
-            |p, _| p.terminating = true,
-            "gone",
-            "being deleted",
-        ),
+        ("deleted", |p, _| end_deletion(p), "gone", "being deleted"),
         ("failed", |p, _| p.phase = "Failed".into(), "gone", "Failed"),
         (
             "succeeded",
@@ -524,7 +525,7 @@ fn selection_has_no_error_while_pods_start_or_end() {
         })
     };
     let nowhere = || changed(|pod| pod.addresses.clear());
-    let deleted = || changed(|pod| pod.terminating = true);
+    let deleted = || changed(end_deletion);
     let failed = || changed(|pod| pod.phase = "Failed".into());
     let proxy = || changed(|pod| drop(pod.containers[0].ports.remove(1)));
     let unnamed = || changed(|pod| drop(pod.labels.remove("openfuyao.com/model")));
@@ -656,4 +657,75 @@ fn pod_whose_engine_tells_an_old_sglang_is_refused() {
         reason.starts_with("engine_version: SGLang 0.5.5 is not supported"),
         "{reason}"
     );
+}
+
+/// Returns what discovery finds at time 2000.
+fn found_at_2000(pods: Vec<Pod>) -> Evaluation {
+    let objects = KubeObjects {
+        read_at: 2000,
+        ..seen(pods)
+    };
+    evaluate(&objects, &KnownFacts::new(), &settings(), GapPolicy::Purge)
+}
+
+fn deleted_by(end: i64) -> Pod {
+    Pod {
+        deleted_by: Some(end),
+        ..pod("vllm-0", "10.0.0.1")
+    }
+}
+
+#[test]
+fn terminating_pod_keeps_its_worker_without_requests_until_its_grace_period_ends() {
+    let running = found(vec![pod("vllm-0", "10.0.0.1")]);
+    let terminating = found_at_2000(vec![deleted_by(2100)]);
+    let expected = WorkerDefinition {
+        pod_unready: true,
+        pod_terminating: true,
+        ..only(&running).clone()
+    };
+    assert_eq!(only(&terminating), &expected);
+    // A lost node never reports that the container has stopped.
+    let lost = found_at_2000(vec![deleted_by(1900)]);
+    assert!(lost.engines.is_empty());
+    assert!(matches!(lost.pods[0].verdict, Verdict::Gone { .. }));
+}
+
+#[test]
+fn successor_of_a_terminating_pod_is_another_worker_and_takes_over_its_address() {
+    let successor = |address: &str| {
+        let mut new = pod("vllm-0", address);
+        new.uid = "new".into();
+        new.containers[0].run.as_mut().unwrap().started = 1990;
+        new
+    };
+    let same_name = found_at_2000(vec![deleted_by(2100), successor("10.0.0.2")]);
+    assert_eq!(same_name.engines.len(), 2);
+    let same_address = found_at_2000(vec![deleted_by(2100), successor("10.0.0.1")]);
+    assert!(!only(&same_address).pod_terminating);
+}
+
+#[test]
+fn labels_state_the_facts_about_transfers() {
+    let mut labelled = pod("p", "10.0.0.1");
+    for (key, value) in [
+        ("kvindex.io/weights", "v1"),
+        ("kvindex.io/peer-port", "6000"),
+        ("kvindex.io/connector", "pigeon"),
+    ] {
+        labelled.labels.insert(key.into(), value.into());
+    }
+    let evaluation = found(vec![labelled]);
+    let worker = only(&evaluation);
+    let weights = kvindex_engines::workers::KvProperty::Weights;
+    assert_eq!(worker.transfer.property(weights), Some("v1"));
+    let peer = worker.peer_address(kvindex_core::DpRank(0)).unwrap();
+    assert_eq!((peer.host.as_str(), peer.port), ("10.0.0.1", 6000));
+    assert!(
+        evaluation.pods[0]
+            .notes
+            .concat()
+            .contains("is no connector")
+    );
+    assert!(only(&found(vec![pod("p", "10.0.0.1")])).transfer.is_empty());
 }

@@ -53,7 +53,17 @@ impl<'a> Leaders<'a> {
         let mut found = follower_signs(follower)
             .into_iter()
             .filter_map(|sign| self.0.get(&(namespace, sign)));
-        let cause = match found.next().map(Vec::as_slice) {
+        let mut matching = found.next().cloned();
+        if let Some(pods) = &mut matching {
+            // During a rollout, the old and the new leader have the same signs.
+            let is_of_same_rollout = |leader: &EnginePod<'_>| {
+                leader.pod.is_terminating() == follower.pod.is_terminating()
+            };
+            if pods.iter().any(is_of_same_rollout) {
+                pods.retain(is_of_same_rollout);
+            }
+        }
+        let cause = match matching.as_deref() {
             Some([leader]) => return Ok(*leader),
             Some(several) => {
                 format!(

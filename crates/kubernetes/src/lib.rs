@@ -28,6 +28,7 @@ mod shell;
 mod states;
 mod streams;
 mod survey;
+mod transfer;
 mod verdict;
 mod view;
 

@@ -37,8 +37,8 @@ pub(crate) struct Pod {
     pub(crate) addresses: Vec<IpAddr>,
     /// `Pending`, `Running`, `Succeeded`, `Failed` or `Unknown`.
     pub(crate) phase: String,
-    /// Whether the pod is being deleted.
-    pub(crate) terminating: bool,
+    /// If the pod is being deleted: the end of its grace period, in seconds since the epoch.
+    pub(crate) deleted_by: Option<i64>,
     /// Whether the pod's `Ready` condition is true.
     pub(crate) ready: bool,
     /// Creation time in seconds since the epoch; decides which of two pods is newer.
@@ -48,6 +48,11 @@ pub(crate) struct Pod {
 }
 
 impl Pod {
+    /// Returns true if the pod is being deleted.
+    pub(crate) fn is_terminating(&self) -> bool {
+        self.deleted_by.is_some()
+    }
+
     /// Returns the pod's index in its group of a LeaderWorkerSet. The leader has 0.
     pub(crate) fn group_index(&self) -> Option<u32> {
         self.labels
@@ -133,4 +138,12 @@ pub struct KubeObjects {
     pub(crate) services: Vec<std::sync::Arc<KubeService>>,
     /// EndpointSlices of all Services of the namespace.
     pub(crate) slices: Vec<std::sync::Arc<Slice>>,
+    /// When they were read, in seconds since the epoch. A pod on a lost node ends without any change of its object.
+    pub(crate) read_at: i64,
+}
+
+/// Returns the present time in seconds since the epoch.
+pub(crate) fn unix_seconds() -> i64 {
+    let since_epoch = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    i64::try_from(since_epoch.as_secs()).unwrap_or(i64::MAX)
 }

@@ -65,7 +65,7 @@ pub fn plan(
     for known in known {
         let id = &known.definition.spec.id;
         match (found.engines.get(id), known.is_discovered) {
-            (Some(engine), true) if engine.definition == known.definition => {
+            (Some(engine), true) if is_registered_as(&engine.definition, &known.definition) => {
                 unchanged.insert(id);
             }
             (Some(_), true) | (None, false) => {}
@@ -95,6 +95,16 @@ pub fn plan(
             .collect();
     }
     plan
+}
+
+/// Returns whether registering `found` would leave the worker as it is.
+fn is_registered_as(found: &WorkerDefinition, registered: &WorkerDefinition) -> bool {
+    if registered.transfer.told.is_none() {
+        return found == registered;
+    }
+    let mut found = found.clone();
+    found.keep_told_transfer(registered);
+    found == *registered
 }
 
 /// Returns whether the worker's pod exists, as an engine or not.

@@ -3,7 +3,7 @@
 use super::SettingsState::{Tried, Untried};
 use super::*;
 use crate::engines::evaluate;
-use crate::engines::tests::{pod, seen, settings};
+use crate::engines::tests::{end_deletion, pod, seen, settings};
 use crate::objects::Pod;
 use kvindex_core::command::GapPolicy;
 
@@ -128,7 +128,7 @@ fn failing_service_watch_removes_only_ended_pods() {
         (0, 1, 0)
     );
     let mut deleted = pod("a", "10.0.0.1");
-    deleted.terminating = true;
+    end_deletion(&mut deleted);
     assert_eq!(
         numbers(&plan(&found(vec![deleted]), &known, stale, Tried)),
         (0, 1, 0)
@@ -165,7 +165,7 @@ fn untried_settings_remove_only_ended_pods() {
         (0, 0, 1)
     );
     let mut deleted = pod("a", "10.0.0.1");
-    deleted.terminating = true;
+    end_deletion(&mut deleted);
     assert_eq!(
         numbers(&plan(&found(vec![deleted]), &known, CURRENT, Untried)),
         (0, 1, 0),
@@ -177,4 +177,12 @@ fn untried_settings_remove_only_ended_pods() {
         (1, 1, 0),
         "the settings find an engine"
     );
+}
+
+#[test]
+fn account_of_the_engine_is_no_reason_to_register_again() {
+    let there = found(vec![pod("a", "10.0.0.1")]);
+    let mut known = discovered(&there);
+    known[0].definition.transfer.told = Some(Box::default());
+    assert!(plan(&there, &known, CURRENT, Tried).is_empty());
 }

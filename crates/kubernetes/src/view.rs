@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::objects::{KubeObjects, KubeService, ObjectName, Pod, Slice};
+use super::objects::{KubeObjects, KubeService, ObjectName, Pod, Slice, unix_seconds};
 
 /// Objects of all watched kinds.
 #[derive(Debug, Default)]
@@ -114,6 +114,7 @@ impl View {
             pods: self.pods.items(),
             services: self.services.items(),
             slices: self.slices.items(),
+            read_at: unix_seconds(),
         })
     }
 

@@ -1,6 +1,7 @@
 //! `kvindex doctor`: checks everything that a node depends on, and reports problems with the next step. It leaves
 //! nothing changed.
 
+mod pulls;
 mod report;
 mod running;
 mod serving;
@@ -22,6 +23,8 @@ use report::Detail;
 const NODE_CHECK: &str = "node";
 /// Name of the check that some engine can serve requests.
 const SERVING_CHECK: &str = "serving";
+/// Name of the check that a model's engines pull prefixes from each other.
+const PULLS_CHECK: &str = "pulls";
 
 /// Check a node's configuration, machine, network and engines for problems.
 #[derive(Debug, Args)]

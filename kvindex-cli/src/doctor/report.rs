@@ -3,7 +3,7 @@
 use kvindex_server::preflight::{CheckStatus, Finding};
 use std::collections::HashMap;
 
-use super::{NODE_CHECK, SERVING_CHECK};
+use super::{NODE_CHECK, PULLS_CHECK, SERVING_CHECK};
 use crate::printable;
 use crate::wrap::wrapped;
 
@@ -17,7 +17,7 @@ const MAX_ALIKE: usize = 3;
 /// Which findings are shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Detail {
-    /// Failures and warnings, and whether engines can serve.
+    /// Failures and warnings, whether engines can serve, and whether those with a peer tier pull.
     Problems,
     All,
 }
@@ -27,7 +27,7 @@ pub(super) fn text(findings: &[Finding], detail: Detail, width: usize) -> String
     let width = width.min(MAX_WIDTH);
     let mut shown: Vec<&Finding> = findings
         .iter()
-        .filter(|finding| detail == Detail::All || is_headline(finding) || is_problem(finding))
+        .filter(|finding| detail == Detail::All || is_always_shown(finding))
         .collect();
     shown.sort_by_key(|finding| (!is_headline(finding), finding.verdict));
     let mut paragraphs = Vec::new();
@@ -36,7 +36,7 @@ pub(super) fn text(findings: &[Finding], detail: Detail, width: usize) -> String
     for finding in shown {
         let count = alike.entry((finding.check, &finding.next)).or_insert(0);
         *count += 1;
-        if detail == Detail::Problems && *count > MAX_ALIKE {
+        if detail == Detail::Problems && is_problem(finding) && *count > MAX_ALIKE {
             left_out += 1;
         } else {
             paragraphs.push(paragraph(finding, width));
@@ -51,6 +51,11 @@ pub(super) fn text(findings: &[Finding], detail: Detail, width: usize) -> String
     }
     paragraphs.push(wrapped(&summary, width).join("\n"));
     paragraphs.join("\n\n")
+}
+
+fn is_always_shown(finding: &Finding) -> bool {
+    let is_about_peer_tiers = finding.check == PULLS_CHECK && finding.verdict == CheckStatus::Ok;
+    is_headline(finding) || is_problem(finding) || is_about_peer_tiers
 }
 
 /// Returns true if the finding tells whether requests can be served.

@@ -9,7 +9,7 @@ use kvindex_server::preflight::Finding;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use super::{NODE_CHECK, has_failed, serving};
+use super::{NODE_CHECK, has_failed, pulls, serving};
 use crate::connect::{self, ServerArgs};
 use crate::engine_flags;
 use crate::failure::{self, Failure};
@@ -20,6 +20,9 @@ const MAX_CLOCK_SKEW: Duration = Duration::from_secs(5);
 
 /// Size limit of the response to a probe, which is a few lines.
 const MAX_PROBE_BYTES: usize = 1 << 20;
+
+/// The cause of the finding of `Hits` that says that conversations do not fit the engines' caches.
+const EVICTED_CAUSE: &str = "evicted";
 
 /// Advice for a node that is not ready. The node's own reason names the remedy.
 const NOT_READY: &str =
@@ -45,7 +48,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
         }
     };
     cluster(&client, server, findings).await;
-    if let Some(listed) = listed {
+    if let Some(listed) = &listed {
         let what = format!("{} responds", server.server);
         findings.push(Finding::ok(NODE_CHECK, what));
         // A node that is not ready may not know the workers yet.
@@ -53,16 +56,18 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
             .iter()
             .any(|finding| finding.check == "cluster" && has_failed(finding));
         if !is_unready || !listed.workers.is_empty() {
-            findings.extend(serving::check(&client, &listed).await);
+            findings.extend(serving::check(&client, listed).await);
         }
         engines(&listed.workers, findings);
         findings.extend(engine_commands(&listed.workers));
         for worker in &listed.workers {
             streams(worker, findings);
         }
-        pools(&listed, findings);
+        pools(listed, findings);
+        findings.extend(pulls::check(&listed.workers));
     }
-    hits(&client, findings).await;
+    let workers = listed.map(|listed| listed.workers).unwrap_or_default();
+    hits(&client, &workers, findings).await;
     clock(server, findings).await;
     Ok(())
 }
@@ -160,7 +165,7 @@ async fn http_get(server: &ServerArgs, path: &str) -> Option<Response<String>> {
     Some(response.map(|body| String::from_utf8_lossy(&body).into_owned()))
 }
 
-async fn hits(client: &Client, findings: &mut Vec<Finding>) {
+async fn hits(client: &Client, workers: &[v1::Worker], findings: &mut Vec<Finding>) {
     let models = match client.hits(v1::HitsRequest::default()).await {
         Ok(response) => response.models,
         Err(error) => return findings.push(Finding::skipped("hit rate", error.to_string())),
@@ -177,7 +182,13 @@ async fn hits(client: &Client, findings: &mut Vec<Finding>) {
                 format!("{subject}: engines store the prompts that routers ask about"),
             ));
         }
-        for found in hits.findings {
+        for found in &hits.findings {
+            let mut remedy = found.remedy.clone();
+            if found.cause == EVICTED_CAUSE
+                && let Some(advice) = pulls::host_tier_advice(&hits, workers)
+            {
+                remedy = format!("{remedy}\n{advice}");
+            }
             let finding = if found.alarm {
                 Finding::failed
             } else {
@@ -186,7 +197,7 @@ async fn hits(client: &Client, findings: &mut Vec<Finding>) {
             findings.push(finding(
                 "hit rate",
                 format!("{subject}: {}", found.message),
-                found.remedy,
+                remedy,
             ));
         }
     }
@@ -195,7 +206,8 @@ async fn hits(client: &Client, findings: &mut Vec<Finding>) {
 /// Reports what the node has found by asking the engines. Workers with the same problem share a finding.
 fn engines(workers: &[v1::Worker], findings: &mut Vec<Finding>) {
     let mut affected: BTreeMap<_, Vec<&str>> = BTreeMap::new();
-    for worker in workers {
+    // A terminating pod needs no action, and its engine may already have stopped answering.
+    for worker in workers.iter().filter(|worker| !worker.pod_terminating) {
         let problems = worker
             .problems
             .iter()

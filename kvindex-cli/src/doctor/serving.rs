@@ -27,6 +27,7 @@ enum Obstacle {
     /// Configured, but not registered yet.
     Awaited,
     PodUnready,
+    PodTerminating,
     Asleep,
     Drained,
     OnlyPrefills,
@@ -38,6 +39,7 @@ impl Obstacle {
             Self::Unreachable => "unreachable",
             Self::Awaited => "not ready yet",
             Self::PodUnready => "in a pod that is not ready",
+            Self::PodTerminating => "in a pod that is being deleted",
             Self::Asleep => "asleep",
             Self::Drained => "drained",
             Self::OnlyPrefills => "only for prefill",
@@ -53,6 +55,7 @@ impl Obstacle {
                 "wait if the engines are loading, and otherwise check their addresses; the node keeps asking them"
             }
             Self::PodUnready => "wait for the pods, or read the events of `kubectl describe pod`",
+            Self::PodTerminating => "start new pods, or wait for them",
             Self::Asleep => "wake an engine up",
             Self::Drained => "`kvindex undrain WORKER` lets routers use an engine again",
             Self::OnlyPrefills => "add an engine that decodes",
@@ -167,6 +170,8 @@ fn findings(workers: &[v1::Worker], awaited: usize, statuses: &Statuses) -> Vec<
 fn obstacle(worker: &v1::Worker, status: EngineStatus) -> Option<Obstacle> {
     if worker.drained {
         Some(Obstacle::Drained)
+    } else if worker.pod_terminating {
+        Some(Obstacle::PodTerminating)
     } else if worker.pod_unready {
         Some(Obstacle::PodUnready)
     } else if status == EngineStatus::Asleep {

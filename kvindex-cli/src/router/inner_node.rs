@@ -19,6 +19,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::{GatewayArgs, own_address};
 use crate::logs::Logs;
 use crate::serve::{self, ConfigSource, Reload};
+use crate::transfer_args::KvTransferArgs;
 use crate::{connect, engine_address, failure};
 
 const LISTEN_KEY: &str = "server.listen";
@@ -38,11 +39,24 @@ pub(super) struct InnerNodeArgs {
     /// Configuration file of the node inside, as for `kvindex serve`; it may list further engines
     #[arg(long, value_name = "PATH")]
     config: Option<PathBuf>,
+    #[command(flatten)]
+    transfer: KvTransferArgs,
 }
 
 impl InnerNodeArgs {
     pub(super) fn wants_node(&self) -> bool {
         !self.engines.is_empty() || self.node_listen.is_some() || self.config.is_some()
+    }
+
+    /// Returns an error if flags describe engines, and the command line lists none.
+    pub(super) fn check(&self) -> anyhow::Result<()> {
+        if self.engines.is_empty() && self.transfer != KvTransferArgs::default() {
+            return Err(failure::usage(
+                "--weights, --peer-port, --connector and --bootstrap-port describe the engines on this command line; list \
+                 the engines, or give these flags to `kvindex register`",
+            ));
+        }
+        Ok(())
     }
 
     /// Returns the node's configuration file, and the router's flags that apply to the node too.
@@ -63,7 +77,7 @@ impl InnerNodeArgs {
                 tracing::warn!(engine, "an engine is listed twice; using it once");
                 continue;
             }
-            flags.add_engine(engine_address::for_worker(engine));
+            flags.add_engine(self.transfer.worker_at(engine_address::for_worker(engine)));
         }
         // The index's default cap follows from the memory that the router leaves.
         let mut memory = MemoryLimit::of_this_process();

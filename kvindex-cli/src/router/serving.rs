@@ -110,6 +110,7 @@ impl RouterServeArgs {
                  out --server, or give the engines to that node with `kvindex register`",
             ));
         }
+        self.node.check()?;
         let objectives = self.gateway.objectives();
         let raises_priority = objectives.values().any(|priority| *priority > 0);
         if raises_priority && !self.trust_gateway_headers {

@@ -24,7 +24,7 @@ use crate::node::{
 };
 use crate::pool::PoolLookup;
 use kvindex_engines::workers::{RawWorker, WorkerDefinition};
-use kvindex_net::Endpoint;
+use kvindex_net::{Endpoint, Host};
 
 /// Number of queries of a batch above which it is a long call, even before their cost is known.
 const LONG_BATCH: usize = 32;
@@ -396,6 +396,7 @@ impl Api {
         self.check_registration(caller, &definition)?;
         self.check_bound_endpoints(&definition)?;
         let without_events = definition.lacks_events();
+        let pair_problem = self.node.pair_problem(&definition);
         let cluster = Arc::clone(&self.cluster);
         // In a task, because the tenant's lock must be held until the worker is counted, even if the caller leaves.
         let registered = tokio::spawn(async move {
@@ -414,6 +415,7 @@ impl Api {
             outcome: outcome.into(),
             worker_id,
             without_events,
+            problems: pair_problem.iter().map(convert::engine_problem).collect(),
         })
     }
 
@@ -452,6 +454,12 @@ impl Api {
         }
         if let Some(address) = definition.address() {
             caller.check_engine_host(&spec.tenant, &address.host)?;
+        }
+        // Other engines connect to it.
+        if let Some(stated) = &definition.transfer.stated
+            && let Some(Ok(host)) = stated.peer_host.as_deref().map(Host::parse)
+        {
+            caller.check_engine_host(&spec.tenant, &host)?;
         }
         let Some(limit) = caller.max_workers(&spec.tenant).filter(|_| known.is_none()) else {
             return Ok(());

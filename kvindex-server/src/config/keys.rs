@@ -3,6 +3,7 @@
 //! configurations and errors follow from that definition.
 
 use clap::{Arg, ArgMatches, Command};
+use kvindex_engines::workers::RawWorker;
 use std::collections::BTreeMap;
 use std::marker::PhantomData;
 use std::sync::LazyLock;
@@ -318,8 +319,8 @@ pub(super) use section;
 #[derive(Debug, Clone)]
 pub struct Flags<S = Config> {
     pub(super) values: BTreeMap<&'static str, String>,
-    /// Addresses of engines, which become static workers.
-    pub(super) engines: Vec<String>,
+    /// Engines that become static workers.
+    pub(super) engines: Vec<RawWorker>,
     section: PhantomData<S>,
 }
 
@@ -330,9 +331,9 @@ impl Flags {
         self.values.insert(key, value.into());
     }
 
-    /// Adds a static worker that has only this address, unless the file defines a worker with the same address.
-    pub fn add_engine(&mut self, address: String) {
-        self.engines.push(address);
+    /// Adds a static worker with an address, unless the file defines a worker with the same address.
+    pub fn add_engine(&mut self, worker: RawWorker) {
+        self.engines.push(worker);
     }
 }
 

@@ -81,20 +81,17 @@ impl Reader {
                 reader.written.insert(key.name, written);
             }
         }
-        for address in &flags.engines {
-            reader.add_engine(address);
+        for worker in &flags.engines {
+            reader.add_engine(worker);
         }
         Ok(reader)
     }
 
-    /// Adds a worker with only an address. The file's definition for the same address wins, because it says more.
-    fn add_engine(&mut self, address: &str) {
-        let mut addresses = self.workers.iter().map(|worker| worker.address.as_deref());
-        if !addresses.any(|listed| listed == Some(address)) {
-            self.workers.push(RawWorker {
-                address: Some(address.to_owned()),
-                ..RawWorker::default()
-            });
+    /// Adds a worker from the command line. The file's definition for the same address wins, because it says more.
+    fn add_engine(&mut self, worker: &RawWorker) {
+        let is_listed = |listed: &RawWorker| listed.address == worker.address;
+        if !self.workers.iter().any(is_listed) {
+            self.workers.push(worker.clone());
         }
     }
 

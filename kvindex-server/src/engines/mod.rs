@@ -11,9 +11,11 @@ mod turns;
 use arc_swap::ArcSwap;
 use axum::http::{HeaderMap, HeaderValue, header};
 use bytes::Bytes;
+use kvindex_core::EngineKind;
 use kvindex_engines::{
-    AskedEngine, DescribeError, DetokenizeError, EngineAddress, EngineClient, EngineReader,
-    MediaError, MediaRequest, PromptError, PromptRequest, RenderedMedia, Renderer, detokenize,
+    AskedEngine, DescribeError, DetokenizeError, EngineAddress, EngineClient, EngineDescription,
+    EngineReader, MediaError, MediaRequest, PromptError, PromptRequest, RenderedMedia, Renderer,
+    detokenize,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -26,6 +28,10 @@ pub(crate) use metrics::readings_registry;
 pub(crate) use poller::Poller;
 pub(crate) use readings::{MetricsReader, pages_of};
 use turns::{CallQueue, CallTurn, Turns};
+
+/// Time for the further calls about transfers while a worker is registered. With `DESCRIBE_TIMEOUT`, it fits into the
+/// deadline of a Register call. The poller asks again for what takes longer.
+const REGISTRATION_TRANSFER_TIME: Duration = Duration::from_millis(800);
 
 /// The file with the engines' API key cannot be used.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -239,6 +245,30 @@ impl Engines {
         })
     }
 
+    /// Asks a worker's engine for all that it tells. The further calls about transfers get `transfer_time`, and only an
+    /// engine that has a part in transfers gets them.
+    async fn describe(
+        &self,
+        worker: &WorkerDefinition,
+        asked: AskedEngine,
+        transfer_time: Duration,
+    ) -> Result<EngineDescription, DescribeError> {
+        let mut told = self.reader.describe(asked.clone()).await?;
+        // SGLang has told everything already.
+        if told.kind == Some(EngineKind::Sglang) || !told.transfer.concerns(worker) {
+            return Ok(told);
+        }
+        // The questions depend on the ranks. The caller reports an account that makes no definition.
+        if let Ok(completed) = worker.completed(&told) {
+            let report = std::mem::take(&mut told.transfer);
+            told.transfer = self
+                .reader
+                .complete_transfer_report(asked, &completed, report, transfer_time)
+                .await;
+        }
+        Ok(told)
+    }
+
     /// Like [`Self::complete`], with an error that tells a silent engine from an unusable one.
     pub(crate) async fn ask_and_complete(
         &self,
@@ -255,9 +285,9 @@ impl Engines {
             .turns
             .take(&worker.spec.tenant, CallQueue::Registration)
             .await;
+        let asked = self.asked(worker, &address, &turn);
         match self
-            .reader
-            .describe(self.asked(worker, &address, &turn))
+            .describe(worker, asked, REGISTRATION_TRANSFER_TIME)
             .await
         {
             Ok(told) => worker.completed(&told).map_err(CompletionError::Unusable),

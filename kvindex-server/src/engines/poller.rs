@@ -20,7 +20,7 @@ use super::readings::{CHANGE_INTERVAL, READ_INTERVAL, pages_of};
 use super::turns::{CallQueue, CallTurn};
 use super::{Engines, problems, remedy};
 use crate::cluster::Cluster;
-use crate::node::{EngineProblem, EngineReport, Node, PageKey};
+use crate::node::{ConfirmedTransfer, EngineProblem, EngineReport, Node, PageKey};
 use kvindex_engines::workers::WorkerDefinition;
 
 /// Mean time between two requests for an engine's names. Below the time for which an idle connection is reused.
@@ -29,6 +29,8 @@ const NAMES_INTERVAL: Duration = Duration::from_secs(3);
 const DESCRIBE_INTERVAL: Duration = Duration::from_secs(60);
 /// The same after a failure, and while no closed stream would show a restart: one is not connected, or there is none.
 const DESCRIBE_RETRY_INTERVAL: Duration = Duration::from_secs(10);
+/// Time for the further calls about transfers. No caller waits for them.
+const TRANSFER_TIME: Duration = Duration::from_secs(8);
 /// Time for which changes of workers are collected, because each comparison reads all workers.
 const CHANGE_DELAY: Duration = Duration::from_millis(50);
 
@@ -116,13 +118,20 @@ impl Poller {
             .as_deref()
             .cloned()
             .unwrap_or_default();
-        if report.description.is_some() && !worker.from_engine.is_empty() {
+        let follows_engine = !worker.from_engine.is_empty() || worker.transfer.told.is_some();
+        if report.description.is_some() && follows_engine {
             // The worker was just updated. An engine that keeps changing its answer must not flood the log.
             sleep(NAMES_INTERVAL).await;
         }
         if report.models.is_none() && self.node.is_registered(&worker.spec.id) {
             let page = PageKey::new(&worker.spec, address.authority.clone());
             self.until_first_reading(&page).await;
+        }
+        if let Some(problem) = self.node.pair_problem(&worker) {
+            let EngineProblem {
+                message, remedy, ..
+            } = problem;
+            tracing::warn!(worker = %worker.spec.id, cause = message, advice = remedy, "a prefill-decode pair cannot work");
         }
         let mut poll = WorkerPoll {
             poller: self,
@@ -218,6 +227,7 @@ impl WorkerPoll<'_> {
             Err(error) => {
                 // The last names are kept: they are the best guess for an engine that is busy or restarts.
                 self.described_at = None;
+                self.report.transfer = None;
                 self.report.is_described = false;
                 let problem = self.failure(&error);
                 // No list of workers shows a candidate's problems.
@@ -263,7 +273,9 @@ impl WorkerPoll<'_> {
         } else {
             DESCRIBE_RETRY_INTERVAL
         };
-        self.described_at.is_none_or(|at| at.elapsed() >= interval)
+        let is_outdated =
+            |at: Instant| at.elapsed() >= interval || self.may_have_restarted_since(at);
+        self.described_at.is_none_or(is_outdated)
             || self
                 .report
                 .models
@@ -271,16 +283,19 @@ impl WorkerPoll<'_> {
                 .is_none_or(|before| before.names != models.names)
     }
 
+    /// Pulls and pairs depend on facts that change with a restart, so an engine with such facts is asked at once.
+    fn may_have_restarted_since(&self, time: Instant) -> bool {
+        !self.worker.transfer.is_empty() && self.poller.node.has_connected_since(&self.worker, time)
+    }
+
     async fn describe(&mut self, turn: &CallTurn) {
         let Poller { engines, node, .. } = self.poller;
         let worker = &self.worker;
-        self.described_at = Some(Instant::now());
+        let asked_at = Instant::now();
+        self.described_at = Some(asked_at);
         self.is_unsettled = true;
-        let told = match engines
-            .reader
-            .describe(engines.asked(worker, &self.address, turn))
-            .await
-        {
+        let asked = engines.asked(worker, &self.address, turn);
+        let told = match engines.describe(worker, asked, TRANSFER_TIME).await {
             Ok(told) => told,
             Err(error) => {
                 self.report.is_described = false;
@@ -290,6 +305,13 @@ impl WorkerPoll<'_> {
         };
         self.report.description = Some(Arc::new(told.clone()));
         self.report.is_described = true;
+        let concerns_worker = told.transfer.concerns(worker);
+        if told.transfer.gap.is_none() {
+            self.report.transfer = concerns_worker.then(|| ConfirmedTransfer {
+                asked_at,
+                settings: Arc::new(told.transfer.settings.clone()),
+            });
+        }
         if let Err(error) = told.check_version() {
             let problem = EngineProblem::error(
                 "the engine is too old, so its matches are unreliable",
@@ -308,7 +330,9 @@ impl WorkerPoll<'_> {
         };
         let current = match worker.completed(&told) {
             Ok(completed) if completed == *worker => {
-                self.is_unsettled = false;
+                // vLLM may tell the size of its host tier only after its first request.
+                let lacks_size = worker.pull_key().is_ok() && worker.host_tier_tokens().is_none();
+                self.is_unsettled = concerns_worker && (told.transfer.gap.is_some() || lacks_size);
                 Ok(completed)
             }
             Ok(completed) => {

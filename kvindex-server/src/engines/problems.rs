@@ -1,11 +1,11 @@
 //! Compares a worker's definition with its engine's own account, and finds the engine flags that are missing.
 
 use kvindex_core::engine::parse_version;
-use kvindex_engines::{EngineDescription, EngineFlag, EventSource, FlagState};
+use kvindex_engines::{EngineDescription, EngineFlag, EventSource, FlagState, ReportGap};
 use kvindex_scheduler::Role;
 
 use crate::node::{EngineProblem, PageOutcome};
-use kvindex_engines::workers::{EngineField, UnusableEvents, WorkerDefinition};
+use kvindex_engines::workers::{EngineField, PairFault, UnusableEvents, WorkerDefinition};
 
 const REGISTER_AGAIN: &str =
     "correct the worker's definition; `kvindex register HOST:PORT` takes it from the engine";
@@ -25,6 +25,7 @@ pub(super) fn find(
 ) -> Vec<EngineProblem> {
     let mut problems = missing_flags(worker, told);
     problems.extend(differences(worker, told));
+    problems.extend(silent_bootstrap(worker, told));
     let sources = told.events.as_deref().unwrap_or_default();
     if worker.lacks_events() {
         problems.extend(unfollowed_events(worker, told));
@@ -51,6 +52,17 @@ pub(super) fn of_metrics_page(outcome: &PageOutcome) -> Option<EngineProblem> {
     };
     let message = format!("the node does not read the engine's load from /metrics: {cause}");
     Some(EngineProblem::warning(message, remedy))
+}
+
+/// Returns the problem of a bootstrap server that has stopped answering. The definition then keeps the ids that it has
+/// told before, so the check of pairs finds no fault.
+fn silent_bootstrap(worker: &WorkerDefinition, told: &EngineDescription) -> Option<EngineProblem> {
+    let facts = &worker.transfer;
+    if told.transfer.gap != Some(ReportGap::Bootstrap) || facts.engine_ids().is_empty() {
+        return None;
+    }
+    let fault = PairFault::NoBootstrap(facts.bootstrap_port());
+    Some(EngineProblem::from(&fault))
 }
 
 /// Decode workers often have neither a prefix cache nor events, because they get no prompts to compute.

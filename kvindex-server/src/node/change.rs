@@ -213,7 +213,13 @@ impl Node {
                 definition,
                 origin,
                 if_different,
-            } => self.apply_register(*definition, origin, if_different, at),
+            } => {
+                let mut definition = *definition;
+                if let Some(known) = self.registry.read().get(&definition.spec.id) {
+                    definition.keep_told_transfer(&known.definition);
+                }
+                self.apply_register(definition, origin, if_different, at)
+            }
             WorkerChange::Unregister { worker } => {
                 ChangeAnswer::Unregistered(self.remove_worker(&worker, version))
             }

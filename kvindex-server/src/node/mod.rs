@@ -23,6 +23,7 @@ mod served;
 mod stream_budget;
 mod stream_costs;
 mod traffic;
+mod transfers;
 mod trust;
 
 use arc_swap::ArcSwap;
@@ -71,6 +72,7 @@ pub use stream_budget::StreamLimitError;
 pub(crate) use stream_budget::{RAISE_OPEN_FILES, StreamClaim, TenantStreamLimits};
 pub(crate) use stream_costs::{StreamCost, USUAL_STREAM_DESCRIPTORS};
 pub(crate) use traffic::{TrafficCounts, TrafficKey, TrafficSelection};
+pub use transfers::ConfirmedTransfer;
 pub(crate) use trust::{TrustCounts, api_trust_state, lag_ms};
 
 use apply::NodeWriter;

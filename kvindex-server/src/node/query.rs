@@ -24,7 +24,9 @@ use super::stream_budget::RAISE_OPEN_FILES;
 use super::trust::{StreamHealth, count_states};
 use super::{Node, Trust, TrustState};
 use crate::hits::QueryContext;
-use kvindex_engines::workers::{StreamSource, WorkerDefinition};
+use kvindex_engines::workers::{
+    NoPulls, PairCheck, PairFault, PullKey, StreamSource, WorkerDefinition,
+};
 use kvindex_ingest::internal::{EventSource, HashCheck, NodeConditions};
 
 /// A match with its trust stamp.
@@ -122,6 +124,8 @@ pub struct ListedWorker {
     pub drained: bool,
     /// What its engine has told this node.
     pub report: Option<Arc<EngineReport>>,
+    /// The key under which its engine pulls from others, or why it has none.
+    pub pull_key: Result<PullKey, NoPulls>,
 }
 
 /// A stream of a registered worker.
@@ -334,9 +338,14 @@ impl Node {
     }
 
     /// Returns the report of a worker's engine, with the problems that this node has with the worker.
-    fn listed_report(&self, worker: &WorkerDefinition) -> Option<Arc<EngineReport>> {
+    fn listed_report(
+        &self,
+        worker: &WorkerDefinition,
+        pair_fault: Option<&PairFault>,
+    ) -> Option<Arc<EngineReport>> {
         let id = &worker.spec.id;
         let mut problems = Vec::from_iter(self.reports.refusal(id));
+        problems.extend(pair_fault.map(EngineProblem::from));
         let unfollowed = self.stream_budget.unfollowed(&self.registry.read());
         let is_unfollowed = |source: &StreamSource| {
             let stream = StreamRef {
@@ -366,16 +375,24 @@ impl Node {
     #[must_use]
     pub fn list_workers(&self) -> Vec<ListedWorker> {
         let indexed = self.index.load().workers();
-        let known = self.registered_workers().into_iter();
+        let known = self.registered_workers();
+        let pair_faults: Vec<Option<PairFault>> = {
+            let definitions = known.iter().map(|known| &known.definition);
+            let pairs = PairCheck::new(definitions.clone());
+            definitions.map(|worker| pairs.fault_of(worker)).collect()
+        };
         known
-            .map(|known| {
+            .into_iter()
+            .zip(pair_faults)
+            .map(|(known, pair_fault)| {
                 let found = indexed
                     .binary_search_by(|w| w.worker.id.cmp(&known.definition.spec.id))
                     .ok();
                 let indexed = found
                     .and_then(|at| indexed.get(at))
                     .map_or(&[][..], |w| w.streams.as_slice());
-                let report = self.listed_report(&known.definition);
+                let report = self.listed_report(&known.definition, pair_fault.as_ref());
+                let pull_key = self.confirmed_pull_key(&known.definition);
                 let shard = ShardId(
                     self.index
                         .load()
@@ -383,8 +400,14 @@ impl Node {
                         .shard_of(&known.definition.spec.id),
                 );
                 // A new lookup for each worker, so that queries do not wait for the whole list.
-                let mut listed =
-                    listed_worker(known, shard, report, indexed, &self.health_lookup());
+                let mut listed = listed_worker(
+                    known,
+                    shard,
+                    report,
+                    pull_key,
+                    indexed,
+                    &self.health_lookup(),
+                );
                 for stream in listed
                     .streams
                     .iter_mut()
@@ -462,6 +485,7 @@ fn listed_worker(
     }: RegisteredWorker,
     shard: ShardId,
     report: Option<Arc<EngineReport>>,
+    pull_key: Result<PullKey, NoPulls>,
     indexed: &[(DpRank, StreamStamp, usize)],
     health: &impl Fn(StreamRef<'_>) -> StreamHealth,
 ) -> ListedWorker {
@@ -503,6 +527,7 @@ fn listed_worker(
         streams,
         drained,
         report,
+        pull_key,
     }
 }
 

@@ -7,6 +7,7 @@ use parking_lot::RwLock;
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
+use super::ConfirmedTransfer;
 use kvindex_engines::workers::WorkerDefinition;
 
 /// The last account of one worker's engine.
@@ -22,6 +23,8 @@ pub struct EngineReport {
     pub problems: Vec<EngineProblem>,
     /// Why the engine's page of metrics is not read, if it is refused, too large or too slow.
     pub metrics_problem: Option<EngineProblem>,
+    /// `None` if the engine has no part in transfers, or has failed to answer since it has described them.
+    pub transfer: Option<ConfirmedTransfer>,
 }
 
 impl EngineReport {
@@ -38,7 +41,7 @@ pub struct EngineProblem {
     pub message: String,
     /// What to do about it.
     pub remedy: String,
-    /// True if the worker's matches are missing or wrong because of it.
+    /// True if the worker's matches are missing or wrong because of it, or if its pairs cannot work.
     pub alarm: bool,
     /// The name of the engine flag that corrects it.
     pub flag: Option<&'static str>,

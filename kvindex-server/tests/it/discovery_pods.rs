@@ -43,7 +43,7 @@ async fn holders(server: &mut TestNode) -> Vec<(String, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pod_is_followed_until_it_terminates() {
+async fn pod_is_followed_until_it_has_ended() {
     let kube = Kube::start().await;
     let (engine, _ports) = start_engine();
     let mut pod = EnginePod::new("vllm-0", engine.port());
@@ -77,8 +77,16 @@ async fn pod_is_followed_until_it_terminates() {
         ),
         (Some("prefill"), "vllm-0")
     );
-    // The pod keeps running for 60 s but must not get new requests.
-    kube.delete("vllm-0", 60);
+    pod.ready = true;
+    kube.run(&pod);
+    let definition = || discovered(&server.running).remove(0).definition;
+    wait::until("the pod is ready", async || !definition().pod_unready).await;
+    // The pod keeps running and stays ready. It must get no new requests, but others may pull its blocks.
+    kube.delete("vllm-0", 3600);
+    wait::until("the pod terminates", async || definition().pod_terminating).await;
+    assert!(definition().pod_unready);
+    assert_eq!(holders(&mut server).await[0].1, 1);
+    kube.delete("vllm-0", 0);
     wait_for_pods(&server.running, &[]).await;
     assert_eq!(holders(&mut server).await, []);
     assert_eq!(server.running.node().stats().entries, 0);

@@ -49,6 +49,7 @@ mod discovery_scale;
 mod embedded_trust;
 mod engine_limits;
 mod engine_states;
+mod engine_transfers;
 mod hash_mirrors;
 mod ingest_answers;
 mod ingest_bad_input;

@@ -118,7 +118,14 @@ pub(crate) fn text<'a>(object: &'a Value, path: &str) -> &'a str {
 
 /// Returns the current time in the format of Kubernetes.
 pub(crate) fn now() -> String {
-    Timestamp::now().strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
+    time_in(0)
+}
+
+/// Returns the time `seconds` from now in the format of Kubernetes.
+pub(crate) fn time_in(seconds: u64) -> String {
+    let later = Timestamp::now().checked_add(std::time::Duration::from_secs(seconds));
+    let time = later.unwrap_or(Timestamp::MAX);
+    time.strftime("%Y-%m-%dT%H:%M:%SZ").to_string()
 }
 
 /// Returns a UID that is unique in this process and across runs.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::labels;
-use crate::objects::{Key, NODE, Resource, now, stamp, text, uid};
+use crate::objects::{Key, NODE, Resource, now, stamp, text, time_in, uid};
 use crate::status::Refusal;
 
 /// Maximum number of changes in the history.
@@ -192,7 +192,7 @@ impl Store {
         stamp(
             &mut new,
             &[
-                ("deletionTimestamp", json!(now())),
+                ("deletionTimestamp", json!(time_in(grace_s))),
                 ("deletionGracePeriodSeconds", json!(grace_s)),
             ],
         );

@@ -5,7 +5,7 @@ use kvindex_core::command::GapPolicy;
 use kvindex_core::internal::replication::shard_of;
 use kvindex_core::replication::ShardId;
 use kvindex_core::{StreamId, WorkerId, WorkerSpec};
-use kvindex_engines::workers::{RankRouting, StreamSource, WorkerDefinition};
+use kvindex_engines::workers::{RankRouting, StreamSource, TransferFacts, WorkerDefinition};
 use kvindex_server::node::Node;
 use std::collections::BTreeMap;
 
@@ -55,6 +55,8 @@ fn without_streams(spec: WorkerSpec) -> WorkerDefinition {
         from_engine: std::collections::BTreeSet::new(),
         by_tenant: false,
         pod_unready: false,
+        pod_terminating: false,
+        transfer: TransferFacts::default(),
         rank_routing: RankRouting::default(),
     }
 }

@@ -8,8 +8,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::str::FromStr;
 use strum::VariantArray;
 
-use super::FieldError;
 use super::kv_groups::RawGroupKind;
+use super::{Connector, FieldError};
 
 /// A value of the enum `T` as written. An unknown value is kept, so that the check can name its field.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,6 +44,10 @@ listed!(
 );
 
 impl Listed for RawGroupKind {
+    const VALUES: &'static [Self] = Self::VARIANTS;
+}
+
+impl Listed for Connector {
     const VALUES: &'static [Self] = Self::VARIANTS;
 }
 

@@ -5,7 +5,7 @@
 //!
 //! An engine whose events cannot be followed still serves requests, so its worker has no streams until that changes.
 
-use crate::{EngineAddress, EngineDescription, EventSource};
+use crate::{EngineAddress, EngineDescription, EventSource, TransferReport};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -177,8 +177,18 @@ impl WorkerDefinition {
                 RankRouting::GlobalHeader
             };
         }
+        completed.take_transfer_report(&told.transfer);
         completed.check_hash_profile()?;
         Ok(completed)
+    }
+
+    fn take_transfer_report(&mut self, report: &TransferReport) {
+        // One failed question must not cost a pair its connector.
+        if report.gap.is_some() && self.transfer.told.is_some() {
+            return;
+        }
+        let is_relevant = report.concerns(self);
+        self.transfer.told = is_relevant.then(|| Box::new(report.settings.clone()));
     }
 }
 

@@ -2,11 +2,16 @@
 //! Both sources share one definition and one check.
 
 mod choice;
+mod connector;
 mod from_engine;
 mod hash_profile;
+mod identity;
 mod kv_groups;
+mod pairs;
+mod pull_key;
 mod rank_routing;
 mod sources;
+mod transfer;
 
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,11 +24,16 @@ use kvindex_core::worker::{CopyPolicy, DEFAULT_TENANT, PodRef};
 use kvindex_core::{DpRank, EngineKind, WorkerId, WorkerSpec};
 
 pub use choice::Choice;
+pub use connector::Connector;
 pub use from_engine::{EngineField, UnusableEvents};
 pub use hash_profile::RawHashProfile;
+pub use identity::{KvIdentity, KvProperty};
 pub use kv_groups::{RawGroup, RawGroupKind};
 use kvindex_net::{Host, HostPort};
+pub use pairs::{PairCheck, PairFault};
+pub use pull_key::{NoPulls, PullKey};
 pub use rank_routing::RankRouting;
+pub use transfer::{PeerAddress, RankEngineId, TransferFacts, TransferSettings};
 
 /// Label with the block size in tokens, from registrations made for other indexers. A definition has no field for it,
 /// because the worker's events contain it.
@@ -89,6 +99,11 @@ pub struct RawWorker {
     pub hidden_identity: Choice<HiddenIdentity>,
     pub offload_chunk: u32,
     pub hash_profile: Option<RawHashProfile>,
+    pub connector: Choice<Connector>,
+    pub bootstrap_port: u32,
+    pub peer_host: String,
+    pub peer_port: u32,
+    pub weights: String,
 }
 
 /// One event stream as written; see `StreamSource` in `ingest.proto`.
@@ -134,6 +149,12 @@ pub struct WorkerDefinition {
     /// Whether the pod that serves the worker's requests is not ready. Only discovery sets it.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pod_unready: bool,
+    /// Whether that pod, or the worker's own, is being deleted. It then also counts as not ready.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub pod_terminating: bool,
+    /// The engine's connectors, its peer tier, and the identity of its weights and its KV format.
+    #[serde(default, skip_serializing_if = "TransferFacts::is_empty")]
+    pub transfer: TransferFacts,
 }
 
 /// Event source of one data-parallel rank.
@@ -160,6 +181,10 @@ impl RawWorker {
         let id = self.id()?;
         let from_engine = self.engine_fields();
         let streams = self.sources()?;
+        let transfer = TransferFacts {
+            stated: transfer::stated_by(&self)?,
+            ..TransferFacts::default()
+        };
         let address = self.host_and_port().map(str::to_owned);
         let https = self
             .address
@@ -206,6 +231,8 @@ impl RawWorker {
             by_tenant,
             rank_routing: self.rank_routing,
             pod_unready: false,
+            pod_terminating: false,
+            transfer,
         };
         if !definition.needs_engine() {
             definition.check_hash_profile()?;
@@ -308,6 +335,38 @@ impl WorkerDefinition {
     /// Returns the host and port at which the worker serves requests, if it has an address.
     pub fn address(&self) -> Option<HostPort> {
         parse_address(self.spec.address.as_deref()?).ok()
+    }
+
+    /// Returns the address of a rank if it differs from the worker's.
+    #[must_use]
+    pub fn rank_address(&self, rank: DpRank) -> Option<String> {
+        let offset = self.local_rank(rank).filter(|offset| *offset > 0)?;
+        let address = self
+            .spec
+            .address
+            .as_deref()
+            .filter(|_| self.rank_routing == RankRouting::PortPerRank)?;
+        let (host, port) = address.rsplit_once(':')?;
+        let port = port
+            .parse::<u16>()
+            .ok()?
+            .checked_add(offset.try_into().ok()?)?;
+        Some(format!("{host}:{port}"))
+    }
+
+    /// Returns the value of `X-data-parallel-rank` for a rank if it differs from the rank's number.
+    #[must_use]
+    pub fn rank_header(&self, rank: DpRank) -> Option<u32> {
+        let header = match self.rank_routing {
+            RankRouting::GlobalHeader => rank.0,
+            RankRouting::LocalHeader => self.local_rank(rank)?,
+            RankRouting::PortPerRank => 0,
+        };
+        (header != rank.0).then_some(header)
+    }
+
+    fn local_rank(&self, rank: DpRank) -> Option<u32> {
+        rank.0.checked_sub(self.streams.first()?.dp_rank.0)
     }
 
     /// Returns the block size in tokens from a registration made for another indexer, see [`BLOCK_SIZE_LABEL`]. An

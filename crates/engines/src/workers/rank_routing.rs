@@ -1,9 +1,6 @@
 //! How a request reaches one data-parallel rank of a worker: by a header, or by a port of its own.
 
-use kvindex_core::DpRank;
 use serde::{Deserialize, Serialize};
-
-use super::WorkerDefinition;
 
 /// How a request selects a rank.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -22,39 +19,5 @@ impl RankRouting {
     #[allow(clippy::trivially_copy_pass_by_ref)] // serde's signature
     pub(super) fn is_default(&self) -> bool {
         *self == Self::default()
-    }
-}
-
-impl WorkerDefinition {
-    /// Returns the address of a rank if it differs from the worker's.
-    #[must_use]
-    pub fn rank_address(&self, rank: DpRank) -> Option<String> {
-        let offset = self.local_rank(rank).filter(|offset| *offset > 0)?;
-        let address = self
-            .spec
-            .address
-            .as_deref()
-            .filter(|_| self.rank_routing == RankRouting::PortPerRank)?;
-        let (host, port) = address.rsplit_once(':')?;
-        let port = port
-            .parse::<u16>()
-            .ok()?
-            .checked_add(offset.try_into().ok()?)?;
-        Some(format!("{host}:{port}"))
-    }
-
-    /// Returns the value of `X-data-parallel-rank` for a rank if it differs from the rank's number.
-    #[must_use]
-    pub fn rank_header(&self, rank: DpRank) -> Option<u32> {
-        let header = match self.rank_routing {
-            RankRouting::GlobalHeader => rank.0,
-            RankRouting::LocalHeader => self.local_rank(rank)?,
-            RankRouting::PortPerRank => 0,
-        };
-        (header != rank.0).then_some(header)
-    }
-
-    fn local_rank(&self, rank: DpRank) -> Option<u32> {
-        rank.0.checked_sub(self.streams.first()?.dp_rank.0)
     }
 }

@@ -5,11 +5,13 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use kvindex_engines::workers::KvProperty;
 
 use crate::command_line::EngineFlags;
 use crate::config::LabelKeys;
 use crate::objects::{Container, ContainerRun, KubeService, ObjectName, Pod, Port, Slice};
 use crate::shell::Variables;
+use crate::transfer;
 
 /// Label with the name of the Service that owns an EndpointSlice.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -56,9 +58,11 @@ pub(super) fn pod(pod: core::Pod, keys: &LabelKeys) -> Pod {
     ];
     let annotations: BTreeMap<String, String> = named
         .into_iter()
+        .map(String::as_str)
+        .chain(transfer::LABELS)
         .filter_map(|key| {
             Some((
-                key.clone(),
+                key.to_owned(),
                 metadata.annotations.as_ref()?.get(key)?.clone(),
             ))
         })
@@ -75,7 +79,10 @@ pub(super) fn pod(pod: core::Pod, keys: &LabelKeys) -> Pod {
         labels: metadata.labels.unwrap_or_default(),
         annotations,
         addresses: unique,
-        terminating: metadata.deletion_timestamp.is_some(),
+        deleted_by: metadata
+            .deletion_timestamp
+            .as_ref()
+            .map(|time| seconds(Some(time))),
         created: seconds(metadata.creation_timestamp.as_ref()),
         containers: Vec::new(),
         phase: status.phase.clone().unwrap_or_default(),
@@ -148,7 +155,13 @@ fn flags(
     let arguments = arguments
         .map(|argument| variables.substitute(argument))
         .collect();
-    EngineFlags::parse(arguments, variables, pod.group_index())
+    let mut flags = EngineFlags::parse(arguments, variables, pod.group_index())?;
+    if let Some(settings) = &mut flags.transfer
+        && let Some(image) = &container.image
+    {
+        settings.identity.set(KvProperty::Image, image);
+    }
+    Some(flags)
 }
 
 /// Returns the value of a `fieldRef`; `None` if it is unknown.

@@ -43,7 +43,7 @@ fn running_pod_is_converted() {
             "fd00::1".parse().unwrap()
         ]
     );
-    assert!(pod.ready && !pod.terminating && pod.phase == "Running");
+    assert!(pod.ready && !pod.is_terminating() && pod.phase == "Running");
     assert_eq!(pod.annotations.len(), 1);
     let names: Vec<&str> = pod.containers.iter().map(|c| c.name.as_str()).collect();
     assert_eq!(
@@ -76,7 +76,7 @@ fn stopped_container_has_a_reason_instead_of_a_run() {
                 "name": "engine", "image": "", "imageID": "", "ready": false, "restartCount": 0, "state": state,
             }]},
         }));
-        assert!(pod.terminating && !pod.ready && pod.addresses.len() == 1);
+        assert!(pod.is_terminating() && !pod.ready && pod.addresses.len() == 1);
         assert_eq!(pod.containers[0].run, None);
         pod.containers[0].waiting_reason.clone()
     };

@@ -15,7 +15,7 @@ use super::client::{KubeClient, MAX_PAGES, PAGE_SIZE, endless_list, failure};
 use super::convert;
 use crate::condition::DiscoveryFailure;
 use crate::config::DiscoveryConfig;
-use crate::objects::KubeObjects;
+use crate::objects::{KubeObjects, unix_seconds};
 
 /// Labels of one object.
 pub(crate) type Labels = BTreeMap<String, String>;
@@ -26,7 +26,10 @@ pub(crate) async fn list_all(
     connection: &KubeClient,
     config: &DiscoveryConfig,
 ) -> Result<(KubeObjects, Vec<Labels>), DiscoveryFailure> {
-    let mut objects = KubeObjects::default();
+    let mut objects = KubeObjects {
+        read_at: unix_seconds(),
+        ..KubeObjects::default()
+    };
     for pod in list::<core::Pod>(connection, "pods").await? {
         objects
             .pods

@@ -13,6 +13,7 @@ use prost::Message;
 use super::descriptions::DescriptionCache;
 use super::fields::FieldWriter;
 use super::reason_text::reason_text;
+use super::transfer::worker_transfer;
 use crate::config::PoolConfig;
 use crate::hits::{HotPrefix, HotTenant};
 use crate::node::{
@@ -445,6 +446,7 @@ fn group(group: &kvindex_core::engine::GroupSpec) -> v1::KvCacheGroup {
 /// Converts a registered worker.
 #[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
+    let transfer = worker_transfer(&listed);
     let stream = |stream: crate::node::ListedStream| v1::WorkerStream {
         dp_rank: stream.dp_rank.0,
         endpoint: stream.source.as_ref().map(|source| source.endpoint.clone()),
@@ -468,6 +470,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         hash_profile,
         https,
         pod_unready,
+        pod_terminating,
         ..
     } = listed.definition;
     v1::Worker {
@@ -517,6 +520,8 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         https,
         drained: listed.drained,
         pod_unready,
+        pod_terminating,
+        transfer,
         without_events,
         described: listed
             .report
@@ -551,7 +556,8 @@ fn served(report: &EngineReport) -> Option<v1::Served> {
     })
 }
 
-fn engine_problem(problem: &EngineProblem) -> v1::EngineProblem {
+/// Converts a problem of an engine.
+pub(crate) fn engine_problem(problem: &EngineProblem) -> v1::EngineProblem {
     let EngineProblem {
         message,
         remedy,

@@ -7,7 +7,7 @@ use kvindex_core::worker::{CopyPolicy, PodRef};
 use kvindex_proto::v1;
 
 use kvindex_engines::workers::{Choice, RankRouting, RawGroup, RawGroupKind, RawHashProfile};
-use kvindex_engines::workers::{RawStream, RawWorker};
+use kvindex_engines::workers::{Connector, RawStream, RawWorker};
 
 /// Converts a register request to a worker definition that is not validated yet.
 pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
@@ -54,6 +54,11 @@ pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
         hidden_identity: hidden_identity(request.hidden_identity),
         offload_chunk: request.offload_chunk,
         hash_profile: request.hash_profile.map(hash_profile),
+        connector: connector(request.connector),
+        bootstrap_port: request.bootstrap_port,
+        peer_host: request.peer_host,
+        peer_port: request.peer_port,
+        weights: request.weights,
     }
 }
 
@@ -88,6 +93,11 @@ fn engine_kind(number: i32) -> Choice<EngineKind> {
         Ok(v1::EngineKind::Sglang) => Choice::Known(EngineKind::Sglang),
         Err(_) => Choice::Unknown(number.to_string()),
     }
+}
+
+fn connector(number: i32) -> Choice<Connector> {
+    // Both enums have the same words.
+    Choice::from(v1::KvConnector::word(number).as_str())
 }
 
 fn copy_policy(number: i32) -> Choice<CopyPolicy> {

@@ -9,9 +9,11 @@ mod query;
 mod readings;
 mod reason_text;
 mod schedule;
+mod transfer;
 
 pub(crate) use answer::{
-    MatchAnswer, block_hashing, explain_response, hot_response, pool, watch_event, worker,
+    MatchAnswer, block_hashing, engine_problem, explain_response, hot_response, pool, watch_event,
+    worker,
 };
 pub(crate) use definition::raw_worker;
 pub(crate) use descriptions::DescriptionCache;

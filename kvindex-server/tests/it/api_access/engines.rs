@@ -43,7 +43,8 @@ async fn tenant_tokens_can_register_only_allowed_engines() {
             );
             register("any", at(host)).await.unwrap();
         }
-        for more in [at("192.0.2.16"), at("w0.b.invalid"), replayed.clone()] {
+        let peer = json!({"peer_host": "192.0.2.16"});
+        for more in [at("192.0.2.16"), at("w0.b.invalid"), replayed.clone(), peer] {
             let refused = register("a", more.clone()).await.unwrap_err();
             assert!(
                 refused.contains("not among the tenant's engines"),

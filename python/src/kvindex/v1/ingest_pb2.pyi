@@ -30,7 +30,7 @@ EVENT_TYPE_REMOVED: EventType
 EVENT_TYPE_CLEARED: EventType
 
 class RegisterRequest(_message.Message):
-    __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "endpoint", "replay_endpoint", "topic", "data_parallel_size", "replace", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk")
+    __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "endpoint", "replay_endpoint", "topic", "data_parallel_size", "replace", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk", "connector", "bootstrap_port", "peer_host", "peer_port", "weights")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -62,6 +62,11 @@ class RegisterRequest(_message.Message):
     CLEARED_FIELD_NUMBER: _ClassVar[int]
     HIDDEN_IDENTITY_FIELD_NUMBER: _ClassVar[int]
     OFFLOAD_CHUNK_FIELD_NUMBER: _ClassVar[int]
+    CONNECTOR_FIELD_NUMBER: _ClassVar[int]
+    BOOTSTRAP_PORT_FIELD_NUMBER: _ClassVar[int]
+    PEER_HOST_FIELD_NUMBER: _ClassVar[int]
+    PEER_PORT_FIELD_NUMBER: _ClassVar[int]
+    WEIGHTS_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     model: str
     tenant: str
@@ -86,7 +91,12 @@ class RegisterRequest(_message.Message):
     cleared: _query_pb2.ClearPolicy
     hidden_identity: _query_pb2.HiddenIdentity
     offload_chunk: int
-    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[_query_pb2.EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[_query_pb2.Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[_query_pb2.CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[_query_pb2.GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., data_parallel_size: _Optional[int] = ..., replace: bool = ..., hash_profile: _Optional[_Union[_query_pb2.HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[_query_pb2.KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[_query_pb2.ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[_query_pb2.HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ...) -> None: ...
+    connector: _query_pb2.KvConnector
+    bootstrap_port: int
+    peer_host: str
+    peer_port: int
+    weights: str
+    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[_query_pb2.EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[_query_pb2.Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[_query_pb2.CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[_query_pb2.GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., data_parallel_size: _Optional[int] = ..., replace: bool = ..., hash_profile: _Optional[_Union[_query_pb2.HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[_query_pb2.KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[_query_pb2.ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[_query_pb2.HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., connector: _Optional[_Union[_query_pb2.KvConnector, str]] = ..., bootstrap_port: _Optional[int] = ..., peer_host: _Optional[str] = ..., peer_port: _Optional[int] = ..., weights: _Optional[str] = ...) -> None: ...
 
 class StreamSource(_message.Message):
     __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic")
@@ -101,14 +111,16 @@ class StreamSource(_message.Message):
     def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ...) -> None: ...
 
 class RegisterResponse(_message.Message):
-    __slots__ = ("outcome", "worker_id", "without_events")
+    __slots__ = ("outcome", "worker_id", "without_events", "problems")
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_EVENTS_FIELD_NUMBER: _ClassVar[int]
+    PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     outcome: RegisterOutcome
     worker_id: str
     without_events: bool
-    def __init__(self, outcome: _Optional[_Union[RegisterOutcome, str]] = ..., worker_id: _Optional[str] = ..., without_events: bool = ...) -> None: ...
+    problems: _containers.RepeatedCompositeFieldContainer[_query_pb2.EngineProblem]
+    def __init__(self, outcome: _Optional[_Union[RegisterOutcome, str]] = ..., worker_id: _Optional[str] = ..., without_events: bool = ..., problems: _Optional[_Iterable[_Union[_query_pb2.EngineProblem, _Mapping]]] = ...) -> None: ...
 
 class UnregisterRequest(_message.Message):
     __slots__ = ("worker_id",)

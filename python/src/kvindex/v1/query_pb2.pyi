@@ -185,6 +185,16 @@ class ChangeKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     CHANGE_KIND_REGISTERED: _ClassVar[ChangeKind]
     CHANGE_KIND_UNREGISTERED: _ClassVar[ChangeKind]
     CHANGE_KIND_DROPPED: _ClassVar[ChangeKind]
+
+class KvConnector(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    KV_CONNECTOR_UNSPECIFIED: _ClassVar[KvConnector]
+    KV_CONNECTOR_NIXL: _ClassVar[KvConnector]
+    KV_CONNECTOR_MOONCAKE: _ClassVar[KvConnector]
+    KV_CONNECTOR_OFFLOADING: _ClassVar[KvConnector]
+    KV_CONNECTOR_SGLANG: _ClassVar[KvConnector]
+    KV_CONNECTOR_SHARED_STORE: _ClassVar[KvConnector]
+    KV_CONNECTOR_OTHER: _ClassVar[KvConnector]
 CONSISTENCY_UNSPECIFIED: Consistency
 CONSISTENCY_LOCAL: Consistency
 CONSISTENCY_LEASE: Consistency
@@ -305,6 +315,13 @@ CHANGE_KIND_GENERATION: ChangeKind
 CHANGE_KIND_REGISTERED: ChangeKind
 CHANGE_KIND_UNREGISTERED: ChangeKind
 CHANGE_KIND_DROPPED: ChangeKind
+KV_CONNECTOR_UNSPECIFIED: KvConnector
+KV_CONNECTOR_NIXL: KvConnector
+KV_CONNECTOR_MOONCAKE: KvConnector
+KV_CONNECTOR_OFFLOADING: KvConnector
+KV_CONNECTOR_SGLANG: KvConnector
+KV_CONNECTOR_SHARED_STORE: KvConnector
+KV_CONNECTOR_OTHER: KvConnector
 
 class Prompt(_message.Message):
     __slots__ = ("model", "tenant", "lora_name", "cache_salt", "token_ids", "token_ids_le", "sequence_hashes", "engine_block_hashes", "block_size", "items")
@@ -837,7 +854,7 @@ class Pool(_message.Message):
     def __init__(self, pool_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., state: _Optional[_Union[PoolState, str]] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Worker(_message.Message):
-    __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk", "https", "drained", "served", "problems", "shard", "pod_unready", "without_events", "described")
+    __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk", "https", "drained", "served", "problems", "shard", "pod_unready", "without_events", "described", "transfer", "pod_terminating")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -872,6 +889,8 @@ class Worker(_message.Message):
     POD_UNREADY_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_EVENTS_FIELD_NUMBER: _ClassVar[int]
     DESCRIBED_FIELD_NUMBER: _ClassVar[int]
+    TRANSFER_FIELD_NUMBER: _ClassVar[int]
+    POD_TERMINATING_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     model: str
     tenant: str
@@ -899,7 +918,45 @@ class Worker(_message.Message):
     pod_unready: bool
     without_events: bool
     described: bool
-    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[WorkerStream, _Mapping]]] = ..., hash_profile: _Optional[_Union[HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., https: bool = ..., drained: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[EngineProblem, _Mapping]]] = ..., shard: _Optional[int] = ..., pod_unready: bool = ..., without_events: bool = ..., described: bool = ...) -> None: ...
+    transfer: WorkerTransfer
+    pod_terminating: bool
+    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[WorkerStream, _Mapping]]] = ..., hash_profile: _Optional[_Union[HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., https: bool = ..., drained: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[EngineProblem, _Mapping]]] = ..., shard: _Optional[int] = ..., pod_unready: bool = ..., without_events: bool = ..., described: bool = ..., transfer: _Optional[_Union[WorkerTransfer, _Mapping]] = ..., pod_terminating: bool = ...) -> None: ...
+
+class WorkerTransfer(_message.Message):
+    __slots__ = ("connectors", "bootstrap_port", "engine_ids", "peer_host", "peer_port", "host_tier_tokens", "identity", "pull_key", "no_pulls")
+    class EngineIdsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: str
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[str] = ...) -> None: ...
+    class IdentityEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: str
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[str] = ...) -> None: ...
+    CONNECTORS_FIELD_NUMBER: _ClassVar[int]
+    BOOTSTRAP_PORT_FIELD_NUMBER: _ClassVar[int]
+    ENGINE_IDS_FIELD_NUMBER: _ClassVar[int]
+    PEER_HOST_FIELD_NUMBER: _ClassVar[int]
+    PEER_PORT_FIELD_NUMBER: _ClassVar[int]
+    HOST_TIER_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    IDENTITY_FIELD_NUMBER: _ClassVar[int]
+    PULL_KEY_FIELD_NUMBER: _ClassVar[int]
+    NO_PULLS_FIELD_NUMBER: _ClassVar[int]
+    connectors: _containers.RepeatedScalarFieldContainer[KvConnector]
+    bootstrap_port: int
+    engine_ids: _containers.ScalarMap[int, str]
+    peer_host: str
+    peer_port: int
+    host_tier_tokens: int
+    identity: _containers.ScalarMap[str, str]
+    pull_key: str
+    no_pulls: EngineProblem
+    def __init__(self, connectors: _Optional[_Iterable[_Union[KvConnector, str]]] = ..., bootstrap_port: _Optional[int] = ..., engine_ids: _Optional[_Mapping[int, str]] = ..., peer_host: _Optional[str] = ..., peer_port: _Optional[int] = ..., host_tier_tokens: _Optional[int] = ..., identity: _Optional[_Mapping[str, str]] = ..., pull_key: _Optional[str] = ..., no_pulls: _Optional[_Union[EngineProblem, _Mapping]] = ...) -> None: ...
 
 class EngineProblem(_message.Message):
     __slots__ = ("message", "remedy", "alarm", "flag")

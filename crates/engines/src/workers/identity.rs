@@ -1,0 +1,93 @@
+//! The properties that decide whether one engine's KV is valid in another engine.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use strum::{IntoStaticStr, VariantArray};
+use xxhash_rust::xxh3::xxh3_128;
+
+use crate::describe::is_name;
+
+/// A property of an engine's weights or of the format of its KV.
+#[derive(
+    Debug,
+    Clone,
+    Copy,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    IntoStaticStr,
+    VariantArray,
+)]
+#[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
+pub enum KvProperty {
+    /// The operator's label for the weights.
+    Weights,
+    /// The folder or repository from which the engine has loaded the model.
+    ModelPath,
+    /// The revision of that repository.
+    Revision,
+    /// The data type of the weights.
+    DataType,
+    /// The method by which the weights are quantized.
+    Quantization,
+    /// Settings that change the model's own configuration, such as `--hf-overrides`.
+    ModelOverrides,
+    /// The container's image, which may contain the weights.
+    Image,
+    /// The engine's release.
+    EngineVersion,
+    /// The longest sequence. Some models scale their positions by it.
+    MaxModelLen,
+    /// The data type of the KV cache.
+    KvCacheType,
+    /// The order of a block's values in memory.
+    KvLayout,
+    /// Tokens per block.
+    BlockSize,
+    /// The algorithm of the engine's block hashes.
+    HashAlgorithm,
+    /// The seed of these hashes.
+    HashSeed,
+    /// The sizes of tensor, pipeline and context parallelism.
+    Parallelism,
+    /// SGLang's `--disaggregation-transfer-backend`.
+    TransferBackend,
+}
+
+impl KvProperty {
+    /// Returns the word for listings and messages, such as `model_path`.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
+}
+
+/// The values of the properties that one source knows.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub struct KvIdentity(BTreeMap<KvProperty, String>);
+
+impl KvIdentity {
+    /// The value of a setting that is known to be left to the engine.
+    pub const DEFAULT: &str = "default";
+
+    /// Sets a property. A value that is too long or not printable is replaced by its digest, which keeps it comparable.
+    pub fn set(&mut self, property: KvProperty, value: &str) {
+        let value = if is_name(value) {
+            value.to_owned()
+        } else {
+            format!("digest {:032x}", xxh3_128(value.as_bytes()))
+        };
+        self.0.insert(property, value);
+    }
+
+    /// Returns the value of a property, if it is known.
+    #[must_use]
+    pub fn get(&self, property: KvProperty) -> Option<&str> {
+        self.0.get(&property).map(String::as_str)
+    }
+}

@@ -1,0 +1,155 @@
+//! Decides which engines may pull KV from each other.
+//!
+//! KV from other weights changes a completion without any error. vLLM's own handshake between peers compares the model's
+//! path, the KV format, the parallelism and the hash seed, but not the revision, the quantization or the files. So two
+//! engines get the same key only if all that is known about them is equal, and if enough is known.
+//!
+//! For example, three engines serve the name `m` from the path `/models/m`:
+//!
+//! | engine | tells its revision | label | key |
+//! |---|---|---|---|
+//! | A | no | none | none: it may have any revision |
+//! | B | `r1` | `v1` | one key |
+//! | C | `r2` | `v1` | another key: the label does not hide the revision |
+
+use kvindex_core::DpRank;
+use kvindex_net::Host;
+use std::fmt;
+use xxhash_rust::xxh3::xxh3_64_with_seed;
+
+use super::{KvProperty, WorkerDefinition};
+
+/// The properties that must be known, unless the operator has stated with a label that the engines are equal.
+const REQUIRED: [KvProperty; 6] = [
+    KvProperty::ModelPath,
+    KvProperty::Revision,
+    KvProperty::DataType,
+    KvProperty::Quantization,
+    KvProperty::KvCacheType,
+    KvProperty::BlockSize,
+];
+
+/// A digest of an engine's tenant, model, weights and KV format. Engines with the same key may pull from each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct PullKey(u64);
+
+impl PullKey {
+    /// Returns the key as a number.
+    #[must_use]
+    pub fn as_u64(self) -> u64 {
+        self.0
+    }
+}
+
+impl fmt::Display for PullKey {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:016x}", self.0)
+    }
+}
+
+/// Why an engine neither pulls nor is a source.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum NoPulls {
+    /// The engine has no peer tier, or has not shown it yet.
+    #[error("the engine has shown no peer tier")]
+    NoPeerTier,
+    /// The node has not read the engine's own account since the engine has started.
+    #[error("the node has not read the engine's settings since the engine has started")]
+    NotAsked,
+    /// Without events, the index knows neither the engine's blocks nor its restarts.
+    #[error("the node follows no KV events of the engine")]
+    NoEvents,
+    /// No source knows this property, and the weights have no label.
+    #[error("the engine does not tell its {}, so its weights may differ from those of other engines", .0.name())]
+    UnknownIdentity(KvProperty),
+    /// The engine's metrics show a peer tier, but not its port.
+    #[error("the engine does not tell the port of its peer tier")]
+    UnknownPeerPort,
+    /// The peer tier listens on a loopback address, or names itself by a wildcard.
+    #[error(
+        "the host of the engine's peer tier is not an address at which other machines reach it"
+    )]
+    LocalPeerHost,
+}
+
+impl NoPulls {
+    /// Returns what the operator can do about it.
+    #[must_use]
+    pub fn remedy(self) -> &'static str {
+        match self {
+            Self::NoPeerTier => {
+                "start vLLM with the OffloadingConnector and a p2p tier in its --kv-transfer-config"
+            }
+            Self::NotAsked => {
+                "wait a few seconds; if it lasts, let the node reach the engine's HTTP port and its KV events"
+            }
+            Self::NoEvents => "start the engine with --kv-events-config",
+            Self::UnknownIdentity(_) => {
+                "if the engines have the same weights, give them one label: add `--weights v1 --peer-port 5710`, with \
+                 the port of their p2p tier, to `kvindex register --replace` or `kvindex router`; give a pod the label \
+                 kvindex.io/weights"
+            }
+            Self::UnknownPeerPort => {
+                "add `--peer-port 5710`, with the port of the p2p tier, to `kvindex register --replace` or `kvindex \
+                 router`; give a pod the label kvindex.io/peer-port"
+            }
+            Self::LocalPeerHost => {
+                r#"set "host" of the p2p tier in the engine's --kv-transfer-config to the IP address of its machine or pod"#
+            }
+        }
+    }
+}
+
+/// See [`WorkerDefinition::pull_key`].
+pub(super) fn of(worker: &WorkerDefinition) -> Result<PullKey, NoPulls> {
+    let facts = &worker.transfer;
+    if !facts.has_peer_tier() {
+        return Err(NoPulls::NoPeerTier);
+    }
+    if facts.told.is_none() {
+        return Err(NoPulls::NotAsked);
+    }
+    let last_rank = worker.streams.iter().map(|stream| stream.dp_rank).max();
+    let last_rank: DpRank = last_rank.ok_or(NoPulls::NoEvents)?;
+    if facts.property(KvProperty::Weights).is_none()
+        && let Some(unknown) = REQUIRED
+            .into_iter()
+            .find(|property| facts.property(*property).is_none())
+    {
+        return Err(NoPulls::UnknownIdentity(unknown));
+    }
+    let peer = worker
+        .peer_address(last_rank)
+        .ok_or(NoPulls::UnknownPeerPort)?;
+    if !is_reachable(&peer.host, worker) {
+        return Err(NoPulls::LocalPeerHost);
+    }
+    let mut texts = vec![worker.spec.tenant.as_str(), worker.spec.model.as_str()];
+    for (property, value) in facts.properties() {
+        texts.extend([property.name(), value]);
+    }
+    let add = |digest: u64, text: &str| xxh3_64_with_seed(text.as_bytes(), digest);
+    Ok(PullKey(texts.into_iter().fold(0, add)))
+}
+
+/// Returns false if another engine that connects to `peer_host` would reach its own machine instead of this worker's.
+pub(super) fn is_reachable(peer_host: &str, worker: &WorkerDefinition) -> bool {
+    let Ok(peer_host) = Host::parse(peer_host) else {
+        return false;
+    };
+    if peer_host.ip().is_some_and(|ip| ip.is_unspecified()) {
+        return false;
+    }
+    let serves_on_loopback = worker
+        .address()
+        .is_some_and(|address| is_loopback(&address.host));
+    serves_on_loopback || !is_loopback(&peer_host)
+}
+
+fn is_loopback(host: &Host) -> bool {
+    match host {
+        Host::Name(name) => name.eq_ignore_ascii_case("localhost"),
+        Host::Ip(ip) => ip.is_loopback(),
+        Host::Zoned(..) => false,
+    }
+}

@@ -1,0 +1,271 @@
+//! What a definition knows about moving KV to and from its engine: connectors, peer tier, and the identity of the
+//! weights and the KV format.
+//!
+//! These facts have three sources, which the definition keeps apart. For each fact, the first source that knows it counts:
+//! the operator, then the engine, then the command line of its pod. The operator states only one property of the
+//! identity, the label of the weights. So a label adds to the other properties, and never hides a difference in them.
+
+use kvindex_core::{DpRank, EngineKind};
+use kvindex_net::Host;
+use kvindex_scheduler::Role;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+use strum::VariantArray;
+
+use super::pull_key::{self, NoPulls, PullKey};
+use super::{Connector, FieldError, KvIdentity, KvProperty, RawWorker, WorkerDefinition};
+use crate::describe::is_name;
+
+/// The port on which SGLang and vLLM's `MooncakeConnector` serve their bootstrap unless they are given another.
+const DEFAULT_BOOTSTRAP_PORT: u16 = 8998;
+
+/// What one source knows about an engine's transfers.
+// Never skip a field when serializing: log entries identify fields by their position.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransferSettings {
+    /// The connectors that the engine is known to have.
+    pub connectors: BTreeSet<Connector>,
+    /// Whether the engine is known to have no other connector.
+    pub lists_all_connectors: bool,
+    /// The port on which a prefill engine's peers ask for its addresses.
+    pub bootstrap_port: Option<u16>,
+    /// The ids by which Mooncake's bootstrap server knows the engine's ranks. They change with each start.
+    pub engine_ids: Vec<RankEngineId>,
+    /// The host on which the peer tier listens, as the engine spells it.
+    pub peer_host: Option<String>,
+    /// The port of the peer tier of rank 0.
+    pub peer_port: Option<u16>,
+    /// Capacity of one rank's host tier in tokens.
+    pub host_tier_tokens: Option<u64>,
+    /// The weights and the KV format.
+    pub identity: KvIdentity,
+}
+
+/// The id of one data-parallel rank at Mooncake's bootstrap server.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RankEngineId {
+    /// The rank.
+    pub dp_rank: u32,
+    /// Its id, the `remote_engine_id` of a request.
+    pub id: String,
+}
+
+/// The settings of each source. All are `None` for an engine that has no part in transfers.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct TransferFacts {
+    /// The fields of a registration, or the labels of a pod.
+    pub stated: Option<Box<TransferSettings>>,
+    /// The engine's own account. A registration never changes it; see [`WorkerDefinition::keep_told_transfer`].
+    pub told: Option<Box<TransferSettings>>,
+    /// The command line of the engine's pod.
+    pub from_pod: Option<Box<TransferSettings>>,
+}
+
+impl TransferFacts {
+    /// Returns true if no source knows anything.
+    #[must_use]
+    pub fn is_empty(&self) -> bool {
+        self.sources().next().is_none()
+    }
+
+    /// Returns the sources in the order in which they count.
+    fn sources(&self) -> impl Iterator<Item = &TransferSettings> {
+        [&self.stated, &self.told, &self.from_pod]
+            .into_iter()
+            .filter_map(Option::as_deref)
+    }
+
+    /// Returns the value of a property of the weights or the KV format, if it is known.
+    #[must_use]
+    pub fn property(&self, property: KvProperty) -> Option<&str> {
+        self.sources()
+            .find_map(|source| source.identity.get(property))
+    }
+
+    /// Returns every property that is known, with its value.
+    pub fn properties(&self) -> impl Iterator<Item = (KvProperty, &str)> {
+        let all = KvProperty::VARIANTS.iter();
+        all.filter_map(|property| Some((*property, self.property(*property)?)))
+    }
+
+    /// Returns the port of the bootstrap server of SGLang or Mooncake.
+    #[must_use]
+    pub fn bootstrap_port(&self) -> u16 {
+        let known = self.sources().find_map(|source| source.bootstrap_port);
+        known.unwrap_or(DEFAULT_BOOTSTRAP_PORT)
+    }
+
+    /// Returns the ids of the ranks at Mooncake's bootstrap server; empty unless a prefill engine has told them.
+    #[must_use]
+    pub fn engine_ids(&self) -> &[RankEngineId] {
+        match &self.told {
+            Some(told) => &told.engine_ids,
+            None => &[],
+        }
+    }
+
+    /// Returns the engine's connectors, if a source knows all of them.
+    pub(super) fn all_connectors(&self) -> Option<&BTreeSet<Connector>> {
+        let complete = self.sources().find(|source| source.lists_all_connectors)?;
+        Some(&complete.connectors)
+    }
+
+    /// Returns true if the engine has a peer tier. A stated port counts unless the engine is known to have none.
+    pub(super) fn has_peer_tier(&self) -> bool {
+        if self
+            .sources()
+            .any(|source| source.connectors.contains(&Connector::Offloading))
+        {
+            return true;
+        }
+        let may_have_one = self
+            .all_connectors()
+            .is_none_or(|connectors| connectors.contains(&Connector::Other));
+        may_have_one && self.peer_port().is_some()
+    }
+
+    fn peer_port(&self) -> Option<u16> {
+        self.sources().find_map(|source| source.peer_port)
+    }
+}
+
+/// Where the peer tier of one rank listens.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerAddress {
+    /// The `remote_host` of a request. An IPv6 address has no brackets.
+    pub host: String,
+    /// The `remote_port` of a request.
+    pub port: u16,
+}
+
+/// Returns what the operator has stated about transfers; `None` if that is nothing.
+pub(super) fn stated_by(worker: &RawWorker) -> Result<Option<Box<TransferSettings>>, FieldError> {
+    let mut stated = TransferSettings {
+        connectors: worker
+            .connector
+            .optional("connector")?
+            .into_iter()
+            .collect(),
+        bootstrap_port: optional_port("bootstrap_port", worker.bootstrap_port)?,
+        peer_port: optional_port("peer_port", worker.peer_port)?,
+        ..TransferSettings::default()
+    };
+    if !worker.peer_host.is_empty() {
+        let host = Host::parse(&worker.peer_host)
+            .map_err(|error| FieldError::new("peer_host", error.to_string()))?;
+        stated.peer_host = Some(host.lookup_name());
+    }
+    if !worker.weights.is_empty() {
+        if !is_name(&worker.weights) {
+            let limit = kvindex_core::limits::MAX_NAME_BYTES;
+            let message = format!("must have at most {limit} bytes, and no control character");
+            return Err(FieldError::new("weights", message));
+        }
+        stated.identity.set(KvProperty::Weights, &worker.weights);
+    }
+    let is_empty = stated == TransferSettings::default();
+    Ok((!is_empty).then(|| Box::new(stated)))
+}
+
+/// Returns `None` for 0, which stands for a missing field.
+fn optional_port(field: &str, number: u32) -> Result<Option<u16>, FieldError> {
+    match u16::try_from(number) {
+        Ok(0) => Ok(None),
+        Ok(port) => Ok(Some(port)),
+        Err(_) => Err(FieldError::new(
+            field,
+            format!("is {number}, must be a port from 1 to 65535"),
+        )),
+    }
+}
+
+impl WorkerDefinition {
+    /// Returns the worker's role; an unknown word counts as aggregate.
+    #[must_use]
+    pub fn role(&self) -> Role {
+        Role::of_label(self.spec.role.as_deref())
+    }
+
+    /// Returns true if the worker is a prefill or a decode worker.
+    #[must_use]
+    pub fn is_part_of_pair(&self) -> bool {
+        matches!(self.role(), Role::Prefill | Role::Decode)
+    }
+
+    /// Returns the connectors that the engine may use in a pair, in their order. Empty if it has none, or they are not
+    /// known.
+    #[must_use]
+    pub fn connectors(&self) -> Vec<Connector> {
+        let facts = &self.transfer;
+        if let Some(stated) = &facts.stated
+            && !stated.connectors.is_empty()
+        {
+            return stated.connectors.iter().copied().collect();
+        }
+        if self.spec.engine == EngineKind::Sglang && self.is_part_of_pair() {
+            return vec![Connector::Sglang];
+        }
+        if let Some(all) = facts.all_connectors() {
+            return all.iter().copied().collect();
+        }
+        let known = facts.sources().flat_map(|source| &source.connectors);
+        let mut connectors: BTreeSet<Connector> = known.copied().collect();
+        if facts.has_peer_tier() {
+            connectors.insert(Connector::Offloading);
+        }
+        connectors.into_iter().collect()
+    }
+
+    /// Returns where other engines reach the peer tier of a rank; `None` without a peer tier, or if its port is unknown.
+    #[must_use]
+    pub fn peer_address(&self, rank: DpRank) -> Option<PeerAddress> {
+        let facts = &self.transfer;
+        if !facts.has_peer_tier() {
+            return None;
+        }
+        let offset = u16::try_from(rank.0).ok()?;
+        let port = facts.peer_port()?.checked_add(offset)?;
+        let known_host = if self.by_tenant {
+            // Only that host was checked against the tenant's list, and an engine could name another tenant's.
+            facts
+                .stated
+                .as_ref()
+                .and_then(|stated| stated.peer_host.clone())
+        } else {
+            facts.sources().find_map(|source| source.peer_host.clone())
+        };
+        let host = match known_host {
+            Some(host) => host,
+            None => self.address()?.host.lookup_name(),
+        };
+        Some(PeerAddress { host, port })
+    }
+
+    /// Returns the capacity of one rank's host tier in tokens. vLLM may tell it only after its first step.
+    #[must_use]
+    pub fn host_tier_tokens(&self) -> Option<u64> {
+        self.transfer.told.as_ref()?.host_tier_tokens
+    }
+
+    /// Takes over what the engine has told about transfers for the `registered` worker, if that has the same address.
+    ///
+    /// That account has one writer, the poller of the shard's leader. Otherwise a repeated registration would differ from
+    /// the registered worker, or bring back an older account.
+    pub fn keep_told_transfer(&mut self, registered: &Self) {
+        if registered.spec.address == self.spec.address {
+            self.transfer.told.clone_from(&registered.transfer.told);
+        }
+    }
+
+    /// Returns the key under which this worker's engine may pull from other engines, and they from it.
+    ///
+    /// # Errors
+    /// Returns the reason if the engine has no peer tier, or if it is not known which engines are equal to it.
+    pub fn pull_key(&self) -> Result<PullKey, NoPulls> {
+        pull_key::of(self)
+    }
+}
+
+#[cfg(test)]
+#[path = "transfer_test.rs"]
+mod tests;

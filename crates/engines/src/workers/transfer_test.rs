@@ -1,0 +1,252 @@
+//! Tests of which engines may pull from each other, and of which pairs cannot work.
+#![allow(clippy::unwrap_used)]
+
+use kvindex_core::command::GapPolicy;
+use serde_json::{Value, json};
+
+use super::*;
+use crate::workers::{PairCheck, PairFault};
+use crate::{EngineDescription, ReportGap};
+
+/// Returns the account of an engine with this connector that tells every property but the label.
+fn full_account(connector: Connector) -> TransferSettings {
+    let mut told = TransferSettings {
+        connectors: [connector].into(),
+        lists_all_connectors: true,
+        peer_port: (connector == Connector::Offloading).then_some(5710),
+        ..TransferSettings::default()
+    };
+    for property in KvProperty::VARIANTS {
+        if *property != KvProperty::Weights {
+            told.identity.set(*property, "same");
+        }
+    }
+    told
+}
+
+/// Returns the account of vLLM with a peer tier, without its development mode.
+fn partial_account() -> TransferSettings {
+    let mut told = TransferSettings {
+        connectors: [Connector::Offloading].into(),
+        ..TransferSettings::default()
+    };
+    told.identity.set(KvProperty::ModelPath, "/models/m");
+    told
+}
+
+/// Returns a worker with two ranks, with the fields in `written`, whose engine has given this account.
+fn worker(written: &Value, told: TransferSettings) -> WorkerDefinition {
+    let mut fields = json!({
+        "worker_id": "a", "model": "m", "address": "10.0.0.7:8000", "endpoint": "tcp://10.0.0.7:5557",
+        "data_parallel_size": 2,
+    });
+    for (name, value) in written.as_object().unwrap() {
+        fields[name] = value.clone();
+    }
+    let raw: RawWorker = serde_json::from_value(fields).unwrap();
+    let mut worker = raw.check(GapPolicy::Purge).unwrap();
+    worker.transfer.told = Some(Box::new(told));
+    worker
+}
+
+fn changed(mut told: TransferSettings, property: KvProperty) -> TransferSettings {
+    told.identity.set(property, "other");
+    told
+}
+
+#[test]
+fn every_difference_changes_the_key_also_under_one_label() {
+    let told = || full_account(Connector::Offloading);
+    for written in [json!({}), json!({"weights": "v1"})] {
+        let key = worker(&written, told()).pull_key().unwrap();
+        for property in &KvProperty::VARIANTS[1..] {
+            let other = worker(&written, changed(told(), *property));
+            assert_ne!(other.pull_key().unwrap(), key, "{property:?}");
+        }
+    }
+    let key = |written: Value| worker(&written, told()).pull_key().unwrap();
+    assert_eq!(
+        key(json!({})),
+        key(json!({"worker_id": "b", "address": "10.0.0.8:8000", "peer_port": 6000}))
+    );
+    for written in [
+        json!({"tenant": "t"}),
+        json!({"model": "n"}),
+        json!({"weights": "v1"}),
+    ] {
+        assert_ne!(key(written), key(json!({})));
+    }
+    assert_ne!(key(json!({"weights": "v1"})), key(json!({"weights": "v2"})));
+}
+
+#[test]
+fn what_is_unknown_prevents_pulls() {
+    let stated = json!({"weights": "v1", "peer_port": 5710});
+    let with = |field: &str, value: Value| {
+        let mut written = stated.clone();
+        written[field] = value;
+        written
+    };
+    let mut without_events = with("endpoint", json!(""));
+    without_events["data_parallel_size"] = json!(0);
+    for (written, expected) in [
+        (
+            with("weights", json!("")),
+            NoPulls::UnknownIdentity(KvProperty::Revision),
+        ),
+        (with("peer_port", json!(0)), NoPulls::UnknownPeerPort),
+        (with("peer_port", json!(65_535)), NoPulls::UnknownPeerPort),
+        (
+            with("peer_host", json!("localhost")),
+            NoPulls::LocalPeerHost,
+        ),
+        (with("peer_host", json!("0.0.0.0")), NoPulls::LocalPeerHost),
+        (without_events, NoPulls::NoEvents),
+    ] {
+        assert_eq!(
+            worker(&written, partial_account()).pull_key(),
+            Err(expected),
+            "{written}"
+        );
+    }
+    let nixl = worker(&stated, full_account(Connector::Nixl));
+    assert_eq!(nixl.pull_key(), Err(NoPulls::NoPeerTier));
+
+    let mut labelled = worker(&stated, partial_account());
+    assert!(labelled.pull_key().is_ok());
+    let expected = PeerAddress {
+        host: "10.0.0.7".into(),
+        port: 5711,
+    };
+    assert_eq!(labelled.peer_address(DpRank(1)), Some(expected));
+    labelled.transfer.told = None;
+    assert_eq!(labelled.pull_key(), Err(NoPulls::NotAsked));
+}
+
+#[test]
+fn engine_of_a_tenant_cannot_name_another_host() {
+    let mut told = full_account(Connector::Offloading);
+    told.peer_host = Some("10.9.9.9".into());
+    let mut worker = worker(&json!({}), told);
+    assert_eq!(worker.peer_address(DpRank(0)).unwrap().host, "10.9.9.9");
+    worker.by_tenant = true;
+    assert_eq!(worker.peer_address(DpRank(0)).unwrap().host, "10.0.0.7");
+}
+
+#[test]
+fn long_values_are_bounded_and_stay_distinct() {
+    let stored = |value: &str| {
+        let mut identity = KvIdentity::default();
+        identity.set(KvProperty::ModelPath, value);
+        identity.get(KvProperty::ModelPath).unwrap().to_owned()
+    };
+    let long = "x".repeat(5000);
+    assert!(stored(&long).len() < 64 && !stored("a\nb").contains('\n'));
+    assert_ne!(stored(&long), stored(&format!("{long}y")));
+}
+
+#[test]
+fn only_a_complete_account_replaces_the_last_one_and_plain_engines_have_none() {
+    let mut description = EngineDescription::default();
+    description.transfer.settings = partial_account();
+    let mut plain = worker(&json!({}), partial_account());
+    plain.transfer.told = None;
+    assert_eq!(plain.completed(&description).unwrap(), plain);
+
+    let prefill = worker(&json!({"role": "prefill"}), full_account(Connector::Nixl));
+    let connectors = |told: &EngineDescription| prefill.completed(told).unwrap().connectors();
+    assert_eq!(connectors(&description), [Connector::Offloading]);
+    description.transfer.gap = Some(ReportGap::Metrics);
+    assert_eq!(connectors(&description), [Connector::Nixl]);
+}
+
+/// Returns the fault of the prefill worker.
+fn fault(
+    prefill: TransferSettings,
+    decode: TransferSettings,
+    of_decode: &Value,
+) -> Option<PairFault> {
+    let mut written = of_decode.clone();
+    written["worker_id"] = json!("d");
+    written["role"] = json!("decode");
+    let workers = [
+        worker(&json!({"role": "prefill"}), prefill),
+        worker(&written, decode),
+    ];
+    PairCheck::new(workers.iter()).fault_of(&workers[0])
+}
+
+#[test]
+fn pair_has_a_fault_only_if_it_is_known_not_to_work() {
+    let nixl = || full_account(Connector::Nixl);
+    let silent = TransferSettings::default;
+    let none = TransferSettings {
+        lists_all_connectors: true,
+        ..silent()
+    };
+    let mut multi = nixl();
+    multi.connectors.insert(Connector::Offloading);
+    let store = || full_account(Connector::SharedStore);
+    let same = json!({});
+    for (prefill, decode, written) in [
+        (silent(), silent(), &same),
+        (nixl(), silent(), &same),
+        (multi, nixl(), &same),
+        (nixl(), changed(nixl(), KvProperty::Parallelism), &same),
+        (nixl(), changed(nixl(), KvProperty::BlockSize), &same),
+        (nixl(), store(), &json!({"pd_group": "other"})),
+        (nixl(), store(), &json!({"tenant": "other"})),
+        (nixl(), store(), &json!({"connector": "nixl"})),
+    ] {
+        assert_eq!(fault(prefill, decode, written), None, "{written}");
+    }
+    let offloading = || full_account(Connector::Offloading);
+    for (prefill, decode, written, text) in [
+        (none, nixl(), &same, "has no KV connector"),
+        (
+            nixl(),
+            store(),
+            &same,
+            "its connector is nixl, and the other's shared_store",
+        ),
+        (
+            silent(),
+            silent(),
+            &json!({"engine": "sglang"}),
+            "one is vLLM",
+        ),
+        (
+            nixl(),
+            changed(nixl(), KvProperty::Revision),
+            &same,
+            "its revision is",
+        ),
+        (
+            nixl(),
+            changed(nixl(), KvProperty::KvCacheType),
+            &same,
+            "its kv_cache_type is",
+        ),
+        (
+            offloading(),
+            changed(offloading(), KvProperty::BlockSize),
+            &same,
+            "its block_size is",
+        ),
+        (
+            full_account(Connector::Mooncake),
+            silent(),
+            &same,
+            "on port 8998",
+        ),
+        (
+            partial_account(),
+            silent(),
+            &same,
+            "peer tier has no known address",
+        ),
+    ] {
+        let message = fault(prefill, decode, written).unwrap().to_string();
+        assert!(message.contains(text), "{message}");
+    }
+}

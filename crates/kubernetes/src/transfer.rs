@@ -1,0 +1,73 @@
+//! What a pod says about its engine's transfers: its labels, and its command line.
+
+use kvindex_engines::workers::{Choice, RawWorker, TransferSettings, WorkerDefinition};
+
+use super::engine_pod::EnginePod;
+
+const WEIGHTS_LABEL: &str = "kvindex.io/weights";
+const PEER_PORT_LABEL: &str = "kvindex.io/peer-port";
+const CONNECTOR_LABEL: &str = "kvindex.io/connector";
+const BOOTSTRAP_PORT_LABEL: &str = "kvindex.io/bootstrap-port";
+
+/// The keys of the labels or annotations about transfers.
+pub(crate) const LABELS: [&str; 4] = [
+    WEIGHTS_LABEL,
+    PEER_PORT_LABEL,
+    CONNECTOR_LABEL,
+    BOOTSTRAP_PORT_LABEL,
+];
+
+/// Writes the pod's labels into its worker. `server` serves the pod's requests. A port or a connector that cannot be read
+/// gets a note, because the engine can serve requests without it.
+pub(super) fn state_labels(
+    pod: &EnginePod<'_>,
+    server: &EnginePod<'_>,
+    worker: &mut RawWorker,
+    notes: &mut Vec<String>,
+) {
+    let label = |key: &str| pod.label(key).or_else(|| server.label(key));
+    let mut port = |key: &str| {
+        let Some(text) = label(key) else { return 0 };
+        let Ok(port) = text.parse::<u16>() else {
+            notes.push(format!("{key} is no port, and is ignored"));
+            return 0;
+        };
+        u32::from(port)
+    };
+    worker.peer_port = port(PEER_PORT_LABEL);
+    worker.bootstrap_port = port(BOOTSTRAP_PORT_LABEL);
+    worker.weights = label(WEIGHTS_LABEL).unwrap_or_default().to_owned();
+    match Choice::from(label(CONNECTOR_LABEL).unwrap_or_default()) {
+        Choice::Unknown(_) => {
+            notes.push(format!("{CONNECTOR_LABEL} is no connector, and is ignored"));
+        }
+        connector => worker.connector = connector,
+    }
+    // A follower's ranks listen in its own pod, but its address, and the account of its engine, are those of its leader.
+    if pod.is_follower() && (worker.peer_port > 0 || has_peer_tier(pod)) {
+        let own = settings_of(pod).and_then(|settings| settings.peer_host.clone());
+        let host = own.or_else(|| pod.ip().map(|ip| ip.to_string()));
+        worker.peer_host = host.unwrap_or_default();
+    }
+}
+
+/// Returns what the command line of `server` says; `None` if its engine has no part in transfers.
+pub(super) fn of_command_line(
+    server: &EnginePod<'_>,
+    worker: &WorkerDefinition,
+) -> Option<Box<TransferSettings>> {
+    let settings = settings_of(server)?;
+    let has_part = !settings.connectors.is_empty()
+        || !settings.lists_all_connectors
+        || worker.is_part_of_pair()
+        || worker.transfer.stated.is_some();
+    has_part.then(|| Box::new(settings.clone()))
+}
+
+fn settings_of<'a>(pod: &EnginePod<'a>) -> Option<&'a TransferSettings> {
+    pod.flags()?.transfer.as_deref()
+}
+
+fn has_peer_tier(pod: &EnginePod<'_>) -> bool {
+    settings_of(pod).is_some_and(|settings| settings.peer_port.is_some())
+}

@@ -1,0 +1,287 @@
+//! Says for each model whether its engines pull prefixes from each other, and if not, why.
+
+use kvindex_client::v1;
+use kvindex_server::preflight::Finding;
+use std::collections::BTreeMap;
+
+use super::PULLS_CHECK;
+
+/// The flag that gives vLLM a host tier of 64 GiB, which its peers can read.
+const PEER_TIER_FLAG: &str = r#"--kv-transfer-config '{"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": {"spec_name": "TieringOffloadingSpec", "cpu_bytes_to_use": 68719476736, "self_describing_kv_events": true, "secondary_tiers": [{"type": "p2p", "host": "ENGINE_IP", "port": 5710}]}}'"#;
+
+/// An engine with a peer tier.
+#[derive(Debug, Clone, Copy)]
+struct PeerEngine<'a> {
+    id: &'a str,
+    first_rank: Option<u32>,
+    transfer: &'a v1::WorkerTransfer,
+}
+
+impl<'a> PeerEngine<'a> {
+    fn of(worker: &'a v1::Worker) -> Option<Self> {
+        let transfer = worker.transfer.as_ref()?;
+        let has_peer_tier = !transfer.pull_key.is_empty() || transfer.no_pulls.is_some();
+        has_peer_tier.then_some(Self {
+            id: &worker.worker_id,
+            first_rank: worker.streams.first().map(|stream| stream.dp_rank),
+            transfer,
+        })
+    }
+}
+
+/// Returns the findings about the pulls of every model.
+pub(super) fn check(workers: &[v1::Worker]) -> Vec<Finding> {
+    let mut models: BTreeMap<String, Vec<&v1::Worker>> = BTreeMap::new();
+    for worker in workers {
+        let subject = if worker.tenant == kvindex_core::worker::DEFAULT_TENANT {
+            format!("model {}", worker.model)
+        } else {
+            format!("model {} of tenant {}", worker.model, worker.tenant)
+        };
+        models.entry(subject).or_default().push(worker);
+    }
+    let findings = models
+        .iter()
+        .flat_map(|(subject, workers)| of_model(subject, workers));
+    findings.collect()
+}
+
+fn of_model(subject: &str, workers: &[&v1::Worker]) -> Vec<Finding> {
+    let peers: Vec<PeerEngine<'_>> = workers
+        .iter()
+        .filter_map(|worker| PeerEngine::of(worker))
+        .collect();
+    if peers.is_empty() {
+        // Most fleets have none, so this is no warning.
+        let what = format!(
+            "{subject}: pulls are off, because no engine has shown a peer tier; to get them, start vLLM with the \
+             OffloadingConnector and a p2p tier"
+        );
+        return vec![Finding::skipped(PULLS_CHECK, what)];
+    }
+    let mut groups: BTreeMap<&str, Vec<PeerEngine<'_>>> = BTreeMap::new();
+    let mut excluded: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
+    for peer in &peers {
+        if let Some(reason) = &peer.transfer.no_pulls {
+            let reason = (reason.message.as_str(), reason.remedy.as_str());
+            excluded.entry(reason).or_default().push(peer.id);
+        } else {
+            let key = peer.transfer.pull_key.as_str();
+            groups.entry(key).or_default().push(*peer);
+        }
+    }
+    let mut groups: Vec<Vec<PeerEngine<'_>>> = groups.into_values().collect();
+    groups.sort_by_key(|group| (std::cmp::Reverse(group.len()), group[0].id));
+
+    let mut findings = Vec::new();
+    let sizes = groups.iter().map(Vec::len);
+    let pulling: usize = sizes.filter(|size| *size > 1).sum();
+    if pulling > 0 {
+        let total = workers.len();
+        let what = format!("{subject}: pulls are on for {pulling} of {total} engines");
+        findings.push(Finding::ok(PULLS_CHECK, what));
+    } else if let [only] = peers.as_slice()
+        && excluded.is_empty()
+    {
+        let what = format!(
+            "{subject}: pulls are off, because only worker {} has a peer tier; they need two such engines",
+            only.id
+        );
+        findings.push(Finding::ok(PULLS_CHECK, what));
+    }
+    for ((cause, remedy), ids) in excluded {
+        let what = format!("{subject}: pulls are off for {}: {cause}", named(&ids));
+        findings.push(Finding::warning(PULLS_CHECK, what, remedy));
+    }
+    if let [largest, others @ ..] = groups.as_slice() {
+        for other in others {
+            findings.push(difference(subject, largest[0], other));
+        }
+    }
+    findings.extend(shared_address(subject, &peers));
+    findings
+}
+
+/// Returns `worker a`, or `worker a and 2 more`.
+fn named(ids: &[&str]) -> String {
+    match ids {
+        [] => String::new(),
+        [only] => format!("worker {only}"),
+        [first, others @ ..] => format!("worker {first} and {} more", others.len()),
+    }
+}
+
+/// Returns the finding for a group whose key differs from that of `reference`.
+fn difference(subject: &str, reference: PeerEngine<'_>, group: &[PeerEngine<'_>]) -> Finding {
+    let ours = &reference.transfer.identity;
+    let theirs = &group[0].transfer.identity;
+    let shown = |value: Option<&String>| match value {
+        Some(value) => format!("{value:?}"),
+        None => "unknown".to_owned(),
+    };
+    let mut properties = ours.keys().chain(theirs.keys());
+    let cause = match properties.find(|name| ours.get(*name) != theirs.get(*name)) {
+        Some(name) => format!(
+            "{name} is {} and {}",
+            shown(ours.get(name)),
+            shown(theirs.get(name))
+        ),
+        None => "their keys differ".to_owned(),
+    };
+    let ids: Vec<&str> = group.iter().map(|peer| peer.id).collect();
+    let what = format!(
+        "{subject}: pulls are off between worker {} and {}: {cause}",
+        reference.id,
+        named(&ids)
+    );
+    let next = "this is right during a rollout; otherwise start the engines with the same settings and the same label";
+    Finding::warning(PULLS_CHECK, what, next)
+}
+
+/// Returns a finding if two workers claim one peer tier. Only one of them can listen there.
+fn shared_address(subject: &str, peers: &[PeerEngine<'_>]) -> Option<Finding> {
+    let mut owners = BTreeMap::new();
+    for peer in peers {
+        let v1::WorkerTransfer {
+            peer_host,
+            peer_port,
+            ..
+        } = peer.transfer;
+        if *peer_port == 0 {
+            continue;
+        }
+        // Workers on one host may share the port of rank 0 if they have different ranks.
+        let address = (peer_host, peer_port, peer.first_rank);
+        if let Some(other) = owners.insert(address, peer.id) {
+            let what = format!(
+                "{subject}: workers {other} and {} have the same peer tier, on port {peer_port} of {peer_host}",
+                peer.id
+            );
+            let next = "give each engine's p2p tier a port of its own, and register each engine with its --peer-port";
+            return Some(Finding::warning(PULLS_CHECK, what, next));
+        }
+    }
+    None
+}
+
+/// Returns how to give a host tier to the engines of a model whose conversations do not fit their caches; `None` if all
+/// have one, or none of those without one is vLLM.
+pub(super) fn host_tier_advice(hits: &v1::ModelHits, workers: &[v1::Worker]) -> Option<String> {
+    let lacks_host_tier = |worker: &v1::Worker| {
+        let is_of_model = worker.tenant == hits.tenant && worker.model == hits.model;
+        let tokens = worker
+            .transfer
+            .as_ref()
+            .map_or(0, |transfer| transfer.host_tier_tokens);
+        is_of_model && worker.engine() == v1::EngineKind::Vllm && tokens == 0
+    };
+    if !workers.iter().any(lacks_host_tier) {
+        return None;
+    }
+    Some(format!(
+        "this flag gives vLLM a host tier of 64 GiB, from which other engines can also pull:\n  {PEER_TIER_FLAG}"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use kvindex_server::preflight::CheckStatus;
+
+    use super::*;
+
+    fn plain(id: &str) -> v1::Worker {
+        v1::Worker {
+            worker_id: id.into(),
+            tenant: "default".into(),
+            model: "m".into(),
+            engine: v1::EngineKind::Vllm.into(),
+            ..v1::Worker::default()
+        }
+    }
+
+    /// Returns a worker whose revision is also its key.
+    fn peer(id: &str, revision: &str) -> v1::Worker {
+        v1::Worker {
+            transfer: Some(v1::WorkerTransfer {
+                peer_host: id.into(),
+                peer_port: 5710,
+                host_tier_tokens: 4096,
+                pull_key: revision.into(),
+                identity: [("revision".to_owned(), revision.to_owned())].into(),
+                ..v1::WorkerTransfer::default()
+            }),
+            ..plain(id)
+        }
+    }
+
+    fn excluded(id: &str) -> v1::Worker {
+        let reason = v1::EngineProblem {
+            message: "cause".into(),
+            remedy: "remedy".into(),
+            ..v1::EngineProblem::default()
+        };
+        v1::Worker {
+            transfer: Some(v1::WorkerTransfer {
+                no_pulls: Some(reason),
+                ..v1::WorkerTransfer::default()
+            }),
+            ..plain(id)
+        }
+    }
+
+    #[test]
+    fn every_model_has_a_verdict_and_only_an_unused_peer_tier_is_a_warning() {
+        use CheckStatus::{Ok, Skipped, Warning};
+        let same_address = v1::Worker {
+            worker_id: "b".into(),
+            ..peer("a", "r1")
+        };
+        let cases = [
+            (
+                vec![plain("a")],
+                vec![(Skipped, "no engine has shown a peer tier")],
+            ),
+            (
+                vec![plain("a"), peer("b", "r1")],
+                vec![(Ok, "only worker b has a peer tier")],
+            ),
+            (
+                vec![peer("a", "r1"), peer("b", "r1"), peer("c", "r0")],
+                vec![
+                    (Ok, "pulls are on for 2 of 3 engines"),
+                    (
+                        Warning,
+                        r#"worker a and worker c: revision is "r1" and "r0""#,
+                    ),
+                ],
+            ),
+            (
+                vec![excluded("a"), excluded("b")],
+                vec![(Warning, "pulls are off for worker a and 1 more: cause")],
+            ),
+            (
+                vec![peer("a", "r1"), same_address],
+                vec![(Ok, "pulls are on"), (Warning, "the same peer tier")],
+            ),
+        ];
+        for (workers, expected) in cases {
+            let findings = check(&workers);
+            assert_eq!(findings.len(), expected.len(), "{findings:?}");
+            for (finding, (verdict, text)) in findings.iter().zip(expected) {
+                assert_eq!(finding.verdict, verdict, "{finding:?}");
+                assert!(finding.what.contains(text), "{finding:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn host_tier_is_recommended_only_to_engines_without_one() {
+        let hits = v1::ModelHits {
+            tenant: "default".into(),
+            model: "m".into(),
+            ..v1::ModelHits::default()
+        };
+        assert!(host_tier_advice(&hits, &[peer("a", "r1")]).is_none());
+        assert!(host_tier_advice(&hits, &[peer("a", "r1"), plain("b")]).is_some());
+    }
+}

@@ -1,0 +1,51 @@
+//! Flags of `register` and `router` for the facts about transfers that an engine may not tell.
+
+use clap::Args;
+use kvindex_client::v1;
+use kvindex_engines::workers::{Choice, RawWorker};
+use std::num::NonZeroU16;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+pub(crate) struct KvTransferArgs {
+    /// Label for the engines' weights, such as v1; engines pull KV only from engines with the same label [default: none;
+    /// they then pull only if they tell what their weights are]
+    #[arg(long, value_name = "LABEL")]
+    weights: Option<String>,
+    /// Port of the engines' p2p tier, usually 5710; rank n listens on port + n [default: what the engine tells]
+    #[arg(long, value_name = "PORT")]
+    peer_port: Option<NonZeroU16>,
+    /// KV connector of prefill and decode engines: nixl, mooncake, offloading, sglang, shared_store or other [default:
+    /// what the engine tells]
+    #[arg(long, value_name = "NAME")]
+    connector: Option<v1::KvConnector>,
+    /// Port of a prefill engine's bootstrap server, for SGLang and Mooncake [default: what the engine tells, or 8998]
+    #[arg(long, value_name = "PORT")]
+    bootstrap_port: Option<NonZeroU16>,
+}
+
+impl KvTransferArgs {
+    /// Copies the flags into a registration request.
+    pub(crate) fn fill(self, request: &mut v1::RegisterRequest) {
+        request.weights = self.weights.unwrap_or_default();
+        request.peer_port = port_field(self.peer_port);
+        request.connector = self.connector.unwrap_or_default().into();
+        request.bootstrap_port = port_field(self.bootstrap_port);
+    }
+
+    /// Returns the static worker with these flags for the engine at `address`.
+    pub(crate) fn worker_at(&self, address: String) -> RawWorker {
+        RawWorker {
+            address: Some(address),
+            weights: self.weights.clone().unwrap_or_default(),
+            peer_port: port_field(self.peer_port),
+            connector: Choice::from(self.connector.unwrap_or_default().name()),
+            bootstrap_port: port_field(self.bootstrap_port),
+            ..RawWorker::default()
+        }
+    }
+}
+
+/// Returns 0 for a flag that is not given.
+fn port_field(port: Option<NonZeroU16>) -> u32 {
+    port.map_or(0, |port| port.get().into())
+}

@@ -1,0 +1,99 @@
+//! What a node adds to a definition's facts about transfers: whether they still describe the engine that runs, and
+//! whether the worker fits its partners in a pair.
+//!
+//! An engine may restart with other weights at the same address. Its definition follows some seconds later, and a pull
+//! in between would change a completion. But a restart closes the engine's event sockets. So an engine's account counts
+//! only if the node asked for it while the present connections of all ranks were open.
+
+use kvindex_core::{StreamId, WorkerId};
+use kvindex_engines::workers::{
+    NoPulls, PairCheck, PairFault, PullKey, TransferSettings, WorkerDefinition,
+};
+use std::sync::Arc;
+use tokio::time::Instant;
+
+use super::{EngineProblem, Node};
+
+/// An engine's last complete account of its transfers.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ConfirmedTransfer {
+    /// When the node began to ask for it.
+    pub(crate) asked_at: Instant,
+    pub(crate) settings: Arc<TransferSettings>,
+}
+
+impl From<&PairFault> for EngineProblem {
+    fn from(fault: &PairFault) -> Self {
+        Self::error(fault.to_string(), fault.remedy())
+    }
+}
+
+impl Node {
+    /// Returns true if the worker's definition is known to describe the weights of the engine that runs now. Only then
+    /// may the engine pull, or be a source. O(ranks).
+    pub(crate) fn is_identity_confirmed(&self, worker: &WorkerId) -> bool {
+        let report = self.reports.get(worker);
+        let Some(confirmed) = report.as_ref().and_then(|report| report.transfer.as_ref()) else {
+            return false;
+        };
+        let streams = {
+            let registry = self.registry.read();
+            let Some(known) = registry.get(worker) else {
+                return false;
+            };
+            if known.definition.transfer.told.as_deref() != Some(&*confirmed.settings) {
+                return false;
+            }
+            streams_of(&known.definition)
+        };
+        let is_unbroken = |stream: &StreamId| {
+            // The connection's age is read first, so that a stall cannot make it seem older than the account.
+            let reception = self.streams.reception(stream);
+            reception
+                .is_some_and(|reception| reception.connected_for >= confirmed.asked_at.elapsed())
+        };
+        !streams.is_empty() && streams.iter().all(is_unbroken)
+    }
+
+    /// Returns true if one of the worker's event sockets has connected after `time`, as it does after a restart.
+    pub(crate) fn has_connected_since(&self, worker: &WorkerDefinition, time: Instant) -> bool {
+        streams_of(worker).iter().any(|stream| {
+            let reception = self.streams.reception(stream);
+            reception.is_some_and(|reception| reception.connected_for < time.elapsed())
+        })
+    }
+
+    /// Returns the worker's key for pulls, or why it has none on this node.
+    pub(super) fn confirmed_pull_key(&self, worker: &WorkerDefinition) -> Result<PullKey, NoPulls> {
+        let key = worker.pull_key()?;
+        if self.is_identity_confirmed(&worker.spec.id) {
+            Ok(key)
+        } else {
+            Err(NoPulls::NotAsked)
+        }
+    }
+
+    /// Returns why a worker cannot work in a pair with the other registered workers. O(workers).
+    pub(crate) fn pair_problem(&self, worker: &WorkerDefinition) -> Option<EngineProblem> {
+        if !worker.is_part_of_pair() {
+            return None;
+        }
+        let registry = self.registry.read();
+        let others = registry
+            .all()
+            .map(|known| &known.definition)
+            .filter(|other| {
+                other.spec.id != worker.spec.id && other.spec.model == worker.spec.model
+            });
+        let fault = PairCheck::new(others).fault_of(worker)?;
+        Some(EngineProblem::from(&fault))
+    }
+}
+
+fn streams_of(worker: &WorkerDefinition) -> Vec<StreamId> {
+    let ids = worker.streams.iter().map(|source| StreamId {
+        worker: worker.spec.id.clone(),
+        dp_rank: source.dp_rank,
+    });
+    ids.collect()
+}
