@@ -4,7 +4,7 @@
 
 use std::error::Error;
 
-use kvindex_client::{Client, ClientConfig, PromptTokens};
+use kvindex_client::{Client, ClientConfig, PromptTokens, v1};
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<(), Box<dyn Error>> {
@@ -18,12 +18,13 @@ async fn main() -> Result<(), Box<dyn Error>> {
         .collect::<Result<_, _>>()?;
     let client = Client::connect(ClientConfig::new(server.as_str()))?;
 
-    match client
-        .schedule(&PromptTokens::new(model.as_str(), &tokens))
-        .await
-    {
+    let request = v1::ScheduleRequest {
+        accepts_pulls: true,
+        ..(&PromptTokens::new(model.as_str(), &tokens)).into()
+    };
+    match client.schedule(request).await {
         Ok((choice, mut reservation)) => {
-            let engine = choice.engine.clone().unwrap_or_default();
+            let engine = choice.prompt_engine().cloned().unwrap_or_default();
             println!(
                 "send to {} rank {} ({}): {} tokens cached",
                 engine.worker_id,
@@ -31,6 +32,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
                 choice.reason().name(),
                 engine.cached_tokens
             );
+            if let Some(params) = reservation.kv_transfer_params() {
+                println!("with the field kv_transfer_params: {params}");
+            }
             // A router sends the request here, and keeps the reservation until the response ends.
             reservation.first_token();
             drop(reservation);

@@ -11,7 +11,7 @@
 //!     let client = Client::connect(ClientConfig::new("127.0.0.1:9590"))?;
 //!     let prompt = PromptTokens::new("llama", &[101, 102, 103]);
 //!     let (choice, reservation) = client.schedule(&prompt).await?;
-//!     println!("send the request to {:?}", choice.engine);
+//!     println!("send the request to {:?}", choice.prompt_engine());
 //!     drop(reservation); // When the response has ended.
 //!     client.flush().await?; // Before the process exits.
 //!     Ok(())
@@ -67,6 +67,7 @@ mod hits;
 pub mod internal;
 mod prefill_speeds;
 mod prompt;
+mod pull;
 mod reports;
 mod routing;
 mod schedule;

@@ -14,6 +14,7 @@ use crate::engine_list::{EngineSelection, send_schedule};
 use crate::error::CallError;
 use crate::prefill_speeds::MAX_SCHEDULE_TIMEOUT;
 use crate::prompt::{PromptHashes, PromptTokens};
+use crate::pull;
 use crate::reports::{LEASE_MS, OpenReport, Urgency};
 use crate::routing::{Client, age_of_freshness};
 use crate::waiting::{WaitEnd, poll_timeout, random_id};
@@ -75,7 +76,7 @@ impl From<&PromptHashes> for v1::ScheduleRequest {
 /// let (choice, mut reservation) = client.schedule(request).await?;
 ///
 /// // `send` stands for your own call to the engine.
-/// let Ok(mut response) = send(choice.engine).await else {
+/// let Ok(mut response) = send(choice.prompt_engine()).await else {
 ///     reservation.fail();
 ///     return Ok(());
 /// };
@@ -95,6 +96,8 @@ impl From<&PromptHashes> for v1::ScheduleRequest {
 pub struct Reservation {
     client: Client,
     record: v1::Reservation,
+    /// The source of the planned pull, while the record has that pull.
+    pull: Option<v1::PullSource>,
     /// Without the record.
     progress: v1::Progress,
     output_tokens: Arc<AtomicU64>,
@@ -104,7 +107,10 @@ pub struct Reservation {
 }
 
 impl Client {
-    /// Returns the engines for a request, and reserves them. The response always has an `engine`.
+    /// Returns the plan for a request, and reserves its engines. The response's `plan` is never empty.
+    ///
+    /// Without prefill and decode engines, send the request to the [`prompt_engine`](v1::ScheduleResponse::prompt_engine).
+    /// If you set `accepts_pulls`, add the [`kv_transfer_params`](Reservation::kv_transfer_params) to its body.
     ///
     /// Pass a prompt, or a [`v1::ScheduleRequest`] for more options. The client sets its `request_id`, `client_id`,
     /// `lease_ms` and `wait_ms`, and ignores your values for them.
@@ -120,7 +126,7 @@ impl Client {
     /// let request = v1::ScheduleRequest { streamed: true, ..(&prompt).into() };
     /// match client.schedule(request).await {
     ///     Ok((choice, mut reservation)) => {
-    ///         println!("send the request to {:?}", choice.engine);
+    ///         println!("send the request to {:?}", choice.prompt_engine());
     ///         reservation.first_token(); // Keep the reservation until the response ends.
     ///     }
     ///     Err(ScheduleError::Shed { retry_after }) => println!("answer 429; retry after {retry_after:?}"),
@@ -218,6 +224,7 @@ impl Client {
             request_id,
             ..response.reservation.clone().unwrap_or_default()
         };
+        reservation.pull = response.pull().cloned();
         reservation.open(Urgency::WithNextRenewal);
         Ok((response, reservation))
     }
@@ -308,7 +315,7 @@ impl Client {
         Ok(response)
     }
 
-    /// Tells the scheduler about a request whose engine the caller has chosen. The record needs the model, the worker and
+    /// Tells the scheduler about a request whose engine the caller has chosen. The record needs the model, the plan and
     /// the prompt's length.
     ///
     /// Two types have the same name here. `record` is the protocol's message, `v1::Reservation`. The result is this
@@ -322,7 +329,7 @@ impl Client {
     /// # async fn example(client: Client) {
     /// let reservation = client.announce(v1::Reservation {
     ///     model: "llama".into(),
-    ///     worker_id: "vllm-0".into(),
+    ///     plan: vec![v1::ReservedStep::new(v1::StepKind::Serve, "vllm-0", 0)],
     ///     prompt_tokens: 1200,
     ///     ..Default::default()
     /// });
@@ -356,7 +363,7 @@ impl Client {
 }
 
 fn is_decided(response: &v1::ScheduleResponse) -> bool {
-    response.engine.is_some() || response.retry_after_ms.is_some()
+    !response.plan.is_empty() || response.retry_after_ms.is_some()
 }
 
 impl Reservation {
@@ -368,6 +375,7 @@ impl Reservation {
                 lease_ms: LEASE_MS,
                 ..record
             },
+            pull: None,
             progress: v1::Progress {
                 state: v1::ProgressState::Sent.into(),
                 ..v1::Progress::default()
@@ -398,6 +406,28 @@ impl Reservation {
             .balancer()
             .reports
             .set(self.record.request_id, self.report(), urgency);
+    }
+
+    /// Returns the JSON object that makes the [`prompt_engine`](v1::ScheduleResponse::prompt_engine) do the plan's pull;
+    /// `None` if the plan has no pull, or was [changed](Self::update). Send it as the field `kv_transfer_params` of the
+    /// request's body, and to no other engine. Each call returns a new id for the transfer.
+    ///
+    /// Remove that field from your clients' requests, because it lets them make an engine connect to any host.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, PromptTokens, ScheduleError, v1};
+    /// # async fn example(client: Client, prompt: PromptTokens) -> Result<(), ScheduleError> {
+    /// let request = v1::ScheduleRequest { accepts_pulls: true, ..(&prompt).into() };
+    /// let (choice, reservation) = client.schedule(request).await?;
+    /// let params = reservation.kv_transfer_params().unwrap_or_else(|| "null".into());
+    /// let body = format!(r#"{{"model": "llama", "prompt": [101, 102, 103], "kv_transfer_params": {params}}}"#);
+    /// # Ok(())
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn kv_transfer_params(&self) -> Option<String> {
+        let source = self.pull.as_ref()?;
+        Some(pull::transfer_params(source, random_id()))
     }
 
     /// Counts the time to first token from this moment, not from the call.
@@ -447,6 +477,19 @@ impl Reservation {
         self.publish(Urgency::Now);
     }
 
+    /// Sets the `cached_tokens` from the response of a pair's prefill engine. Call it before [`prefilled`](Self::prefilled).
+    /// It outranks the number that you pass to [`end`](Self::end), because a decode engine may count all tokens as cached.
+    ///
+    /// ```no_run
+    /// # fn example(mut reservation: kvindex_client::Reservation) {
+    /// reservation.set_cached_tokens(1024);
+    /// reservation.prefilled();
+    /// # }
+    /// ```
+    pub fn set_cached_tokens(&mut self, tokens: u64) {
+        self.progress.cached_tokens = Some(tokens);
+    }
+
     /// Sets the number of tokens that the request has generated so far, in all its answers. It is one atomic store, so
     /// call it for each chunk of a stream. The number is reported once a second.
     ///
@@ -460,24 +503,31 @@ impl Reservation {
         self.output_tokens.store(tokens, Ordering::Relaxed);
     }
 
-    /// Changes the record, for example because the request went to a fallback.
+    /// Changes the record, for example because the request went to a fallback, or was sent without its pull.
     ///
     /// ```no_run
+    /// # use kvindex_client::v1;
     /// # fn example(mut reservation: kvindex_client::Reservation) {
     /// reservation.update(|record| {
-    ///     record.worker_id = "vllm-1".into();
+    ///     record.plan = vec![v1::ReservedStep::new(v1::StepKind::Serve, "vllm-1", 0)];
     ///     record.cached_tokens = 0;
     /// });
     /// # }
     /// ```
     pub fn update(&mut self, change: impl FnOnce(&mut v1::Reservation)) {
         let request_id = self.record.request_id;
+        let plan = self.record.plan.clone();
         change(&mut self.record);
         self.record.request_id = request_id;
+        // The source may not suit another engine, whose weights may differ.
+        if self.record.plan != plan {
+            self.pull = None;
+        }
         self.publish(Urgency::Now);
     }
 
     /// Ends the request, with its response's `cached_tokens` for [`Client::hits`] and its number of generated tokens.
+    /// The `cached_tokens` also tell the scheduler whether a pull has worked.
     ///
     /// ```no_run
     /// # fn example(reservation: kvindex_client::Reservation) {
@@ -489,7 +539,7 @@ impl Reservation {
         let first_token_ms = self.progress.first_token_ms.filter(|_| output_tokens > 1);
         self.progress.token_ms = first_token_ms
             .map(|first| (self.elapsed_ms() - first).max(0.0) / (output_tokens - 1) as f64);
-        self.progress.cached_tokens = cached_tokens;
+        self.progress.cached_tokens = self.progress.cached_tokens.or(cached_tokens);
         self.output_tokens
             .fetch_max(output_tokens, Ordering::Relaxed);
     }

@@ -6,6 +6,8 @@ pub(crate) const DESTINATION: &str = "x-gateway-destination-endpoint";
 pub(crate) const RANK: &str = "x-data-parallel-rank";
 /// llm-d: the prefill engine, for the sidecar of the decode engine.
 pub(crate) const LLMD_PREFILL: &str = "x-prefiller-host-port";
+/// llm-d: the source of a pull, for the sidecar.
+pub(crate) const LLMD_SOURCE: &str = "x-kv-cache-source-host-port";
 /// InferNex: both engines of a pair, for its proxy.
 pub(crate) const PREFILL: &str = "x-openfuyao-prefill-pod-address-port";
 pub(crate) const DECODE: &str = "x-openfuyao-decode-pod-address-port";
@@ -15,13 +17,12 @@ pub(crate) type HeaderList = Vec<(&'static str, String)>;
 
 /// Returns true for headers with which a client could choose an engine, or a host that an engine connects to.
 pub(crate) fn is_reserved(name: &str) -> bool {
-    const LLMD: [&str; 4] = [
+    const LLMD: [&str; 3] = [
         "x-prefiller-url",
         "x-encoder-hosts-ports",
         "x-data-parallel-host-port",
-        "x-kv-cache-source-host-port",
     ];
-    [DESTINATION, RANK, LLMD_PREFILL].contains(&name)
+    [DESTINATION, RANK, LLMD_PREFILL, LLMD_SOURCE].contains(&name)
         || LLMD.contains(&name)
         || name.starts_with("x-override-")
             && (name.contains("-bootstrap-") || name.ends_with("-dp-rank"))

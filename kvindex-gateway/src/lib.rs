@@ -16,6 +16,7 @@
 mod access_log;
 mod block_buffer;
 mod budget;
+mod connectors;
 mod fleet;
 mod headers;
 mod models;

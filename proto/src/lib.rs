@@ -73,6 +73,7 @@ pub mod internal;
 #[cfg(feature = "server")]
 mod json_words;
 mod lengths;
+mod plans;
 mod words;
 
 pub use codes::{code_name, parse_code};

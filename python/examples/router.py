@@ -42,6 +42,7 @@ class Router:
             raise web.HTTPBadRequest(text="the body must be a JSON object") from None
         fields = await self.prompt_fields(await request.read())
         fields["streamed"] = streamed
+        fields["accepts_pulls"] = True
         fields["conversation"] = request.headers.get("x-session-id", "")
 
         failed = []
@@ -94,8 +95,12 @@ class Router:
         if reservation:
             headers["x-data-parallel-rank"] = str(reservation.engine.dp_rank)
         url = f"http://{address}{request.path}"
-        body = await request.read()
-        async with self.http.post(url, data=body, headers=headers) as answer:
+        body = await request.json()
+        # This field names a peer of the engine, so a client must never set it.
+        body.pop("kv_transfer_params", None)
+        if params := reservation.kv_transfer_params():
+            body["kv_transfer_params"] = params
+        async with self.http.post(url, json=body, headers=headers) as answer:
             if answer.status >= 500:
                 answer.raise_for_status()
             if answer.content_type == "text/event-stream":

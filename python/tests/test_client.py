@@ -169,6 +169,31 @@ class WithANode(unittest.TestCase):
             )
             asyncio.run(asyncio.wait_for(follow(first), 60))
 
+    def test_plan_gives_its_engines_and_the_field_for_its_pull(self) -> None:
+        prompt = prompt_of_tokens("llama", range(4 * BLOCK))
+        with self.client.schedule(prompt, accepts_pulls=True) as reservation:
+            self.assertEqual(
+                [word(step, "kind") for step in reservation.plan], ["serve"]
+            )
+            self.assertEqual(reservation.engine, reservation.responder)
+            self.assertIsNone(reservation.kv_transfer_params())
+
+            steps = [
+                {"kind": f"STEP_KIND_{kind}", "engine": {"worker_id": kind}}
+                for kind in ("PULL", "PREFILL", "DECODE")
+            ]
+            reservation.choice = v1.ScheduleResponse(plan=steps)
+            reservation.plan[0].pull.host = "10.0.0.7"
+            reservation.plan[0].pull.port = 5711
+            self.assertEqual(reservation.engine.worker_id, "PREFILL")
+            self.assertEqual(reservation.responder.worker_id, "DECODE")
+            first, second = (
+                (reservation.kv_transfer_params() or {})["remote_kv_source"]
+                for _ in range(2)
+            )
+            self.assertNotEqual(first.pop("kv_request_id"), second["kv_request_id"])
+            self.assertEqual(first, {"remote_host": "10.0.0.7", "remote_port": 5711})
+
     def status(self) -> v1.ModelSchedule:
         with self.client.settings.channel() as channel:
             call = channel.unary_unary(

@@ -361,3 +361,43 @@ def test_engines_scale_to_three_and_back_without_a_failed_request(kubernetes, en
     with requests_flowing(envoy):
         scale_engines(kubernetes, 1)
     assert_picks_follow_the_index(kubernetes, envoy)
+
+
+@needs_installation
+def test_terminating_engine_keeps_its_blocks_and_gets_no_request(kubernetes, envoy):
+    # Long enough for a busy machine. The last deletion below ends it.
+    delay = {"preStop": {"sleep": {"seconds": PATIENCE}}}
+    engines = json.loads(
+        kubernetes.kubectl("get", "deployment/engines", "--output=json")
+    )
+    template = engines["spec"]["template"]
+    template["spec"]["containers"][0]["lifecycle"] = delay
+    template["spec"]["terminationGracePeriodSeconds"] = PATIENCE
+    template["metadata"]["name"] = "leaving"
+    pod = {"apiVersion": "v1", "kind": "Pod", **template}
+    (staying,) = addresses(kubernetes, ENGINES, 8000)
+    kubernetes.apply(pod)
+    wait_for_engines(kubernetes, 2)
+    (leaving,) = set(addresses(kubernetes, ENGINES, 8000)) - {staying}
+
+    kubernetes.kubectl("delete", "pod/leaving", "--wait=false")
+    for node in addresses(kubernetes, NODES, 9590):
+        until(
+            f"{node} knows that the pod terminates",
+            lambda node=node: any(
+                worker["pod_terminating"] for worker in workers(node)
+            ),
+        )
+    for picker in addresses(kubernetes, PICKERS, 9003):
+        until(
+            f"{picker} has dropped the pod",
+            lambda picker=picker: (
+                web.metric(picker, "kvindex_picker_indexed_endpoints") == 1
+            ),
+        )
+    # This waits until every node has the new blocks of the terminating engine.
+    request = cache_prompt(kubernetes, leaving)
+    assert ask(envoy, request).engine == staying
+
+    kubernetes.kubectl("delete", "pod/leaving", "--grace-period=0", "--force")
+    wait_for_engines(kubernetes, 1)

@@ -14,6 +14,7 @@ from rig.gateway import PATIENT, Envoy, Picker, Router
 from rig.kubefake import Kubefake
 from rig.node import start_cluster
 from rig.processes import ports, until
+from rig.reference import registered_metrics
 
 PROMTOOL = tools.PROMETHEUS / "usr/bin/promtool"
 ALERTS_FILE = chart.CHART / "files/alerts.yaml"
@@ -140,14 +141,9 @@ def test_the_first_dashboard_is_short_and_begins_with_the_four_figures():
 
 def test_conditional_metrics_are_used_and_registered():
     assert CONDITIONAL <= USED
-    text = sources("kvindex-server") + sources("crates/net")
+    registered = dict(registered_metrics())
     for metric in CONDITIONAL:
-        # The first words may be the prefix of a registry.
-        words = re.sub(r"^kvindex_|_total$|_bucket$", "", metric).split("_")
-        assert any(
-            f'"{"_".join(words[first:])}"' in text
-            for first in range(max(1, len(words) - 1))
-        ), metric
+        assert re.sub(r"_total$|_bucket$", "", metric) in registered
 
 
 def test_alerts_name_only_reasons_that_exist():
@@ -415,6 +411,10 @@ class TestLive:
         assert prometheus.query(checks) == []
         blind = 'kvindex_router_blind_total{reason="not_indexed"} > 0'
         assert prometheus.query(blind) != []
+
+    def test_a_fleet_without_peer_tiers_has_no_series_about_pulls(self, prometheus):
+        for label in "__name__", "reason", "bin":
+            assert prometheus.query(f'{{{label}=~".*pull.*", job=~".+"}}') == []
 
     def test_alerts_are_evaluated_and_none_fires(self, prometheus):
         before = {rule["name"]: rule["lastEvaluation"] for rule in prometheus.rules()}

@@ -193,7 +193,7 @@ def test_workers_reach_the_pool_as_their_engines_do(engine, config, blocks, expe
     )
     cached = {
         it["worker_id"]: it["cached_tokens"]
-        for it in [scheduled["engine"], *scheduled["fallbacks"]]
+        for it in [scheduled["plan"][0]["engine"], *scheduled["fallbacks"]]
     }
     assert [cached[worker] for worker in "123"] == expected[:3]
 

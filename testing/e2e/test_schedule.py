@@ -108,7 +108,7 @@ def test_plain_http_call_waits_until_other_clients_use_the_engine(node):
         waiting = pool.submit(schedule)
         until_requests(node, 1, 1)
         engine.waiting = 5
-        assert waiting.result(60)["engine"]["address"] == engine.address
+        assert waiting.result(60)["plan"][0]["engine"]["address"] == engine.address
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from rig.endpoints import EchoEngine, SimulatedEngine
 from rig.gateway import BYTE_TOKENS, PATIENT, Router
 from rig.node import Node, start_cluster
 from rig.processes import until
+from rig.publisher import BLOCK_SIZE, Publisher
 
 pytestmark = pytest.mark.needs(tools.CHROMIUM)
 
@@ -327,6 +328,8 @@ def test_a_scheduled_request_is_shown_with_its_reason(page, fleet, screenshot):
     panel = "return document.getElementById('schedule').innerText"
     until("the page shows the decision", lambda: "least loaded" in page.run(panel))
     screenshot("ui-schedule", "#schedule", 600)
+    # No engine of this fleet has a peer tier.
+    assert "pull" not in page.text("body").lower()
 
 
 def test_a_narrow_screen_needs_no_horizontal_scrolling_with_all_unfolded(
@@ -498,6 +501,51 @@ def test_empty_figures_say_what_to_do_next(browser, node):
     web.call(router.address, CHAT, chat | {"stream": True})
     until("no figure is empty", lambda: browser.text("#next-step") == "")
     assert "–" not in [figure(browser, name) for name in FIGURES]
+    assert browser.console_errors("status of 429", "status of 503") == []
+
+
+def test_pulls_are_shown_with_their_plans_and_a_resting_source(browser, node):
+    prompt = list(range(4096))
+    request = {
+        "prompt": {"model": "llama", "token_ids": prompt},
+        "candidates": [{"names": ["engine-1"]}],
+        "accepts_pulls": True,
+    }
+
+    def pull(cached_tokens):
+        """Ends a request for which `engine-1` was to pull. Returns false if no pull was planned."""
+        reservation = node.call("/v1/schedule", request)["reservation"]
+        has_pull = reservation["plan"][0]["kind"] == "pull"
+        progress = {"reservation": reservation, "state": "cancelled"}
+        if has_pull:
+            progress |= {"state": "ended", "cached_tokens": cached_tokens}
+        node.call("/v1/report_progress", {"requests": [progress]})
+        return has_pull
+
+    engines = [EchoEngine(), EchoEngine()]
+    with Publisher(2) as events, repeating(events.answer_replays, 0.01):
+        hashes = list(range(1, 1 + len(prompt) // BLOCK_SIZE))
+        for medium in "GPU", "CPU":
+            stored = ["BlockStored", hashes, None, prompt, BLOCK_SIZE, None, medium]
+            events.send(0, stored)
+        addresses = [engine.address for engine in engines]
+        peer_tier = {"weights": "v1", "peer_port": 5710, "offload_chunk": 1}
+        events.register(node, "llama", addresses, **peer_tier)
+        browser.open(node)
+        unfold(browser)
+
+        until("a pull succeeds", lambda: pull(cached_tokens=4080))
+        browser.wait_for("#pull-models", "1 done")
+        browser.wait_for("#schedule-decisions", "from engine-0 → serve at engine-1")
+        browser.wait_for("#hit-models", "pulled from another worker")
+
+        until("a pull fails", lambda: pull(cached_tokens=0))
+        browser.wait_for("#pull-engines", "rests for")
+        assert "resting sources: engine-0" in node.command("top", "--once").stdout
+        metrics = web.call(node.address, "/metrics")
+    for outcome in "done", "failed":
+        labels = f'tenant="default",model="llama",outcome="{outcome}"'
+        assert f"kvindex_schedule_pulls_total{{{labels}}} 1\n" in metrics
     assert browser.console_errors("status of 429", "status of 503") == []
 
 

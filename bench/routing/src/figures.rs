@@ -14,6 +14,8 @@ pub(crate) struct Served {
     /// Prompt tokens that the engine had cached.
     pub(crate) saved: u64,
     pub(crate) output: u64,
+    /// Whether its plan has a pull, whatever has become of that.
+    pub(crate) has_pull: bool,
 }
 
 impl Served {

@@ -10,18 +10,40 @@ pub const EVENT_LAG_S: f64 = 0.02;
 /// The most engines of a fleet.
 pub const MAX_ENGINES: usize = u128::BITS as usize;
 
-#[derive(Default)]
+/// For each block of one tier, a bit for each engine that has it.
+struct Holders(Vec<u128>);
+
+impl Holders {
+    fn store(&mut self, engine: usize, blocks: &[u64]) {
+        for block in blocks {
+            self.0[*block as usize] |= 1 << engine;
+        }
+    }
+
+    fn remove(&mut self, engine: usize, blocks: &[u64]) {
+        for block in blocks {
+            self.0[*block as usize] &= !(1 << engine);
+        }
+    }
+
+    /// Engines evict a prompt from its end, so it has no holes.
+    fn prefix(&self, engine: usize, blocks: &[u64]) -> usize {
+        blocks.partition_point(|block| self.0[*block as usize] & 1 << engine != 0)
+    }
+}
+
 pub(crate) struct LaggingIndex {
-    /// For each block, a bit for each engine that has it.
-    holders: Vec<u128>,
+    device: Holders,
+    host: Holders,
     in_transit: VecDeque<(f64, usize, EngineEvent)>,
 }
 
 impl LaggingIndex {
     pub(crate) fn new(blocks: usize) -> Self {
         Self {
-            holders: vec![0; blocks],
-            ..Self::default()
+            device: Holders(vec![0; blocks]),
+            host: Holders(vec![0; blocks]),
+            in_transit: VecDeque::new(),
         }
     }
 
@@ -37,23 +59,24 @@ impl LaggingIndex {
             .count();
         for (_, engine, event) in self.in_transit.drain(..due) {
             match event {
-                EngineEvent::Stored { blocks, .. } => {
-                    blocks
-                        .iter()
-                        .for_each(|block| self.holders[*block as usize] |= 1 << engine);
-                }
-                EngineEvent::Removed(blocks) => {
-                    blocks
-                        .iter()
-                        .for_each(|block| self.holders[*block as usize] &= !(1 << engine));
+                EngineEvent::Stored { blocks, .. } => self.device.store(engine, &blocks),
+                EngineEvent::Removed(blocks) => self.device.remove(engine, &blocks),
+                EngineEvent::HostTierChanged { stored, evicted } => {
+                    self.host.remove(engine, &evicted);
+                    self.host.store(engine, &stored);
                 }
                 EngineEvent::FirstToken { .. } | EngineEvent::Finished(_) => {}
             }
         }
     }
 
-    /// Returns the number of leading blocks that an engine has. Engines evict a prompt from its end, so it has no holes.
+    /// Returns the number of leading blocks that an engine has on its device.
     pub(crate) fn prefix(&self, engine: usize, blocks: &[u64]) -> usize {
-        blocks.partition_point(|block| self.holders[*block as usize] & 1 << engine != 0)
+        self.device.prefix(engine, blocks)
+    }
+
+    /// Returns the number of leading blocks that an engine has on its host tier.
+    pub(crate) fn host_prefix(&self, engine: usize, blocks: &[u64]) -> usize {
+        self.host.prefix(engine, blocks)
     }
 }

@@ -1,7 +1,8 @@
 //! Runs traces and generated scenarios on simulated engines, with kvindex's scheduler and with the formulas of other
-//! routers, and with faults. `bench/results/routing.md` has the method and the results.
+//! routers, with faults, and with pulls. `bench/results/routing.md` has the method and the results.
 
 pub mod client;
+mod connections;
 mod faults;
 pub mod figures;
 pub mod generator;

@@ -11,8 +11,9 @@ use kvindex_routing_bench::generator::variation::Variation;
 use kvindex_routing_bench::generator::{Generator, REPORT_SEEDS, TUNING_SEEDS};
 use kvindex_routing_bench::store::Store;
 use kvindex_routing_bench::tables::cells::{CellOptions, Extent};
+use kvindex_routing_bench::tables::pulls::traces::TraceOptions;
 use kvindex_routing_bench::tables::{
-    Bench, cells, faults, joining, no_node, saturation, scenarios, variations,
+    Bench, cells, faults, joining, no_node, pulls, saturation, scenarios, variations,
 };
 use kvindex_routing_bench::trace::Trace;
 
@@ -84,6 +85,44 @@ enum Command {
         #[arg(long, requires = "traces")]
         cells: bool,
     },
+    /// Compares the scheduler with and without pulls, on engines with host tiers
+    #[command(subcommand)]
+    Pulls(PullCommand),
+}
+
+#[derive(Subcommand)]
+enum PullCommand {
+    /// In generated scenarios, with slow and fast links, pairs and rolling updates
+    Scenarios {
+        #[command(flatten)]
+        selection: Selection,
+        /// Number of runs whose mean is a time
+        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..))]
+        runs: u16,
+    },
+    /// On each whole trace, with the fleets of `cells`
+    Cells {
+        #[command(flatten)]
+        replays: Replays,
+        /// Number of engines
+        #[arg(long, default_value_t = CellOptions::default().engines, value_parser = engine_count(2))]
+        engines: usize,
+        /// Ends of the cells' names, such as 'A L', with commas between them [default: all cells]
+        #[arg(long, value_delimiter = ',')]
+        only: Vec<String>,
+    },
+    /// In the two minutes after engines are drained, on a trace with sessions
+    Drains(Replays),
+}
+
+#[derive(Args)]
+struct Replays {
+    /// Seeds of the arrivals, as FIRST-LAST. A time is the mean of their runs. Tune only on seeds below 1000
+    #[arg(long, default_value = "1-3", value_parser = parse_seeds)]
+    seeds: RangeInclusive<u64>,
+    /// Speeds of the links in Gbit/s, with commas between them
+    #[arg(long, value_delimiter = ',', default_values_t = pulls::LINKS, value_parser = clap::value_parser!(u32).range(1..))]
+    links: Vec<u32>,
 }
 
 #[derive(Args)]
@@ -129,15 +168,62 @@ impl Selection {
             self.seeds.clone(),
             self.worst,
         );
-        let purpose = if TUNING_SEEDS.contains(self.seeds.start()) {
-            "for tuning"
-        } else {
-            "not for tuning"
-        };
-        let seeds = format!("{} to {}, {purpose}", self.seeds.start(), self.seeds.end());
-        results.conditions.set("seeds", seeds);
+        results.conditions.set("seeds", describe_seeds(&self.seeds));
         results
     }
+}
+
+impl PullCommand {
+    fn measure(self, bench: &Bench, traces: &[Trace]) -> anyhow::Result<Results> {
+        let (mut results, seeds) = match self {
+            Self::Scenarios { selection, runs } => {
+                let compare = |bench: &Bench, generator: Generator<'_>, seeds, worst| {
+                    pulls::scenarios::compare(bench, generator, seeds, worst, runs)
+                };
+                return Ok(selection.measure(compare, bench, traces));
+            }
+            Self::Cells {
+                replays,
+                engines,
+                only,
+            } => {
+                require_traces(traces)?;
+                let options = TraceOptions {
+                    engines,
+                    seeds: replays.seeds,
+                    links: replays.links,
+                    only,
+                };
+                (
+                    pulls::traces::compare(bench, traces, &options)?,
+                    options.seeds,
+                )
+            }
+            Self::Drains(Replays { seeds, links }) => (
+                pulls::drains::compare(bench, traces, seeds.clone(), &links)?,
+                seeds,
+            ),
+        };
+        results.conditions.set("seeds", describe_seeds(&seeds));
+        Ok(results)
+    }
+}
+
+fn require_traces(traces: &[Trace]) -> anyhow::Result<()> {
+    anyhow::ensure!(
+        !traces.is_empty(),
+        "the cells replay traces; name the files with --traces"
+    );
+    Ok(())
+}
+
+fn describe_seeds(seeds: &RangeInclusive<u64>) -> String {
+    let purpose = if TUNING_SEEDS.contains(seeds.start()) {
+        "for tuning"
+    } else {
+        "not for tuning"
+    };
+    format!("{} to {}, {purpose}", seeds.start(), seeds.end())
 }
 
 fn engine_count(least: u64) -> RangedU64ValueParser<usize> {
@@ -202,10 +288,7 @@ fn main() -> anyhow::Result<()> {
         }
         Command::Seed { seed, fleet } => scenarios::show(&bench, fleet.generator(&traces), seed)?,
         Command::Cells { engines, runs, all } => {
-            anyhow::ensure!(
-                !traces.is_empty(),
-                "the cells replay traces; name the files with --traces"
-            );
+            require_traces(&traces)?;
             let extent = if all {
                 Extent::Everything
             } else {
@@ -223,6 +306,7 @@ fn main() -> anyhow::Result<()> {
             }
             results
         }
+        Command::Pulls(command) => command.measure(&bench, &traces)?,
     };
     results.print();
     Ok(())

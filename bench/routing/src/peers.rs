@@ -2,10 +2,11 @@
 //! It sees their first tokens even if the client does not stream.
 
 use kvindex_demo::model::{BlockCache, Metrics, Stages, saved_tokens};
+use kvindex_scheduler::Plan;
 
 use crate::client::Lookup;
 use crate::index::EVENT_LAG_S;
-use crate::router::{Progress, Response, Router, Timer, World};
+use crate::router::{Progress, Response, Routed, Router, Timer, World};
 use crate::scenario::{Member, Scenario};
 use crate::setup::Peer;
 use crate::trace::Request;
@@ -26,7 +27,7 @@ pub(crate) struct PeerRouter<'a> {
     metrics: Vec<Metrics>,
     scrapes: Timer,
     random: fastrand::Rng,
-    routed: Vec<(usize, usize)>,
+    routed: Vec<Routed>,
 }
 
 /// What one replica has sent to one engine.
@@ -248,7 +249,10 @@ impl Router for PeerRouter<'_> {
             record.tree.touch(&request.blocks);
         }
         self.sent[replica] += 1;
-        self.routed.push((number, engine));
+        self.routed.push(Routed {
+            request: number,
+            plan: Plan::serve(engine),
+        });
     }
 
     fn respond(&mut self, now: f64, response: Response) {
@@ -260,6 +264,7 @@ impl Router for PeerRouter<'_> {
             .position(|flight| is_meant(flight.request));
         let position = position.expect("a response follows its request");
         match response.progress {
+            Progress::Prefilled => unreachable!("no peer plans a pair"),
             Progress::FirstToken => {
                 record.backlog -= record.unfinished[position].new_tokens;
                 if let Some((_, indexed_at)) = record
@@ -284,7 +289,7 @@ impl Router for PeerRouter<'_> {
         }
     }
 
-    fn take_routed(&mut self) -> Vec<(usize, usize)> {
+    fn take_routed(&mut self) -> Vec<Routed> {
         std::mem::take(&mut self.routed)
     }
 }

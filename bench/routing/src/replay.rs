@@ -3,15 +3,16 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use kvindex_demo::model::{EngineEvent, EngineModel, Job};
+use kvindex_demo::model::{EngineEvent, EngineModel, Job, PeerNetwork};
+use kvindex_scheduler::Plan;
 
 use crate::client::Path;
 use crate::figures::{Figures, Run, Served};
 pub use crate::index::EVENT_LAG_S;
 use crate::index::LaggingIndex;
 use crate::peers::PeerRouter;
-use crate::router::{Progress, Response, Router, World};
-use crate::scenario::{Patience, Scenario, SpeedChange};
+use crate::router::{Progress, Response, Routed, Router, World};
+use crate::scenario::{EngineChange, FleetChange, Patience, Scenario, Usage};
 use crate::scheduled::ScheduledRouter;
 use crate::setup::{Routing, Setup};
 use crate::trace::{Request, block_count};
@@ -19,6 +20,8 @@ use crate::traffic::{Start, Traffic};
 
 /// Seconds from a router to an engine's queue, without the time for the prompt's tokens.
 const HOP_S: f64 = 0.005;
+/// The requests that open connections have the numbers from this one on in their engines.
+const FIRST_OPENING: usize = usize::MAX / 2;
 
 /// Follows a replay.
 pub trait Observer {
@@ -51,6 +54,8 @@ struct Arrival {
 #[derive(Clone, Copy)]
 struct Arrived {
     served: Served,
+    /// `None` while it waits in a router.
+    plan: Option<Plan<usize>>,
     has_first_token: bool,
     unfinished_choices: u32,
 }
@@ -58,6 +63,7 @@ struct Arrived {
 struct Replay<'a> {
     scenario: &'a Scenario<'a>,
     world: World,
+    network: PeerNetwork,
     router: Box<dyn Router + 'a>,
     traffic: Traffic,
     observer: &'a mut dyn Observer,
@@ -65,7 +71,7 @@ struct Replay<'a> {
     starts: Vec<Arrival>,
     arrivals: BinaryHeap<Reverse<Arrival>>,
     /// Those that are still to come.
-    speed_changes: &'a [SpeedChange],
+    changes: &'a [FleetChange],
     /// By request.
     arrived: Vec<Option<Arrived>>,
     open: usize,
@@ -111,6 +117,7 @@ pub(crate) fn run(
                 .collect(),
             joined: 0,
         },
+        network: PeerNetwork::new(scenario.fleet.len(), scenario.link_token_s()),
         router: match routing {
             Routing::Peer(peer) => Box::new(PeerRouter::new(peer, scenario)),
             _ => Box::new(ScheduledRouter::new(routing, scenario)),
@@ -119,7 +126,7 @@ pub(crate) fn run(
         observer,
         starts,
         arrivals: BinaryHeap::new(),
-        speed_changes: &scenario.speed_changes,
+        changes: &scenario.changes,
         arrived: vec![None; scenario.requests.len()],
         open: 0,
         late: 0,
@@ -196,11 +203,14 @@ impl Replay<'_> {
             .iter()
             .take_while(|member| member.joins_at_s <= now)
             .count();
-        self.change_speeds();
         self.world.index.advance(now);
         self.router.advance(&self.world);
+        self.change_fleet();
         if step_ends_at == now {
-            for event in self.world.engines[engine].end_steps() {
+            let events = self.world.engines[engine].end_steps();
+            self.network
+                .start_pulls(now, &mut self.world.engines, engine);
+            for event in events {
                 self.handle_event(engine, event);
             }
         } else if arrival_at == now
@@ -212,22 +222,47 @@ impl Replay<'_> {
                 None => self.arrive(request),
             }
         }
-        for (number, engine) in self.router.take_routed() {
-            let request = &self.scenario.requests[number];
-            self.observer
-                .routed(now, request, engine, &self.world.engines);
-            self.send(request, engine);
-        }
+        self.send_from_router();
         true
     }
 
-    fn change_speeds(&mut self) {
-        while let Some((change, later)) = self.speed_changes.split_first()
-            && change.at_s <= self.world.now
+    fn send_from_router(&mut self) {
+        for Routed { request, plan } in self.router.take_routed() {
+            let request = &self.scenario.requests[request];
+            self.observer
+                .routed(self.world.now, request, *plan.first(), &self.world.engines);
+            self.follow(request, plan);
+        }
+        for opening in self.router.take_openings() {
+            let job = Job {
+                number: FIRST_OPENING + opening.number,
+                tokens: 1,
+                output: 1,
+                source: Some(opening.source),
+                ..Job::default()
+            };
+            self.submit_job(opening.engine, job);
+        }
+    }
+
+    fn change_fleet(&mut self) {
+        while let Some((next, later)) = self.changes.split_first()
+            && next.at_s <= self.world.now
         {
-            let usual = self.scenario.fleet[change.engine].spec.slowness;
-            self.world.engines[change.engine].set_slowness(usual * change.slowness);
-            self.speed_changes = later;
+            let engine = next.engine;
+            match next.change {
+                EngineChange::Slowness(slowness) => {
+                    let usual = self.scenario.fleet[engine].spec.slowness;
+                    self.world.engines[engine].set_slowness(usual * slowness);
+                }
+                EngineChange::Drain => {}
+                EngineChange::Leave => self.network.remove(engine),
+                EngineChange::Freeze { seconds } => {
+                    self.network.freeze(engine, next.at_s + seconds);
+                }
+            }
+            self.router.change_fleet(&self.world, *next);
+            self.changes = later;
         }
     }
 
@@ -241,6 +276,7 @@ impl Replay<'_> {
                 output: request.output,
                 ..Served::default()
             },
+            plan: None,
             has_first_token: false,
             unfinished_choices: request.client.choices,
         });
@@ -250,13 +286,20 @@ impl Replay<'_> {
                 self.scenario.replica_of(request),
                 request.number,
             ),
-            Path::Direct(engine) => self.send(request, engine),
+            Path::Direct(engine) => self.follow(request, Plan::serve(engine)),
         }
     }
 
-    fn send(&mut self, request: &Request, engine: usize) {
+    fn follow(&mut self, request: &Request, plan: Plan<usize>) {
+        let arrived = self.arrived_mut(request);
+        arrived.plan = Some(plan);
+        arrived.served.has_pull = plan.pull().is_some();
+        self.send(self.world.now, request, *plan.first());
+    }
+
+    fn send(&mut self, sent_at: f64, request: &Request, engine: usize) {
         let tokens_s = self.scenario.conditions.hop_token_s * request.tokens as f64;
-        let time = self.world.now + HOP_S + tokens_s;
+        let time = sent_at + HOP_S + tokens_s;
         self.arrivals.push(Reverse(Arrival {
             time: time.to_bits(),
             request: request.number,
@@ -264,13 +307,24 @@ impl Replay<'_> {
         }));
     }
 
-    /// As in vLLM, each choice is a request of its own in the engine.
+    /// As in vLLM, each choice is a request of its own in the engine. A prefill engine is asked for one.
     fn submit(&mut self, request: &Request, engine: usize) {
-        let job = request.job();
-        for choice in 0..request.client.choices {
+        let plan = self.plan_of(request);
+        let mut job = request.job();
+        if engine == *plan.first() {
+            job.source = plan.pull().map(|pull| pull.source);
+        } else {
+            job.is_transferred = true;
+        }
+        let choices = if engine == *plan.responder() {
+            request.client.choices
+        } else {
+            1
+        };
+        for choice in 0..choices {
             let number = self.scenario.job_number(request, choice);
-            self.world.engines[engine].submit(
-                self.world.now,
+            self.submit_job(
+                engine,
                 Job {
                     number,
                     ..job.clone()
@@ -279,17 +333,40 @@ impl Replay<'_> {
         }
     }
 
+    fn submit_job(&mut self, engine: usize, job: Job) {
+        let now = self.world.now;
+        if let Some(source) = job.source {
+            self.network.connect(now, engine, source);
+        }
+        self.world.engines[engine].submit(now, job);
+        self.network
+            .start_pulls(now, &mut self.world.engines, engine);
+    }
+
     fn handle_event(&mut self, engine: usize, event: EngineEvent) {
         let now = self.world.now;
         self.observer
             .handle_event(now, engine, &event, &self.world.engines);
         match event {
-            EngineEvent::Stored { .. } | EngineEvent::Removed(_) => {
+            EngineEvent::Stored { .. }
+            | EngineEvent::Removed(_)
+            | EngineEvent::HostTierChanged { .. } => {
                 let arrives_at = now + self.scenario.conditions.event_lag_s;
                 self.world.index.publish(arrives_at, engine, event);
             }
+            EngineEvent::FirstToken {
+                request: FIRST_OPENING..,
+                ..
+            } => {}
+            EngineEvent::Finished(job @ FIRST_OPENING..) => {
+                self.router.end_opening(now, job - FIRST_OPENING);
+            }
             EngineEvent::FirstToken { request, saved } => {
-                self.begin_choice(self.scenario.request_of(request), engine, saved);
+                let request = self.scenario.request_of(request);
+                match self.plan_of(request).decoder() {
+                    Some(decoder) if *decoder != engine => self.hand_over(request, saved),
+                    _ => self.begin_choice(request, engine, saved),
+                }
             }
             EngineEvent::Finished(job) => self.end_choice(self.scenario.request_of(job), engine),
         }
@@ -301,8 +378,29 @@ impl Replay<'_> {
             .expect("an engine has only requests that have arrived")
     }
 
+    fn plan_of(&self, request: &Request) -> Plan<usize> {
+        let plan = self.arrived[request.number].and_then(|arrived| arrived.plan);
+        plan.expect("an engine has only requests that were routed")
+    }
+
+    /// Sends a computed prompt to its decode engine, which gets only the KV that its device lacks.
+    fn hand_over(&mut self, request: &Request, saved: u64) {
+        let plan = self.plan_of(request);
+        let prefiller = *plan.first();
+        let decoder = *plan.responder();
+        self.arrived_mut(request).served.saved = saved;
+        self.respond(request, prefiller, Progress::Prefilled);
+        let own_blocks = self.world.engines[decoder].prefix(&request.blocks);
+        let tokens = request.tokens - own_blocks as u64 * self.scenario.block_tokens();
+        let moved_at = self
+            .network
+            .transfer(self.world.now, prefiller, decoder, tokens);
+        self.send(moved_at, request, decoder);
+    }
+
     fn begin_choice(&mut self, request: &Request, engine: usize, saved: u64) {
         let now = self.world.now;
+        let is_pair = self.plan_of(request).is_pair();
         let arrived = self.arrived_mut(request);
         if arrived.has_first_token {
             return;
@@ -310,7 +408,9 @@ impl Replay<'_> {
         arrived.has_first_token = true;
         arrived.served.engine = engine;
         arrived.served.first_token_s = now;
-        arrived.served.saved = saved;
+        if !is_pair {
+            arrived.served.saved = saved;
+        }
         let wait_s = arrived.served.wait_s();
         if matches!(self.scenario.patience, Patience::Wait { seconds, .. } if wait_s > seconds) {
             self.late += 1;
@@ -319,6 +419,9 @@ impl Replay<'_> {
     }
 
     fn end_choice(&mut self, request: &Request, engine: usize) {
+        if engine != *self.plan_of(request).responder() {
+            return;
+        }
         let now = self.world.now;
         let arrived = self.arrived_mut(request);
         arrived.unfinished_choices -= 1;
@@ -339,11 +442,16 @@ impl Replay<'_> {
         if request.client.path != Path::Router {
             return;
         }
+        let has_usage = self.scenario.conditions.usage == Usage::WithCachedTokens;
+        let ends_first_engine =
+            progress != Progress::FirstToken && engine == *self.plan_of(request).first();
+        let saved = self.arrived_mut(request).served.saved;
         let response = Response {
             replica: self.scenario.replica_of(request),
             engine,
             request: request.number,
             progress,
+            cached_tokens: (has_usage && ends_first_engine).then_some(saved),
         };
         self.router.respond(self.world.now, response);
     }

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use crate::index::LaggingIndex;
+use crate::scenario::FleetChange;
 use kvindex_demo::model::EngineModel;
+use kvindex_scheduler::Plan;
 
 /// The state of the fleet at one moment.
 pub(crate) struct World {
@@ -29,12 +31,31 @@ pub(crate) struct Response {
     pub(crate) engine: usize,
     pub(crate) request: usize,
     pub(crate) progress: Progress,
+    /// The prompt tokens that the plan's first engine has not computed, if this part of the response tells.
+    pub(crate) cached_tokens: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Progress {
+    /// The prefill engine of a pair has responded.
+    Prefilled,
     FirstToken,
     End,
+}
+
+/// A request with its engines.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Routed {
+    pub(crate) request: usize,
+    pub(crate) plan: Plan<usize>,
+}
+
+/// A request of the node, which names a source only to open the connection. They are numbered from 0.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Opening {
+    pub(crate) number: usize,
+    pub(crate) engine: usize,
+    pub(crate) source: usize,
 }
 
 /// All replicas of a router. Requests and engines are numbers.
@@ -51,8 +72,19 @@ pub(crate) trait Router {
         f64::INFINITY
     }
 
-    /// Returns the requests that were routed since the last call, with their engines.
-    fn take_routed(&mut self) -> Vec<(usize, usize)>;
+    /// Returns the requests that were routed since the last call.
+    fn take_routed(&mut self) -> Vec<Routed>;
+
+    /// Called after [`advance`](Self::advance) when an engine changes. A router may act only on what it would be told.
+    fn change_fleet(&mut self, _world: &World, _change: FleetChange) {}
+
+    /// Returns the requests that should open connections, since the last call.
+    fn take_openings(&mut self) -> Vec<Opening> {
+        Vec::new()
+    }
+
+    /// Shows the response to one of those.
+    fn end_opening(&mut self, _now: f64, _number: usize) {}
 }
 
 /// Fires at the multiples of an interval.

@@ -1,6 +1,7 @@
 //! All that a run needs, except its policy.
 
 use kvindex_demo::model::{ModelSpec, Stages};
+use kvindex_scheduler::Role;
 
 use crate::figures::{Figures, Run};
 use crate::index::EVENT_LAG_S;
@@ -9,10 +10,14 @@ use crate::setup::Routing;
 use crate::trace::Request;
 use crate::traffic::Traffic;
 
+/// One InfiniBand NDR port for each engine.
+const DEFAULT_LINK_GBITS: u32 = 400;
+
 /// A fleet, its routers and its requests.
 pub(crate) struct Scenario<'a> {
     pub(crate) requests: &'a [Request],
-    /// In the order in which they join. All have the same stages and size of a block.
+    /// In the order in which they join. All have the same size of a block. Only prefill engines of pairs have other
+    /// stages than the first.
     pub(crate) fleet: Vec<Member>,
     pub(crate) traffic: Traffic,
     /// Number of routers.
@@ -23,7 +28,9 @@ pub(crate) struct Scenario<'a> {
     pub(crate) seed: u64,
     pub(crate) conditions: Conditions,
     /// In the order of their times.
-    pub(crate) speed_changes: Vec<SpeedChange>,
+    pub(crate) changes: Vec<FleetChange>,
+    /// The speed of each engine's link to the others, in each direction.
+    pub(crate) link_gbits: u32,
 }
 
 /// What the scheduler is told, and how late.
@@ -32,6 +39,7 @@ pub(crate) struct Conditions {
     /// Whether callers name the conversation of a request.
     pub(crate) has_keys: bool,
     pub(crate) telemetry: Telemetry,
+    pub(crate) usage: Usage,
     /// The size that an engine tells for its cache ÷ the tokens that fit into it.
     pub(crate) told_cache: Option<f64>,
     /// Age of a reading in seconds, when the scheduler gets it.
@@ -49,6 +57,7 @@ impl Default for Conditions {
         Self {
             has_keys: true,
             telemetry: Telemetry::RequestsAndMemory,
+            usage: Usage::WithCachedTokens,
             told_cache: Some(1.0),
             reading_age_s: 0.1,
             event_lag_s: EVENT_LAG_S,
@@ -66,18 +75,39 @@ pub(crate) enum Telemetry {
     RequestsAndMemory,
 }
 
-/// From this time on, an engine takes `slowness` times as long as its specification says.
+/// What the end of a response tells about its prompt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Usage {
+    Missing,
+    WithCachedTokens,
+}
+
+/// Something that happens to an engine.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct SpeedChange {
+pub(crate) struct FleetChange {
     pub(crate) at_s: f64,
     pub(crate) engine: usize,
-    pub(crate) slowness: f64,
+    pub(crate) change: EngineChange,
+}
+
+/// Only kvindex's scheduler is told about drains and leaving engines.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum EngineChange {
+    /// From now on, it takes this many times as long as its specification says.
+    Slowness(f64),
+    /// It gets no more requests, but stays a source.
+    Drain,
+    /// It is no longer a candidate or a source. It still finishes the requests that it has.
+    Leave,
+    /// It answers no peer for this long. It serves its own requests, so only pulls show the fault.
+    Freeze { seconds: f64 },
 }
 
 /// An engine of the fleet.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Member {
     pub(crate) spec: ModelSpec,
+    pub(crate) role: Role,
     pub(crate) joins_at_s: f64,
 }
 
@@ -85,6 +115,7 @@ impl Member {
     pub(crate) fn from_start(spec: ModelSpec) -> Self {
         Self {
             spec,
+            role: Role::Aggregate,
             joins_at_s: 0.0,
         }
     }
@@ -122,7 +153,8 @@ impl<'a> Scenario<'a> {
             patience: Patience::Endless,
             seed: 1,
             conditions: Conditions::default(),
-            speed_changes: Vec::new(),
+            changes: Vec::new(),
+            link_gbits: DEFAULT_LINK_GBITS,
         }
     }
 
@@ -143,6 +175,15 @@ impl<'a> Scenario<'a> {
 
     pub(crate) fn block_tokens(&self) -> u64 {
         self.fleet[0].spec.block_tokens
+    }
+
+    pub(crate) fn has_host_tiers(&self) -> bool {
+        self.fleet[0].spec.host_tier.is_some()
+    }
+
+    /// Returns the seconds that a link takes for the KV of one token.
+    pub(crate) fn link_token_s(&self) -> f64 {
+        8.0 * self.fleet[0].spec.token_bytes() / (1e9 * f64::from(self.link_gbits))
     }
 
     pub(crate) fn replica_of(&self, request: &Request) -> usize {

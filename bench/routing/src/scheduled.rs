@@ -11,14 +11,15 @@ use kvindex_demo::model::{EngineModel, Metrics, Stages};
 use kvindex_scheduler::internal::least_match_of_beginning;
 use kvindex_scheduler::{
     self as scheduler, Cached, Candidate, Candidates, DEFAULT_QUEUE_TIMEOUT, Decision, Ending,
-    EngineId, EngineReading, FlowId, Hint, Matches, Offer, Precedence, Prefix, Reason, RequestId,
-    Scheduler,
+    EngineId, EngineReading, EngineSet, FlowId, Hint, HostPrefixes, Matches, Offer, PeerTier,
+    Precedence, Prefix, Reason, RequestId, Role, Scheduler,
 };
 
 use crate::client::{Delivery, Lookup, Path};
+use crate::connections::Connections;
 use crate::prompt_memory::PromptMemory;
-use crate::router::{Progress, Response, Router, Timer, World};
-use crate::scenario::{Scenario, Telemetry};
+use crate::router::{Opening, Progress, Response, Routed, Router, Timer, World};
+use crate::scenario::{EngineChange, FleetChange, Scenario, Telemetry};
 use crate::setup::Routing;
 use crate::trace::Request;
 
@@ -34,9 +35,13 @@ pub(crate) struct ScheduledRouter<'a> {
     scenario: &'a Scenario<'a>,
     /// One, or without a node one for each replica.
     schedulers: Vec<Scheduler>,
-    /// The engines that have joined, and their number.
-    candidates: Arc<Candidates>,
+    /// The number of engines that have joined.
     joined: usize,
+    /// Those that have not left, and the drained ones among them.
+    present: EngineSet,
+    drained: EngineSet,
+    candidates: Arc<Candidates>,
+    connections: Connections,
     replicas: Vec<Replica>,
     /// The requests whose progress is followed in the index, with their engines.
     prefills: Vec<(usize, usize)>,
@@ -48,7 +53,7 @@ pub(crate) struct ScheduledRouter<'a> {
     readings: Option<Readings>,
     /// The number of requests that have arrived and not ended.
     open: usize,
-    routed: Vec<(usize, usize)>,
+    routed: Vec<Routed>,
 }
 
 /// The metrics of all engines, on their way to the schedulers.
@@ -89,6 +94,9 @@ impl<'a> ScheduledRouter<'a> {
             schedulers: (0..schedulers).map(|_| Scheduler::default()).collect(),
             candidates: Arc::default(),
             joined: 0,
+            present: EngineSet::default(),
+            drained: EngineSet::default(),
+            connections: Connections::default(),
             replicas: (0..scenario.replicas).map(|_| Replica::default()).collect(),
             prefills: Vec::new(),
             known_blocks: vec![0; scenario.requests.len()],
@@ -105,6 +113,11 @@ impl<'a> ScheduledRouter<'a> {
         self.routing != Routing::NoNode && request.client.lookup == Lookup::Answered
     }
 
+    fn accepts_pulls(&self) -> bool {
+        self.scenario.has_host_tiers()
+            && matches!(self.routing, Routing::Scheduler | Routing::NoQueue)
+    }
+
     fn scheduler_of(&mut self, request: &Request) -> &mut Scheduler {
         let position = match self.routing {
             Routing::NoNode => self.scenario.replica_of(request),
@@ -117,28 +130,56 @@ impl<'a> ScheduledRouter<'a> {
         for member in &self.scenario.fleet[self.joined..world.joined] {
             let told_cache = self.scenario.conditions.told_cache;
             let told = told_cache.map(|factor| (factor * member.spec.cache_tokens() as f64) as u64);
+            let peer_tier = member.spec.host_tier.map(|tier| {
+                PeerTier::new("all").with_host_tokens(tier.blocks as u64 * member.spec.block_tokens)
+            });
             for scheduler in &mut self.schedulers {
                 let engine = scheduler.add_engine(world.time());
                 scheduler.set_cache_tokens(engine, told);
+                scheduler.set_peer_tier(world.time(), engine, peer_tier.clone());
+                self.present.insert(engine);
             }
         }
         self.joined = world.joined;
-        let engines = (0..self.joined as u32).map(EngineId);
-        self.candidates = Arc::new(engines.map(Candidate::new).collect());
+        self.adopt_fleet();
+    }
+
+    fn adopt_fleet(&mut self) {
+        let candidate = |engine: EngineId| {
+            Candidate::new(engine).with_role(self.scenario.fleet[engine.index()].role)
+        };
+        let serving = self.present.difference(&self.drained);
+        self.candidates = Arc::new(serving.iter().map(candidate).collect());
+        for scheduler in &mut self.schedulers {
+            scheduler.set_unwanted(&self.drained);
+            scheduler.set_sources(&self.present);
+        }
     }
 
     fn offer(&self, world: &World, request: &Request) -> Offer {
+        let offer = Offer::new(Arc::clone(&self.candidates));
+        if !self.is_matched(request) {
+            return offer;
+        }
         let known = &request.blocks[..self.known_blocks[request.number]];
-        let match_at = |engine| {
-            let tokens = indexed_tokens(self.scenario, world, engine, known);
-            (EngineId(engine as u32), Cached::on_device(tokens))
+        let on_host = |engine: EngineId| {
+            let blocks = world.index.host_prefix(engine.index(), known);
+            blocks as u32 * self.scenario.block_tokens() as u32
         };
-        let matches = if self.is_matched(request) {
-            (0..self.joined).map(match_at).collect()
-        } else {
-            Matches::default()
+        let match_at = |engine: EngineId| {
+            let on_device = indexed_tokens(self.scenario, world, engine.index(), known);
+            let mut cached = Cached::on_device(on_device);
+            if self.scenario.has_host_tiers() {
+                cached = cached.with_host(on_device.max(on_host(engine)));
+            }
+            (engine, cached)
         };
-        Offer::new(Arc::clone(&self.candidates)).with_matches(matches)
+        let offer = offer.with_matches(Matches::from_iter(self.present.iter().map(match_at)));
+        if !self.accepts_pulls() {
+            return offer;
+        }
+        let prefixes = self.present.iter().map(|engine| (engine, on_host(engine)));
+        offer.with_host_prefixes(HostPrefixes::from_iter(prefixes))
     }
 
     fn describe(&self, replica: usize, request: &Request) -> scheduler::Request {
@@ -167,7 +208,9 @@ impl<'a> ScheduledRouter<'a> {
             }
         }
         match self.routing {
-            Routing::Scheduler => described.queue_timeout = DEFAULT_QUEUE_TIMEOUT,
+            Routing::Scheduler | Routing::NoPulls => {
+                described.queue_timeout = DEFAULT_QUEUE_TIMEOUT;
+            }
             Routing::NoNode => {
                 // A gateway tells its own scheduler only the hint.
                 described.conversation = None;
@@ -201,8 +244,12 @@ impl<'a> ScheduledRouter<'a> {
         let Decision::Assigned(assignment) = decision else {
             unreachable!("no simulated request is sheddable");
         };
-        let engine = assignment.prefill.engine;
-        self.routed.push((request.number, engine.index()));
+        let first = assignment.plan.first();
+        let engine = first.engine;
+        self.routed.push(Routed {
+            request: request.number,
+            plan: assignment.plan.as_ref().map(|target| target.engine.index()),
+        });
         if self.is_matched(request) {
             self.prefills.push((request.number, engine.index()));
             let memory = &mut self.replicas[self.scenario.replica_of(request)].memory;
@@ -210,7 +257,8 @@ impl<'a> ScheduledRouter<'a> {
             let known = &request.blocks[..self.known_blocks[request.number]];
             let block_tokens = self.scenario.block_tokens() as u32;
             let least = least_match_of_beginning(known.len() as u32 * block_tokens, block_tokens);
-            if known.len() < request.blocks.len() && assignment.prefill.cached.all < least {
+            let expected = first.cached.all + assignment.plan.pulled_tokens();
+            if known.len() < request.blocks.len() && expected < least {
                 memory.record_missed(known);
             }
         }
@@ -231,7 +279,7 @@ impl<'a> ScheduledRouter<'a> {
     /// Only a node has a queue, and then there is one scheduler.
     fn dispatch(&mut self, now: Duration) {
         for (id, decision) in self.schedulers[0].dispatch(now) {
-            let decision = decision.expect("no simulated engine leaves");
+            let decision = decision.expect("one engine of each role stays");
             self.follow(&self.scenario.requests[id.0 as usize], &decision);
         }
     }
@@ -244,8 +292,13 @@ impl<'a> ScheduledRouter<'a> {
                 Stages::PrefillAndDecode => request.output as u32,
             };
             let scheduler = self.scheduler_of(request);
+            if let Some(tokens) = report.cached_tokens {
+                scheduler.record_cached_tokens(now, id_of(request), tokens as u32);
+            }
             match report.progress {
-                Progress::FirstToken => scheduler.end_prefill(now, id_of(request)),
+                Progress::Prefilled | Progress::FirstToken => {
+                    scheduler.end_prefill(now, id_of(request));
+                }
                 Progress::End => {
                     scheduler.record_output(
                         now,
@@ -294,7 +347,11 @@ impl<'a> ScheduledRouter<'a> {
             return;
         }
         for (metrics, engine) in readings.metrics.iter().zip(0..) {
+            // A decode engine counts what it gets from a prefill engine as pulled, so a node ignores its counter.
+            let role = self.scenario.fleet[engine as usize].role;
+            let counts_pulls = self.scenario.has_host_tiers() && role != Role::Decode;
             let reading = EngineReading::default()
+                .with_pulled_tokens(counts_pulls.then_some(metrics.pulls.tokens))
                 .with_running(metrics.running as u32)
                 .with_waiting(metrics.waiting as u32)
                 .with_kv_usage(
@@ -316,6 +373,9 @@ impl<'a> ScheduledRouter<'a> {
         });
         for scheduler in &mut self.schedulers {
             scheduler.tick(now);
+        }
+        if self.accepts_pulls() {
+            self.connections.tick(world, &mut self.schedulers[0]);
         }
     }
 }
@@ -401,8 +461,9 @@ impl Router for ScheduledRouter<'_> {
             .readings
             .as_ref()
             .map_or(self.reading_timer.next, |readings| readings.arrive_at);
-        // Without waiting requests and prefills, a tick can wait for the next change of the world.
-        if !self.prefills.is_empty() || self.schedulers[0].queue_load().requests > 0 {
+        // Without waiting requests, prefills and connections, a tick can wait for the next change of the world.
+        let has_waiting = self.schedulers[0].queue_load().requests > 0;
+        if has_waiting || !self.prefills.is_empty() || self.scenario.has_host_tiers() {
             next = next.min(self.ticks.next);
         }
         let reporting = self
@@ -414,7 +475,31 @@ impl Router for ScheduledRouter<'_> {
             .fold(next, f64::min)
     }
 
-    fn take_routed(&mut self) -> Vec<(usize, usize)> {
+    fn take_routed(&mut self) -> Vec<Routed> {
         std::mem::take(&mut self.routed)
+    }
+
+    fn change_fleet(&mut self, world: &World, change: FleetChange) {
+        let engine = EngineId(change.engine as u32);
+        match change.change {
+            EngineChange::Slowness(_) | EngineChange::Freeze { .. } => return,
+            EngineChange::Drain => self.drained.insert(engine),
+            EngineChange::Leave => {
+                self.present.remove(engine);
+                self.drained.remove(engine);
+                for scheduler in &mut self.schedulers {
+                    scheduler.remove_engine(world.time(), engine);
+                }
+            }
+        }
+        self.adopt_fleet();
+    }
+
+    fn take_openings(&mut self) -> Vec<Opening> {
+        self.connections.take_unsent()
+    }
+
+    fn end_opening(&mut self, now: f64, number: usize) {
+        self.connections.record_response(now, number);
     }
 }

@@ -84,6 +84,8 @@ pub enum Routing {
     Scheduler,
     /// The same, but no request waits in its queue.
     NoQueue,
+    /// The same as `Scheduler`, but its callers accept no pulls. That matters only if the engines have host tiers.
+    NoPulls,
     /// A scheduler in each replica, without an index.
     NoNode,
     /// Another router.

@@ -3,6 +3,7 @@
 //! milliseconds since the previous answer of that session.
 
 use foldhash::{HashMap, HashSet};
+use std::borrow::Cow;
 use std::fs::File;
 use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
@@ -104,6 +105,11 @@ impl Trace {
             requests: read(path)?,
         })
     }
+
+    /// Returns true if its requests follow each other in sessions, and false if they have timestamps.
+    pub(crate) fn has_sessions(&self) -> bool {
+        self.requests[0].session.is_some()
+    }
 }
 
 #[derive(Deserialize)]
@@ -143,7 +149,7 @@ pub fn read(path: &Path) -> anyhow::Result<Vec<Request>> {
     number_blocks(&mut requests);
     find_conversations(&mut requests);
     if requests[0].session.is_some() {
-        copy_sessions(&mut requests);
+        copy_sessions(&mut requests, SESSION_COPIES);
     }
     Ok(requests)
 }
@@ -251,8 +257,20 @@ fn find_conversations(requests: &mut [Request]) {
     }
 }
 
-/// Appends copies of all sessions. Only blocks that several sessions have stay the same.
-fn copy_sessions(requests: &mut Vec<Request>) {
+/// Returns the requests of a file, with further copies of its sessions if it has sessions but fewer than `wanted`.
+pub(crate) fn with_sessions(requests: &[Request], wanted: usize) -> Cow<'_, [Request]> {
+    let sessions = requests.chunk_by(|one, other| one.session == other.session);
+    let copies = (wanted * SESSION_COPIES).div_ceil(sessions.count());
+    if requests[0].session.is_none() || copies <= SESSION_COPIES {
+        return Cow::Borrowed(requests);
+    }
+    let mut copied = requests[..requests.len() / SESSION_COPIES].to_vec();
+    copy_sessions(&mut copied, copies);
+    Cow::Owned(copied)
+}
+
+/// Repeats all sessions until there are so many `copies` of each. Only blocks that several sessions have stay the same.
+fn copy_sessions(requests: &mut Vec<Request>, copies: usize) {
     let count = requests.len();
     let blocks = block_count(requests);
     let mut first_session = vec![None; blocks];
@@ -263,7 +281,7 @@ fn copy_sessions(requests: &mut Vec<Request>) {
                 *first_session[block].get_or_insert(request.session) != request.session;
         }
     }
-    for number in count..count * SESSION_COPIES {
+    for number in count..count * copies {
         let mut request = Request {
             number,
             ..requests[number % count].clone()

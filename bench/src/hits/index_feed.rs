@@ -109,7 +109,9 @@ impl IndexFeed {
         match event {
             EngineEvent::Stored { blocks, parent } => self.stored(now, engine, blocks, *parent),
             EngineEvent::Removed(blocks) => self.removed(now, engine, blocks),
-            EngineEvent::FirstToken { .. } | EngineEvent::Finished(_) => {}
+            EngineEvent::FirstToken { .. }
+            | EngineEvent::Finished(_)
+            | EngineEvent::HostTierChanged { .. } => {}
         }
     }
 

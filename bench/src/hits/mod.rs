@@ -159,7 +159,7 @@ impl Observer for HitObserver {
                 self.seen.extend(blocks);
             }
             EngineEvent::Removed(_) => drop(self.full_engines.insert(engine)),
-            EngineEvent::Finished(_) => {}
+            EngineEvent::Finished(_) | EngineEvent::HostTierChanged { .. } => {}
         }
     }
 }

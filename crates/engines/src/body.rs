@@ -21,7 +21,7 @@ const SAMPLING_EXTRA_ARGS: &str = "extra_args";
 const ROUTED_RANK: &str = "routed_dp_rank";
 
 /// Fields that clients must not set: they select an engine's peer or rank, or make the index count blocks twice.
-const RESERVED_FIELDS: [&str; 12] = [
+const RESERVED_FIELDS: [&str; 13] = [
     REPORT_MODE,
     "ec_transfer_params",
     "bootstrap_host",
@@ -31,9 +31,18 @@ const RESERVED_FIELDS: [&str; 12] = [
     "encoder_urls",
     "encoder_handoff",
     "http_worker_ipc",
+    "kv_hints",
     "data_parallel_rank",
     ROUTED_RANK,
     "disagg_prefill_dp_rank",
+];
+
+/// With one of these fields, vLLM may need the logits of the prompt's tokens, and then reads no blocks of a peer.
+const UNCACHED_FIELDS: [&str; 4] = [
+    "echo",
+    "prompt_logprobs",
+    "prompt_logprob_token_ids",
+    "skip_reading_prefix_cache",
 ];
 
 /// Maximum length of a model's name, in JSON. Logs and error texts repeat it.
@@ -155,6 +164,21 @@ impl RequestBody {
             transfer.set(key, value.to_string());
         }
         self.set(TRANSFER, transfer.to_bytes());
+    }
+
+    /// Returns true if vLLM would find a key of [`TRANSFER`] in this body.
+    pub fn has_transfer_options(&self) -> bool {
+        self.transfer_options()
+            .is_ok_and(|options| !options.fields.is_empty())
+    }
+
+    /// Returns true if the request may make vLLM compute a prefix that is cached.
+    pub fn may_skip_cache(&self) -> bool {
+        let has_field = |object: &Self| {
+            let mut values = UNCACHED_FIELDS.iter().filter_map(|name| object.raw(name));
+            values.any(|json| json != "false")
+        };
+        has_field(self) || self.object(SAMPLING).is_ok_and(|object| has_field(&object))
     }
 
     /// Returns the options that vLLM would read. It replaces those among the extra arguments with the body's own.
@@ -388,6 +412,7 @@ mod tests {
     fn no_field_of_sglang_names_a_peer() {
         let request = json!({
             "bootstrap_host": "a", "encoder_urls": ["a"], "encoder_handoff": {}, "http_worker_ipc": "a",
+            "kv_hints": {"actions": [{"source_control_endpoint": "a"}]},
         });
         let body = RequestBody::parse(&request.to_string().into()).unwrap();
         assert_eq!(body.changed_text().unwrap(), "{}");

@@ -49,6 +49,7 @@ mod metrics;
 mod models;
 mod outline;
 mod parts;
+mod peer_connection;
 mod prompt;
 mod pull_counters;
 mod reader;
@@ -80,6 +81,7 @@ pub use models::{
 };
 pub use outline::{Outline, PrefixKey};
 pub use parts::{Edit, PartChange, PartKind, PartPath, RequestPart, Section, changes};
+pub use peer_connection::ConnectingRequest;
 pub use prompt::{
     HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest, TOO_SHORT,
 };

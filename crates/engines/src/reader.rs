@@ -43,7 +43,7 @@ static THREAD: LazyLock<Runtime> = LazyLock::new(|| {
         .expect("the system refuses a thread for reading engines")
 });
 
-/// Asks engines for their names, settings and metrics. No request changes an engine, or makes it compute.
+/// Asks engines for their names, settings and metrics. None of its methods changes an engine, or makes it compute.
 #[derive(Debug, Clone, Default)]
 pub struct EngineReader {
     /// Used only on the reader's thread, because a connection is served by the runtime that has opened it.

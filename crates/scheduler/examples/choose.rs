@@ -20,7 +20,7 @@ fn main() -> Result<(), NoEngine> {
     let Some(Decision::Assigned(assignment)) = submission.decision() else {
         unreachable!("the request may not wait, and is not sheddable");
     };
-    assert_eq!(assignment.prefill.engine, warm);
+    assert_eq!(assignment.plan.first().engine, warm);
     println!("chosen as {}", assignment.reason.name());
     scheduler.end_prefill(Duration::from_millis(100), id);
     scheduler.finish(Duration::from_secs(2), id, Ending::Served);

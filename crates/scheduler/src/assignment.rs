@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::engine_set::EngineId;
 use crate::matches::Cached;
+use crate::plan::Plan;
 
 /// What becomes of a new request. [`Scheduler::submit`](crate::Scheduler::submit) returns it.
 #[derive(Debug, Clone, PartialEq)]
@@ -48,11 +49,9 @@ pub enum Decision {
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Assignment {
-    /// The engine that computes the prompt.
-    pub prefill: Target,
-    /// The engine that generates the response, if it is another one.
-    pub decode: Option<Target>,
-    /// The next best engines, which are not reserved. A pair has none.
+    /// The steps. The source of a pull is not reserved.
+    pub plan: Plan<Target>,
+    /// The next best engines, which are not reserved and pull nothing. A pair has none.
     pub fallbacks: Vec<EngineId>,
     /// The longest match of any candidate, in tokens.
     pub best_match: u32,
@@ -68,7 +67,8 @@ pub struct Assignment {
 pub struct Target {
     /// The engine.
     pub engine: EngineId,
-    /// Its match, with prompts in flight and estimates.
+    /// Its match, with prompts in flight and estimates, and without what it pulls. For the source of a pull, the prefix on
+    /// its host tier.
     pub cached: Cached,
     /// Prompt tokens that it had to compute before this request.
     pub backlog_tokens: u64,
@@ -78,30 +78,20 @@ pub struct Target {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Placement {
-    /// The engine that computes the prompt.
-    pub prefill: EngineId,
-    /// The engine that generates the response, if it is another one.
-    pub decode: Option<EngineId>,
-    /// The match at `prefill`.
+    /// The steps.
+    pub plan: Plan<EngineId>,
+    /// The match at the plan's first engine, without what it pulls.
     pub cached: Cached,
 }
 
 impl Placement {
-    /// Creates the placement of a request that one engine serves alone, with nothing cached.
+    /// Creates the placement of a request of which nothing is cached.
     #[must_use]
-    pub fn new(prefill: EngineId) -> Self {
+    pub fn new(plan: Plan<EngineId>) -> Self {
         Self {
-            prefill,
-            decode: None,
+            plan,
             cached: Cached::default(),
         }
-    }
-
-    /// Sets the engine that generates the response.
-    #[must_use]
-    pub fn with_decode(mut self, engine: impl Into<Option<EngineId>>) -> Self {
-        self.decode = engine.into();
-        self
     }
 
     /// Sets the match at the engine that computes the prompt.
@@ -111,13 +101,23 @@ impl Placement {
         self
     }
 
-    pub(crate) fn engines(self) -> impl Iterator<Item = EngineId> {
-        [self.prefill].into_iter().chain(self.decode)
+    pub(crate) fn engines(&self) -> impl Iterator<Item = EngineId> {
+        self.plan.engines().copied()
+    }
+
+    /// Returns the engine that computes the prompt.
+    pub(crate) fn first(self) -> EngineId {
+        *self.plan.first()
     }
 
     /// Returns the engine that generates the response.
     pub(crate) fn responder(self) -> EngineId {
-        self.decode.unwrap_or(self.prefill)
+        *self.plan.responder()
+    }
+
+    /// Returns what the first engine need not compute.
+    pub(crate) fn cached_after_pull(self) -> Cached {
+        self.cached.with_pulled(self.plan.pulled_tokens())
     }
 }
 
@@ -125,11 +125,9 @@ impl Assignment {
     /// Returns where the request goes.
     #[must_use]
     pub fn placement(&self) -> Placement {
-        let decode = self.decode.map(|decode| decode.engine);
         Placement {
-            prefill: self.prefill.engine,
-            decode,
-            cached: self.prefill.cached,
+            plan: self.plan.map(|target| target.engine),
+            cached: self.plan.first().cached,
         }
     }
 }
@@ -156,6 +154,8 @@ pub enum Reason {
     RoundRobin,
     /// See [`Policy::LengthBuckets`](crate::Policy::LengthBuckets).
     LengthBucket,
+    /// The engine pulls a part of the prompt from another one.
+    Pull,
 }
 
 impl Reason {
@@ -169,6 +169,7 @@ impl Reason {
         Self::Random,
         Self::RoundRobin,
         Self::LengthBucket,
+        Self::Pull,
     ];
 
     /// Returns one word for answers, logs and metrics.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use crate::engine_set::{EngineId, EngineSet};
 use crate::matches::Matches;
+use crate::pulls::HostPrefixes;
 use crate::role::Role;
 
 /// The engines that may serve one request, and how much of its prompt they have.
@@ -19,6 +20,8 @@ pub struct Offer {
     pub matches: Matches,
     /// The engines about which `matches` says nothing, although the index has answered for the others.
     pub unseen_caches: EngineSet,
+    /// What the request could pull. It may name engines that are no candidates.
+    pub host_prefixes: HostPrefixes,
 }
 
 impl Offer {
@@ -30,6 +33,7 @@ impl Offer {
             excluded: EngineSet::default(),
             matches: Matches::default(),
             unseen_caches: EngineSet::default(),
+            host_prefixes: HostPrefixes::default(),
         }
     }
 
@@ -51,6 +55,14 @@ impl Offer {
     #[must_use]
     pub fn with_unseen_caches(mut self, engines: EngineSet) -> Self {
         self.unseen_caches = engines;
+        self
+    }
+
+    /// Sets how much of the prompt each engine has on its host tier. Set it only if you can carry out a pull: without
+    /// it, the plan has none. A request with an adapter never pulls.
+    #[must_use]
+    pub fn with_host_prefixes(mut self, prefixes: HostPrefixes) -> Self {
+        self.host_prefixes = prefixes;
         self
     }
 }

@@ -95,6 +95,18 @@ impl EngineSet {
         pairs.any(|(own, other)| own & other != 0)
     }
 
+    /// Returns the engines that are in both sets, without allocating.
+    pub(crate) fn common_with<'a>(
+        &'a self,
+        other: &'a Self,
+    ) -> impl Iterator<Item = EngineId> + 'a {
+        let pairs = self.words.iter().zip(&other.words).zip(0..);
+        pairs.flat_map(|((own, other), number)| Bits {
+            left: own & other,
+            first: number * u64::BITS,
+        })
+    }
+
     pub(crate) fn first(&self) -> Option<EngineId> {
         self.iter().next()
     }

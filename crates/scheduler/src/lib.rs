@@ -20,7 +20,7 @@
 //! let Submission::Decided(Decision::Assigned(assignment)) = submission else {
 //!     panic!("this request neither waits nor is sheddable");
 //! };
-//! assert_eq!(assignment.prefill.engine, engines[1]);
+//! assert_eq!(assignment.plan.first().engine, engines[1]);
 //! scheduler.finish(Duration::from_secs(2), RequestId(1), Ending::Served);
 //! # Ok::<(), NoEngine>(())
 //! ```
@@ -33,6 +33,8 @@
 //!   prompt each has cached. An index such as `kvindex-core` finds the matches.
 //! - The scheduler estimates in seconds how long the request would take at each engine, and how much it would delay
 //!   the others. It learns the engines' speeds from your reports.
+//! - The result is a [`Plan`]: the engine that serves the request, or a prefill and a decode engine. It may begin with a
+//!   [`Pull`] of the prompt's prefix from another engine.
 //! - If the best engine should not get the request yet, the request *waits* in the scheduler's queue, where its
 //!   [`Precedence`] orders it. Only a request with a [queue timeout](Request::with_queue_timeout) waits.
 //! - `now` is the time since any fixed moment, such as the `elapsed()` of one `Instant`. It must never go back.
@@ -52,6 +54,19 @@
 //! A request counts as load until you finish it. The scheduler has no leases, so finish a request also if its client
 //! leaves.
 //!
+//! # Pulls
+//!
+//! Without these calls, no plan has a pull. [`set_peer_tier`](Scheduler::set_peer_tier) has an example.
+//!
+//! | when | call |
+//! |---|---|
+//! | an engine that can pull joins | [`set_peer_tier`](Scheduler::set_peer_tier) |
+//! | engines become healthy or unhealthy | [`set_sources`](Scheduler::set_sources) |
+//! | every second | [`take_connections`](Scheduler::take_connections), and [`record_connection`](Scheduler::record_connection) for each |
+//! | a request arrives | [`Offer::with_host_prefixes`] |
+//! | a response has `cached_tokens` | [`record_cached_tokens`](Scheduler::record_cached_tokens) |
+//! | you want to count pulls | [`take_pull_reports`](Scheduler::take_pull_reports) |
+//!
 //! # Stability
 //!
 //! Later releases add fields and variants. Build values with their constructors and `with_*` methods, and give each
@@ -69,8 +84,10 @@ mod estimate;
 pub mod internal;
 mod ledger;
 mod matches;
+mod plan;
 mod policy;
 mod prefix;
+mod pulls;
 mod queue;
 mod reports;
 mod request;
@@ -82,8 +99,12 @@ pub use assignment::{Assignment, Decision, Placement, Reason, Submission, Target
 pub use candidates::{Candidate, Candidates, Offer};
 pub use engine_set::{EngineId, EngineSet};
 pub use matches::{Cached, Matches};
+pub use plan::{InvalidPlan, Plan, Pull, Step};
 pub use policy::Policy;
 pub use prefix::Prefix;
+pub use pulls::{
+    Connection, ConnectionOutcome, HostPrefixes, PeerStatus, PeerTier, PullOutcome, PullReport,
+};
 pub use reports::{Ending, EngineLoad, EngineReading, QueueLoad};
 pub use request::{DEFAULT_QUEUE_TIMEOUT, FlowId, Hint, Precedence, Request, RequestId};
 pub use role::Role;

@@ -114,6 +114,11 @@ impl Cached {
         self.map(|tokens| tokens / 2)
     }
 
+    /// Returns the lengths after a pull. Its price includes the loading, so its tokens count as on the GPU.
+    pub(crate) fn with_pulled(self, tokens: u32) -> Self {
+        self.map(|length| length.saturating_add(tokens))
+    }
+
     pub(crate) fn map(self, change: impl Fn(u32) -> u32) -> Self {
         Self {
             device: change(self.device),

@@ -27,6 +27,9 @@ pub struct EngineReading {
     pub waiting: u32,
     /// The share of the KV cache that running sequences use, from 0 to 1. With several ranks, their mean.
     pub kv_usage: Option<f64>,
+    /// The prompt tokens that the engine has pulled from peers since its start. With several ranks, their sum.
+    #[serde(default)]
+    pub pulled_tokens: Option<u64>,
 }
 
 impl EngineReading {
@@ -48,6 +51,13 @@ impl EngineReading {
     #[must_use]
     pub fn with_kv_usage(mut self, share: impl Into<Option<f64>>) -> Self {
         self.kv_usage = share.into();
+        self
+    }
+
+    /// Sets the counter of pulled tokens. It tells whether pulls arrive, and outranks what callers report about them.
+    #[must_use]
+    pub fn with_pulled_tokens(mut self, tokens: impl Into<Option<u64>>) -> Self {
+        self.pulled_tokens = tokens.into();
         self
     }
 }

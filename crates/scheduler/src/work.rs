@@ -1,7 +1,7 @@
 //! The size of a prefill. The estimate turns it into seconds.
 
 use std::iter::Sum;
-use std::ops::{Add, Sub};
+use std::ops::{Add, Range, Sub};
 
 use crate::matches::Cached;
 
@@ -31,6 +31,11 @@ impl Work {
             tokens: end - start + from_host + from_storage,
             pairs: (end * end - start * start) / 2.0,
         }
+    }
+
+    /// Returns the work for computing these positions of a prompt.
+    pub(crate) fn of_range(tokens: Range<u32>) -> Self {
+        Self::of_prompt(tokens.end, Cached::on_device(tokens.start))
     }
 
     /// Returns the work for tokens that need no attention, such as transferred ones.

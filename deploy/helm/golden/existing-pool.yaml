@@ -56,6 +56,7 @@ spec:
         - {port: 6557, endPort: 6620, protocol: TCP}
         - {port: 8000, endPort: 8000, protocol: TCP}
         - {port: 30000, endPort: 30000, protocol: TCP}
+        - {port: 8998, endPort: 8998, protocol: TCP}
         - {port: 9003, endPort: 9003, protocol: TCP}
     # The API server, which no pod selector matches.
     - ports:

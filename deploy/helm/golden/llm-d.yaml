@@ -51,6 +51,7 @@ spec:
         - {port: 5556, endPort: 5620, protocol: TCP}
         - {port: 6557, endPort: 6620, protocol: TCP}
         - {port: 8000, endPort: 8000, protocol: TCP}
+        - {port: 8998, endPort: 8998, protocol: TCP}
     # The API server, which no pod selector matches.
     - ports:
         - {port: 443, protocol: TCP}

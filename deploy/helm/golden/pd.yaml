@@ -51,6 +51,7 @@ spec:
         - {port: 5557, endPort: 5572, protocol: TCP}
         - {port: 6557, endPort: 6572, protocol: TCP}
         - {port: 8000, endPort: 8000, protocol: TCP}
+        - {port: 8998, endPort: 8998, protocol: TCP}
     # The API server, which no pod selector matches.
     - ports:
         - {port: 443, protocol: TCP}

@@ -8,3 +8,4 @@ networkPolicy:
     - {from: 5556, to: 5620}
     - {from: 6557, to: 6620}
     - {from: 8000, to: 8000}
+    - {from: 8998, to: 8998}      # Mooncake's bootstrap server

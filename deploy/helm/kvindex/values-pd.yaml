@@ -9,3 +9,4 @@ networkPolicy:
     - {from: 5557, to: 5572}      # 16 data-parallel ranks
     - {from: 6557, to: 6572}
     - {from: 8000, to: 8000}      # the engines' API
+    - {from: 8998, to: 8998}      # Mooncake's bootstrap server

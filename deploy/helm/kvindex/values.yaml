@@ -60,6 +60,7 @@ picker:
   # For calls to the index. If it uses TLS, its secret must also contain ca.crt.
   tokenSecretName: ""       # key: token, with the rights read and schedule
   clientCertSecretName: ""  # tls.crt and tls.key
+  pulls: true               # engines with a peer tier pull prefixes from each other: see docs/transfers.md
   extraArgs: []             # flags of `kvindex picker serve`
   resources:
     requests: {cpu: 500m, memory: 512Mi}
@@ -135,6 +136,7 @@ networkPolicy:
     - {from: 6557, to: 6620}
     - {from: 8000, to: 8000}      # vLLM's API: the node asks what the engine serves, and has prompts rendered
     - {from: 30000, to: 30000}    # the same for SGLang
+    - {from: 8998, to: 8998}      # Mooncake's bootstrap server: the node asks for a prefill engine's id
     - {from: 9003, to: 9003}      # a pool's master
   # Addresses of engines outside of the watched namespace: pods on the host's network, external machines.
   engineCIDRs: []

@@ -1,6 +1,6 @@
 //! Says for each model whether its engines pull prefixes from each other, and if not, why.
 
-use kvindex_client::v1;
+use kvindex_client::{Client, v1};
 use kvindex_server::preflight::Finding;
 use std::collections::BTreeMap;
 
@@ -44,6 +44,26 @@ pub(super) fn check(workers: &[v1::Worker]) -> Vec<Finding> {
         .iter()
         .flat_map(|(subject, workers)| of_model(subject, workers));
     findings.collect()
+}
+
+/// Returns the findings about engines that the node cannot connect to their peers, one for each cause.
+pub(super) async fn check_connections(client: &Client) -> Vec<Finding> {
+    let request = v1::ScheduleStatusRequest::default();
+    let models = match client.schedule_status(request).await {
+        Ok(status) => status.models,
+        Err(error) => return vec![Finding::skipped(PULLS_CHECK, error.to_string())],
+    };
+    let mut affected: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
+    for problem in models.iter().flat_map(|model| &model.pull_problems) {
+        let cause = (problem.message.as_str(), problem.remedy.as_str());
+        affected.entry(cause).or_default().push(&problem.worker_id);
+    }
+    let mut findings = Vec::new();
+    for ((cause, remedy), ids) in affected {
+        let what = format!("{}: {cause}", named(&ids));
+        findings.push(Finding::warning(PULLS_CHECK, what, remedy));
+    }
+    findings
 }
 
 fn of_model(subject: &str, workers: &[&v1::Worker]) -> Vec<Finding> {

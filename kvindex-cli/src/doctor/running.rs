@@ -65,6 +65,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
         }
         pools(listed, findings);
         findings.extend(pulls::check(&listed.workers));
+        findings.extend(pulls::check_connections(&client).await);
     }
     let workers = listed.map(|listed| listed.workers).unwrap_or_default();
     hits(&client, &workers, findings).await;

@@ -53,6 +53,10 @@ pub(crate) struct GatewayArgs {
     /// Send even short prompts through a prefill engine, for decode engines or proxies that need one
     #[arg(long)]
     always_split: bool,
+    /// Never let an engine pull a prefix from a peer's host tier [default: engines with a peer tier and equal weights
+    /// pull if that is faster]
+    #[arg(long)]
+    no_pulls: bool,
     /// A further key of kv_transfer_params that clients may set; repeatable. A final * stands for any rest of a key. The
     /// options of LMCache and of vLLM's offloading pass by default
     #[arg(long, value_name = "KEY")]
@@ -209,6 +213,7 @@ impl GatewayArgs {
                 trusts_body_priority: self.trust_body_priority,
             },
             always_split: self.always_split,
+            allows_pulls: !self.no_pulls,
             transfer_options: TransferOptions::with_listed(self.transfer_option.clone())
                 .without(self.deny_transfer_option.clone()),
         })

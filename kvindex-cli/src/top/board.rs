@@ -152,10 +152,11 @@ fn schedule_rows(now: &Sample) -> Vec<ScheduleRow> {
     let mut rows = Vec::new();
     for model in &now.schedule {
         for engine in &model.engines {
-            let last = model
-                .decisions
-                .iter()
-                .find(|it| it.worker_id == engine.worker_id && it.dp_rank == engine.dp_rank);
+            let is_engine = |step: &v1::ReservedStep| {
+                step.worker_id == engine.worker_id && step.dp_rank == engine.dp_rank
+            };
+            let mut decisions = model.decisions.iter();
+            let last = decisions.find(|decision| decision.prompt_step().is_some_and(is_engine));
             rows.push(ScheduleRow {
                 engine: engine.clone(),
                 last_reason: last.map(|it| it.reason().to_string()),

@@ -109,7 +109,7 @@ async fn each_engine_has_the_lengths_of_match_through_a_node_that_forwards() {
         for (position, row) in rows.iter().enumerate() {
             let only_this = list.without((0..rows.len()).filter(|other| *other != position));
             let response = schedule(&client, request(&model, prompt_tokens), &only_this).await;
-            let engine = response.engine.unwrap();
+            let engine = response.prompt_engine().unwrap().clone();
             assert_eq!(
                 (&engine.worker_id, engine.dp_rank),
                 (&row.worker_id, row.dp_rank)
@@ -168,7 +168,11 @@ async fn choice_stays_in_the_selection_while_workers_come_and_go() {
             ..request("llama", 128)
         };
         let response = schedule(&client, request, &list.without(excluded.iter().copied())).await;
-        for engine in response.engine.iter().chain(&response.fallbacks) {
+        for engine in response
+            .prompt_engine()
+            .into_iter()
+            .chain(&response.fallbacks)
+        {
             let position = names.iter().position(|name| *name == engine.worker_id);
             assert!(
                 position.is_some_and(|position| !excluded.contains(&position)),
@@ -188,7 +192,7 @@ async fn names_are_sent_again_only_to_a_node_that_does_not_know_them() {
         let mut told_ids = Vec::new();
         for _ in 0..3 {
             let response = schedule(&client, request("llama", 64), &list.without([0])).await;
-            assert_eq!(response.engine.unwrap().worker_id, "b");
+            assert_eq!(response.prompt_engine().unwrap().worker_id, "b");
             told_ids.push(!response.candidates_id.is_empty());
         }
         assert_eq!(told_ids, [true, false, false]);
@@ -203,7 +207,8 @@ async fn list_follows_a_name_that_becomes_a_worker_and_its_further_ranks() {
     let list = list_of(&["127.0.0.1:1"]);
     let engines = async || {
         let response = schedule(&client, request("llama", 64), &list.all()).await;
-        let all = response.engine.into_iter().chain(response.fallbacks);
+        let chosen = response.prompt_engine().cloned();
+        let all = chosen.into_iter().chain(response.fallbacks);
         let mut names =
             Vec::from_iter(all.map(|engine| format!("{}/{}", engine.worker_id, engine.dp_rank)));
         names.sort();
@@ -273,7 +278,7 @@ async fn id_is_of_one_model_and_mistakes_name_their_field() {
     for (model, is_unknown) in [("llama", false), ("other", true)] {
         let response = service.schedule(by_id(model)).await.unwrap().into_inner();
         assert_eq!(
-            (response.unknown_candidates, response.engine.is_none()),
+            (response.unknown_candidates, response.plan.is_empty()),
             (is_unknown, is_unknown)
         );
     }

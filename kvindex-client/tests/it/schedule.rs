@@ -60,7 +60,7 @@ async fn callers_share_matches_prompts_in_flight_and_statistics() {
             })
             .await
             .unwrap();
-        let engine = choice.engine.unwrap();
+        let engine = choice.prompt_engine().unwrap().clone();
         assert_eq!((engine.worker_id.as_str(), engine.cached_tokens), expected);
         open.push(reservation);
     }
@@ -130,7 +130,7 @@ async fn candidates_are_workers_addresses_or_unknown_engines() {
                 .await
                 .unwrap()
                 .0
-                .engine
+                .prompt_engine()
                 .unwrap()
                 .worker_id,
             expected
@@ -211,8 +211,8 @@ async fn disconnected_engines_get_no_requests_unless_most_are_disconnected() {
         assert_eq!(choice.fallbacks.len(), expected_fallbacks);
         assert!(
             choice
-                .engine
-                .iter()
+                .prompt_engine()
+                .into_iter()
                 .chain(&choice.fallbacks)
                 .any(|engine| engine.worker_id == "up")
         );
@@ -242,7 +242,7 @@ async fn only_prefill_engine_is_used_although_it_is_disconnected() {
             .await
             .unwrap()
             .0
-            .engine
+            .prompt_engine()
             .unwrap()
             .worker_id,
         "prefill"

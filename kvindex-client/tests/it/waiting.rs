@@ -164,7 +164,7 @@ async fn waiting_request_avoids_an_engine_that_is_drained_meanwhile() {
         client.flush().await.unwrap();
     }
     let (choice, _reservation) = waiting.await.unwrap().unwrap();
-    assert_eq!(choice.engine.unwrap().worker_id, "a");
+    assert_eq!(choice.prompt_engine().unwrap().worker_id, "a");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -147,7 +147,7 @@ impl ResponseMetrics {
         );
         registry.register(
             "usage_cached_tokens",
-            "Cached prompt tokens in the usage of responses, by model; without those of prefill-decode pairs",
+            "Cached prompt tokens in the usage of responses, by model; without those of pairs behind a sidecar or proxy",
             self.cached_tokens.clone(),
         );
         registry.register(

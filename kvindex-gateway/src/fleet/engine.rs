@@ -6,6 +6,7 @@
 use axum::http::HeaderMap;
 use kvindex_client::v1;
 use kvindex_core::EngineKind;
+use kvindex_engines::workers::PeerAddress;
 use kvindex_engines::{AskedEngine, EngineAddress, EngineModel, ServedModels};
 use kvindex_kubernetes::PoolPod;
 use kvindex_net::NameOwner;
@@ -16,6 +17,7 @@ use std::sync::Arc;
 
 use super::address::AddressTable;
 use super::state::LiveState;
+use super::transfer::{EngineTransfer, peer_of_rank};
 
 /// An engine that can serve requests: one HTTP address.
 #[derive(Debug, Clone, PartialEq)]
@@ -31,6 +33,7 @@ pub struct Engine {
     /// Whether the worker's definition has a role. A pod's label counts only otherwise.
     has_defined_role: bool,
     pub(crate) group: Option<Arc<str>>,
+    pub(crate) transfer: EngineTransfer,
     /// The data-parallel ranks behind the address. Empty if the index knows none yet.
     pub(crate) ranks: Vec<EngineRank>,
     /// Tokens per block by the engine's own account; 0 if unknown.
@@ -58,6 +61,8 @@ pub(crate) struct EngineRank {
     pub(crate) header: u32,
     /// Whether the index can learn from its reports of cache hits.
     pub(crate) accepts_reports: bool,
+    /// Its peer tier. The ranks of a multi-pod engine have different hosts.
+    peer: Option<PeerAddress>,
 }
 
 /// How schedulers and the engine know a rank.
@@ -102,6 +107,7 @@ impl Engine {
             role: Role::of_label(worker.role.as_deref()),
             has_defined_role: worker.role.is_some(),
             group: worker.pd_group.as_deref().map(Arc::from),
+            transfer: EngineTransfer::of_worker(worker),
             ranks: Vec::new(),
             block_size: worker.served.as_ref().map_or(0, |served| served.block_size),
             cache_tokens: cache_tokens.filter(|tokens| *tokens > 0),
@@ -111,6 +117,21 @@ impl Engine {
             has_own_list: false,
             pod: worker.pod.as_ref().map(|pod| pod.uid.clone()),
             state: Arc::default(),
+        }
+    }
+
+    /// Creates an engine that is in no fleet, and of which only its addresses are known.
+    pub(crate) fn unlisted(authority: String, peer: Option<PeerAddress>) -> Self {
+        let mut engine = Self::new(&v1::Worker::default(), authority);
+        engine.transfer.peer = peer;
+        engine
+    }
+
+    /// Returns the address of a rank's peer tier, if that is known.
+    pub(crate) fn peer_address(&self, dp_rank: u32) -> Option<&PeerAddress> {
+        match self.ranks.iter().find(|rank| rank.dp_rank == dp_rank) {
+            Some(rank) => rank.peer.as_ref(),
+            None => self.transfer.peer.as_ref(),
         }
     }
 
@@ -234,6 +255,7 @@ pub(super) fn of_workers<'a>(
                 dp_rank: stream.dp_rank,
                 header: stream.rank_header.unwrap_or(stream.dp_rank),
                 accepts_reports: stream.accepts_reports,
+                peer: peer_of_rank(worker, stream.dp_rank),
             }));
         }
     }

@@ -15,6 +15,7 @@ mod saved;
 mod snapshot;
 mod state;
 mod supervisor;
+mod transfer;
 mod workers;
 
 use futures_util::future::join_all;

@@ -74,6 +74,8 @@ pub(crate) struct Selection {
     pub(crate) smallest_limit: Option<u32>,
     /// The largest one; `None` unless all have told theirs.
     pub(crate) largest_limit: Option<u32>,
+    /// Whether all responding engines that have a peer tier may pull from the same sources.
+    pub(crate) has_equal_peers: bool,
     /// Includes `engines`.
     pub(crate) of_model: Arc<ModelEngines>,
     /// For a listed adapter: this selection with the engines that could load it on demand, if there are any.
@@ -247,6 +249,7 @@ impl FleetSnapshot {
         Selection {
             ranks,
             of_model,
+            has_equal_peers: have_equal_peers(&selected.engines),
             smallest_limit: limits.iter().copied().min(),
             largest_limit: if have_all_told { largest } else { None },
             engines: selected.engines,
@@ -256,4 +259,14 @@ impl FleetSnapshot {
             with_loaders: None,
         }
     }
+}
+
+fn have_equal_peers(engines: &[Arc<NumberedEngine>]) -> bool {
+    let mut keys = engines
+        .iter()
+        .map(|numbered| &numbered.engine)
+        .filter(|engine| engine.role.responds() && engine.transfer.has_peer_tier())
+        .map(|engine| &engine.transfer.pull_key);
+    let first = keys.next();
+    keys.all(|key| Some(key) == first)
 }

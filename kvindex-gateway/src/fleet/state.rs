@@ -240,13 +240,12 @@ impl LoadGuard {
         }
     }
 
-    /// Records that the response passes unseen. The engine may have sent all of it to a client that reads slowly, so
-    /// its silence counts only if a probe confirms it.
-    pub(crate) fn record_hidden_response(&self) {
+    /// Sets whether the engine's silence on this request is evidence by itself, or only if a probe confirms it.
+    pub(crate) fn set_blame_for_silence(&self, blame: Blame) {
         let mut load = self.state.load.lock();
         let request = load.requests.get_mut(&self.id);
         if let Some(attempt) = request.and_then(|request| request.sent.as_mut()) {
-            attempt.work.blame = Blame::Shared;
+            attempt.work.blame = blame;
         }
     }
 

@@ -10,12 +10,13 @@ use super::Picker;
 use super::exchange::{Exchange, GatewayRequest};
 use crate::access_log::{REQUEST_ID, RequestRecord};
 use crate::budget::Lease;
+use crate::connectors::{HeadedRequest, for_gateway, may_repeat_pull};
 use crate::fleet::Engine;
-use crate::headers::{DECODE, HeaderList, LLMD_PREFILL, PREFILL, RANK};
+use crate::headers::HeaderList;
 use crate::pipeline::{
     CREDENTIAL_HEADERS, ClientRequest, EligibleEngines, FAIRNESS_HEADERS, HeaderAuthor, InFlight,
-    OBJECTIVE_HEADERS, RankHeader, RequestHead, Route, RouteOptions, SESSION_HEADERS,
-    TransferOwner, flow_of_request,
+    OBJECTIVE_HEADERS, PairCaller, RequestHead, Route, RouteOptions, SESSION_HEADERS,
+    flow_of_request,
 };
 use crate::refusal::Refusal;
 use crate::status::{PickRecord, ServedBy};
@@ -56,7 +57,7 @@ impl Picker {
         let sent = &exchange.request;
         let pipeline = &self.pipeline;
         let head = RequestHead {
-            transfer_owner: TransferOwner::Gateway,
+            pair_caller: PairCaller::Sidecar,
             method: sent.header(":method"),
             path: sent.header(":path"),
             headers: &headers_to_read(sent),
@@ -79,21 +80,9 @@ impl Picker {
             .route(&request, &mut matched, eligible, options)
             .await?;
         let pick = PickRecord::new(&request, &matched, &route);
-        let rank_header = if route.decode.is_none() {
-            RankHeader::Sent
-        } else {
-            RankHeader::Omitted
-        };
         let attempts = request.open_attempts(&pipeline.fleet.supervisor, &route);
-        let mut flight = InFlight::begin(
-            pipeline,
-            &request,
-            &matched,
-            &route,
-            reservations,
-            rank_header,
-            attempts,
-        );
+        let mut flight =
+            InFlight::begin(pipeline, &request, &matched, &route, reservations, attempts);
         // The gateway retries without asking, so the budget applies now.
         let fallbacks = possible_fallbacks(&route);
         let retry_targets = if fallbacks.is_empty() {
@@ -118,7 +107,7 @@ impl Picker {
                 .iter()
                 .map(|engine| engine.address.authority.as_str()),
         );
-        let mut headers = engine_headers(&route);
+        let HeadedRequest { mut headers, body } = for_gateway(&route.plan, request.api.ok(), body);
         let id = record.id();
         if sent.header(REQUEST_ID) != Some(id.as_str()) {
             headers.push((REQUEST_ID, id));
@@ -166,7 +155,7 @@ impl Picker {
         fallbacks: &[&Arc<Engine>],
         targets: Option<&RetryTargets>,
     ) -> Vec<Arc<Engine>> {
-        let mut chosen = vec![Arc::clone(&route.responder().engine)];
+        let mut chosen = vec![Arc::clone(&route.plan.responder().engine)];
         let allowed = targets.map_or(&[][..], |targets| &targets.engines);
         for &engine in fallbacks {
             if chosen.len() <= self.options.fallbacks
@@ -250,14 +239,14 @@ impl Picker {
     }
 }
 
-/// Returns the next best engines that accept the headers of the pick. A pair has none.
+/// Returns the next best engines that may get the headers and the body of the pick. A pair has none.
 fn possible_fallbacks(route: &Route) -> Vec<&Arc<Engine>> {
-    let accepts_rank = |engine: &&Arc<Engine>| {
+    let accepts = |engine: &&Arc<Engine>| {
         let has_rank =
             |header| engine.has_ranks() && engine.ranks.iter().any(|rank| rank.header == header);
-        route.prefill.rank.is_none_or(has_rank)
+        route.plan.first().rank.is_none_or(has_rank) && may_repeat_pull(&route.plan, engine)
     };
-    route.fallbacks.iter().filter(accepts_rank).collect()
+    route.fallbacks.iter().filter(accepts).collect()
 }
 
 /// Returns the flow of a request.
@@ -291,17 +280,4 @@ fn is_named(engine: &Engine, names: &HashSet<&str>) -> bool {
         .rsplit_once(':')
         .map_or(address, |(host, _)| host.trim_matches(['[', ']']));
     names.contains(address) || names.contains(host)
-}
-
-/// Returns the headers that tell the engine, or the proxy in front of it, the rest of the choice.
-fn engine_headers(route: &Route) -> HeaderList {
-    let prefill = &route.prefill.engine.address.authority;
-    match &route.decode {
-        Some(decode) => vec![
-            (LLMD_PREFILL, prefill.clone()),
-            (PREFILL, prefill.clone()),
-            (DECODE, decode.engine.address.authority.clone()),
-        ],
-        None => Vec::from_iter(route.prefill.rank.map(|rank| (RANK, rank.to_string()))),
-    }
 }

@@ -4,6 +4,7 @@
 use kvindex_client::EngineSelection;
 use kvindex_core::EngineKind;
 use kvindex_engines::MAX_MODEL_BYTES;
+use kvindex_engines::workers::Connector;
 use kvindex_resilience::{EngineKey, Failure, RetryTargets};
 use kvindex_scheduler::{EngineId, EngineSet, Offer, Role};
 use std::sync::Arc;
@@ -109,6 +110,7 @@ impl EligibleEngines {
     fn without_unusable(mut self, request: &ClientRequest) -> Result<Self, Refusal> {
         let owner = request.owner.as_ref().map(|(address, _)| address);
         let mut left_out = Vec::new();
+        let mut needing_prefill = Vec::new();
         let mut is_any_awake = false;
         for numbered in self.numbered() {
             let engine = &numbered.engine;
@@ -130,6 +132,9 @@ impl EligibleEngines {
             if !has_role {
                 left_out.push(numbered);
             }
+            if request.api.is_ok() && !is_owner && needs_prefill_engine(engine) {
+                needing_prefill.push(numbered);
+            }
         }
         if !is_any_awake {
             let message =
@@ -137,10 +142,19 @@ impl EligibleEngines {
             return Err(Refusal::no_endpoints(message));
         }
         let left_out = ranks_of(left_out);
+        let needing_prefill = ranks_of(needing_prefill);
         self.ranks = self.ranks.difference(&left_out);
         self.apply_breakers();
         if self.ranks.is_empty() {
             return Err(Refusal::nothing_decodes());
+        }
+        // Their status 400 would tell the client never to send this request again.
+        if !needing_prefill.is_empty() && !self.has_prefill_engine() {
+            self.ranks = self.ranks.difference(&needing_prefill);
+            if self.ranks.is_empty() {
+                let message = "no prefill engine is available, and SGLang's decode engines cannot compute a prompt";
+                return Err(Refusal::no_endpoints(message));
+            }
         }
         Ok(self)
     }
@@ -292,6 +306,10 @@ impl EligibleEngines {
         self.numbered().map(|numbered| &numbered.engine)
     }
 
+    pub(super) fn has_prefill_engine(&self) -> bool {
+        self.engines().any(|engine| engine.role == Role::Prefill)
+    }
+
     /// Returns the software of the first engine. One model rarely has engines of both kinds.
     pub(super) fn kind(&self) -> EngineKind {
         let first = self.engines().next();
@@ -340,6 +358,10 @@ impl EligibleEngines {
 fn ranks_of<'a>(engines: impl IntoIterator<Item = &'a NumberedEngine>) -> EngineSet {
     let ids = engines.into_iter().flat_map(|numbered| &numbered.ids);
     ids.copied().collect()
+}
+
+fn needs_prefill_engine(engine: &Engine) -> bool {
+    engine.role == Role::Decode && engine.transfer.connectors.contains(&Connector::Sglang)
 }
 
 /// Returns the tokens that an engine must have left after the prompt. It refuses a limit that it cannot reach.

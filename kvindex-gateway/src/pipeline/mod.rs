@@ -5,8 +5,8 @@
 //! | find the API, the model and the stored response that the request names | [`ClientRequest::read`] | `request.rs` |
 //! | find the engines that can serve it | [`EligibleEngines::find`] | `candidates.rs` |
 //! | get its token ids or its known beginning | [`Pipeline::prepare_prompt`] | `prompt.rs` |
-//! | have a node, or else this replica, choose the engines | [`Pipeline::route`] | `route.rs` |
-//! | follow the request until its response has ended | [`InFlight::begin`] | `flight.rs` |
+//! | have a node, or else this replica, plan the engines' steps | [`Pipeline::route`] | `route.rs` |
+//! | follow the request until its response has ended | [`InFlight::begin`] | `flight/` |
 
 mod affinity;
 mod caller;
@@ -23,6 +23,7 @@ mod route;
 mod session;
 mod short_prompts;
 mod stored_responses;
+mod transfers;
 mod turns;
 mod unknown_prefixes;
 mod waking;
@@ -41,7 +42,7 @@ use affinity::LastRoutes;
 pub(crate) use caller::CREDENTIAL_HEADERS;
 use caller::Callers;
 pub(crate) use candidates::{EligibleEngines, Retry};
-pub(crate) use flight::{InFlight, RankHeader, failure_of};
+pub(crate) use flight::{InFlight, PairHalf, failure_of};
 use model_names::ModelNames;
 pub(crate) use outcome::{BlindReason, Outcome};
 #[cfg(test)]
@@ -53,11 +54,12 @@ pub(crate) use queueing::{
     FAIRNESS_HEADERS, HeaderAuthor, MAX_SILENCE, OBJECTIVE_HEADERS, flow_of_request,
 };
 use rendering::Rendering;
-pub(crate) use request::{ClientRequest, RequestHead, TransferOwner};
+pub(crate) use request::{ClientRequest, RequestHead};
 pub(crate) use route::{Reservations, Route, RouteOptions, RouteTarget};
 pub(crate) use session::SESSION_HEADERS;
 use short_prompts::SHORT_PROMPT_BYTES;
 use stored_responses::StoredResponses;
+pub(crate) use transfers::PairCaller;
 use turns::Turns;
 use unknown_prefixes::UnknownPrefixes;
 
@@ -90,6 +92,8 @@ pub struct GatewayOptions {
     pub queue: QueueOptions,
     /// Whether a decode engine gets even a short prompt from a prefill engine.
     pub always_split: bool,
+    /// Whether an engine may be told to pull a prefix from a peer.
+    pub allows_pulls: bool,
     /// The keys of `kv_transfer_params` that clients may set.
     pub transfer_options: TransferOptions,
 }
@@ -108,6 +112,7 @@ impl Default for GatewayOptions {
             policy: Policy::Cost,
             queue: QueueOptions::default(),
             always_split: false,
+            allows_pulls: true,
             transfer_options: TransferOptions::default(),
         }
     }

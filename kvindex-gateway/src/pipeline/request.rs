@@ -18,6 +18,7 @@ use super::outcome::OtherRequest;
 use super::queueing::{HeaderAuthor, TrafficClass};
 use super::session::SessionId;
 use super::stored_responses::named_response;
+use super::transfers::{PairCaller, suits_pull};
 use super::waking::wait_until_awake;
 use crate::access_log::RequestRecord;
 use crate::fleet::ResponseForm;
@@ -25,15 +26,6 @@ use crate::refusal::{Refusal, RefusalReason};
 
 /// The ends of the paths that an engine's HTTP server answers by itself.
 const TOKENIZER_PATHS: [&str; 4] = ["tokenize", "/count_tokens", "/render", "/derender"];
-
-/// The component that decides whether a request's prompts can be transferred from a prefill engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum TransferOwner {
-    /// The picker or the router, by what the engines' protocol allows.
-    Gateway,
-    /// The router's proxy, which may be the only way to the decode engines.
-    Proxy,
-}
 
 /// What a front knows about a request besides its body. Some gateways send neither method nor path.
 #[derive(Debug, Clone, Copy)]
@@ -46,7 +38,7 @@ pub(crate) struct RequestHead<'a> {
     pub(crate) body_bytes: usize,
     /// Whether the request opens a WebSocket.
     pub(crate) is_upgrade: bool,
-    pub(crate) transfer_owner: TransferOwner,
+    pub(crate) pair_caller: PairCaller,
     pub(crate) record: &'a RequestRecord,
 }
 
@@ -55,7 +47,9 @@ pub(crate) struct RequestHead<'a> {
 pub(crate) struct ClientRequest {
     /// Without its reserved fields. `None` if it is empty or no JSON.
     pub(crate) body: Option<RequestBody>,
-    transfer_owner: TransferOwner,
+    pub(crate) pair_caller: PairCaller,
+    /// Whether its plan may have a pull.
+    pub(super) may_pull: bool,
     /// The API of a request with a prompt, or why the request is not understood.
     pub(crate) api: Result<Api, OtherRequest>,
     pub(super) demand: Demand,
@@ -88,6 +82,7 @@ struct ParsedBody {
     model: Option<String>,
     demand: Demand,
     is_streamed: bool,
+    suits_pull: bool,
 }
 
 impl RequestHead<'_> {
@@ -156,10 +151,12 @@ impl RequestHead<'_> {
         } else {
             Api::of_body(&body)
         };
+        let demand = Demand::read(api, &body);
         Ok(ParsedBody {
             api,
             model: body.model(),
-            demand: Demand::read(api, &body),
+            suits_pull: suits_pull(api, &demand, &body),
+            demand,
             is_streamed: body.is_streamed(),
             body: Some(body),
         })
@@ -194,6 +191,7 @@ impl ClientRequest {
             model,
             demand,
             is_streamed,
+            suits_pull,
         } = large_work::run(head.body_bytes, parse).await?;
         if let Some(key) = body.as_ref().and_then(RequestBody::removed_transfer_key)
             && pipeline.removed_transfer_keys.is_due()
@@ -227,7 +225,9 @@ impl ClientRequest {
             observed_form: response_form,
             class: pipeline.objectives.classify(head.headers, head.author),
             body_bytes: head.body_bytes,
-            transfer_owner: head.transfer_owner,
+            pair_caller: head.pair_caller,
+            // A gateway that sends no path, such as NGINX Gateway Fabric, may also ignore a changed body.
+            may_pull: suits_pull && pipeline.options.allows_pulls && head.path.is_some(),
             computes: head.is_post() && head.body_bytes > 0 && !head.is_for_tokenizer(),
             model,
             credentials: credentials
@@ -278,6 +278,11 @@ impl ClientRequest {
         self.observed_form = ResponseForm::Whole;
     }
 
+    /// Records that the request's further plans must have no pull.
+    pub(crate) fn forgo_pulls(&mut self) {
+        self.may_pull = false;
+    }
+
     /// Returns true if this process will see the response's tokens one by one.
     pub(super) fn shows_tokens(&self) -> bool {
         self.observed_form == ResponseForm::Streamed
@@ -296,12 +301,12 @@ impl ClientRequest {
             EngineKind::Vllm => {
                 self.demand.is_one_sequence && self.demand.truncation_at(kind) != Truncation::ToFit
             }
-            // It derives a `bootstrap_room` for each sequence.
+            // It derives a `bootstrap_room` for each prompt, and its decode engines cannot compute one.
             EngineKind::Sglang => true,
             // Without knowing the transfers of an engine, it is safe not to split.
             _ => false,
         };
-        let is_left_to_proxy = self.transfer_owner == TransferOwner::Proxy;
+        let is_left_to_proxy = self.pair_caller == PairCaller::Proxy;
         self.api.is_ok() && (is_left_to_proxy || has_transfer_for_each_sequence)
     }
 }

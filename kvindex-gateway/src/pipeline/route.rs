@@ -2,9 +2,11 @@
 
 use kvindex_client::{CallError, Reservation, ScheduleError, v1};
 use kvindex_core::EngineKind;
+use kvindex_engines::workers::PeerAddress;
 use kvindex_resilience::RetryTargets;
 use kvindex_scheduler::{
-    Cached, Decision, EngineId, Placement, Policy, Precedence, Reason, Request, Target,
+    Cached, Decision, EngineId, Placement, Plan, Policy, Precedence, Pull, Reason, Request, Role,
+    Step, Target,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -26,10 +28,10 @@ const MAX_DEPARTURES: u32 = 2;
 /// The engines for one request.
 #[derive(Debug)]
 pub(crate) struct Route {
-    /// The engine that computes the prompt.
-    pub(crate) prefill: RouteTarget,
-    /// The engine that decodes, if it is another one.
-    pub(crate) decode: Option<RouteTarget>,
+    /// What each engine does.
+    pub(crate) plan: Plan<RouteTarget>,
+    /// The same plan for the local scheduler, which knows no pulls.
+    local_plan: Plan<EngineId>,
     /// The engine of each next best rank.
     pub(crate) fallbacks: Vec<Arc<Engine>>,
     /// The longest match of any engine, in tokens.
@@ -41,10 +43,10 @@ pub(crate) struct Route {
     pub(crate) retry_targets: Option<RetryTargets>,
 }
 
-/// A chosen engine.
+/// An engine of a plan. The source of a pull gets no request and may have left the fleet, so its `engine` is
+/// [unlisted](Engine::unlisted).
 #[derive(Debug)]
 pub(crate) struct RouteTarget {
-    id: EngineId,
     pub(crate) engine: Arc<Engine>,
     /// The value of the rank header; `None` if the engine has one rank, or may choose.
     pub(crate) rank: Option<u32>,
@@ -77,21 +79,25 @@ pub(crate) struct RouteOptions {
 }
 
 impl Route {
-    pub(super) fn targets(&self) -> impl Iterator<Item = &RouteTarget> {
-        [&self.prefill].into_iter().chain(&self.decode)
-    }
-
-    /// Returns the engine that sends the response.
-    pub(crate) fn responder(&self) -> &RouteTarget {
-        self.decode.as_ref().unwrap_or(&self.prefill)
+    /// Returns the tokens that the first engine need not compute if the plan works.
+    pub(super) fn expected_hit(&self) -> u64 {
+        self.plan.first().scheduled.cached_tokens + u64::from(self.plan.pulled_tokens())
     }
 
     fn placement(&self) -> Placement {
-        Placement::new(self.prefill.id)
-            .with_decode(self.decode.as_ref().map(|decode| decode.id))
-            .with_cached(Cached::on_device(
-                self.prefill.scheduled.cached_tokens as u32,
-            ))
+        Placement::new(self.local_plan).with_cached(Cached::on_device(self.expected_hit() as u32))
+    }
+}
+
+impl RouteTarget {
+    /// Returns the `host:port` at which the engine serves HTTP.
+    pub(crate) fn address(&self) -> &str {
+        &self.engine.address.authority
+    }
+
+    /// Returns the address of the rank's peer tier, if that is known.
+    pub(crate) fn peer_address(&self) -> Option<&PeerAddress> {
+        self.engine.peer_address(self.scheduled.dp_rank)
     }
 }
 
@@ -151,7 +157,7 @@ impl Pipeline {
                 }
             };
             let is_eligible = |target: &RouteTarget| engines.contains(&target.engine);
-            if route.targets().all(is_eligible) || routing.departures == MAX_DEPARTURES {
+            if route.plan.engines().all(is_eligible) || routing.departures == MAX_DEPARTURES {
                 route.fallbacks.retain(|engine| engines.contains(engine));
                 route.retry_targets = engines.retry_targets;
                 return Ok((route, reservations));
@@ -175,8 +181,7 @@ impl Routing<'_> {
         if let Some(message) = self.message() {
             match self.choose_at_node(message).await {
                 Ok((route, shared)) => {
-                    self.prompt
-                        .record_match(route.prefill.scheduled.cached_tokens);
+                    self.prompt.record_match(route.expected_hit());
                     local.place(self.local_request(), route.placement());
                     let reservations = Reservations {
                         local,
@@ -319,6 +324,8 @@ impl Routing<'_> {
             sheddable: local.precedence.is_sheddable,
             sequences: local.sequences,
             adapter_on_demand: self.request.has_adapter_on_demand(),
+            accepts_pulls: self.request.may_pull
+                && self.request.pair_caller.can_pull(&self.engines),
             max_output_tokens: local.max_output_tokens.unwrap_or(0),
             ..v1::ScheduleRequest::default()
         })
@@ -419,8 +426,8 @@ impl Routing<'_> {
             .iter()
             .filter_map(|id| self.engines.rank(*id));
         Ok(Route {
-            prefill: target(assignment.prefill),
-            decode: assignment.decode.map(target),
+            plan: assignment.plan.map(target),
+            local_plan: assignment.plan.map(|chosen| chosen.engine),
             fallbacks: fallbacks.map(|rank| Arc::clone(&rank.engine)).collect(),
             best_match: assignment.best_match.into(),
             reason: assignment.reason,
@@ -438,21 +445,21 @@ impl Routing<'_> {
         named.find(|rank| rank.dp_rank == chosen.dp_rank && self.engines.ranks.contains(rank.id))
     }
 
-    /// Returns `None` if a node has chosen an engine that is not eligible.
+    /// Returns `None` if a node's plan is invalid, or has an engine that is not eligible.
     fn route_of(&self, response: v1::ScheduleResponse) -> Option<Route> {
         let reason = scheduler_reason(response.reason());
-        let target = |chosen| Some(self.target(self.rank_of(&chosen)?, chosen));
+        let steps = response.plan.into_iter().map(|step| self.step_of(step));
+        let plan = Plan::from_steps(steps.collect::<Option<Vec<_>>>()?).ok()?;
+        let id_of = |target: &RouteTarget| Some(self.rank_of(&target.scheduled)?.id);
+        let local_plan = plan.as_ref().without_pull().filter_map(id_of)?;
         let fallbacks = response
             .fallbacks
             .iter()
             .filter_map(|next| self.rank_of(next));
         Some(Route {
+            plan,
+            local_plan,
             fallbacks: fallbacks.map(|rank| Arc::clone(&rank.engine)).collect(),
-            prefill: target(response.engine?)?,
-            decode: match response.decode {
-                Some(decode) => Some(target(decode)?),
-                None => None,
-            },
             best_match: response.best_match_tokens,
             reason,
             waited: Duration::from_millis(response.waited_ms.into()),
@@ -460,13 +467,55 @@ impl Routing<'_> {
         })
     }
 
+    fn step_of(&self, step: v1::PlanStep) -> Option<Step<RouteTarget>> {
+        let kind = step.kind();
+        let scheduled = step.engine?;
+        let step_at = match kind {
+            v1::StepKind::Pull => return self.pull_of(scheduled, step.pull?).map(Step::Pull),
+            v1::StepKind::Prefill => Step::Prefill,
+            v1::StepKind::Decode => Step::Decode,
+            v1::StepKind::Serve => Step::Serve,
+            v1::StepKind::Unspecified => return None,
+        };
+        Some(step_at(self.target(self.rank_of(&scheduled)?, scheduled)))
+    }
+
+    fn pull_of(
+        &self,
+        scheduled: v1::ScheduledEngine,
+        pull: v1::PullSource,
+    ) -> Option<Pull<RouteTarget>> {
+        let peer = PeerAddress {
+            host: pull.host,
+            port: pull.port.try_into().ok()?,
+        };
+        let mut ranks = self.engines.fleet.ranks_named(&scheduled.worker_id);
+        let listed = ranks.find(|rank| rank.dp_rank == scheduled.dp_rank);
+        // In a pool, the fleet has the address of the source's sidecar.
+        let address = listed.map_or(scheduled.address(), |rank| {
+            rank.engine.address.authority.as_str()
+        });
+        let rank = match listed {
+            Some(rank) => rank.header,
+            None => (scheduled.dp_rank > 0).then_some(scheduled.dp_rank),
+        };
+        let engine = Arc::new(Engine::unlisted(address.to_owned(), Some(peer)));
+        Some(Pull {
+            source: RouteTarget {
+                engine,
+                rank,
+                scheduled,
+            },
+            tokens: pull.tokens.try_into().ok()?,
+        })
+    }
+
     fn target(&self, rank: &Rank, scheduled: v1::ScheduledEngine) -> RouteTarget {
-        // Without a prompt, the engine knows better which rank is free.
-        let has_prompt = self.prompt.caller.is_some();
+        // Without a prompt, the engine knows better which rank is free. But a decode engine is told its peer's rank.
+        let needs_rank = self.prompt.caller.is_some() || rank.engine.role == Role::Prefill;
         RouteTarget {
-            id: rank.id,
             engine: Arc::clone(&rank.engine),
-            rank: if has_prompt { rank.header } else { None },
+            rank: if needs_rank { rank.header } else { None },
             scheduled,
         }
     }
@@ -477,23 +526,31 @@ impl Routing<'_> {
             return None;
         }
         let query = self.prompt.query.as_ref()?;
-        let prefill = &route.prefill.scheduled;
-        let decode = route.decode.as_ref().map(|decode| &decode.scheduled);
         Some(v1::Reservation {
             model: query.model.clone(),
-            worker_id: prefill.worker_id.clone(),
-            dp_rank: prefill.dp_rank,
-            decode_worker_id: decode
-                .map(|decode| decode.worker_id.clone())
-                .unwrap_or_default(),
-            decode_dp_rank: decode.map_or(0, |decode| decode.dp_rank),
+            plan: route
+                .plan
+                .steps()
+                .map(|step| reserved_step(&step))
+                .collect(),
             prompt_tokens: self.prompt.tokens,
-            cached_tokens: prefill.cached_tokens,
+            cached_tokens: route.plan.first().scheduled.cached_tokens,
             unmatched: self.prompt.outcome.reason().unwrap_or_default().into(),
             sequences: self.request.demand.sequences,
             ..v1::Reservation::default()
         })
     }
+}
+
+fn reserved_step(step: &Step<&RouteTarget>) -> v1::ReservedStep {
+    let kind = match step {
+        Step::Pull(_) => v1::StepKind::Pull,
+        Step::Prefill(_) => v1::StepKind::Prefill,
+        Step::Decode(_) => v1::StepKind::Decode,
+        Step::Serve(_) => v1::StepKind::Serve,
+    };
+    let scheduled = &step.engine().scheduled;
+    v1::ReservedStep::new(kind, &scheduled.worker_id, scheduled.dp_rank)
 }
 
 #[deny(clippy::wildcard_enum_match_arm)]
@@ -512,6 +569,7 @@ fn scheduler_reason(reason: v1::ScheduleReason) -> Reason {
         v1::ScheduleReason::BestMatch => Reason::BestMatch,
         v1::ScheduleReason::BestMatchBusy => Reason::BestMatchBusy,
         v1::ScheduleReason::SameConversation => Reason::SameConversation,
+        v1::ScheduleReason::Pull => Reason::Pull,
         v1::ScheduleReason::Random => Reason::Random,
         v1::ScheduleReason::RoundRobin => Reason::RoundRobin,
         v1::ScheduleReason::LengthBucket => Reason::LengthBucket,

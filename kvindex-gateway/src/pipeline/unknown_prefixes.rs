@@ -37,13 +37,13 @@ impl UnknownPrefixes {
             let is_rebuilding = target.scheduled.state() == TrustState::Rebuilding;
             is_rebuilding && !ranks.is_empty() && ranks.iter().all(|rank| rank.accepts_reports)
         };
-        if !route.targets().all(accepts) {
+        if !route.plan.engines().all(accepts) {
             return false;
         }
         let Some(caller) = matched.caller else {
             return false;
         };
-        let Some(block) = first_unknown_block(matched, &route.prefill.scheduled) else {
+        let Some(block) = first_unknown_block(matched, &route.plan.first().scheduled) else {
             return false;
         };
         let prefixes = &self.0;

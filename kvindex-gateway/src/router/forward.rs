@@ -8,22 +8,22 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
 use kvindex_engines::{
-    Api, EngineAddress, EngineCall, EngineError, EngineFault, RequestBody, ResponsePiece,
-    ResponseReader, TRANSFER,
+    EngineAddress, EngineCall, EngineError, EngineFault, RequestBody, ResponsePiece, ResponseReader,
 };
 use kvindex_resilience::Failure;
-use serde_json::{Map, Value};
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout};
 
 use super::Router;
 use super::keep_alive::KeepAlive;
+use crate::connectors::{Dispatch, HeadedRequest, MAX_PULL_WAIT};
 use crate::fleet::ResponseForm;
-use crate::headers::{DECODE, HeaderList, PREFILL, RANK, is_reserved};
+use crate::headers::{HeaderList, RANK, is_reserved};
 use crate::pipeline::{InFlight, Route, RouteTarget, failure_of};
-use crate::refusal::{MAX_BODY, Refusal, RefusalReason};
+use crate::refusal::{Refusal, RefusalReason};
 
 /// The most bytes that are kept back before the first output. Opening events and comments have far fewer.
 const MAX_KEPT_BYTES: usize = 32 << 10;
@@ -42,15 +42,14 @@ const HOP_BY_HOP: [HeaderName; 10] = [
     header::UPGRADE,
 ];
 
+/// Is dropped when the last engine has its body.
+pub(super) type Writing = Arc<oneshot::Sender<()>>;
+
 /// One attempt at a client's request.
 #[derive(Debug)]
 pub(super) struct Attempt<'a> {
     pub(super) router: &'a Router,
     pub(super) route: &'a Route,
-    pub(super) flight: &'a mut InFlight,
-    pub(super) call: EngineCall,
-    /// The API and the fields of the request, for a pair of engines.
-    pub(super) prompt: Option<(Api, RequestBody)>,
     pub(super) response_form: ResponseForm,
     /// Headers for the client that explain the choice.
     pub(super) explanation: &'a HeaderList,
@@ -112,7 +111,7 @@ impl IntoResponse for AttemptError {
 /// A body on its way to an engine. hyper drops it when it has written the last byte.
 struct OutgoingBody {
     text: Bytes,
-    _writing: oneshot::Sender<()>,
+    _writing: Writing,
 }
 
 impl AsRef<[u8]> for OutgoingBody {
@@ -124,97 +123,71 @@ impl AsRef<[u8]> for OutgoingBody {
 impl Attempt<'_> {
     /// Returns the response for the client. Drops `writing`, and the request, when the last engine has its body.
     pub(super) async fn run(
-        mut self,
-        writing: oneshot::Sender<()>,
+        self,
+        flight: &mut InFlight,
+        call: EngineCall,
+        dispatch: Dispatch,
+        writing: Writing,
     ) -> Result<Response, AttemptError> {
-        let router = self.router;
-        let route = self.route;
-        if let Some(decode) = &route.decode {
-            insert(
-                &mut self.call.headers,
-                PREFILL,
-                &route.prefill.engine.address.authority,
-            );
-            insert(
-                &mut self.call.headers,
-                DECODE,
-                &decode.engine.address.authority,
-            );
-            if router.options.proxy.is_none()
-                && let Some(refused) = self.prefill().await?
-            {
-                return Ok(refused);
+        // The calls of a pair are boxed, so that other requests need not keep memory for them.
+        match dispatch {
+            Dispatch::Single(body) => {
+                let call = watched(with_body(call, body), writing);
+                self.send(self.route.plan.responder(), call, self.response_form)
+                    .await
+            }
+            Dispatch::ToProxy(request) => Box::pin(self.call_proxy(call, request, writing)).await,
+            Dispatch::InSequence(bodies, handover) => {
+                Box::pin(self.call_in_sequence(flight, call, bodies, handover, writing)).await
+            }
+            Dispatch::AtOnce(bodies) => {
+                Box::pin(self.call_at_once(flight, call, bodies, writing)).await
             }
         }
-        let mut call = std::mem::take(&mut self.call);
-        call.body = Bytes::from_owner(OutgoingBody {
-            text: call.body,
-            _writing: writing,
-        });
-        // The fields share the memory of the body.
-        self.prompt = None;
-        let Some(proxy) = router
-            .options
-            .proxy
-            .as_ref()
-            .filter(|_| route.decode.is_some())
-        else {
-            return self.send(route.responder(), call, self.response_form).await;
-        };
-        // No retry: another pair would use the same proxy, and the error does not tell which engine failed.
+    }
+
+    async fn call_proxy(
+        &self,
+        call: EngineCall,
+        request: HeadedRequest,
+        writing: Writing,
+    ) -> Result<Response, AttemptError> {
+        let mut call = watched(with_body(call, request.body), writing);
+        for (name, value) in request.headers {
+            insert(&mut call.headers, name, &value);
+        }
+        let proxy = self.router.options.proxy.as_ref();
         let proxy = EngineAddress {
-            authority: proxy.to_string(),
+            authority: proxy
+                .expect("only a router with a proxy leaves a pair to it")
+                .to_string(),
             is_https: false,
         };
+        // No retry: another pair would use the same proxy, and the error does not tell which engine failed.
         self.exchange(&proxy, call, self.response_form)
             .await
             .map_err(|failure| AttemptError::Final(failure.into_response()))
     }
 
-    /// Has the prefill engine compute the prompt, and adds where its blocks can be read to the request: vLLM's protocol.
-    /// Returns the engine's response if it refuses the request, for example for a prompt that is too long.
-    async fn prefill(&mut self) -> Result<Option<Response>, AttemptError> {
-        let Some((api, mut body)) = self.prompt.take() else {
-            return Ok(None);
-        };
-        let call = EngineCall {
-            body: prefill_request(api, body.clone()),
-            ..self.call.clone()
-        };
-        // The client may get the router's own headers, which name no compression.
-        if self.response_form == ResponseForm::Streamed {
-            self.call.headers.remove(header::ACCEPT_ENCODING);
+    /// Returns the time for which an engine may stay without output. A pull that fails must not use that up.
+    fn time_limit(&self) -> Duration {
+        let limit = self.router.options.answer_timeout.unwrap_or(Duration::MAX);
+        if self.route.plan.pull().is_some() {
+            limit.saturating_add(MAX_PULL_WAIT)
+        } else {
+            limit
         }
-        let computing = self.send(&self.route.prefill, call, ResponseForm::Whole);
-        let computed = match self.response_form {
-            ResponseForm::Whole => computing.await?,
-            ResponseForm::Streamed => {
-                let mut headers = HeaderMap::new();
-                insert(&mut headers, "content-type", "text/event-stream");
-                let headers = self.explained(headers);
-                self.keep_alive
-                    .during(computing, headers, self.silent_until)
-                    .await?
-            }
-        };
-        if !computed.status().is_success() {
-            return Ok(Some(computed));
-        }
-        body.add_transfer(&transfer_of(computed).await?);
-        self.call.body = body.to_bytes();
-        self.flight.end_prefill();
-        Ok(None)
     }
 
     /// Adds the headers that explain the choice.
-    fn explained(&self, mut headers: HeaderMap) -> HeaderMap {
+    pub(super) fn explained(&self, mut headers: HeaderMap) -> HeaderMap {
         for (name, value) in self.explanation {
             insert(&mut headers, name, value);
         }
         headers
     }
 
-    async fn send(
+    pub(super) async fn send(
         &self,
         target: &RouteTarget,
         mut call: EngineCall,
@@ -243,7 +216,7 @@ impl Attempt<'_> {
         form: ResponseForm,
     ) -> Result<Response, AttemptError> {
         let http = &self.router.pipeline.fleet.http;
-        let limit = self.router.options.answer_timeout.unwrap_or(Duration::MAX);
+        let limit = self.time_limit();
         let first_output = async {
             let (mut head, body) = http.send(address, call).await?.into_parts();
             head.headers = without_hop_by_hop(&head.headers);
@@ -300,56 +273,21 @@ async fn read_until_output(
     Ok((start.into(), None))
 }
 
-/// Returns the request that computes the prompt, and keeps its blocks for the decode engine.
-fn prefill_request(api: Api, mut request: RequestBody) -> Bytes {
-    match api {
-        Api::Responses => {
-            request.set("max_output_tokens", "1");
-            request.set("store", "false");
-        }
-        Api::VllmGenerate => {
-            request.set_within("sampling_params", "max_tokens", "1".into());
-            request.set_within("sampling_params", "min_tokens", "0".into());
-        }
-        _ => request.set("max_tokens", "1"),
+/// Returns the client's call with these fields, which then no longer keep the memory of its body.
+pub(super) fn with_body(mut call: EngineCall, body: Option<RequestBody>) -> EngineCall {
+    if let Some(text) = body.and_then(|body| body.changed_text()) {
+        call.body = text;
     }
-    request.set("stream", "false");
-    request.add_transfer(&Map::from_iter([
-        ("do_remote_decode".to_owned(), Value::Bool(true)),
-        ("do_remote_prefill".to_owned(), Value::Bool(false)),
-    ]));
-    for field in [
-        "stream_options",
-        "min_tokens",
-        "max_completion_tokens",
-        "background",
-    ] {
-        request.remove(field);
-    }
-    request.to_bytes()
+    call
 }
 
-/// Reads the `kv_transfer_params` from the prefill engine's response.
-async fn transfer_of(computed: Response) -> Result<Map<String, Value>, AttemptError> {
-    let broken = |reason: String| {
-        AttemptError::Final(
-            Refusal::new(
-                RefusalReason::EngineFailed,
-                format!("the prefill engine: {reason}"),
-            )
-            .into_response(),
-        )
-    };
-    let bytes = axum::body::to_bytes(computed.into_body(), MAX_BODY).await;
-    let bytes = bytes.map_err(|error| broken(error.to_string()))?;
-    let mut answer: Value =
-        serde_json::from_slice(&bytes).map_err(|error| broken(error.to_string()))?;
-    match answer.get_mut(TRANSFER).map(Value::take) {
-        Some(Value::Object(params)) => Ok(params),
-        _ => Err(broken(
-            "its response has no kv_transfer_params: configure it for disaggregated prefill".into(),
-        )),
-    }
+/// Returns a call that drops `writing` once its body is written.
+pub(super) fn watched(mut call: EngineCall, writing: Writing) -> EngineCall {
+    call.body = Bytes::from_owner(OutgoingBody {
+        text: call.body,
+        _writing: writing,
+    });
+    call
 }
 
 /// Returns the headers of a client that an engine gets.

@@ -4,6 +4,7 @@ mod cors;
 mod events;
 mod forward;
 mod keep_alive;
+mod pairs;
 mod paths;
 mod readiness;
 mod relay;
@@ -19,7 +20,7 @@ use axum::routing::{get, post};
 use axum::{Extension, Router as Routes};
 use kvindex_client::Client;
 use kvindex_engines::EngineCall;
-use kvindex_net::{HostPort, Tasks};
+use kvindex_net::{HostPort, LogThrottle, Tasks};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,12 +29,13 @@ use tokio::sync::Notify;
 
 use crate::access_log::{REQUEST_ID, RequestRecord};
 use crate::budget::{Lease, Wait};
+use crate::connectors::infernex;
 use crate::fleet::{AddressForm, EnginesFile, Fleet};
-use crate::headers::{DECODE, HeaderList, PREFILL};
+use crate::headers::HeaderList;
 use crate::models::{MODELS_PATH, ModelAnswer, ModelCatalog, ModelQuery};
 use crate::pipeline::{
-    ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, Pipeline, PreparedPrompt,
-    RequestHead, Route, TransferOwner, flow_of_request,
+    ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, PairCaller, Pipeline,
+    PreparedPrompt, RequestHead, Route, flow_of_request,
 };
 use crate::refusal::{Refusal, RefusalReason};
 use crate::server::{CONNECTION_BYTES, Server};
@@ -92,6 +94,7 @@ pub struct Router {
     pub(crate) pipeline: Arc<Pipeline>,
     options: RouterOptions,
     models: Arc<ModelCatalog>,
+    missing_links: LogThrottle,
 }
 
 /// A client's request, while it may be needed for another attempt.
@@ -122,6 +125,7 @@ impl Router {
             models: ModelCatalog::new(Arc::clone(&pipeline.fleet)),
             pipeline,
             options,
+            missing_links: LogThrottle::default(),
         })
     }
 
@@ -225,10 +229,10 @@ impl Router {
         paths::settle_content_type(parts.uri.path(), &mut headers);
         insert(&mut headers, REQUEST_ID, &downstream.record.id());
         let head = RequestHead {
-            transfer_owner: if self.options.proxy.is_some() {
-                TransferOwner::Proxy
+            pair_caller: if self.options.proxy.is_some() {
+                PairCaller::Proxy
             } else {
-                TransferOwner::Gateway
+                PairCaller::Router
             },
             method: Some(parts.method.as_str()),
             path: Some(parts.uri.path()),
@@ -293,10 +297,7 @@ impl Router {
             return Vec::new();
         }
         let mut headers = PickRecord::new(request, matched, route).headers();
-        if let Some(decode) = &route.decode {
-            headers.push((PREFILL, route.prefill.engine.address.authority.clone()));
-            headers.push((DECODE, decode.engine.address.authority.clone()));
-        }
+        headers.extend(infernex::headers(&route.plan));
         headers
     }
 }

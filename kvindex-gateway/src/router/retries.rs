@@ -2,20 +2,21 @@
 
 use axum::response::{IntoResponse, Response};
 use futures_util::FutureExt;
-use kvindex_engines::{EngineCall, RequestBody};
+use kvindex_engines::RequestBody;
 use kvindex_resilience::{Failure, Outcome};
 use std::pin::pin;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-use super::forward::{Attempt, AttemptError, insert};
+use super::forward::{Attempt, AttemptError, Writing, insert};
 use super::relay::relay;
 use super::{Downstream, KeptRequest, Router};
 use crate::access_log::{RequestEnd, RequestRecord};
 use crate::budget::Lease;
+use crate::connectors::for_router;
 use crate::fleet::Attempts;
 use crate::pipeline::{
-    EligibleEngines, InFlight, MAX_SILENCE, RankHeader, Reservations, Retry, Route, RouteOptions,
+    EligibleEngines, InFlight, MAX_SILENCE, Reservations, Retry, Route, RouteOptions,
 };
 use crate::refusal::Refusal;
 use crate::status::{PickRecord, ServedBy};
@@ -32,6 +33,8 @@ struct ReservedRoute {
 enum AttemptEnd {
     Answered(Response),
     Failed(AttemptError),
+    /// The engine has answered with an error that the plan's pull may have caused.
+    FailedWithPull(AttemptError),
     /// The engine hangs, and the request has this new route.
     Left(Box<ReservedRoute>),
 }
@@ -51,21 +54,31 @@ impl Router {
         let mut kept = Some(kept);
         let mut served_by = ServedBy::Pick;
         loop {
-            next = match self.attempt(&mut kept, next, &attempts, downstream).await {
+            let (failure, error) = match self.attempt(&mut kept, next, &attempts, downstream).await
+            {
                 AttemptEnd::Answered(response) => {
                     status.count_served(served_by);
                     return Ok(response);
                 }
-                AttemptEnd::Left(reserved) => *reserved,
-                AttemptEnd::Failed(error) => {
-                    let retry = self.route_retry(&mut kept, &attempts, error.failure());
-                    let Some(reserved) = retry.await else {
-                        downstream.record.end(RequestEnd::EngineFailed);
-                        return Ok(error.into_response());
-                    };
-                    reserved
+                AttemptEnd::Left(reserved) => {
+                    next = *reserved;
+                    served_by = ServedBy::Fallback;
+                    continue;
+                }
+                AttemptEnd::Failed(error) => (error.failure(), error),
+                AttemptEnd::FailedWithPull(error) => {
+                    if let Some(kept) = &mut kept {
+                        kept.request.forgo_pulls();
+                    }
+                    // No engine has tried the request as the client has sent it, so the retry costs no budget.
+                    (Some(Failure::NotSent), error)
                 }
             };
+            let Some(reserved) = self.route_retry(&mut kept, &attempts, failure).await else {
+                downstream.record.end(RequestEnd::EngineFailed);
+                return Ok(error.into_response());
+            };
+            next = reserved;
             served_by = ServedBy::Fallback;
         }
     }
@@ -134,44 +147,33 @@ impl Router {
         } = kept
             .as_mut()
             .expect("a request is retried only if it is kept");
-        let rank_header = if route.decode.is_none() || self.options.proxy.is_none() {
-            RankHeader::Sent
-        } else {
-            RankHeader::Omitted
-        };
         let mut flight = InFlight::begin(
             &self.pipeline,
             request,
             matched,
             route,
             reservations,
-            rank_header,
             Arc::clone(attempts),
         );
         let explanation = self.explanation(request, matched, route);
         let body = flight.body_for(request, matched, route);
-        let changed = body.as_ref().and_then(RequestBody::changed_text);
-        let copies = 1 + usize::from(changed.is_some()) + usize::from(route.decode.is_some());
         let overhead = 2 * body.as_ref().map_or(0, RequestBody::overhead_bytes);
+        let dispatch = for_router(&route.plan, request.pair_caller, request.api.ok(), body);
+        let copies = 1 + dispatch.copies();
         lease.set_request_bytes(copies * call.body.len() + overhead + matched.memory_bytes());
-        lease.wait_for_engine(&route.responder().engine.state.progress);
-        let call = EngineCall {
-            body: changed.unwrap_or_else(|| call.body.clone()),
-            ..call.clone()
-        };
-        let prompt = request.api.ok().zip(body);
+        lease.wait_for_engine(&route.plan.responder().engine.state.progress);
+        let call = call.clone();
         let attempt = Attempt {
             router: self,
             route,
-            flight: &mut flight,
-            call,
-            prompt,
             response_form: request.response_form(),
             explanation: &explanation,
             keep_alive,
             silent_until: (request.arrived + MAX_SILENCE).into(),
         };
-        match self.run_attempt(attempt, kept, attempts, lease).await {
+        let followed = &mut flight;
+        let send = move |writing| attempt.run(followed, call, dispatch, writing);
+        match self.run_attempt(send, route, kept, attempts, lease).await {
             AttemptEnd::Answered(mut response) => {
                 if !flight.on_status(response.status()) {
                     return AttemptEnd::Answered(response);
@@ -184,24 +186,30 @@ impl Router {
             end => {
                 record_failure(&mut flight, &end, kept.as_ref(), downstream.record);
                 keep_alive.record_failure();
-                end
+                match end {
+                    AttemptEnd::Failed(error) if flight.has_failed_pull() => {
+                        AttemptEnd::FailedWithPull(error)
+                    }
+                    end => end,
+                }
             }
         }
     }
 
     /// Waits for an attempt's first output, or until its engine hangs and the request has another route. Drops the kept
     /// request once it is sent, if memory is scarce.
-    async fn run_attempt(
+    async fn run_attempt<Sending: Future<Output = Result<Response, AttemptError>>>(
         &self,
-        attempt: Attempt<'_>,
+        send: impl FnOnce(Writing) -> Sending,
+        route: &Route,
         kept: &mut Option<KeptRequest>,
         attempts: &Arc<Attempts>,
         lease: &Lease,
     ) -> AttemptEnd {
         // Another pair would use the same proxy.
-        let may_leave = attempt.route.decode.is_none() || self.options.proxy.is_none();
+        let may_leave = !route.plan.is_pair() || self.options.proxy.is_none();
         let (writing, written) = oneshot::channel::<()>();
-        let running = pin!(attempt.run(writing));
+        let running = pin!(send(Arc::new(writing)));
         let leaving = async {
             let mut written = pin!(written.fuse());
             let mut kept_bytes = None;
@@ -243,7 +251,9 @@ fn record_failure(
 ) {
     let (failure, cause) = match end {
         AttemptEnd::Answered(_) => return,
-        AttemptEnd::Failed(error) => (error.failure(), error.to_string()),
+        AttemptEnd::Failed(error) | AttemptEnd::FailedWithPull(error) => {
+            (error.failure(), error.to_string())
+        }
         AttemptEnd::Left(_) => (Some(Failure::Left), "the engine hangs".to_owned()),
     };
     let is_body_kept = kept.is_some();
@@ -252,7 +262,7 @@ fn record_failure(
         end,
         AttemptEnd::Failed(AttemptError::Fault(_, response)) if record.is_unknown_model(response.status().as_u16())
     );
-    if !is_client_error && let Some(engine) = flight.first_engine() {
+    if !is_client_error && let Some(engine) = flight.awaited_engine() {
         let address = &engine.address.authority;
         tracing::warn!(engine = address, worker = engine.worker, is_body_kept, error = %cause, "forwarding failed");
     }

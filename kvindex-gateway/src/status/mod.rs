@@ -7,6 +7,7 @@ use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use axum::routing::get;
 use kvindex_client::Client;
+use kvindex_scheduler::Plan;
 use kvindex_traffic::sum_of_known;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
@@ -55,9 +56,9 @@ pub(crate) struct PickRecord {
     /// Without the time in the queue.
     pub(crate) took: Duration,
     pub(crate) waited: Duration,
-    engine: String,
+    /// The engines by their addresses.
+    plan: Plan<String>,
     worker: String,
-    decode: Option<String>,
     pub(crate) reason: &'static str,
     pub(crate) outcome: Outcome,
     pub(crate) tokens: u64,
@@ -68,29 +69,29 @@ pub(crate) struct PickRecord {
 
 impl PickRecord {
     pub(crate) fn new(request: &ClientRequest, prompt: &PreparedPrompt, route: &Route) -> Self {
+        let first = route.plan.first();
         Self {
             at: Instant::now(),
             took: request.arrived.elapsed().saturating_sub(route.waited),
             waited: route.waited,
-            engine: route.prefill.engine.address.authority.clone(),
-            worker: route.prefill.engine.worker.clone(),
-            decode: route
-                .decode
+            plan: route
+                .plan
                 .as_ref()
-                .map(|decode| decode.engine.address.authority.clone()),
+                .map(|target| target.address().to_owned()),
+            worker: first.engine.worker.clone(),
             reason: route.reason.name(),
             outcome: prompt.outcome,
             tokens: prompt.tokens,
-            matched: route.prefill.scheduled.cached_tokens,
+            matched: first.scheduled.cached_tokens,
             best_match: route.best_match,
-            queued: route.prefill.scheduled.backlog_tokens,
+            queued: first.scheduled.backlog_tokens,
         }
     }
 
     /// Returns the response headers that explain the pick.
     pub(crate) fn headers(&self) -> HeaderList {
         let mut headers = vec![
-            ("x-kvindex-endpoint", self.engine.clone()),
+            ("x-kvindex-endpoint", self.plan.first().clone()),
             ("x-kvindex-worker", self.worker.clone()),
             ("x-kvindex-reason", self.reason.into()),
             ("x-kvindex-outcome", self.outcome.name().into()),
@@ -107,13 +108,33 @@ impl PickRecord {
             ("x-kvindex-queued-tokens", self.queued.to_string()),
             ("x-kvindex-waited-ms", self.waited.as_millis().to_string()),
         ];
+        headers.extend(self.steps().map(|steps| ("x-kvindex-plan", steps)));
+        headers.extend(
+            self.pull_tokens()
+                .map(|tokens| ("x-kvindex-pull-tokens", tokens.to_string())),
+        );
         headers.retain(|(_, value)| !value.is_empty());
         headers
     }
 
     /// Returns the address of the engine that computes the prompt, if another one decodes.
     pub(crate) fn prefill_of_pair(&self) -> Option<&str> {
-        self.decode.is_some().then_some(self.engine.as_str())
+        self.plan.is_pair().then_some(self.plan.first().as_str())
+    }
+
+    /// Returns a text such as `pull 10.0.0.7:8000, serve 10.0.0.8:8000`; `None` if the plan has only one step.
+    pub(crate) fn steps(&self) -> Option<String> {
+        if !self.plan.is_pair() && self.plan.pull().is_none() {
+            return None;
+        }
+        let steps = self.plan.steps();
+        let texts = steps.map(|step| format!("{} {}", step.name(), step.engine()));
+        Some(Vec::from_iter(texts).join(", "))
+    }
+
+    /// Returns the tokens that the plan's pull is to bring.
+    pub(crate) fn pull_tokens(&self) -> Option<u32> {
+        self.plan.pull().map(|pull| pull.tokens)
     }
 }
 

@@ -133,7 +133,7 @@ fn pick_row(pick: &PickRecord) -> [String; 10] {
     };
     [
         format!("{} s ago", pick.at.elapsed().as_secs()),
-        pick.engine.clone(),
+        pick.steps().unwrap_or_else(|| pick.plan.first().clone()),
         pick.reason.replace('_', " "),
         outcome.replace('_', " "),
         pick.tokens.to_string(),

@@ -39,6 +39,20 @@ pub(super) struct ProcessCall {
     buffer: BytesMut,
 }
 
+/// A request as the picker has changed it.
+pub(super) struct Forwarded {
+    /// The headers that the picker has set.
+    headers: Vec<(String, String)>,
+    pub(super) body: Value,
+}
+
+impl Forwarded {
+    pub(super) fn header(&self, name: &str) -> Option<&str> {
+        let found = self.headers.iter().find(|(set, _)| set == name);
+        found.map(|(_, value)| value.as_str())
+    }
+}
+
 impl GatewayConnection {
     pub(super) async fn open(picker: SocketAddr) -> Self {
         let socket = TcpStream::connect(picker).await.unwrap();
@@ -81,6 +95,31 @@ impl GatewayConnection {
         };
         let status = answer.status.unwrap().code.try_into().unwrap();
         Some((status, serde_json::from_slice(&answer.body).unwrap()))
+    }
+
+    /// Returns what the picker makes of a POST request, and calls no engine.
+    pub(super) async fn pick(&self, headers: &[(&str, &str)], body: &Value) -> Forwarded {
+        let mut call = self.call().await;
+        let headers = http_headers(&[&[(":method", "POST")], headers].concat());
+        call.send(encode(ToPicker::RequestHeaders(headers)));
+        call.send(request_piece(body.to_string(), Stream::Ends));
+        let mut headers = Vec::new();
+        let mut text = Vec::new();
+        loop {
+            match call.next().await {
+                Some(FromPicker::RequestHeaders(picked)) => headers = set_headers(picked),
+                Some(FromPicker::RequestBody(part)) => {
+                    let mutation = part.response.unwrap().body_mutation.unwrap();
+                    let piece = mutation.streamed_response.unwrap();
+                    text.extend_from_slice(&piece.body);
+                    if piece.end_of_stream {
+                        let body = serde_json::from_slice(&text).unwrap();
+                        return Forwarded { headers, body };
+                    }
+                }
+                other => panic!("{other:?}"),
+            }
+        }
     }
 
     /// Does what Envoy does: asks the picker, calls the engines until one does not fail, and passes the response through

@@ -43,8 +43,7 @@ pub(super) struct Rig {
 }
 
 impl Rig {
-    /// Starts a front with two engines, whose ids are their addresses.
-    pub(super) async fn start(front: Front, options: GatewayOptions) -> Self {
+    pub(super) async fn without_engines(front: Front, options: GatewayOptions) -> Self {
         let index = TestNode::start().await;
         let config = ClientConfig::new(index.url())
             .routing_timeout(wait::TIMEOUT)
@@ -57,8 +56,7 @@ impl Rig {
             fleet,
             pipeline,
         } = start_front(front, &client, options).await;
-        let engines = vec![Worker::start(), Worker::start()];
-        let rig = Self {
+        Self {
             front,
             address,
             budget,
@@ -66,8 +64,14 @@ impl Rig {
             pipeline,
             index: Some(index),
             client,
-            engines,
-        };
+            engines: Vec::new(),
+        }
+    }
+
+    /// Starts a front with two engines, whose ids are their addresses.
+    pub(super) async fn start(front: Front, options: GatewayOptions) -> Self {
+        let mut rig = Self::without_engines(front, options).await;
+        rig.engines = vec![Worker::start(), Worker::start()];
         for engine in &rig.engines {
             rig.register(engine).await;
             rig.announce(engine, 0, &"-".repeat(16)).await;

@@ -245,7 +245,7 @@ async fn equal_prompts_share_an_engine_before_its_first_event() {
     let first = decisions.pop().unwrap();
     let second = decisions.pop().unwrap();
     assert_eq!(first.cached_tokens, 0);
-    assert_eq!(second.worker_id, first.worker_id);
+    assert_eq!(second.plan, first.plan);
     assert!(
         second.cached_tokens > 0,
         "a prompt in flight counts as cached"

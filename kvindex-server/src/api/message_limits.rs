@@ -5,7 +5,7 @@ use kvindex_core::limits::{MAX_BLOCKS_PER_EVENT, MAX_DP_RANKS};
 use kvindex_proto::v1;
 
 use super::call::{CallKind, CallSpec};
-use super::convert::{MAX_ITEMS, MAX_REPORTS};
+use super::convert::{MAX_ITEMS, MAX_PLAN_STEPS, MAX_REPORTS};
 use super::error::{ApiError, ApiErrorKind};
 use crate::config::ApiLimits;
 
@@ -94,12 +94,25 @@ pub(super) static SCHEDULE: MessageShape = MessageShape {
     ],
 };
 
+static RESERVATION: MessageShape = MessageShape {
+    fields: &[repeated::<v1::ReservedStep>(
+        16,
+        "plan",
+        Limit::Fixed(MAX_PLAN_STEPS),
+        &LEAF,
+    )],
+};
+
+static REPORT: MessageShape = MessageShape {
+    fields: &[singular(1, "reservation", &RESERVATION)],
+};
+
 pub(super) static PROGRESS: MessageShape = MessageShape {
     fields: &[repeated::<v1::Progress>(
         1,
         "requests",
         Limit::Fixed(MAX_REPORTS),
-        &LEAF,
+        &REPORT,
     )],
 };
 

@@ -147,7 +147,7 @@ impl Api {
         }
         // The end of the request tells another node about its sample.
         if let Some(reservation) = &response.reservation
-            && response.engine.is_some()
+            && !response.plan.is_empty()
             && reservation.sample_id != 0
             && reservation.sample_id == self.sample_id(reservation.sample_id as u32)
         {
@@ -281,7 +281,7 @@ impl Api {
             };
             Some(v1::ModelSchedule {
                 node_id: node.map_or_else(|| self.node_id(), |node| node.0),
-                ..status?
+                ..*status?
             })
         });
         Ok(v1::ScheduleStatusResponse {
@@ -385,7 +385,7 @@ impl ScheduleCall<'_> {
 
 /// Returns the call's name in metrics. A call that has waited has its own, because its time says nothing about the node.
 pub(super) fn call_name(response: &v1::ScheduleResponse) -> CallName {
-    let is_waiting = response.engine.is_none() && response.reservation.is_some();
+    let is_waiting = response.plan.is_empty() && response.reservation.is_some();
     CallName(if is_waiting || response.waited_ms > 0 {
         "schedule_waiting"
     } else {
@@ -452,12 +452,14 @@ fn final_route_state(progress: &v1::Progress, reservation: &v1::Reservation) -> 
 
 /// Returns what the hit statistics need to know about a reservation.
 fn route_of(reservation: &v1::Reservation) -> v1::ReportRouteRequest {
+    let step = reservation.prompt_step().cloned().unwrap_or_default();
     v1::ReportRouteRequest {
         sample_id: reservation.sample_id,
-        worker_id: reservation.worker_id.clone(),
-        dp_rank: reservation.dp_rank,
+        worker_id: step.worker_id,
+        dp_rank: step.dp_rank,
         prompt_tokens: Some(reservation.prompt_tokens),
         unmatched: reservation.unmatched.clone(),
+        pull_tokens: reservation.pull_step().map_or(0, |pull| pull.pulled_tokens),
         ..v1::ReportRouteRequest::default()
     }
 }

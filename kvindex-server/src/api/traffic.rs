@@ -252,8 +252,9 @@ pub(super) fn finished_request(
         v1::ProgressState::Failed => v1::RequestResult::Failed,
         _ => return None,
     };
+    let step = reservation.prompt_step();
     let mut request = v1::FinishedRequest {
-        worker_id: reservation.worker_id.clone(),
+        worker_id: step.map_or_else(String::new, |step| step.worker_id.clone()),
         result: result.into(),
         first_token_ms: progress.first_token_ms,
         ..v1::FinishedRequest::default()

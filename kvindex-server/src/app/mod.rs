@@ -15,7 +15,7 @@ use crate::api::Api;
 use crate::cluster::{Cluster, JoinError};
 use crate::compat;
 use crate::config::{Config, LiveConfig};
-use crate::engines::{EngineKeyError, Engines, MetricsReader, Poller};
+use crate::engines::{ConnectionOpener, EngineKeyError, Engines, MetricsReader, Poller};
 use crate::node::{Metrics, Node, TenantStreamLimits};
 use crate::schedule::sample_waiting;
 use crate::workers::{StaticWorkers, discovery};
@@ -199,6 +199,12 @@ impl App {
             )
             .run(),
         );
+        let opener = ConnectionOpener::new(
+            Arc::clone(&engines),
+            Arc::clone(&node),
+            Arc::clone(&cluster),
+        );
+        tasks.spawn("connections between peers", opener.run());
         let scheduling = Arc::clone(&cluster);
         tasks.spawn(
             "schedulers",

@@ -1,6 +1,7 @@
 //! The node's HTTP calls to engines: it completes definitions that have only an address, and keeps up to date what
-//! each engine serves, and its metrics.
+//! each engine serves, and its metrics. It also has peers connect to each other.
 
+mod connections;
 mod frozen;
 mod metrics;
 mod poller;
@@ -22,6 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::config::{Config, DescriptorBudget};
+pub(crate) use connections::ConnectionOpener;
 use kvindex_engines::workers::{FieldError, WorkerDefinition};
 use kvindex_net::{ConnectionBudget, FileWatcher, NameOwner, ServerTrust, Tasks};
 pub(crate) use metrics::readings_registry;
@@ -320,15 +322,19 @@ fn read_key(path: &Path) -> Result<HeaderMap, EngineKeyError> {
     Ok(HeaderMap::from_iter([(header::AUTHORIZATION, value)]))
 }
 
+/// Returns what to do about an engine that demands an API key.
+fn key_remedy(worker: &WorkerDefinition) -> &'static str {
+    if worker.by_tenant {
+        "have an operator register the worker: the node sends no API key to an address that a tenant has chosen"
+    } else {
+        "start kvindex with --engine-key-file, a file that contains the engine's --api-key"
+    }
+}
+
 /// Returns what to do about an engine that has not described itself.
 fn remedy(error: &DescribeError, worker: &WorkerDefinition) -> &'static str {
     match error {
-        DescribeError::Unauthorized(_) if worker.by_tenant => {
-            "have an operator register the worker: the node sends no API key to an address that a tenant has chosen"
-        }
-        DescribeError::Unauthorized(_) => {
-            "start kvindex with --engine-key-file, a file that contains the engine's --api-key"
-        }
+        DescribeError::Unauthorized(_) => key_remedy(worker),
         DescribeError::Call(_) | DescribeError::Timeout => {
             "check that the engine is ready, that the node can reach it, and that the address starts with https:// if \
              it serves HTTPS"

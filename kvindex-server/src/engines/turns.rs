@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep_until};
 /// Engines of one tenant that are asked at the same time, in each queue.
 const MAX_TURNS: usize = 32;
 /// Number of variants of [`CallQueue`].
-const QUEUES: usize = 3;
+const QUEUES: usize = 4;
 /// Least time between two readings of a tenant's metrics, because the meter counts answers but not calls. More than
 /// 1,000 engines are read less often than once a second.
 const PAGE_PAUSE: Duration = Duration::from_millis(1);
@@ -25,6 +25,8 @@ pub(super) enum CallQueue {
     Failing,
     /// Calls for which a client waits: for a registration, or for `Tokenize`.
     Registration,
+    /// Requests that connect peers. They may wait long at a busy engine.
+    Connection,
 }
 
 /// The turns of all tenants.
@@ -113,7 +115,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn pages_of_a_tenant_are_spaced_and_delay_no_other_tenant() {
-        let turns = Turns::new(24);
+        let turns = Turns::new(32);
         let began = Instant::now();
         let read = async |tenant: &str| {
             drop(turns.take_for_page(tenant, CallQueue::Healthy).await);
@@ -127,7 +129,7 @@ mod tests {
 
     #[test]
     fn calls_that_hang_delay_only_their_own_queue() {
-        let turns = Turns::new(24);
+        let turns = Turns::new(32);
         let take = |tenant, queue| turns.take(tenant, queue).now_or_never();
         let held = Vec::from_iter(std::iter::from_fn(|| take("a", CallQueue::Failing)).take(100));
         assert_eq!(held.len(), 2);

@@ -3,7 +3,8 @@
 //! Locks are taken in this order: `refreshing`, the scheduler's, `others`. No other lock is taken while `lists` is held.
 
 use arc_swap::ArcSwap;
-use kvindex_scheduler::{Cached, EngineId, Placement, Scheduler};
+use kvindex_proto::v1;
+use kvindex_scheduler::{Cached, EngineId, Placement, Plan, Pull, Scheduler};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,6 +18,7 @@ use super::messages::{
 };
 use super::offer::{self, ChosenSet, PreparedRequest};
 use super::other_engines::OtherEngines;
+use super::plans::reserved_plan;
 use crate::access::Claimant;
 use crate::node::Node;
 
@@ -69,8 +71,9 @@ impl ModelEngines {
         let add_engine = || lock.with_scheduler(Scheduler::add_engine);
         let fleet = Arc::new(known.read_next(&self.node, &self.key, add_engine));
         let changes = fleet.changes_since(&known);
-        if !changes.is_empty() {
+        if !changes.is_empty() || fleet.peers.differs_from(&known.peers) {
             lock.with_scheduler(|scheduler, now| {
+                fleet.peers.update(&known.peers, scheduler, now);
                 for change in changes {
                     change.apply(scheduler, now);
                 }
@@ -119,16 +122,26 @@ impl ModelEngines {
 
     /// Returns where a report says that a request is; `None` if the engine for its prompt is unknown.
     pub(super) fn resolve(&self, named: &NamedPlacement) -> Option<Placement> {
-        let prefill = self.engine_named(&named.prefill)?;
-        let decode = named
-            .decode
-            .as_ref()
-            .and_then(|name| self.engine_named(name));
-        Some(
-            Placement::new(prefill)
-                .with_decode(decode.filter(|decode| *decode != prefill))
-                .with_cached(Cached::on_device(named.cached_tokens)),
-        )
+        let engine_of = |step: &v1::ReservedStep| {
+            self.engine_named(&EngineName {
+                name: step.worker_id.clone(),
+                dp_rank: step.dp_rank,
+            })
+        };
+        let reported = reserved_plan(&named.steps)?.map(engine_of);
+        let first = (*reported.first())?;
+        let plan = match reported.decoder() {
+            Some(Some(decoder)) if *decoder != first => Plan::pair(first, *decoder),
+            _ => Plan::serve(first),
+        };
+        let pull = reported.pull().and_then(|pull| {
+            Some(Pull {
+                source: pull.source?,
+                tokens: pull.tokens,
+            })
+        });
+        let cached = Cached::on_device(named.cached_tokens);
+        Some(Placement::new(plan.with_pull(pull)).with_cached(cached))
     }
 
     /// Finds a request's candidates and their matches.

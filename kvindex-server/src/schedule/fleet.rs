@@ -8,6 +8,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::messages::ModelKey;
+use super::peers::FleetPeers;
 use super::plausible::LengthLimit;
 pub(crate) use super::roster::FleetEngine;
 use super::roster::Roster;
@@ -38,6 +39,7 @@ pub(crate) struct ModelFleet {
     /// The engines from which none are expected.
     pub(super) without_events: EngineSet,
     pub(super) suspect: EngineSet,
+    pub(super) peers: FleetPeers,
     pub(super) trust_counts: TrustCounts,
     /// Tokens per block, for a prompt that the index has no blocks for yet.
     pub(crate) block_size: u32,
@@ -142,6 +144,7 @@ impl ModelFleet {
                 .or(registered_size)
                 .unwrap_or(DEFAULT_BLOCK_SIZE),
             length_limit: told_length_limit(&reports),
+            peers: self.peers.read_next(node, &roster.engines, &streams),
             roster,
             streams,
             reports,

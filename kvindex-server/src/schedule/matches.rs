@@ -3,7 +3,7 @@
 use hashbrown::HashMap;
 use kvindex_core::internal::{TierLengths, grouped_lengths};
 use kvindex_core::query::Lengths;
-use kvindex_scheduler::{Cached, EngineId, EngineSet, Matches, Role};
+use kvindex_scheduler::{Cached, EngineId, EngineSet, HostPrefixes, Matches, Role};
 
 use super::candidates::ResolvedSet;
 use super::fleet::ModelFleet;
@@ -24,37 +24,19 @@ pub(super) struct PromptMatches {
 }
 
 impl PromptMatches {
-    /// Takes an array lookup and a bit for each engine with a match.
     pub(super) fn new(
         fleet: &ModelFleet,
         set: &ResolvedSet,
         lengths: &Lengths,
         pool: Option<PoolReach>,
     ) -> Self {
-        let mut groups = Vec::<(TierLengths, EngineSet)>::new();
-        let mut positions = HashMap::<TierLengths, usize>::new();
-        for (numbering, of_shard) in grouped_lengths(lengths) {
-            let engines = fleet.roster.engines_by_number(&numbering);
-            let engines: &[Option<EngineId>] = &engines;
-            for equal in of_shard.chunk_by(|one, next| one.lengths == next.lengths) {
-                let lengths = equal[0].lengths;
-                let position = *positions.entry(lengths).or_insert_with(|| {
-                    groups.push((lengths, EngineSet::default()));
-                    groups.len() - 1
-                });
-                let (_, members) = &mut groups[position];
-                for group in equal {
-                    members.extend(group.numbers().filter_map(|number| engines[number]));
-                }
-            }
-        }
         let roles: &[Role] = pool.as_ref().map_or(&[], |pool| &pool.roles[..]);
         let mut pool_users = EngineSet::default();
         for role in roles {
             pool_users = pool_users.union(&set.with_role(*role));
         }
         Self {
-            groups,
+            groups: group_engines(fleet, lengths),
             suspect: fleet.suspect.clone(),
             pool,
             pool_users,
@@ -136,6 +118,40 @@ impl PromptMatches {
     pub(super) fn heap_bytes(&self) -> usize {
         size_of_val(&self.groups[..]) + (self.groups.len() + 2) * self.set_bytes
     }
+}
+
+/// Returns the prefixes that the fleet's sources offer. `lengths` must count only the host tier.
+pub(super) fn host_prefixes(fleet: &ModelFleet, lengths: &Lengths) -> HostPrefixes {
+    let mut prefixes = HostPrefixes::default();
+    for (lengths, engines) in group_engines(fleet, lengths) {
+        let sources = engines.intersection(&fleet.peers.sources);
+        if !sources.is_empty() {
+            prefixes.push(lengths.host, sources);
+        }
+    }
+    prefixes
+}
+
+/// Groups the engines that have a match by its lengths. Takes an array lookup and a bit for each.
+fn group_engines(fleet: &ModelFleet, lengths: &Lengths) -> Vec<(TierLengths, EngineSet)> {
+    let mut groups = Vec::<(TierLengths, EngineSet)>::new();
+    let mut positions = HashMap::<TierLengths, usize>::new();
+    for (numbering, of_shard) in grouped_lengths(lengths) {
+        let engines = fleet.roster.engines_by_number(&numbering);
+        let engines: &[Option<EngineId>] = &engines;
+        for equal in of_shard.chunk_by(|one, next| one.lengths == next.lengths) {
+            let lengths = equal[0].lengths;
+            let position = *positions.entry(lengths).or_insert_with(|| {
+                groups.push((lengths, EngineSet::default()));
+                groups.len() - 1
+            });
+            let (_, members) = &mut groups[position];
+            for group in equal {
+                members.extend(group.numbers().filter_map(|number| engines[number]));
+            }
+        }
+    }
+    groups
 }
 
 /// Returns the engines that are in `other`, and those that are not.

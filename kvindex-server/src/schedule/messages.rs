@@ -63,7 +63,7 @@ pub(crate) enum SchedulerReply {
     /// This many reports have exceeded their caller's rate limit. The others were recorded.
     TooManyReports(usize),
     /// `None` if the model had no recent request.
-    Status(Option<v1::ModelSchedule>),
+    Status(Option<Box<v1::ModelSchedule>>),
 }
 
 /// Why a call's candidates cannot be used.
@@ -112,6 +112,7 @@ pub(crate) struct RequestTerms {
     pub(crate) always_split: bool,
     pub(crate) fallbacks: usize,
     pub(crate) policy: Policy,
+    pub(crate) accepts_pulls: bool,
 }
 
 /// Where the caller has sent the first `tokens` of a prompt before.
@@ -157,8 +158,8 @@ pub(crate) struct EngineName {
 /// Where a caller says that a request is.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct NamedPlacement {
-    pub(crate) prefill: EngineName,
-    pub(crate) decode: Option<EngineName>,
+    /// The receiving node has checked that they are a plan.
+    pub(crate) steps: Vec<v1::ReservedStep>,
     pub(crate) cached_tokens: u32,
 }
 
@@ -185,6 +186,8 @@ pub(crate) struct Report {
     pub(crate) lease: Duration,
     pub(crate) first_token: Option<Duration>,
     pub(crate) per_token: Option<Duration>,
+    /// The count in the engine's response, with the tokens of a pull.
+    pub(crate) cached_tokens: Option<u32>,
     /// What the call `Traffic` counts; `None` while the request goes on, and if its caller reports its end separately.
     pub(crate) finished: Option<Box<v1::FinishedRequest>>,
 }

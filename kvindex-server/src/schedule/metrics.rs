@@ -1,7 +1,7 @@
 //! The schedulers' metrics. Only the node that schedules a model exports its gauges, so sums over nodes are correct.
 
 use kvindex_proto::v1;
-use kvindex_scheduler::Reason;
+use kvindex_scheduler::{PullOutcome, Reason};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -44,7 +44,7 @@ const OF_MODEL: [Metric<v1::ModelSchedule, u64>; 3] = [
     },
 ];
 
-const OF_ENGINE: [Metric<v1::EngineSchedule, Option<f64>>; 10] = [
+const OF_ENGINE: [Metric<v1::EngineSchedule, Option<f64>>; 12] = [
     Metric {
         name: "engine_requests",
         help: "Scheduled requests in flight",
@@ -95,6 +95,34 @@ const OF_ENGINE: [Metric<v1::EngineSchedule, Option<f64>>; 10] = [
         help: "Mean time to first token of the last requests",
         read: |engine| Some(engine.first_token_ms? / 1e3),
     },
+    Metric {
+        name: "engine_connected_peers",
+        help: "Engines that it can pull from, and that can pull from it",
+        read: |engine| Some(engine.peer?.connected_peers.into()),
+    },
+    Metric {
+        name: "engine_rest_seconds",
+        help: "Time for which it is still no source, because a pull from it has failed or was slow",
+        read: |engine| Some(engine.peer?.rest_ms.unwrap_or(0) as f64 / 1e3),
+    },
+];
+
+const OF_PULLS: [Metric<v1::ModelPulls, f64>; 3] = [
+    Metric {
+        name: "pulled_tokens",
+        help: "Tokens that the planned pulls have brought, as far as that is known",
+        read: |pulls| pulls.pulled_tokens as f64,
+    },
+    Metric {
+        name: "timed_pulls",
+        help: "Pulls that are done or slow, and whose time is known",
+        read: |pulls| pulls.timed as f64,
+    },
+    Metric {
+        name: "pull_seconds",
+        help: "Estimated time of the timed pulls: their time to first token, less waiting and computing",
+        read: |pulls| pulls.total_ms / 1e3,
+    },
 ];
 
 const HISTOGRAMS: [Metric<ScheduleStatistics, Histogram>; 3] = [
@@ -115,20 +143,19 @@ const HISTOGRAMS: [Metric<ScheduleStatistics, Histogram>; 3] = [
     },
 ];
 
-/// Returns the counters of `all` models, and the gauges of those that are `scheduled_here`.
+/// Returns the counters of `all` models, and the gauges and pulls of those that are `scheduled_here`.
 pub(crate) fn registry(
     all: &[Arc<ModelScheduler>],
     scheduled_here: &[Arc<ModelScheduler>],
 ) -> Registry {
     let mut registry = Registry::with_prefix("kvindex_schedule");
-    add_gauges(
-        &mut registry,
-        &Vec::from_iter(
-            scheduled_here
-                .iter()
-                .map(|model| (labels_of(model), model.status())),
-        ),
+    let statuses = Vec::from_iter(
+        scheduled_here
+            .iter()
+            .map(|model| (labels_of(model), model.status())),
     );
+    add_gauges(&mut registry, &statuses);
+    add_pulls(&mut registry, &statuses);
     add_counters(&mut registry, all);
     add_claim_faults(&mut registry, all);
     for Metric { name, help, read } in HISTOGRAMS {
@@ -181,6 +208,40 @@ fn add_gauges(registry: &mut Registry, models: &[(Labels, v1::ModelSchedule)]) {
     }
 }
 
+/// A model without peer tiers gets no series.
+fn add_pulls(registry: &mut Registry, models: &[(Labels, v1::ModelSchedule)]) {
+    let pulling = || {
+        models
+            .iter()
+            .filter_map(|(labels, model)| Some((labels, model.pulls.as_ref()?)))
+    };
+    for Metric { name, help, read } in OF_PULLS {
+        let family = Family::<Labels, Counter<f64, AtomicU64>>::default();
+        for (labels, pulls) in pulling() {
+            family.get_or_create(labels).inc_by(read(pulls));
+        }
+        registry.register(name, help, family);
+    }
+    let outcomes = Family::<Labels, Counter>::default();
+    for (labels, pulls) in pulling() {
+        for (outcome, count) in [
+            (PullOutcome::Done, pulls.done),
+            (PullOutcome::Slow, pulls.slow),
+            (PullOutcome::Failed, pulls.failed),
+            (PullOutcome::Unknown, pulls.unknown),
+        ] {
+            let mut labels = labels.clone();
+            labels.push(("outcome", outcome.name().into()));
+            outcomes.get_or_create(&labels).inc_by(count);
+        }
+    }
+    registry.register(
+        "pulls",
+        "Planned pulls, by outcome: done, slow, failed or unknown",
+        outcomes,
+    );
+}
+
 fn add_claim_faults(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
     let family = Family::<Labels, Counter>::default();
     for model in models {
@@ -213,7 +274,10 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
         let (all, _) = model.lock();
         let with = |reason: &str| [&labels[..], &[("reason", reason.into())]].concat();
         for (reason, count) in Reason::ALL.iter().zip(all.statistics.by_reason) {
-            requests.get_or_create(&with(reason.name())).inc_by(count);
+            // A model without peer tiers has no series about pulls.
+            if *reason != Reason::Pull || count > 0 {
+                requests.get_or_create(&with(reason.name())).inc_by(count);
+            }
         }
         expired
             .get_or_create(&with("no_report"))

@@ -5,11 +5,14 @@
 //! the model's node. There `engines.rs` finds the candidates, `offer.rs` their matches, and `model.rs` passes both to
 //! `kvindex-scheduler`.
 //!
+//! `peers.rs` decides which engines may pull from each other, and `connections.rs` follows their connections.
+//!
 //! Callers may lie. `claims.rs` limits what each can put into the ledger, and `plausible.rs` bounds their numbers.
 
 mod candidates;
 mod claim_faults;
 mod claims;
+mod connections;
 mod engines;
 mod expiries;
 mod fleet;
@@ -20,8 +23,11 @@ mod metrics;
 mod model;
 mod offer;
 mod other_engines;
+mod peers;
+mod plans;
 mod plausible;
 mod progress;
+mod pull_statistics;
 mod reservations;
 mod response;
 mod roster;
@@ -37,6 +43,7 @@ use std::time::Duration;
 
 use crate::node::Node;
 pub(crate) use candidates::{CandidateList, ListId};
+pub(crate) use connections::{ConnectionOrder, ConnectionResult};
 pub(crate) use messages::{
     CandidateError, CandidateSource, EarlierTurn, EngineName, ModelKey, NamedPlacement,
     POLL_INTERVAL, Report, RequestState, RequestTerms, SchedulerCall, SchedulerReply, Submission,
@@ -44,6 +51,7 @@ pub(crate) use messages::{
 };
 pub(crate) use metrics::registry;
 pub(crate) use model::ModelScheduler;
+pub(crate) use plans::reserved_plan;
 pub(crate) use progress::{HashBudget, HashCharge, HashUse};
 pub(crate) use wait_ends::WaitWatch;
 pub(crate) use wait_lists::{ClientKey, DecisionPoll};
@@ -138,7 +146,7 @@ impl Schedulers {
                 model.report(&claimant, &reports)
             }
             (Some(model), SchedulerCall::Status) => {
-                SchedulerReply::Status(model.is_active().then(|| model.status()))
+                SchedulerReply::Status(model.is_active().then(|| Box::new(model.status())))
             }
         }
     }

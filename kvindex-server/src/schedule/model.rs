@@ -2,12 +2,13 @@
 
 use kvindex_engines::{EngineMetrics, ScheduledRank};
 use kvindex_proto::v1;
-use kvindex_scheduler::{RequestId, Scheduler};
+use kvindex_scheduler::{ConnectionOutcome, RequestId, Role, Scheduler};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
+use super::connections::{ConnectionOrder, ConnectionResult};
 use super::engines::{ModelEngines, SchedulerLock};
 use super::fleet::ModelFleet;
 use super::messages::{ModelKey, POLL_INTERVAL, Report, SchedulerReply, Submission};
@@ -18,7 +19,7 @@ use super::wait_lists::DecisionPoll;
 use crate::access::Claimant;
 use crate::node::{Node, TrafficKey};
 
-/// For this long after a call, a model is shown.
+/// For this long after a call, a model is shown. Its peers are connected for as long after a call that accepts pulls.
 const ACTIVE_TIME: Duration = Duration::from_secs(300);
 /// Number of prefills whose progress is looked up in one tick.
 const CHECKS_PER_TICK: usize = 256;
@@ -31,6 +32,7 @@ pub(crate) struct ModelScheduler {
     reservations: Mutex<Reservations>,
     started: Instant,
     last_call: Mutex<Option<Instant>>,
+    last_pulling_call: Mutex<Option<Instant>>,
 }
 
 impl SchedulerLock for ModelScheduler {
@@ -48,6 +50,7 @@ impl ModelScheduler {
             reservations: Mutex::new(Reservations::new(hash_budget)),
             started: Instant::now(),
             last_call: Mutex::default(),
+            last_pulling_call: Mutex::default(),
         }
     }
 
@@ -79,6 +82,9 @@ impl ModelScheduler {
     /// Decides about a request, or puts it into the queue. A request that is known already is not matched again.
     pub(super) fn submit(&self, submission: Submission) -> SchedulerReply {
         self.record_call();
+        if submission.terms.accepts_pulls {
+            *self.last_pulling_call.lock() = Some(Instant::now());
+        }
         let submitter = Submitter {
             id: submission.id,
             client: submission.client,
@@ -176,8 +182,13 @@ impl ModelScheduler {
         let fleet = self.fleet();
         // A name may also be the id of a worker at another address.
         let named = fleet.named(address, None);
-        let at_address = named.filter(|engine| engine.address.as_deref() == Some(address));
-        let ranks = Vec::from_iter(at_address.map(|engine| ScheduledRank {
+        let at_address =
+            Vec::from_iter(named.filter(|engine| engine.address.as_deref() == Some(address)));
+        // A decode engine also counts the tokens from its prefill engines as pulled.
+        let is_decode = at_address
+            .iter()
+            .any(|engine| engine.role == Some(Role::Decode));
+        let ranks = Vec::from_iter(at_address.iter().map(|engine| ScheduledRank {
             dp_rank: engine.stream.dp_rank.0,
             engine: engine.id,
         }));
@@ -189,10 +200,17 @@ impl ModelScheduler {
             let Some(metrics) = metrics else {
                 return;
             };
-            metrics.load.for_each_reading(ranks, |engines, reading| {
-                all.scheduler.record_reading(now, engines, reading);
-                all.statistics.record_reading(now, engines, reading);
-            });
+            metrics
+                .load
+                .for_each_reading(ranks, |engines, mut reading| {
+                    // The counter is the sum of all ranks, so it tells nothing about one of them.
+                    if engines.len() == at_address.len() && !is_decode {
+                        reading =
+                            reading.with_pulled_tokens(metrics.pulls.map(|pulls| pulls.tokens));
+                    }
+                    all.scheduler.record_reading(now, engines, reading);
+                    all.statistics.record_reading(now, engines, reading);
+                });
         });
     }
 
@@ -210,10 +228,15 @@ impl ModelScheduler {
             self.engines.tick(self);
             let fleet = self.fleet();
             self.check_prefills(&fleet).await;
-            self.with_lock(|all, _| {
+            self.with_lock(|all, now| {
                 all.adopt(&fleet);
+                all.connection_problems
+                    .forget_solved(now, &all.scheduler, &fleet);
                 all.statistics.keep_engines_of(&fleet);
             });
+        } else if !self.engines.current.load().peers.is_empty() {
+            // An idle engine that restarts sends no event, so its lost connections would go unnoticed.
+            self.engines.tick(self);
         }
         self.with_lock(Reservations::tick);
         for warning in self.with_lock(|all, now| all.faults.take_due_warnings(now)) {
@@ -236,8 +259,70 @@ impl ModelScheduler {
     /// Leaves the node's id 0.
     pub(super) fn status(&self) -> v1::ModelSchedule {
         let fleet = self.fleet();
+        let has_pulling_callers = self.has_pulling_callers();
         let (all, now) = self.lock();
-        all.statistics
-            .status(now, &self.key, &all.scheduler, &fleet)
+        let mut status = all
+            .statistics
+            .status(now, &self.key, &all.scheduler, &fleet);
+        status.pull_problems = all.connection_problems.describe();
+        if let Some(pulls) = &mut status.pulls {
+            pulls.accepted = has_pulling_callers;
+        }
+        status
+    }
+}
+
+/// Connections between peers.
+impl ModelScheduler {
+    /// Returns true if a caller has recently accepted pulls. Otherwise no engine needs a connection.
+    pub(crate) fn has_pulling_callers(&self) -> bool {
+        self.last_pulling_call
+            .lock()
+            .is_some_and(|at| at.elapsed() < ACTIVE_TIME)
+    }
+
+    /// Returns the connections to open now. Pass the result of each to [`Self::record_connection`].
+    pub(crate) fn take_connections(&self) -> Vec<ConnectionOrder> {
+        // Each tick reads the fleet.
+        let fleet = self.engines.current.load_full();
+        if fleet.peers.is_empty() {
+            return Vec::new();
+        }
+        let (mut all, now) = self.lock();
+        let mut orders = Vec::new();
+        for connection in all.scheduler.take_connections(now) {
+            match ConnectionOrder::new(&fleet, connection) {
+                Some(order) => orders.push(order),
+                None => {
+                    all.scheduler
+                        .record_connection(now, connection, ConnectionOutcome::Failed);
+                }
+            }
+        }
+        orders
+    }
+
+    pub(crate) fn record_connection(&self, order: &ConnectionOrder, result: ConnectionResult) {
+        let worker = &order.from.worker;
+        let outcome = match result {
+            ConnectionResult::Opened => {
+                self.reservations.lock().connection_problems.remove(worker);
+                ConnectionOutcome::Opened
+            }
+            ConnectionResult::NotSent => ConnectionOutcome::Failed,
+            ConnectionResult::Failed(problem) => {
+                let is_new =
+                    self.with_lock(|all, _| all.connection_problems.add(worker, problem.clone()));
+                if is_new {
+                    let error = problem.message;
+                    let advice = problem.remedy;
+                    tracing::warn!(%worker, error, advice, "peers not connected; retrying");
+                }
+                ConnectionOutcome::Failed
+            }
+        };
+        self.with_scheduler(|scheduler, now| {
+            scheduler.record_connection(now, order.connection, outcome);
+        });
     }
 }

@@ -1,14 +1,14 @@
 //! Turns a call into the scheduler's request and offer, on the node that schedules the model.
 
 use kvindex_proto::v1;
-use kvindex_scheduler::{Candidates, EngineSet, Hint, Offer, Prefix, Request};
+use kvindex_scheduler::{Candidates, EngineSet, Hint, HostPrefixes, Offer, Prefix, Request};
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::candidates::{ListId, ResolvedSet};
 use super::engines::ModelEngines;
 use super::fleet::ModelFleet;
-use super::matches::PromptMatches;
+use super::matches::{PromptMatches, host_prefixes};
 use super::messages::{PromptBlocks, RequestTerms, Submission, SubmittedPrompt};
 use super::response::ResponseDraft;
 use crate::access::Claimant;
@@ -62,6 +62,10 @@ pub(super) fn prepare(
     }
 
     let freshness = engines.node.index_freshness();
+    let pullable = match &submission.prompt {
+        Some(prompt) => look_up_sources(engines, fleet, &terms, prompt),
+        None => HostPrefixes::default(),
+    };
     let answer = match submission.prompt {
         Some(prompt) => look_up(engines, fleet, &chosen, prompt, terms.adapter.as_deref()),
         None => PromptAnswer::default(),
@@ -87,6 +91,7 @@ pub(super) fn prepare(
         offer: Offer::new(candidates)
             .with_excluded(chosen.excluded)
             .with_unseen_caches(unseen_caches)
+            .with_host_prefixes(pullable)
             .with_matches(matches.unwrap_or_default()),
         blocks: answer.blocks,
         draft: ResponseDraft {
@@ -108,6 +113,25 @@ fn avoid(candidates: &Candidates, excluded: &mut EngineSet, unwanted: &EngineSet
     if !left.difference(candidates.prefill_engines()).is_empty() {
         *excluded = with_unwanted;
     }
+}
+
+/// Returns what each source has of a prompt on its host tier. The index is asked only if the request may pull.
+fn look_up_sources(
+    engines: &ModelEngines,
+    fleet: &ModelFleet,
+    terms: &RequestTerms,
+    prompt: &SubmittedPrompt,
+) -> HostPrefixes {
+    // Nothing tells whether two engines' adapters of one name are equal.
+    if !terms.accepts_pulls || terms.adapter.is_some() || fleet.peers.sources.is_empty() {
+        return HostPrefixes::default();
+    }
+    let ModelEngines { node, key, .. } = engines;
+    let lengths = node
+        .index()
+        .internal()
+        .host_lengths(&key.tenant, &key.model, &prompt.keys);
+    host_prefixes(fleet, &lengths.unwrap_or_default())
 }
 
 fn look_up(

@@ -45,6 +45,7 @@ pub(super) struct PlausibleReport {
     pub(super) output_tokens: u32,
     pub(super) first_token: Option<Duration>,
     pub(super) per_token: Option<Duration>,
+    pub(super) cached_tokens: Option<u32>,
 }
 
 impl PlausibleReport {
@@ -56,6 +57,7 @@ impl PlausibleReport {
             output_tokens: limit.bound(report.output_tokens, report.sequences),
             first_token: None,
             per_token: None,
+            cached_tokens: None,
         };
         match evidence {
             // It has generated all its output since it was scheduled.
@@ -76,6 +78,10 @@ impl PlausibleReport {
             let longest = age + MAX_TIME_BEFORE_SCHEDULING;
             plausible.first_token = report.first_token.filter(|time| *time <= longest);
             plausible.per_token = report.per_token.filter(|time| *time <= age);
+        }
+        // The count can make a source rest.
+        if evidence.is_some_and(|evidence| evidence.standing == Standing::Scheduled) {
+            plausible.cached_tokens = report.cached_tokens;
         }
         plausible
     }
@@ -106,6 +112,7 @@ mod tests {
             lease: AGE,
             first_token: Some(time),
             per_token: Some(time),
+            cached_tokens: Some(0),
             finished: None,
         }
     }
@@ -118,6 +125,7 @@ mod tests {
             output_tokens: 8192,
             first_token: Some(AGE),
             per_token: Some(AGE),
+            cached_tokens: Some(0),
         };
         for limit in [None, Some(4096), Some(u32::MAX)].map(LengthLimit) {
             let plausible = PlausibleReport::new(&report(8192, AGE), limit, Some(SCHEDULED));
@@ -146,6 +154,7 @@ mod tests {
             let plausible = PlausibleReport::new(&report(1, AGE), LengthLimit(None), evidence);
             assert_eq!((plausible.first_token, plausible.per_token), (None, None));
             assert_eq!(plausible.state, RequestState::Ended(Ending::Cancelled));
+            assert_eq!(plausible.cached_tokens, None);
         }
     }
 }

@@ -15,6 +15,7 @@ use tokio::sync::watch;
 
 use super::claim_faults::{ClaimFault, ClaimFaults};
 use super::claims::{ClaimOrigin, ClaimOutcome, Claims};
+use super::connections::ConnectionProblems;
 use super::expiries::Expiries;
 use super::fleet::ModelFleet;
 use super::messages::{PromptBlocks, Report, RequestState, SchedulerReply};
@@ -62,6 +63,7 @@ pub(super) struct Reservations {
     pub(super) scheduler: Scheduler,
     pub(super) statistics: ScheduleStatistics,
     pub(super) faults: ClaimFaults,
+    pub(super) connection_problems: ConnectionProblems,
     /// The open requests that have an engine.
     claims: Claims,
     /// Until this time, another node counts as scheduling the model.
@@ -406,7 +408,7 @@ impl Reservations {
             if let Some(prompt) = prompt.upgrade()
                 && let Some(placement) = self.scheduler.placement(prompt.id)
             {
-                next.push((prompt, placement.prefill));
+                next.push((prompt, *placement.plan.first()));
             }
         }
         self.prefills
@@ -539,6 +541,9 @@ impl Reservations {
             }
             self.record_placement(now, report, &plausible, placement);
         }
+        if let Some(tokens) = plausible.cached_tokens {
+            self.scheduler.record_cached_tokens(now, id, tokens);
+        }
         if plausible.output_tokens > 0 {
             self.scheduler
                 .record_output(now, id, plausible.output_tokens);
@@ -583,7 +588,8 @@ impl Reservations {
         if let Some(time) = plausible.first_token
             && !open.has_first_token
         {
-            self.statistics.record_first_token(placement.prefill, time);
+            self.statistics
+                .record_first_token(*placement.plan.first(), time);
         }
         open.has_first_token |= report.first_token.is_some();
         if matches!(open.stage, RequestStage::Prefilled) {
@@ -647,6 +653,9 @@ impl Reservations {
             }
         }
         self.scheduler.tick(now);
+        for report in self.scheduler.take_pull_reports() {
+            self.statistics.record_pull(&report);
+        }
         self.review_claims(now);
         self.dispatch(now);
     }

@@ -3,7 +3,7 @@
 
 use kvindex_proto::v1;
 use kvindex_scheduler::{
-    Candidate, Ending, EngineId, EngineReading, Offer, Placement, Request, RequestId,
+    Candidate, Ending, EngineId, EngineReading, Offer, Placement, Plan, Request, RequestId,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use std::time::Duration;
 use super::TICK;
 use super::claim_faults::ClaimFault;
 use super::messages::{
-    EngineName, NamedPlacement, POLL_INTERVAL, PromptBlocks, Report, RequestState, SchedulerReply,
+    NamedPlacement, POLL_INTERVAL, PromptBlocks, Report, RequestState, SchedulerReply,
 };
 use super::offer::PreparedRequest;
 use super::progress::{HashBudget, HashUse};
@@ -121,11 +121,7 @@ impl Rig {
 
     fn report_at(&mut self, id: u64, state: RequestState, engine: EngineId) {
         let named = NamedPlacement {
-            prefill: EngineName {
-                name: "engine".into(),
-                dp_rank: 0,
-            },
-            decode: None,
+            steps: vec![v1::ReservedStep::new(v1::StepKind::Serve, "engine", 0)],
             cached_tokens: 0,
         };
         let report = Report {
@@ -139,9 +135,10 @@ impl Rig {
             lease: LEASE,
             first_token: None,
             per_token: None,
+            cached_tokens: None,
             finished: None,
         };
-        let placement = Placement::new(engine);
+        let placement = Placement::new(Plan::serve(engine));
         let claimant = Claimant::default();
         if self.all.allow_report(self.now, &claimant, &report) {
             self.all

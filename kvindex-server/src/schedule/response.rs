@@ -2,7 +2,7 @@
 
 use arc_swap::ArcSwap;
 use kvindex_proto::v1;
-use kvindex_scheduler::{Assignment, Decision, EngineId, Target};
+use kvindex_scheduler::{Assignment, Decision, EngineId, Step, Target};
 use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,6 +10,7 @@ use std::time::Duration;
 use super::fleet::ModelFleet;
 use super::matches::PromptMatches;
 use super::other_engines::OtherEngine;
+use super::plans::step_kind;
 use super::statistics::schedule_reason;
 use crate::node::api_trust_state;
 
@@ -66,13 +67,10 @@ impl ResponseDraft {
 
     fn assigned(&self, assignment: &Assignment) -> v1::ScheduleResponse {
         let fleet = self.fleet.load();
-        let describe_target = |target: Target| v1::ScheduledEngine {
-            cached_tokens: target.cached.all.into(),
-            backlog_tokens: target.backlog_tokens,
-            ..self.describe(&fleet, target.engine)
-        };
-        let engine = describe_target(assignment.prefill);
-        let decode = assignment.decode.map(describe_target);
+        let puller = assignment.plan.first();
+        let steps = assignment.plan.steps();
+        let plan =
+            Vec::from_iter(steps.filter_map(|step| self.describe_step(&fleet, puller, &step)));
         let fallbacks = assignment
             .fallbacks
             .iter()
@@ -80,22 +78,48 @@ impl ResponseDraft {
 
         let mut response = self.response.clone();
         let reservation = response.reservation.get_or_insert_default();
-        reservation.worker_id.clone_from(&engine.worker_id);
-        reservation.dp_rank = engine.dp_rank;
-        reservation.cached_tokens = engine.cached_tokens;
-        if let Some(decode) = &decode {
-            reservation.decode_worker_id.clone_from(&decode.worker_id);
-            reservation.decode_dp_rank = decode.dp_rank;
-        }
+        reservation.plan = plan.iter().map(v1::ReservedStep::from).collect();
+        reservation.cached_tokens = puller.cached.all.into();
         v1::ScheduleResponse {
-            engine: Some(engine),
-            decode,
+            plan,
             fallbacks: fallbacks.collect(),
             reason: schedule_reason(assignment.reason).into(),
             best_match_tokens: assignment.best_match.into(),
             waited_ms: millis(assignment.waited),
             ..response
         }
+    }
+
+    /// Returns `None` for a pull that the fleet does not allow. The scheduler plans no such pull, but a wrong one would
+    /// change a completion, so it is checked where its address is read.
+    fn describe_step(
+        &self,
+        fleet: &ModelFleet,
+        puller: &Target,
+        step: &Step<&Target>,
+    ) -> Option<v1::PlanStep> {
+        let target = *step.engine();
+        let pull = match step {
+            Step::Pull(pull) => {
+                let source = fleet.peers.source_for(puller.engine, target.engine)?;
+                Some(v1::PullSource {
+                    host: source.address.host.clone(),
+                    port: source.address.port.into(),
+                    tokens: pull.tokens.into(),
+                })
+            }
+            Step::Prefill(_) | Step::Decode(_) | Step::Serve(_) => None,
+        };
+        let engine = v1::ScheduledEngine {
+            cached_tokens: target.cached.all.into(),
+            backlog_tokens: target.backlog_tokens,
+            ..self.describe(fleet, target.engine)
+        };
+        Some(v1::PlanStep {
+            kind: step_kind(step).into(),
+            engine: Some(engine),
+            pull,
+        })
     }
 
     fn describe(&self, fleet: &ModelFleet, id: EngineId) -> v1::ScheduledEngine {

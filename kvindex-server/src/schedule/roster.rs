@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use super::candidates::ResolvedSet;
 use super::messages::ModelKey;
+use super::peers::DefinedPeer;
 use crate::node::{Node, RegisteredWorker};
 
 /// One data-parallel rank of a worker.
@@ -27,6 +28,8 @@ pub(crate) struct FleetEngine {
     pub(super) role: Option<Role>,
     pub(super) group: Option<Arc<str>>,
     pub(super) registration: Registration,
+    /// `None` if the definition allows no pulls.
+    pub(super) peer: Option<Arc<DefinedPeer>>,
 }
 
 impl FleetEngine {
@@ -102,6 +105,7 @@ impl Roster {
                     role: spec.role.as_deref().map(|role| Role::of_label(Some(role))),
                     group: spec.pd_group.as_deref().map(Arc::from),
                     registration: worker.registration,
+                    peer: DefinedPeer::of(&worker.definition, dp_rank).map(Arc::new),
                 });
             }
         }

@@ -2,13 +2,17 @@
 
 use hashbrown::HashMap;
 use kvindex_proto::v1;
-use kvindex_scheduler::{Assignment, EngineId, EngineReading, Reason, Scheduler};
+use kvindex_scheduler::{
+    Assignment, EngineId, EngineReading, PullReport, Reason, Scheduler, Step, Target,
+};
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use std::collections::VecDeque;
 use std::time::Duration;
 
 use super::fleet::{FleetEngine, ModelFleet};
 use super::messages::ModelKey;
+use super::plans::step_kind;
+use super::pull_statistics::PullStatistics;
 
 const LAST_DECISIONS: usize = 20;
 /// Weight of a request in its engine's mean time to first token.
@@ -36,6 +40,7 @@ pub(super) struct ScheduleStatistics {
     pub(super) overflows: u64,
     /// Requests whose hashes did not fit into the node's budget.
     pub(super) unfollowed: u64,
+    pulls: PullStatistics,
     first_token_ms: HashMap<EngineId, f64>,
     /// The time of each engine's last reading, if that showed no request.
     read_idle_at: HashMap<EngineId, Duration>,
@@ -62,6 +67,7 @@ impl Default for ScheduleStatistics {
             shed: 0,
             overflows: 0,
             unfollowed: 0,
+            pulls: PullStatistics::default(),
             first_token_ms: HashMap::new(),
             read_idle_at: HashMap::new(),
             decisions: VecDeque::new(),
@@ -94,6 +100,10 @@ impl ScheduleStatistics {
         self.per_token.observe(time.as_secs_f64());
     }
 
+    pub(super) fn record_pull(&mut self, report: &PullReport) {
+        self.pulls.record(report);
+    }
+
     /// Records the metrics of an engine with these ranks.
     pub(super) fn record_reading(
         &mut self,
@@ -111,13 +121,14 @@ impl ScheduleStatistics {
     }
 
     pub(super) fn keep_engines_of(&mut self, fleet: &ModelFleet) {
+        self.pulls.keep_engines_of(fleet);
         self.first_token_ms
             .retain(|engine, _| fleet.get(*engine).is_some());
         self.read_idle_at
             .retain(|engine, _| fleet.get(*engine).is_some());
     }
 
-    /// Describes a model's scheduler. Leaves the node's id 0. O(engines).
+    /// Describes a model's scheduler. Leaves the node's id 0, and lists no problems. O(engines).
     pub(super) fn status(
         &self,
         now: Duration,
@@ -130,6 +141,9 @@ impl ScheduleStatistics {
         let backlogs = engines
             .clone()
             .map(|engine| (engine.id, scheduler.load(engine.id).backlog_tokens));
+        let engines = Vec::from_iter(
+            engines.map(|engine| self.describe_engine(now, scheduler, fleet, engine)),
+        );
         v1::ModelSchedule {
             tenant: key.tenant.clone(),
             model: key.model.clone(),
@@ -140,10 +154,9 @@ impl ScheduleStatistics {
             queue_bytes: queue.bytes as u64,
             queue_overflows: queue.overflows + self.overflows,
             shed_requests: self.shed,
-            pulls: None,
-            engines: engines
-                .map(|engine| self.describe_engine(scheduler, engine))
-                .collect(),
+            pull_problems: Vec::new(),
+            pulls: self.pulls.describe_model(scheduler, &engines),
+            engines,
             decisions: self
                 .decisions
                 .iter()
@@ -177,7 +190,13 @@ impl ScheduleStatistics {
             .is_some_and(|read_at| now < *read_at + IDLE_READING_LIFETIME)
     }
 
-    fn describe_engine(&self, scheduler: &Scheduler, engine: &FleetEngine) -> v1::EngineSchedule {
+    fn describe_engine(
+        &self,
+        now: Duration,
+        scheduler: &Scheduler,
+        fleet: &ModelFleet,
+        engine: &FleetEngine,
+    ) -> v1::EngineSchedule {
         let load = scheduler.load(engine.id);
         v1::EngineSchedule {
             worker_id: engine.stream.worker.to_string(),
@@ -193,7 +212,7 @@ impl ScheduleStatistics {
             occupancy: load.occupancy,
             slowness: load.slowness,
             first_token_ms: self.first_token_ms.get(&engine.id).copied(),
-            peer: None,
+            peer: self.pulls.describe_engine(now, scheduler, fleet, engine.id),
         }
     }
 }
@@ -201,23 +220,30 @@ impl ScheduleStatistics {
 impl PastDecision {
     fn describe(&self, now: Duration, fleet: &ModelFleet) -> v1::ScheduleDecision {
         let assignment = &self.assignment;
-        let stream = fleet
-            .get(assignment.prefill.engine)
-            .map(|engine| &engine.stream);
+        let steps = assignment.plan.steps();
         v1::ScheduleDecision {
             age_ms: now.saturating_sub(self.at).as_millis() as u64,
-            worker_id: stream
-                .map(|stream| stream.worker.to_string())
-                .unwrap_or_default(),
-            dp_rank: stream.map_or(0, |stream| stream.dp_rank.0),
+            plan: steps.map(|step| describe_step(fleet, &step)).collect(),
             reason: schedule_reason(assignment.reason).into(),
             prompt_tokens: self.prompt_tokens.into(),
-            cached_tokens: assignment.prefill.cached.all.into(),
+            cached_tokens: assignment.plan.first().cached.all.into(),
             best_match_tokens: assignment.best_match.into(),
-            backlog_tokens: assignment.prefill.backlog_tokens,
+            backlog_tokens: assignment.plan.first().backlog_tokens,
             waited_ms: assignment.waited.as_millis() as u32,
         }
     }
+}
+
+fn describe_step(fleet: &ModelFleet, step: &Step<&Target>) -> v1::ReservedStep {
+    let mut described = v1::ReservedStep::new(step_kind(step), "", 0);
+    if let Some(engine) = fleet.get(step.engine().engine) {
+        described.worker_id = engine.stream.worker.to_string();
+        described.dp_rank = engine.stream.dp_rank.0;
+    }
+    if let Step::Pull(pull) = step {
+        described.pulled_tokens = pull.tokens.into();
+    }
+    described
 }
 
 /// Converts the reason for a decision to the protocol's.
@@ -231,6 +257,7 @@ pub(crate) fn schedule_reason(reason: Reason) -> v1::ScheduleReason {
         Reason::Random => v1::ScheduleReason::Random,
         Reason::RoundRobin => v1::ScheduleReason::RoundRobin,
         Reason::LengthBucket => v1::ScheduleReason::LengthBucket,
+        Reason::Pull => v1::ScheduleReason::Pull,
         // Only a gateway's own scheduler gives this reason.
         Reason::ConversationHash => v1::ScheduleReason::Unspecified,
         _ => v1::ScheduleReason::Unspecified,

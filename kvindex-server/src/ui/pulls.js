@@ -1,6 +1,6 @@
 // Shows the pulls of prefixes between engines: their outcomes, and each engine's part in them. Hidden without peer tiers.
 
-import { NOT_MEASURED, byId, compact, count, el, isMeasured, modelKey, modelName, number, percent, row, setText, time, updateChildren, withCode } from "./draw.js";
+import { NOT_MEASURED, byId, compact, count, el, isMeasured, modelKey, modelName, number, percent, row, setText, someNames, time, updateChildren, withCode } from "./draw.js";
 import { nameOf } from "./schedule.js";
 
 const MAX_MODELS = 4;
@@ -22,9 +22,11 @@ export function drawPulls(schedules) {
   const shown = engines.slice(0, MAX_ENGINES).map((engine) => ({ key: nameOf(engine), name: nameOf(engine), peer: engine.peer }));
   updateChildren(byId("pull-engines"), shown, engineRow);
 
+  const unused = models.filter((model) => !model.pulls.accepted).map(modelName);
   const notes = [];
+  if (unused.length > 0) notes.push(`No recent request for ${someNames(unused, MAX_MODELS)} has allowed a pull, for example because of --no-pulls.`);
   if (models.length > MAX_MODELS) notes.push(`These are the busiest of ${models.length} models.`);
-  if (engines.length > MAX_ENGINES) notes.push(`These are ${MAX_ENGINES} of ${number(engines.length)} engines; resting and unconnected ones come first.`);
+  if (engines.length > MAX_ENGINES) notes.push(`These are ${MAX_ENGINES} of ${number(engines.length)} engines; those that are no source or lack connections come first.`);
   setText("pull-note", notes.join(" "));
 
   const problems = models.flatMap((model) => model.pull_problems).slice(0, MAX_PROBLEMS);
@@ -34,7 +36,7 @@ export function drawPulls(schedules) {
 const allPulls = ({ done, slow, failed, unknown }) => done + slow + failed + unknown;
 
 function urgency(peer) {
-  if (isMeasured(peer.rest_ms)) return 2;
+  if (!peer.is_source || isMeasured(peer.rest_ms)) return 2;
   return peer.connected_peers < peer.peers ? 1 : 0;
 }
 
@@ -50,11 +52,16 @@ function modelSection({ name, pulls }) {
   return el("div", {}, el("h3", {}, name), el("div.tiles", {}, tiles.map(tile)));
 }
 
+function sourceState(peer) {
+  if (!peer.is_source) return el("span.state.suspect", {}, "unavailable");
+  if (isMeasured(peer.rest_ms)) return el("span.state.rebuilding", {}, `rests for ${time(peer.rest_ms)}`);
+  return el("span.state.live", {}, "available");
+}
+
 function engineRow({ name, peer }) {
-  const state = isMeasured(peer.rest_ms) ? el("span.state.rebuilding", {}, `rests for ${time(peer.rest_ms)}`) : "no";
   return row(
     ["engine", "", el("span.id", {}, name)],
-    ["resting", "", state],
+    ["as a source", "", sourceState(peer)],
     ["connected to", ".num", `${number(peer.connected_peers)} of ${count(peer.peers, "peer")}`],
     ["pulls from it", ".num", compact(peer.source_pulls)],
     ["failed or slow", peer.bad_source_pulls > 0 ? ".num.failed" : ".num", compact(peer.bad_source_pulls)],

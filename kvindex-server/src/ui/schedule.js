@@ -43,10 +43,17 @@ const engineRow = (engine) =>
     ["slowness", ".num", engine.slowness.toFixed(1)],
     ["first token", ".num", engine.first_token_ms === null ? "-" : time(Math.round(engine.first_token_ms))]);
 
+/** Returns the engine of a plan with one step, or else all steps: "pull 4,000 tokens from a → serve at b". */
+function planText(plan) {
+  if (plan.length === 1) return nameOf(plan[0]);
+  const stepText = (step) => (step.kind === "pull" ? `pull ${compact(step.pulled_tokens)} tokens from ${nameOf(step)}` : `${step.kind} at ${nameOf(step)}`);
+  return plan.map(stepText).join(" → ");
+}
+
 const decisionRow = (decision) =>
   row(
     ["request", "", `${time(decision.age_ms)} ago`],
-    ["engine", "", nameOf(decision)],
+    ["engines", "", planText(decision.plan)],
     ["why", "", decision.reason.replaceAll("_", " ")],
     ["prompt tokens", ".num", compact(decision.prompt_tokens)],
     ["cached", ".num", compact(decision.cached_tokens)],

@@ -176,7 +176,8 @@ async fn scheduled_request_counts_once_if_its_call_was_late_or_repeated() {
     }
     // In place of the first call, it has chosen an engine itself.
     reservations.push(json!({
-        "request_id": 4, "model": "llama", "worker_id": "a", "prompt_tokens": 40, "unmatched": "index_unavailable",
+        "request_id": 4, "model": "llama", "plan": [{"kind": "serve", "worker_id": "a"}], "prompt_tokens": 40,
+        "unmatched": "index_unavailable",
     }));
     for reservation in reservations.iter().chain(&reservations) {
         let end = json!({"reservation": reservation, "state": "ended", "cached_tokens": 10});

@@ -50,8 +50,8 @@ async fn scheduled_and_announced_prompts_count_up_to_the_longest_sequence() {
     })
     .await;
     wait::until("an announced prompt is cut", async || {
-        let reservation = json!({"request_id": fastrand::u32(1..), "model": "m", "worker_id": "w",
-            "prompt_tokens": 4_000_000});
+        let reservation = json!({"request_id": fastrand::u32(1..), "model": "m",
+            "plan": [{"kind": "serve", "worker_id": "w"}], "prompt_tokens": 4_000_000});
         report(&node, &reservation, "sent").await;
         wait::equal(backlog_of(&node, &reservation).await, Some(50_000))
     })

@@ -56,7 +56,9 @@ async fn schedule(node: &TestNode, names: &[&str]) -> Value {
 async fn wait_until_chosen(node: &TestNode, id: &str) {
     wait::until(format!("{id} can be chosen"), async || {
         let response = schedule(node, &[id]).await;
-        wait::satisfies(response, |response| response["engine"]["worker_id"] == id)
+        wait::satisfies(response, |response| {
+            response["plan"][0]["engine"]["worker_id"] == id
+        })
     })
     .await;
 }
@@ -69,7 +71,10 @@ async fn sleeping_engine_is_skipped_from_the_first_request_on_until_it_wakes() {
     wait_until_asleep(&node, &sleeper).await;
     for names in [&[][..], &["a", "b"]].repeat(10) {
         let response = schedule(&node, names).await;
-        assert_eq!(response["engine"]["worker_id"], "b", "{response}");
+        assert_eq!(
+            response["plan"][0]["engine"]["worker_id"], "b",
+            "{response}"
+        );
     }
     let refusal = schedule(&node, &["a"]).await.to_string();
     assert!(refusal.contains("asleep"), "{refusal}");
@@ -90,7 +95,7 @@ async fn metrics_that_the_node_cannot_read_exclude_no_engine() {
         let mut node = TestNode::start().await;
         let mut engine = start_engine(&mut node, "a", ASLEEP).await;
         wait_until_asleep(&node, &engine).await;
-        assert!(schedule(&node, &["a"]).await["engine"].is_null());
+        assert!(schedule(&node, &["a"]).await["plan"][0].is_null());
         fault(&mut engine);
         wait_until_chosen(&node, "a").await;
         assert!(!state_of(&node, &engine).await.unwrap().readable);

@@ -68,5 +68,6 @@ mod ingest_rig;
 mod ingest_standby;
 mod ingest_without_replay;
 mod net_listeners;
+mod pulls;
 mod recorded_engines;
 mod static_workers;

@@ -85,8 +85,8 @@ class AsyncClient(RouteReports):
     def announce(
         self, model: str, worker_id: str, prompt_tokens: int, **more: Any
     ) -> Reservation:
-        """Tells the scheduler about a request whose engine the caller has chosen. Does not wait. `more`: fields of
-        the message `Reservation`."""
+        """Tells the scheduler about a request whose engine the caller has chosen. Does not wait. `more`: `dp_rank`,
+        and fields of the message `Reservation`. For a pair, give its `plan`, which replaces `worker_id`."""
         return announce(
             self._scheduling.reporter,
             model=model,

@@ -63,7 +63,8 @@ class Client(RouteReports):
         self, prompt: query_pb2.Prompt, candidates: Candidates = (), **more: Any
     ) -> Reservation:
         """Chooses and reserves an engine. Waits while the request is in the queue, and never raises. `more`: fields of
-        `ScheduleRequest`, such as `conversation`, `streamed`, `priority`, `flow`, `sheddable` and `sequences`."""
+        `ScheduleRequest`, such as `conversation`, `streamed`, `priority`, `flow`, `sheddable`, `sequences` and
+        `accepts_pulls`."""
         with ScheduleCall(self._scheduling) as call:
             call.begin(prompt, candidates, more)
             while not call.is_done:
@@ -77,8 +78,8 @@ class Client(RouteReports):
     def announce(
         self, model: str, worker_id: str, prompt_tokens: int, **more: Any
     ) -> Reservation:
-        """Tells the scheduler about a request whose engine the caller has chosen. Does not wait. `more`: fields of
-        the message `Reservation`."""
+        """Tells the scheduler about a request whose engine the caller has chosen. Does not wait. `more`: `dp_rank`,
+        and fields of the message `Reservation`. For a pair, give its `plan`, which replaces `worker_id`."""
         return announce(
             self._scheduling.reporter,
             model=model,

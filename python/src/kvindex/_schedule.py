@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import threading
 import time
+from collections.abc import Sequence
 from typing import Any, Optional, Union
 
 import grpc
@@ -141,7 +142,7 @@ class Reservation:
     """
 
     def __init__(self, reporter: Reporter) -> None:
-        #: The engines and the reason; empty if no node has chosen.
+        #: The plan and the reason; empty if no node has chosen.
         self.choice = schedule_pb2.ScheduleResponse()
         #: Why no node has chosen.
         self.unknown: Optional[Unknown] = None
@@ -154,11 +155,42 @@ class Reservation:
         self._began = time.monotonic()
         self._record: Optional[schedule_pb2.Reservation] = None
         self._first_token_ms: Optional[float] = None
+        self._cached_tokens: Optional[int] = None
+
+    @property
+    def plan(self) -> Sequence[schedule_pb2.PlanStep]:
+        """One `serve` step, or a `prefill` and a `decode` step. A `pull` step may come first."""
+        return self.choice.plan
 
     @property
     def engine(self) -> schedule_pb2.ScheduledEngine:
-        """The engine that computes the prompt."""
-        return self.choice.engine
+        """The engine that computes the prompt. Without prefill and decode engines, it also responds."""
+        for step in self.plan:
+            if step.kind != schedule_pb2.STEP_KIND_PULL:
+                return step.engine
+        return schedule_pb2.ScheduledEngine()
+
+    @property
+    def responder(self) -> schedule_pb2.ScheduledEngine:
+        """The engine that generates the response."""
+        return self.plan[-1].engine if self else schedule_pb2.ScheduledEngine()
+
+    def kv_transfer_params(self) -> Optional[dict[str, Any]]:
+        """Returns the field `kv_transfer_params` that makes `engine` do the plan's pull; `None` without a pull.
+
+        Only a call with `accepts_pulls=True` gets pulls. Send the field to no other engine. Remove it from your
+        clients' requests, because it lets them make an engine connect to any host.
+        """
+        if not self or not self.plan[0].HasField("pull"):
+            return None
+        source = self.plan[0].pull
+        return {
+            "remote_kv_source": {
+                "kv_request_id": f"kvindex-{secrets.token_hex(8)}",
+                "remote_host": source.host,
+                "remote_port": source.port,
+            }
+        }
 
     def first_token(self) -> None:
         """Reports that the first token of a streamed response has just arrived. Further calls do nothing."""
@@ -166,8 +198,10 @@ class Reservation:
             self._first_token_ms = self._elapsed_ms()
             self.prefilled()
 
-    def prefilled(self) -> None:
-        """Reports that the prefill engine of a pair has just answered."""
+    def prefilled(self, cached_tokens: Optional[int] = None) -> None:
+        """Reports that the prefill engine of a pair has just answered. Its `cached_tokens` outrank those given to
+        `end`, because a decode engine may count all tokens as cached."""
+        self._learn_cached_tokens(cached_tokens)
         self._report("prefilled", is_open=True)
 
     def set_output_tokens(self, tokens: int) -> None:
@@ -176,7 +210,8 @@ class Reservation:
         self._progress.output_tokens = tokens
 
     def end(self, cached_tokens: Optional[int] = None, output_tokens: int = 0) -> None:
-        """Ends the request, with its response's `cached_tokens` for `hits` and its number of generated tokens."""
+        """Ends the request, with its response's `cached_tokens` and its number of generated tokens. The
+        `cached_tokens` count in `hits`, and tell the scheduler whether a pull has worked."""
         if self._record is None:
             return
         self._output_tokens = output_tokens or self._output_tokens
@@ -185,7 +220,8 @@ class Reservation:
         token_ms = None
         if self._first_token_ms is not None and steps > 1:
             token_ms = (self._elapsed_ms() - self._first_token_ms) / (steps - 1)
-        self._report("ended", cached_tokens=cached_tokens, token_ms=token_ms)
+        self._learn_cached_tokens(cached_tokens)
+        self._report("ended", token_ms=token_ms)
 
     def cancel(self) -> None:
         """Ends a request that was not sent, or that the engine refused for the request's own fault."""
@@ -196,7 +232,7 @@ class Reservation:
         self._report("failed")
 
     def __bool__(self) -> bool:
-        return self.choice.HasField("engine")
+        return bool(self.plan)
 
     def __enter__(self) -> Reservation:
         return self
@@ -214,6 +250,10 @@ class Reservation:
         # A forgotten request must not be renewed for ever.
         self.end()
 
+    def _learn_cached_tokens(self, tokens: Optional[int]) -> None:
+        if self._cached_tokens is None:
+            self._cached_tokens = tokens
+
     def _elapsed_ms(self) -> float:
         return 1000 * (time.monotonic() - self._began)
 
@@ -227,6 +267,7 @@ class Reservation:
                 reservation=record,
                 state=name,
                 first_token_ms=first_token_ms,
+                cached_tokens=self._cached_tokens,
                 output_tokens=self._output_tokens,
                 **more,
             )
@@ -239,7 +280,13 @@ def _new_lease() -> dict[str, Any]:
     return {"request_id": secrets.randbits(64) or 1, "lease_ms": _LEASE_MS}
 
 
-def announce(reporter: Reporter, **fields: Any) -> Reservation:
+def announce(
+    reporter: Reporter, worker_id: str, dp_rank: int = 0, **fields: Any
+) -> Reservation:
+    serve = schedule_pb2.ReservedStep(
+        kind=schedule_pb2.STEP_KIND_SERVE, worker_id=worker_id, dp_rank=dp_rank
+    )
+    fields.setdefault("plan", [serve])
     reservation = Reservation(reporter)
     reservation._record = schedule_pb2.Reservation(**_new_lease(), **fields)
     reservation._report("sent", is_open=True)
@@ -333,7 +380,7 @@ class ScheduleCall:
         self._scheduling.learn_speed(prompt, response.prefill_tokens_per_s)
         if self._engines is not None:
             self._engines._learn_id(response)
-        if response.HasField("engine"):
+        if response.plan:
             self.reservation.choice = response
             self.reservation._record = response.reservation
             self.reservation._report("sent", is_open=True)

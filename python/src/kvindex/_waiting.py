@@ -154,7 +154,7 @@ class WaitLists:
         if future is None:
             with self._lock:
                 is_abandoned = decision.request_id in self._abandoned
-            if is_abandoned and decision.response.HasField("engine"):
+            if is_abandoned and decision.response.plan:
                 self._cancel(decision.response.reservation)
             return
         if decision.HasField("response"):

@@ -34,8 +34,8 @@ class Engine:
     model_files = tools.MODEL_FILES
     template_flags = ("--chat-template", HERE / "chat_template.jinja")
 
-    def __init__(self, *flags, ranks=1, events=None, env=None):
-        self.host = "127.0.0.1"
+    def __init__(self, *flags, host="127.0.0.1", ranks=1, events=None, env=None):
+        self.host = host
         self.port = next(ports)
         self.address = f"{self.host}:{self.port}"
         self.ranks = ranks
@@ -88,7 +88,7 @@ class Engine:
         """Returns the prompt tokens that were cached, and all prompt tokens, by the engine's own counters."""
         return [web.metric(self.address, series) for series in self.token_counters]
 
-    def register(self, node, event_port=None, *, replay=True):
+    def register(self, node, event_port=None, *, replay=True, flags=()):
         """Registers the engine by its address. `event_port` is that of a relay, which may come without `replay`."""
         sockets = []
         if event_port:
@@ -98,15 +98,28 @@ class Engine:
                 if replay
                 else []
             )
-        node.command("register", self.worker_id, "--address", self.address, *sockets)
+        return node.command(
+            "register", self.worker_id, "--address", self.address, *sockets, *flags
+        )
 
 
 class Vllm(Engine):
-    """vLLM with the plugin in vllm_plugin/ in place of the model. It has a second model name and a LoRA adapter."""
+    """vLLM with the plugin in vllm_plugin/ in place of the model. It has a second model name and a LoRA adapter.
+
+    `connector` is one of rig/connectors.py. The answers depend on the model's path, `--revision` and `--dtype`.
+    """
 
     kind = "vllm"
     tool = tools.VLLM
     token_counters = "vllm:prefix_cache_hits_total", "vllm:prefix_cache_queries_total"
+
+    def __init__(self, *flags, connector=None, env=None, **options):
+        self.connector = connector
+        if connector:
+            flags = *flags, "--kv-transfer-config", json.dumps(connector.config)
+            env = connector.env | (env or {})
+            options["host"] = connector.host
+        super().__init__(*flags, env=env, **options)
 
     def start(self):
         adapter = self.owner.folder / "adapter"
@@ -171,6 +184,26 @@ class Vllm(Engine):
 
     def running_requests(self):
         return web.metric(self.address, "vllm:num_requests_running")
+
+    def computed_tokens(self):
+        """Returns the prompt tokens that the engine has computed itself."""
+        return self._tokens("prompt_tokens_by_source", "local_compute")
+
+    def received_tokens(self):
+        """Returns the prompt tokens whose KV came through the connector."""
+        return self._tokens("prompt_tokens_by_source", "external_kv_transfer")
+
+    def pulled_tokens(self):
+        """Returns the prompt tokens whose KV came from a peer's host tier."""
+        return self._tokens("prompt_tokens_cached_by_source", "p2p")
+
+    def _tokens(self, counter, source):
+        labels = f'engine="0",model_name="{MODEL}",source="{source}"'
+        return web.metric(self.address, f"vllm:{counter}_total{{{labels}}}")
+
+    def erase_block(self, position):
+        """Erases the KV of the last request's block at this position. The engine still takes it for cached."""
+        self.call("/collective_rpc", {"method": "erase_block", "args": [str(position)]})
 
     def fail_paths(self, statuses):
         """Answers the paths that end with a key with its status. Replaces the earlier faults."""
@@ -281,3 +314,24 @@ class Sglang(Engine):
 
     def running_requests(self):
         return sum(rank["num_running_reqs"] for rank in self.call("/v1/loads")["loads"])
+
+
+class SglangHalf(Sglang):
+    """SGLang with the role `prefill` or `decode`. Needs `tools.MOONCAKE`, which moves the KV over TCP."""
+
+    def __init__(self, role):
+        super().__init__(
+            *("--disaggregation-mode", role),
+            *("--disaggregation-transfer-backend", "mooncake_tcp"),
+            *("--disaggregation-bootstrap-port", next(ports)),
+            # The default needs CUDA.
+            *("--disaggregation-decode-retraction-backup", "cpu_tensor"),
+        )
+
+    def launch(self, *arguments, env):
+        for_mooncake = {
+            "PYTHONPATH": f"{env['PYTHONPATH']}:{tools.MOONCAKE.folder}",
+            "LD_LIBRARY_PATH": tools.MOONCAKE.library_path,
+            "SGLANG_HOST_IP": self.host,
+        }
+        super().launch(*arguments, env=env | for_mooncake)

@@ -15,7 +15,7 @@ from kvindex import _schedule, word
 report = _schedule.Reporter.report
 
 def print_and_report(self, progress, **options):
-    if not options["is_open"] and progress.reservation.worker_id:
+    if not options["is_open"] and progress.reservation.plan:
         end = {
             "state": word(progress, "state"),
             "has_first_token": progress.HasField("first_token_ms"),

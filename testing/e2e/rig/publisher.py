@@ -38,8 +38,8 @@ class Publisher:
         socket.bind(f"tcp://127.0.0.1:{next(ports)}")
         return socket
 
-    def register(self, node, model, addresses=None):
-        """Registers the engines as `engine-0`, `engine-1` and so on, and returns these ids."""
+    def register(self, node, model, addresses=None, **fields):
+        """Registers the engines as `engine-0`, `engine-1` and so on, with these further fields. Returns the ids."""
         ids = [f"engine-{number}" for number in range(self.engines)]
         for engine, worker_id in enumerate(ids):
             stream = {
@@ -49,7 +49,7 @@ class Publisher:
             worker = {"worker_id": worker_id, "model": model, "streams": [stream]}
             if addresses:
                 worker["address"] = addresses[engine]
-            node.change("/v1/workers", worker)
+            node.change("/v1/workers", worker | fields)
         return ids
 
     def publish(self):

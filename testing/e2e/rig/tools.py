@@ -261,6 +261,12 @@ MOONCAKE = Tool(
     debian=("libibverbs1", "libnl-3-200", "libnl-route-3-200", "libnuma1"),
     wheels=("mooncake-transfer-engine-non-cuda==0.3.13.post1",),
 )
+# vLLM's transfers between engines. The wheel is made for CUDA, and moves host memory without it.
+NIXL = Tool(
+    "nixl",
+    wheels=("nixl==1.5.2", "nixl-cu12==1.5.2"),
+    without=("nixl-cu13", "numpy", "torch"),
+)
 PROMETHEUS = Tool("prometheus", debian=("prometheus",))
 SCHEMATHESIS = Tool(
     "schemathesis",

@@ -180,9 +180,9 @@ impl Gateway {
         let Decision::Assigned(assignment) = decision else {
             unreachable!("no simulated request is sheddable");
         };
-        let engine = assignment.prefill.engine.index();
+        let engine = assignment.plan.first().engine.index();
         let placed = &network.case.orders[order];
-        let cached_tokens = u64::from(assignment.prefill.cached.all);
+        let cached_tokens = u64::from(assignment.plan.first().cached.all);
         let form = if placed.is_streamed() {
             ResponseForm::Streamed
         } else {

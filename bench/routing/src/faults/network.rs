@@ -233,7 +233,9 @@ impl<'a> Network<'a> {
                     }
                     self.replies.push_back((call, Reply::Served));
                 }
-                EngineEvent::Stored { .. } | EngineEvent::Removed(_) => {}
+                EngineEvent::Stored { .. }
+                | EngineEvent::Removed(_)
+                | EngineEvent::HostTierChanged { .. } => {}
             }
         }
     }

@@ -148,6 +148,19 @@ impl Fleet {
         }
     }
 
+    /// Returns the share of an engine's work that goes into prompts, with a perfect cache.
+    pub(super) fn prefill_share(&self, load: &Load) -> f64 {
+        let spec = &self.base;
+        let mut prefill_s = 0.0;
+        let mut decode_s = 0.0;
+        for (request, cached) in load.requests.iter().zip(load.ideal_matches()) {
+            let generated = request.output as f64 * f64::from(request.client.choices);
+            prefill_s += spec.prefill_s(request.tokens) - spec.prefill_s(cached);
+            decode_s += generated * (spec.token_s + spec.context_s * request.tokens as f64);
+        }
+        prefill_s / (prefill_s + decode_s)
+    }
+
     pub(super) fn describe(&self) -> String {
         let spec = &self.base;
         let mut text = format!(

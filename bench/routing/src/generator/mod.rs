@@ -7,6 +7,7 @@ pub(crate) mod clients;
 pub(crate) mod dice;
 pub(crate) mod fleet;
 pub(crate) mod load;
+pub(crate) mod transfers;
 pub mod variation;
 
 use std::ops::RangeInclusive;
@@ -236,12 +237,12 @@ impl Draft {
             Pacing::Closed => self.closed_traffic(level),
         };
         let member = |engine| Member {
-            spec: self.fleet.spec(engine),
             joins_at_s: if engine < self.fleet.early_engines() {
                 0.0
             } else {
                 JOIN * traffic.measured.end
             },
+            ..Member::from_start(self.fleet.spec(engine))
         };
         let fleet = (0..self.fleet.engines).map(member).collect();
         Scenario {

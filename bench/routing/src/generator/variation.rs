@@ -3,7 +3,7 @@
 use super::dice::Dice;
 use super::load::Load;
 use crate::client::{Delivery, Lookup};
-use crate::scenario::{Conditions, Scenario, SpeedChange, Telemetry};
+use crate::scenario::{Conditions, EngineChange, FleetChange, Scenario, Telemetry};
 use crate::trace::{Request, block_count};
 
 /// A difference from the scenario of a seed.
@@ -177,10 +177,10 @@ fn add_embeddings(load: &mut Load, dice: &mut Dice) {
 
 /// Changes the first engine, at a share of the run's duration.
 fn change_speed(scenario: &mut Scenario<'_>, at: f64, slowness: f64) {
-    scenario.speed_changes.push(SpeedChange {
+    scenario.changes.push(FleetChange {
         at_s: at * scenario.traffic.measured.end,
         engine: 0,
-        slowness,
+        change: EngineChange::Slowness(slowness),
     });
 }
 
@@ -204,10 +204,10 @@ fn add_noise(scenario: &mut Scenario<'_>) {
     let mut at_s = 0.0;
     while at_s < scenario.traffic.measured.end {
         at_s += dice.exponential(1.0);
-        scenario.speed_changes.push(SpeedChange {
+        scenario.changes.push(FleetChange {
             at_s,
             engine: dice.below(scenario.fleet.len()),
-            slowness: dice.scale(0.6..1.6),
+            change: EngineChange::Slowness(dice.scale(0.6..1.6)),
         });
     }
 }

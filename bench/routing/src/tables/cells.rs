@@ -45,9 +45,9 @@ pub enum Extent {
 #[derive(Clone, Copy)]
 pub(super) struct Cell<'a> {
     bench: &'a Bench,
-    trace: &'a Trace,
-    fleet: &'static str,
-    setup: Setup,
+    pub(super) trace: &'a Trace,
+    pub(super) fleet: &'static str,
+    pub(super) setup: Setup,
     runs: u64,
 }
 
@@ -90,11 +90,7 @@ impl<'a> Cell<'a> {
                 trace.name,
                 small.cache_blocks
             );
-            let cache_blocks = if trace.requests[0].session.is_some() {
-                4000
-            } else {
-                8000
-            };
+            let cache_blocks = if trace.has_sessions() { 4000 } else { 8000 };
             let large = Setup {
                 cache_blocks,
                 ..small
@@ -173,7 +169,7 @@ impl<'a> Cell<'a> {
     }
 
     fn goodput(self, routing: Routing) -> Goodput {
-        let (low, mut high, runs) = if self.trace.requests[0].session.is_some() {
+        let (low, mut high, runs) = if self.trace.has_sessions() {
             (1.0, 40.0, 2)
         } else {
             (0.2, 6.0, 1)

@@ -36,8 +36,8 @@ impl Joined {
         let joins_at_s = JOIN * scenario.traffic.measured.end;
         let new_engine = scenario.fleet.len();
         scenario.fleet.push(Member {
-            spec: draft.fleet.spec(0),
             joins_at_s,
+            ..Member::from_start(draft.fleet.spec(0))
         });
         let engines = scenario.fleet.len();
         let run = scenario.run(Routing::Scheduler);

@@ -4,6 +4,7 @@ pub mod cells;
 pub mod faults;
 pub mod joining;
 pub mod no_node;
+pub mod pulls;
 pub mod saturation;
 pub mod scenarios;
 pub mod variations;

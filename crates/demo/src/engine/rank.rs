@@ -129,7 +129,7 @@ impl RankTask {
                         let _ = prompt.cached_tokens.send(saved);
                     }
                 }
-                EngineEvent::Finished(_) => {}
+                EngineEvent::Finished(_) | EngineEvent::HostTierChanged { .. } => {}
             }
         }
         self.events.publish(batch);

@@ -1,14 +1,20 @@
 //! A simulated engine that schedules steps like vLLM: one token of each answer, then chunks of prompts in order of
-//! arrival, within a budget of tokens. An [`ModelSpec`] has its sizes and speeds.
+//! arrival, within a budget of tokens. A [`ModelSpec`] has its sizes and speeds. Engines with a host tier pull from each
+//! other over a [`PeerNetwork`].
 
 mod cache;
+mod host;
+mod network;
 mod spec;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 pub use cache::BlockCache;
-pub use spec::{AnswerMemory, ModelSpec, Stages};
+pub use host::PullTotals;
+use host::{HostTier, Load, NextStage, PullEnd, PullOrder};
+pub use network::PeerNetwork;
+pub use spec::{AnswerMemory, HostTierSpec, ModelSpec, Stages};
 
 /// Growing answers take the memory for at most this many steps at once, so that blocks are not evicted much too early.
 const MAX_STEPS_AHEAD: u64 = 64;
@@ -24,10 +30,19 @@ pub struct Job {
     pub output: u64,
     /// The prompt's full blocks, as in [`BlockCache`].
     pub blocks: Arc<[u64]>,
-    /// Whether a prefill engine has computed the prompt, so that it takes no time here.
+    /// Whether a prefill engine has computed the prompt, so that only its last token is computed here.
     pub is_transferred: bool,
     /// Whether the cached blocks are announced again, as in vLLM's full report mode.
     pub reports_hit: bool,
+    /// The engine from whose host tier it should pull, by its number in the [`PeerNetwork`].
+    pub source: Option<usize>,
+}
+
+impl Job {
+    /// Returns the most blocks that can save computation.
+    fn usable_blocks(&self, block_tokens: u64) -> usize {
+        (saved_tokens(self.tokens, self.blocks.len(), block_tokens) / block_tokens) as usize
+    }
 }
 
 /// Returns the tokens of a prompt that need no computation if `blocks` are cached. The last token is always computed,
@@ -44,7 +59,7 @@ pub enum EngineEvent {
     FirstToken {
         /// The request's number.
         request: usize,
-        /// Prompt tokens that were cached.
+        /// Prompt tokens that were cached, loaded or pulled.
         saved: u64,
     },
     /// The request with this number has left the engine.
@@ -58,17 +73,26 @@ pub enum EngineEvent {
     },
     /// These blocks were evicted.
     Removed(Vec<u64>),
+    /// The host tier has got new blocks. The other events are about the device.
+    HostTierChanged {
+        /// The new blocks.
+        stored: Vec<u64>,
+        /// The blocks that were evicted for them.
+        evicted: Vec<u64>,
+    },
 }
 
 /// What an engine's `/metrics` shows.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Metrics {
-    /// Requests in the queue.
+    /// Requests in the queue, also those that wait for a pull or a load.
     pub waiting: u64,
     /// Requests that have started.
     pub running: u64,
     /// Share of the memory that running requests use.
     pub usage: f64,
+    /// Its pulls so far.
+    pub pulls: PullTotals,
 }
 
 /// A request in the engine.
@@ -82,6 +106,11 @@ impl Sequence {
     /// Returns the tokens that must be computed before the next one is generated.
     fn tokens(&self) -> u64 {
         self.job.tokens + self.generated
+    }
+
+    /// Returns true if a prefill engine has sent its KV, and no preemption has discarded that.
+    fn has_transferred_kv(&self) -> bool {
+        self.job.is_transferred && self.generated == 0
     }
 }
 
@@ -106,10 +135,18 @@ struct Steps {
     each_s: f64,
 }
 
+impl Steps {
+    /// Returns the number of steps up to the one that runs at this time.
+    fn count_until(self, time: f64) -> u64 {
+        (((time - self.start) / self.each_s).ceil() as u64).clamp(1, self.count)
+    }
+}
+
 /// State of an engine. All times are simulated seconds.
 pub struct EngineModel {
     spec: ModelSpec,
     cache: BlockCache,
+    host: Option<HostTier>,
     waiting: VecDeque<Sequence>,
     prefills: VecDeque<Prefill>,
     /// By their last step and their number.
@@ -120,6 +157,8 @@ pub struct EngineModel {
     added_blocks: usize,
     steps_done: u64,
     current: Option<Steps>,
+    /// Without current steps: when a pull or a load ends.
+    idle_until: f64,
     events: Vec<EngineEvent>,
 }
 
@@ -130,6 +169,9 @@ impl EngineModel {
         Self {
             spec,
             cache: BlockCache::new(spec.cache_blocks),
+            host: spec
+                .host_tier
+                .map(|tier| HostTier::new(tier, spec.block_tokens)),
             waiting: VecDeque::new(),
             prefills: VecDeque::new(),
             answers: BTreeMap::new(),
@@ -138,6 +180,7 @@ impl EngineModel {
             added_blocks: 0,
             steps_done: 0,
             current: None,
+            idle_until: f64::INFINITY,
             events: Vec::new(),
         }
     }
@@ -153,13 +196,21 @@ impl EngineModel {
         self.cache.prefix(blocks)
     }
 
+    /// Returns the number of leading blocks of a prompt that the host tier has.
+    #[must_use]
+    pub fn host_prefix(&self, blocks: &[u64]) -> usize {
+        self.host.as_ref().map_or(0, |host| host.prefix(blocks))
+    }
+
     /// Returns the current load.
     #[must_use]
     pub fn metrics(&self) -> Metrics {
+        let host = self.host.as_ref();
         Metrics {
-            waiting: self.waiting.len() as u64,
+            waiting: (self.waiting.len() + host.map_or(0, HostTier::load_count)) as u64,
             running: self.running() as u64,
             usage: self.cache.usage(),
+            pulls: host.map(HostTier::totals).unwrap_or_default(),
         }
     }
 
@@ -193,6 +244,9 @@ impl EngineModel {
     pub fn abort(&mut self, now: f64, number: usize) {
         self.waiting
             .retain(|sequence| sequence.job.number != number);
+        if let Some(load) = self.host.as_mut().and_then(|host| host.abort_load(number)) {
+            self.release_load(&load);
+        }
         let is_aborted = |prefill: &Prefill| prefill.sequence.job.number == number;
         if let Some(position) = self.prefills.iter().position(is_aborted)
             && let Some(prefill) = self.prefills.remove(position)
@@ -210,19 +264,44 @@ impl EngineModel {
 
     /// Ends the current steps with the one that runs at `now`, because the requests have changed.
     fn plan_again(&mut self, now: f64) {
-        match &mut self.current {
-            Some(steps) => {
-                steps.count =
-                    (((now - steps.start) / steps.each_s).ceil() as u64).clamp(1, steps.count);
-            }
-            None => self.begin_steps(now),
+        if self.current.is_some() {
+            self.wake_at(now);
+        } else {
+            self.begin_steps(now);
         }
     }
 
-    /// Returns the time for [`end_steps`](Self::end_steps); infinite if the engine is idle.
+    /// Makes the engine look at its queue again, after the step that runs at this time.
+    fn wake_at(&mut self, time: f64) {
+        match &mut self.current {
+            Some(steps) => steps.count = steps.count_until(time),
+            None => self.idle_until = self.idle_until.min(time),
+        }
+    }
+
+    /// Returns the end of the step that runs at `now`, or `now` if there is none.
+    fn step_ends_at(&self, now: f64) -> f64 {
+        self.current.map_or(now, |steps| {
+            steps.start + steps.count_until(now) as f64 * steps.each_s
+        })
+    }
+
+    fn take_pull_orders(&mut self) -> Vec<PullOrder> {
+        let orders = self.host.as_mut().map(HostTier::take_orders);
+        orders.unwrap_or_default()
+    }
+
+    fn begin_pull(&mut self, order: PullOrder, end: PullEnd) {
+        if let Some(host) = &mut self.host {
+            host.begin_pull(order, end);
+        }
+        self.wake_at(end.at);
+    }
+
+    /// Returns the time for [`end_steps`](Self::end_steps); infinite if the engine has no request.
     #[inline]
     pub fn next_time(&self) -> f64 {
-        self.current.map_or(f64::INFINITY, |steps| {
+        self.current.map_or(self.idle_until, |steps| {
             steps.start + steps.count as f64 * steps.each_s
         })
     }
@@ -260,6 +339,9 @@ impl EngineModel {
         let request = sequence.job.number;
         if sequence.generated == 0 {
             self.events.push(EngineEvent::FirstToken { request, saved });
+            if let Some(host) = &mut self.host {
+                host.record_first_token(request);
+            }
         }
         let tokens_left = sequence.job.output.saturating_sub(sequence.generated + 1);
         if self.spec.stages == Stages::Prefill || tokens_left == 0 {
@@ -278,6 +360,9 @@ impl EngineModel {
     }
 
     fn begin_steps(&mut self, now: f64) {
+        if let Some(host) = &mut self.host {
+            self.events.extend(host.end_pulls(now));
+        }
         let answers_before = self.answers.len();
         while !self.grow_answers(1) {
             self.preempt();
@@ -288,7 +373,7 @@ impl EngineModel {
         let mut budget = self.spec.step_tokens - answers;
         let mut seconds = self.spec.step_s;
         let mut prompts = 0;
-        while budget > 0 && (prompts < self.prefills.len() || may_admit && self.admit()) {
+        while budget > 0 && (prompts < self.prefills.len() || may_admit && self.admit(now)) {
             seconds += self.compute_chunk(prompts, &mut budget);
             prompts += 1;
         }
@@ -307,6 +392,10 @@ impl EngineModel {
                 each_s: seconds * self.spec.slowness,
             }
         });
+        self.idle_until = f64::INFINITY;
+        if let Some(host) = &self.host {
+            self.wake_at(host.next_end(now));
+        }
     }
 
     /// Takes the memory for steps without a prompt. Returns their number, or `None` if there is no answer.
@@ -355,37 +444,89 @@ impl EngineModel {
         self.waiting.push_front(answer.sequence);
     }
 
-    /// Starts the first waiting request. Returns false if there is none, or no place or memory for it.
-    fn admit(&mut self) -> bool {
+    /// Starts the first request that waits for no pull or load, and the pulls and loads of those before it. Returns
+    /// false if there is none, or no place or memory for it.
+    fn admit(&mut self, now: f64) -> bool {
         if self.running() >= self.spec.places {
             return false;
         }
-        let Some(sequence) = self.waiting.front() else {
+        if let Some(load) = self
+            .host
+            .as_mut()
+            .and_then(|host| host.take_ended_load(now))
+        {
+            // Other requests may have cached some of its blocks meanwhile, so it takes its memory anew.
+            self.release_load(&load);
+            self.waiting.push_front(load.sequence);
+            return self.begin_prefill(0, load.to_blocks);
+        }
+        let mut position = 0;
+        while let Some(sequence) = self.waiting.get_mut(position) {
+            let on_device = self.cache.prefix(&sequence.job.blocks);
+            let next_stage = match &mut self.host {
+                Some(host) if !sequence.has_transferred_kv() => {
+                    host.next_stage(&mut sequence.job, on_device)
+                }
+                _ => NextStage::Prefill,
+            };
+            match next_stage {
+                NextStage::Prefill => return self.begin_prefill(position, 0),
+                NextStage::Wait => position += 1,
+                NextStage::Load(on_host) => {
+                    let Some(sequence) = self.take_with_memory(position) else {
+                        return false;
+                    };
+                    if let Some(host) = &mut self.host {
+                        host.begin_load(now, sequence, on_device..on_host);
+                    }
+                }
+            }
+        }
+        false
+    }
+
+    /// Reserves the memory of a waiting request, and takes it from the queue. Returns `None` if there is not enough.
+    fn take_with_memory(&mut self, position: usize) -> Option<Sequence> {
+        let sequence = &self.waiting[position];
+        let all = self.blocks_of(sequence);
+        let evicted = self.cache.reserve(&sequence.job.blocks, all)?;
+        self.announce_evictions(evicted);
+        self.waiting.remove(position)
+    }
+
+    /// Starts a waiting request whose first `loaded_blocks` have come from the host tier. Returns false if there is no
+    /// memory for it.
+    fn begin_prefill(&mut self, position: usize, loaded_blocks: usize) -> bool {
+        let Some(sequence) = self.take_with_memory(position) else {
             return false;
         };
         let job = &sequence.job;
         let stored_blocks = self.cache.prefix(&job.blocks);
-        let Some(evicted) = self.cache.reserve(&job.blocks, self.blocks_of(sequence)) else {
-            return false;
-        };
-        let saved = saved_tokens(job.tokens, stored_blocks, self.spec.block_tokens);
-        let reported_blocks = if job.reports_hit { stored_blocks } else { 0 };
-        let blocks = job.blocks[..reported_blocks].to_vec();
-        self.announce_evictions(evicted);
-        if !blocks.is_empty() {
+        let cached_blocks = stored_blocks.max(loaded_blocks);
+        let saved = saved_tokens(job.tokens, cached_blocks, self.spec.block_tokens);
+        if job.reports_hit && stored_blocks > 0 {
             self.events.push(EngineEvent::Stored {
-                blocks,
+                blocks: job.blocks[..stored_blocks].to_vec(),
                 parent: None,
             });
         }
-        let started = |sequence| Prefill {
+        let computed = if sequence.has_transferred_kv() {
+            job.tokens.saturating_sub(1)
+        } else {
+            saved
+        };
+        self.prefills.push_back(Prefill {
             sequence,
             saved,
-            computed: saved,
+            computed,
             stored_blocks,
-        };
-        self.prefills.extend(self.waiting.pop_front().map(started));
+        });
         true
+    }
+
+    fn release_load(&mut self, load: &Load) {
+        let held = &load.sequence.job.blocks[..load.from_blocks];
+        self.cache.release(held, self.blocks_of(&load.sequence));
     }
 
     fn announce_evictions(&mut self, blocks: Vec<u64>) {
@@ -413,11 +554,10 @@ impl EngineModel {
                 parent: known.last().copied(),
             });
         }
-        if job.is_transferred {
-            0.0
-        } else {
-            self.spec.prefill_s(*computed) - self.spec.prefill_s(before)
+        if let Some(host) = &mut self.host {
+            self.events.extend(host.store(blocks));
         }
+        self.spec.prefill_s(*computed) - self.spec.prefill_s(before)
     }
 
     /// Returns the blocks that a request takes when it starts.

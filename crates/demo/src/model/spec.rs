@@ -1,5 +1,11 @@
 //! The sizes and speeds of a simulated engine.
 
+/// The model of [`ModelSpec::new`] has this many bytes of KV for each token, and a step reads them in these seconds.
+const REFERENCE_TOKEN_BYTES: f64 = 256.0 * 1024.0;
+const REFERENCE_CONTEXT_S: f64 = 25e-9;
+/// Bytes a second from the host's memory to the device. Assumes two GPUs with PCIe 5.
+const LOAD_BYTES_PER_S: f64 = 87e9;
+
 /// The stages of a request that an engine computes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stages {
@@ -19,11 +25,22 @@ pub enum AnswerMemory {
     Growing,
 }
 
+/// The size and speed of a host tier: a second cache in the memory of the engine's machine.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct HostTierSpec {
+    /// Its size in blocks.
+    pub blocks: usize,
+    /// Seconds for loading one token to the device.
+    pub load_token_s: f64,
+}
+
 /// The sizes and speeds of an engine.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct ModelSpec {
     /// Size of the KV cache in blocks.
     pub cache_blocks: usize,
+    /// Its host tier. Without one, it neither pulls nor is a source.
+    pub host_tier: Option<HostTierSpec>,
     /// Tokens in a block.
     pub block_tokens: u64,
     /// The stages that it computes.
@@ -52,6 +69,7 @@ impl ModelSpec {
     pub fn new(cache_blocks: usize, block_tokens: u64, stages: Stages) -> Self {
         Self {
             cache_blocks,
+            host_tier: None,
             block_tokens,
             stages,
             answer_memory: AnswerMemory::Reserved,
@@ -59,7 +77,7 @@ impl ModelSpec {
             step_tokens: 8192,
             step_s: 0.012,
             token_s: 55e-6,
-            context_s: 25e-9,
+            context_s: REFERENCE_CONTEXT_S,
             attention_position: 32_768.0,
             slowness: 1.0,
         }
@@ -69,6 +87,25 @@ impl ModelSpec {
     #[must_use]
     pub fn with_slowness(self, slowness: f64) -> Self {
         Self { slowness, ..self }
+    }
+
+    /// Returns the same engine with a host tier that is `factor` times as large as its KV cache.
+    #[must_use]
+    pub fn with_host_tier(self, factor: f64) -> Self {
+        let host_tier = HostTierSpec {
+            blocks: (factor * self.cache_blocks as f64) as usize,
+            load_token_s: self.token_bytes() / LOAD_BYTES_PER_S,
+        };
+        Self {
+            host_tier: Some(host_tier),
+            ..self
+        }
+    }
+
+    /// Returns the bytes of one token's KV. They follow from the time in which a step reads them.
+    #[must_use]
+    pub fn token_bytes(&self) -> f64 {
+        REFERENCE_TOKEN_BYTES * self.context_s / REFERENCE_CONTEXT_S
     }
 
     /// Returns the size of the KV cache in tokens.

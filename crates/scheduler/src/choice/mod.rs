@@ -2,6 +2,7 @@
 
 mod hints;
 mod other_policies;
+mod pulls;
 mod shortlist;
 mod usable;
 
@@ -15,13 +16,18 @@ use crate::estimate::{
 };
 use crate::ledger::{Ledger, Turn};
 use crate::matches::Cached;
+use crate::plan::{Plan, Pull};
 use crate::policy::Policy;
-use crate::queue::{Pending, Plan, PlannedLoad, Plans, Queue, SHEDDING_WAIT, WaitRule};
+use crate::pulls::Pulls;
+use crate::queue::{
+    Destination, Destinations, Pending, PlannedLoad, Queue, SHEDDING_WAIT, WaitRule,
+};
 use crate::request::Hint;
 use crate::role::Role;
 use crate::scheduler::NoEngine;
 use crate::work::{TRANSFER_SHARE, Work};
 pub(crate) use other_policies::OtherPolicies;
+use pulls::{Holders, PricedPull};
 pub(crate) use shortlist::Shortlister;
 use shortlist::{SHORTLIST, sample_of};
 use usable::Usable;
@@ -39,8 +45,9 @@ pub(crate) struct Situation<'a> {
     pub(crate) estimator: &'a Estimator,
     pub(crate) shortlister: &'a Shortlister,
     pub(crate) queue: &'a Queue,
-    /// The plans of the requests that are ahead in the queue.
-    pub(crate) ahead: &'a Plans,
+    pub(crate) pulls: &'a Pulls,
+    /// The destinations of the requests that are ahead in the queue.
+    pub(crate) ahead: &'a Destinations,
     pub(crate) wait_rule: WaitRule,
 }
 
@@ -52,8 +59,8 @@ pub(crate) struct Choice {
     pub(crate) must_wait: bool,
     /// The expected time until the engines begin it.
     pub(crate) expected_wait: Duration,
-    pub(crate) plan: Plan,
-    /// The longest match of an engine that can compute the prompt, in tokens.
+    pub(crate) destination: Destination,
+    /// The longest match of an engine that can compute the prompt, in tokens, with what it would pull.
     pub(crate) longest_match: u32,
 }
 
@@ -74,6 +81,7 @@ struct PricedEngine {
     assumed: Cached,
     /// Set if a hint has made `assumed` longer.
     hinted: Option<Reason>,
+    pull: Option<PricedPull>,
 }
 
 /// The matches of an engine without and with its prompts in flight.
@@ -88,7 +96,8 @@ struct InFlight {
 struct Route {
     /// The engine that gets the request first.
     first: usize,
-    decode: Option<usize>,
+    /// The decode engine of a pair.
+    second: Option<usize>,
     cost: Cost,
     must_wait: bool,
     /// Of equal engines, the least recently chosen one wins.
@@ -114,6 +123,8 @@ struct Chooser<'a> {
     costs: CostModel<'a>,
     decode_costs: CostModel<'a>,
     engines: Vec<PricedEngine>,
+    /// The sources of pulls, longest first.
+    holders: Vec<Holders>,
     /// Length of the prefix that counts as cached everywhere, because it deserves another copy.
     popular_tokens: u32,
 }
@@ -135,8 +146,10 @@ impl Choice {
             costs: CostModel::new(ledger, estimator, means),
             decode_costs: CostModel::new(ledger, estimator, decode_means),
             engines: Vec::new(),
+            holders: Vec::new(),
             popular_tokens: 0,
         };
+        chooser.holders = chooser.find_holders();
         // While the fleet is idle, a copy would only be a miss.
         let may_copy = means.is_in_use;
         let is_large = computing.len() + usable.decode.len() > SHORTLIST;
@@ -157,9 +170,12 @@ impl Choice {
             chooser.find_popular_prefix(&computing);
         }
         chooser.apply_hints();
+        chooser.price_pulls();
         let routes = chooser.best_routes(pending.request.fallbacks.saturating_add(1));
-        let (best, others) = routes.split_first().ok_or(NoEngine)?;
-        Ok(chooser.describe(*best, others))
+        let best = *routes.first().ok_or(NoEngine)?;
+        let mut choice = chooser.describe(best);
+        choice.assignment.fallbacks = chooser.into_fallbacks(best, routes);
+        Ok(choice)
     }
 }
 
@@ -182,6 +198,7 @@ impl Chooser<'_> {
         if let Some((_, engines)) = groups.max_by_key(|(cached, _)| cached.all) {
             listed.extend(engines.intersection(computing).first());
         }
+        listed.extend(self.shortlisted_pullers(computing).iter());
         listed.extend(shortlister.last_engines_of(request));
         for hint in self.hints().into_iter().flatten() {
             let (Hint::Sent(engine, _) | Hint::SentOnly(engine, _) | Hint::Agreed(engine)) = hint;
@@ -233,6 +250,7 @@ impl Chooser<'_> {
             cached,
             assumed: cached,
             hinted: None,
+            pull: None,
         }
     }
 
@@ -298,7 +316,7 @@ impl Chooser<'_> {
 
     /// A request with a rival loses its turn if it lets an open engine pass. Only a better match is worth that.
     fn drop_needless_waits(&self, routes: &mut Vec<Route>) {
-        let work_on = |route: &Route| self.usual_work(self.engines[route.first].assumed);
+        let work_on = |route: &Route| self.work_with_pull(&self.engines[route.first]);
         let open = routes.iter().filter(|route| !route.must_wait);
         if let Some(least_work) = open.map(work_on).reduce(f64::min) {
             routes.retain(|route| !route.must_wait || work_on(route) < least_work);
@@ -324,7 +342,7 @@ impl Chooser<'_> {
                     .find(|decoder| group_of(decoder.first) == group_of(position))?;
                 let first_half = self.first_half(position, &self.costs);
                 Some(Route {
-                    decode: Some(decoder.first),
+                    second: Some(decoder.first),
                     cost: first_half.cost + decoder.cost,
                     must_wait: first_half.must_wait || decoder.must_wait,
                     ..first_half
@@ -354,14 +372,15 @@ impl Chooser<'_> {
         let request = &self.pending.request;
         let priced = &self.engines[position];
         let engine = priced.engine;
-        let real_work = estimator
-            .speeds
-            .seconds(engine, Work::of_prompt(request.tokens, priced.cached));
+        let real_work = estimator.speeds.seconds(
+            engine,
+            Work::of_prompt(request.tokens, priced.cached_after_pull()),
+        );
         let must_wait = queue.admission(engine).delays_prompt(wait_rule, real_work);
         let InFlight { from, to } = priced.in_flight;
         let job = PromptJob {
             shared_work: self.usual_work(from) - self.usual_work(to),
-            usual_work: self.usual_work(priced.assumed),
+            usual_work: self.work_with_pull(priced),
             queued_ahead: if must_wait {
                 ahead.at(engine).work
             } else {
@@ -371,7 +390,7 @@ impl Chooser<'_> {
         };
         Route {
             first: position,
-            decode: None,
+            second: None,
             cost: costs.of_prompt(engine, job) + costs.of_engine(engine, request.adapter),
             must_wait,
             last_chosen: self.situation.ledger.engine(engine).last_chosen,
@@ -398,7 +417,7 @@ impl Chooser<'_> {
         let costs = &self.decode_costs;
         Route {
             first: position,
-            decode: None,
+            second: None,
             cost: Cost::fixed(transfer)
                 + self.answer_cost(engine, costs)
                 + costs.of_engine(engine, request.adapter),
@@ -459,46 +478,73 @@ impl Chooser<'_> {
 
 /// The result.
 impl Chooser<'_> {
-    /// `others` are the next best routes.
-    fn describe(&self, route: Route, others: &[Route]) -> Choice {
+    /// Returns a choice without fallbacks.
+    fn describe(&self, route: Route) -> Choice {
         let request = &self.pending.request;
         let chosen = &self.engines[route.first];
-        let is_fallback = |other: &&Route| route.decode.is_none() && other.decode.is_none();
-        let fallbacks = others
-            .iter()
-            .filter(is_fallback)
-            .map(|other| self.engines[other.first].engine);
+        let pull = self.planned_pull(chosen).map(|pull| Pull {
+            source: self.target(pull.source, Cached::default().with_host(pull.prefix_tokens)),
+            tokens: pull.tokens,
+        });
+        let positions = match route.second {
+            Some(second) => Plan::pair(route.first, second),
+            None => Plan::serve(route.first),
+        };
+        let targets = positions.map(|position| {
+            let priced = &self.engines[position];
+            self.target(priced.engine, priced.cached)
+        });
         let assignment = Assignment {
-            prefill: self.target(route.first),
-            decode: route.decode.map(|position| self.target(position)),
-            fallbacks: fallbacks.collect(),
+            plan: targets.with_pull(pull),
+            fallbacks: Vec::new(),
             best_match: self.best_match(),
-            reason: self.reason(chosen),
+            reason: pull.map_or_else(|| self.reason(chosen), |_| Reason::Pull),
             waited: self.situation.now.saturating_sub(self.pending.arrived),
         };
+        let cached = assignment.placement().cached_after_pull();
         let load = PlannedLoad {
             requests: 1,
             sequences: request.sequences.into(),
-            tokens: request.tokens.saturating_sub(chosen.cached.all).into(),
-            work: Work::of_prompt(request.tokens, chosen.cached),
+            tokens: request.tokens.saturating_sub(cached.all).into(),
+            work: Work::of_prompt(request.tokens, cached),
         };
+        let lengths = self
+            .computing_engines()
+            .map(|priced| priced.cached_after_pull().all);
         Choice {
             assignment,
             must_wait: route.must_wait,
             expected_wait: duration(route.cost.wait),
-            plan: Plan {
+            destination: Destination {
                 engine: chosen.engine,
                 load,
             },
-            longest_match: self.longest_match(),
+            longest_match: lengths.max().unwrap_or(0),
         }
     }
 
-    fn target(&self, position: usize) -> Target {
+    /// Returns the next best engines after `best`, which is the first of `routes`.
+    fn into_fallbacks(mut self, best: Route, mut routes: Vec<Route>) -> Vec<EngineId> {
+        let count = self.pending.request.fallbacks;
+        if count == 0 || best.second.is_some() {
+            return Vec::new();
+        }
+        // A fallback gets the request without a pull.
+        if self.engines.iter().any(|priced| priced.pull.is_some()) {
+            self.engines
+                .iter_mut()
+                .for_each(|priced| priced.pull = None);
+            routes = self.best_routes(count.saturating_add(1));
+        }
+        routes.retain(|route| route.first != best.first && route.second.is_none());
+        let engines = routes.iter().map(|route| self.engines[route.first].engine);
+        engines.take(count).collect()
+    }
+
+    fn target(&self, engine: EngineId, cached: Cached) -> Target {
         let Situation {
             ledger, estimator, ..
         } = self.situation;
-        let PricedEngine { engine, cached, .. } = self.engines[position];
         Target {
             engine,
             cached,

@@ -80,8 +80,8 @@ impl Estimator {
     /// Learns from a prompt that an engine has computed.
     pub(crate) fn record_prompt(&mut self, flight: &Flight) {
         let placement = flight.placement;
-        let work = Work::of_prompt(flight.request.tokens, placement.cached);
-        let first_token = self.speeds.overhead() + self.speeds.seconds(placement.prefill, work);
+        let work = Work::of_prompt(flight.request.tokens, placement.cached_after_pull());
+        let first_token = self.speeds.overhead() + self.speeds.seconds(placement.first(), work);
         self.traffic.first_token.add_claim(first_token);
         self.traffic.computed_tokens.add_claim(work.tokens.max(1.0));
     }

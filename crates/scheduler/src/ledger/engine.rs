@@ -336,7 +336,8 @@ impl Engine {
     }
 
     fn bottleneck(&self, reading: EngineReading) -> Bottleneck {
-        if reading.waiting == 0 {
+        // An engine shows a request as waiting while it pulls.
+        if reading.waiting as usize <= self.prefills.pulling() {
             return Bottleneck::None;
         }
         let is_cache_full = reading.kv_usage.is_some_and(|usage| usage >= USABLE_CACHE);

@@ -58,7 +58,7 @@ impl Flight {
 
     /// Returns the time from which `engine` should have the request. The decode engine of a pair gets it last.
     pub(super) fn expected_since(&self, engine: EngineId) -> Option<Duration> {
-        if engine == self.placement.prefill {
+        if engine == self.placement.first() {
             Some(self.reserved_at)
         } else {
             self.prefilled_at

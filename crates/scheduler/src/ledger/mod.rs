@@ -173,6 +173,10 @@ impl Ledger {
         id.index() < self.engines.len()
     }
 
+    pub(crate) fn is_present(&self, id: EngineId) -> bool {
+        self.present.contains(id)
+    }
+
     pub(crate) fn engine(&self, id: EngineId) -> &Engine {
         &self.engines[id.index()]
     }
@@ -250,7 +254,7 @@ impl Ledger {
             engine.add_request(id, &request);
             engine.last_chosen = number;
         }
-        let engine = self.engine_mut(placement.prefill);
+        let engine = self.engine_mut(placement.first());
         engine.prefills.begin(now, id, &request, placement);
         if origin == Origin::Announced || engine.occupancy() > 1.0 || engine.is_shared(now) {
             engine.prefills.discard_sample();
@@ -265,7 +269,7 @@ impl Ledger {
         let context_tokens = u64::from(context_tokens).min(capacity) as u32;
         let turn = Turn {
             request: id,
-            engine: placement.prefill,
+            engine: placement.first(),
             incarnation: engine.incarnation,
             tokens: request.tokens,
             context_tokens,
@@ -299,8 +303,8 @@ impl Ledger {
         placement: Placement,
         origin: Origin,
     ) {
-        let mut engines = placement.engines();
-        if !engines.all(|engine| self.engines[engine.index()].announcements.admit(now)) {
+        let admits = |engine: EngineId| self.engines[engine.index()].announcements.admit(now);
+        if !placement.engines().all(admits) {
             return;
         }
         self.reserve(now, id, request, placement, origin);
@@ -330,7 +334,7 @@ impl Ledger {
         if let Some(flight) = self.flights.get_mut(&id) {
             // The prefill may have counted as ended already.
             let is_first_sign = flight.confirmed_at.is_none()
-                && flight.placement.prefill == engine_id
+                && flight.placement.first() == engine_id
                 && tokens > flight.placement.cached.device;
             if is_first_sign {
                 engine.prefills.record_shown();
@@ -355,16 +359,16 @@ impl Ledger {
         let flight = self.flights.get_mut(&id)?;
         flight.prefilled_at.get_or_insert(now);
         let placement = flight.placement;
-        let engine = self.engine_mut(placement.prefill);
+        let engine = self.engine_mut(placement.first());
         let sample = engine.prefills.end(now, id, max_period);
         if engine.occupancy() > 1.0 || engine.is_shared(now) {
             engine.prefills.discard_sample();
         }
         engine.recent_prompts.record_end(now, id);
-        if placement.decode.is_some() {
+        if placement.plan.is_pair() {
             engine.remove_request(now, id);
         }
-        Some((placement.prefill, sample?))
+        Some((placement.first(), sample?))
     }
 
     pub(crate) fn record_output(&mut self, id: RequestId, output: Output) {
@@ -396,7 +400,7 @@ impl Ledger {
             && flight.confirmed_at.is_none()
             && now > flight.reserved_at + INDEX_DELAY
         {
-            let engine = self.engine_mut(flight.placement.prefill);
+            let engine = self.engine_mut(flight.placement.first());
             engine.prefills.record_missed(id);
         }
         self.unload(now, id, &flight);

@@ -12,6 +12,8 @@ const MAX_PREFILLS: usize = 1024;
 /// A prefill expires when its engine has shown no progress for this long, plus `STALL_FACTOR` times the backlog.
 const STALL_TIME: Duration = Duration::from_secs(2);
 const STALL_FACTOR: u32 = 3;
+/// The longest time that vLLM waits for the source of a pull: 8 s for the lookup, 10 s for the load, 5 s for its abort.
+const PULL_TIMEOUT: Duration = Duration::from_secs(23);
 /// After the index has missed a prompt, it must show this many before requests wait for its word again.
 const PROMPTS_TO_REGAIN_TRUST: u32 = 20;
 
@@ -42,6 +44,8 @@ pub(crate) struct Prefills {
     pub(crate) longest: Work,
     pub(crate) tokens_left: u64,
     pub(crate) sequences: u32,
+    /// The work of all prompts so far.
+    pub(crate) given: Work,
     /// When the engine began the first prompt, or last showed progress.
     advanced_at: Duration,
     /// `None` if the time since the last pause includes anything but the computing of known prompts.
@@ -57,6 +61,7 @@ struct Prefill {
     sequences: u32,
     /// The match, which grows as the index receives blocks.
     cached: Cached,
+    pull: PullState,
     /// Length of the match that shows the prefill's end.
     complete_at: u32,
     /// Length of the longest match that the index can show.
@@ -64,6 +69,15 @@ struct Prefill {
     total: Work,
     urgency: Urgency,
     end: EndSignal,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PullState {
+    None,
+    /// This many tokens beyond the match should arrive.
+    Expected(u32),
+    /// The index has shown more than the engine had, so the match tells what is left to compute.
+    Over,
 }
 
 /// How the end of a prefill becomes known.
@@ -95,7 +109,18 @@ impl BusyPeriod {
 
 impl Prefill {
     fn left(&self) -> Work {
-        Work::of_prompt(self.tokens, self.cached)
+        Work::of_prompt(self.tokens, self.cached_after_pull())
+    }
+
+    fn cached_after_pull(&self) -> Cached {
+        match self.pull {
+            PullState::Expected(tokens) => self.cached.with_pulled(tokens),
+            PullState::None | PullState::Over => self.cached,
+        }
+    }
+
+    fn is_pulling(&self) -> bool {
+        matches!(self.pull, PullState::Expected(_))
     }
 }
 
@@ -116,6 +141,20 @@ impl Prefills {
     pub(super) fn awaiting_index(&self) -> usize {
         let ends = self.list.iter().map(|prefill| prefill.end);
         ends.filter(|end| *end == EndSignal::Index).count()
+    }
+
+    /// Returns the number of prefills that may still wait for their pull.
+    pub(super) fn pulling(&self) -> usize {
+        self.list
+            .iter()
+            .filter(|prefill| prefill.is_pulling())
+            .count()
+    }
+
+    /// Returns true if a prefill has shown no sign of its pull, and its end will be seen.
+    pub(crate) fn awaits_pull(&self, id: RequestId) -> bool {
+        let prefill = self.position(id).map(|position| &self.list[position]);
+        prefill.is_some_and(|prefill| prefill.is_pulling() && prefill.end != EndSignal::Estimate)
     }
 
     pub(super) fn contains(&self, id: RequestId) -> bool {
@@ -149,17 +188,24 @@ impl Prefills {
         } else {
             EndSignal::Estimate
         };
-        if end == EndSignal::Estimate || cached.all > cached.device {
+        let pull = match placement.plan.pull() {
+            Some(pull) => PullState::Expected(pull.tokens),
+            None => PullState::None,
+        };
+        if end == EndSignal::Estimate || cached.all > cached.device || pull != PullState::None {
             self.discard_sample();
         }
+        let total = Work::of_prompt(request.tokens, placement.cached_after_pull());
+        self.given = self.given + total;
         self.list.push(Prefill {
             id,
             tokens: request.tokens,
             sequences: request.sequences,
             cached,
+            pull,
             complete_at,
             visible_tokens: request.prefix.whole_blocks(request.known_tokens),
-            total: Work::of_prompt(request.tokens, cached),
+            total,
             urgency: request.precedence.urgency(),
             end,
         });
@@ -186,6 +232,9 @@ impl Prefills {
                 self.add_up();
             }
             return PrefillProgress::Unchanged;
+        }
+        if prefill.is_pulling() && tokens > prefill.cached.all {
+            prefill.pull = PullState::Over;
         }
         prefill.cached = prefill.cached.map(|before| before.max(tokens));
         self.advanced_at = now;
@@ -271,7 +320,9 @@ impl Prefills {
     }
 
     fn restart_sample(&mut self, now: Duration) {
-        let is_known = |prefill: &Prefill| prefill.end != EndSignal::Estimate;
+        let is_known = |prefill: &Prefill| {
+            prefill.end != EndSignal::Estimate && prefill.pull == PullState::None
+        };
         self.period = self.list.iter().all(is_known).then(|| BusyPeriod::new(now));
     }
 
@@ -299,7 +350,12 @@ impl Prefills {
     ) -> Option<RequestId> {
         let first = self.list.first()?;
         // A short prompt may share its step with a long one, so the whole backlog counts.
-        let limit = STALL_TIME + STALL_FACTOR * time_of(self.left);
+        let mut limit = STALL_TIME + STALL_FACTOR * time_of(self.left);
+        if first.is_pulling() {
+            // It is not this engine's fault if it waits for the source in vain, and then computes those tokens too.
+            let whole = Work::of_prompt(first.tokens, first.cached);
+            limit += PULL_TIMEOUT + STALL_FACTOR * time_of(whole);
+        }
         if first.end == EndSignal::Estimate || now < self.advanced_at + limit {
             return None;
         }
@@ -330,7 +386,8 @@ impl Prefills {
         for prefill in &self.list {
             let left = prefill.left();
             self.left = self.left + left;
-            self.tokens_left += u64::from(prefill.tokens.saturating_sub(prefill.cached.all));
+            let cached = prefill.cached_after_pull();
+            self.tokens_left += u64::from(prefill.tokens.saturating_sub(cached.all));
             self.sequences += prefill.sequences;
             if prefill.end == EndSignal::Estimate {
                 continue;

@@ -62,12 +62,13 @@ impl Ledger {
         self.incomplete_until = now + ANNOUNCEMENT_TIME;
     }
 
-    /// O(requests of these ranks).
+    /// The engine may also have `connecting` requests, which open connections for pulls. O(requests of these ranks).
     pub(crate) fn record_reading(
         &mut self,
         now: Duration,
         ranks: &[EngineId],
         reading: EngineReading,
+        connecting: u32,
     ) {
         let known = EngineSet::from_iter(ranks.iter().copied().filter(|rank| self.exists(*rank)));
         let ranks = Vec::from_iter(known.iter());
@@ -81,7 +82,7 @@ impl Ledger {
         self.check_announcements(now, &ranks, shown);
 
         // The peak, because the metrics may be older than the end of a request.
-        let mut own = 0_u32;
+        let mut own = connecting;
         let mut discounted = 0_u32;
         for rank in &ranks {
             let engine = self.engine_mut(*rank);
@@ -96,6 +97,7 @@ impl Ledger {
                 running: running.div_ceil(rank_count),
                 waiting: waiting.div_ceil(rank_count),
                 kv_usage: usage,
+                ..reading
             },
             surplus: f64::from(surplus) / f64::from(rank_count),
             has_other_clients: surplus > discounted,
@@ -214,7 +216,7 @@ impl Ledger {
         let Some(mut flight) = self.flights.remove(&id) else {
             return;
         };
-        if flight.placement.decode.is_some() && flight.prefilled_at.is_none() {
+        if flight.placement.plan.is_pair() && flight.prefilled_at.is_none() {
             // The prefill of a pair may have ended unseen. The decode engine's metrics will tell.
             flight.prefilled_at = Some(now);
             self.engine_mut(engine).remove_request(now, id);

@@ -1,8 +1,8 @@
-//! The queue: which requests wait (`admission.rs`), in which order (`order.rs`), and for which engines (`plans.rs`).
+//! The queue: which requests wait (`admission.rs`), in which order (`order.rs`), and for which engines (`destinations.rs`).
 
 mod admission;
+mod destinations;
 mod order;
-mod plans;
 
 use foldhash::HashMap;
 use std::cmp::Reverse;
@@ -16,8 +16,8 @@ use crate::policy::Policy;
 use crate::reports::QueueLoad;
 use crate::request::{Precedence, Request, RequestId};
 pub(crate) use admission::{Admission, WaitRule};
+pub(crate) use destinations::{Destination, Destinations, PlannedLoad};
 use order::{Order, OrderKey};
-pub(crate) use plans::{Plan, PlannedLoad, Plans};
 
 /// Memory for the waiting requests: about 7,000 prompts of 100,000 tokens. Further requests do not wait.
 const MAX_BYTES: usize = 32 << 20;
@@ -54,7 +54,10 @@ impl Pending {
 
     /// Returns its memory without the candidates, which many requests share.
     fn bytes(&self) -> usize {
-        let offer_bytes = self.offer.excluded.heap_bytes() + self.offer.matches.heap_bytes();
+        let offer = &self.offer;
+        let offer_bytes = offer.excluded.heap_bytes()
+            + offer.matches.heap_bytes()
+            + offer.host_prefixes.heap_bytes();
         size_of::<Entry>() + TABLE_BYTES + self.request.prefix.heap_bytes() + offer_bytes
     }
 
@@ -76,7 +79,7 @@ pub(crate) struct RequestSize {
 struct Entry {
     pending: Pending,
     key: OrderKey,
-    plan: Plan,
+    destination: Destination,
     bytes: usize,
     /// Whether a short prompt has passed it after its time, and has joined a pile.
     is_passed: bool,
@@ -88,7 +91,7 @@ type EngineKey = (EngineId, Reverse<i32>, OrderKey);
 impl Entry {
     fn engine_key(&self) -> EngineKey {
         let priority = self.pending.request.precedence.priority;
-        (self.plan.engine, Reverse(priority), self.key)
+        (self.destination.engine, Reverse(priority), self.key)
     }
 }
 
@@ -97,8 +100,8 @@ pub(crate) struct Queue {
     entries: HashMap<RequestId, Entry>,
     order: Order,
     deadlines: BTreeSet<(Duration, RequestId)>,
-    plans: Plans,
-    /// The requests by the engine of their plan.
+    destinations: Destinations,
+    /// The requests by the engine of their destination.
     by_engine: BTreeSet<EngineKey>,
     /// The number of requests that share each set of candidates, by its address. Each set counts once in `bytes`.
     candidate_users: HashMap<usize, usize>,
@@ -195,7 +198,7 @@ impl Queue {
         self.overflows += 1;
     }
 
-    pub(crate) fn insert(&mut self, pending: Pending, size: RequestSize, plan: Plan) {
+    pub(crate) fn insert(&mut self, pending: Pending, size: RequestSize, destination: Destination) {
         let precedence = pending.request.precedence;
         let key = OrderKey {
             request_priority: Reverse(precedence.request_priority),
@@ -205,7 +208,7 @@ impl Queue {
         let bytes = pending.bytes();
         self.order.insert(precedence, key, size.tokens);
         self.deadlines.insert((pending.deadline(), pending.id));
-        self.plans.add(plan);
+        self.destinations.add(destination);
         self.bytes += bytes + self.unshared_bytes(&pending);
         *self
             .candidate_users
@@ -214,7 +217,7 @@ impl Queue {
         let entry = Entry {
             pending,
             key,
-            plan,
+            destination,
             bytes,
             is_passed: false,
         };
@@ -227,7 +230,7 @@ impl Queue {
         self.order
             .remove(entry.pending.request.precedence, entry.key);
         self.deadlines.remove(&(entry.pending.deadline(), id));
-        self.plans.remove(entry.plan);
+        self.destinations.remove(entry.destination);
         self.by_engine.remove(&entry.engine_key());
         let address = entry.pending.candidates_address();
         if let Some(users) = self.candidate_users.remove(&address)
@@ -247,32 +250,32 @@ impl Queue {
     pub(crate) fn planned_tokens(&self, id: RequestId) -> u64 {
         self.entries
             .get(&id)
-            .map_or(0, |entry| entry.plan.load.tokens)
+            .map_or(0, |entry| entry.destination.load.tokens)
     }
 
-    pub(crate) fn set_plan(&mut self, id: RequestId, plan: Plan) {
+    pub(crate) fn set_destination(&mut self, id: RequestId, destination: Destination) {
         let Some(entry) = self.entries.get_mut(&id) else {
             return;
         };
         let old_key = entry.engine_key();
-        let old_plan = std::mem::replace(&mut entry.plan, plan);
-        self.plans.remove(old_plan);
-        self.plans.add(plan);
-        if old_plan.engine != plan.engine {
+        let old_destination = std::mem::replace(&mut entry.destination, destination);
+        self.destinations.remove(old_destination);
+        self.destinations.add(destination);
+        if old_destination.engine != destination.engine {
             self.by_engine.remove(&old_key);
             self.by_engine.insert(entry.engine_key());
         }
     }
 
-    /// Returns the most urgent of the requests whose plan is this engine.
+    /// Returns the most urgent of the requests whose destination is this engine.
     pub(crate) fn first_planned_at(&self, engine: EngineId) -> Option<RequestId> {
         let lowest = (engine, Reverse(i32::MAX), OrderKey::FIRST);
         let (planned, _, key) = self.by_engine.range(lowest..).next()?;
         (*planned == engine).then_some(key.id)
     }
 
-    pub(crate) fn plans(&self) -> &Plans {
-        &self.plans
+    pub(crate) fn destinations(&self) -> &Destinations {
+        &self.destinations
     }
 
     /// Returns the first `count` requests.
@@ -299,7 +302,7 @@ impl Queue {
     pub(crate) fn load(&self) -> QueueLoad {
         QueueLoad {
             requests: self.entries.len(),
-            tokens: self.plans.tokens,
+            tokens: self.destinations.tokens,
             bytes: self.bytes,
             overflows: self.overflows,
         }

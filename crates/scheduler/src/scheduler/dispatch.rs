@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{NoEngine, Scheduler, refusal};
 use crate::assignment::Decision;
 use crate::choice::Choice;
-use crate::queue::{Pass, PassCause, Plans, WaitRule};
+use crate::queue::{Destinations, Pass, PassCause, WaitRule};
 use crate::request::RequestId;
 
 /// Number of requests at the front of the queue that a pass prices. Bounds its time, however long the queue is.
@@ -17,7 +17,7 @@ type Decisions = Vec<(RequestId, Result<Decision, NoEngine>)>;
 impl Scheduler {
     /// Prices waiting requests in their order, and assigns those whose best engine takes them.
     pub(super) fn run_pass(&mut self, now: Duration, pass: &Pass, decisions: &mut Decisions) {
-        let mut ahead = Plans::default();
+        let mut ahead = Destinations::default();
         let mut open = Vec::from_iter(pass.opened.iter());
         for id in self.queue.front(FRONT_LENGTH) {
             self.price_again(now, id, &mut ahead, decisions);
@@ -44,12 +44,12 @@ impl Scheduler {
         }
     }
 
-    /// Assigns a waiting request, or adds its new plan to those that are `ahead` of the next requests.
+    /// Assigns a waiting request, or adds its new destination to those that are `ahead` of the next requests.
     fn price_again(
         &mut self,
         now: Duration,
         id: RequestId,
-        ahead: &mut Plans,
+        ahead: &mut Destinations,
         decisions: &mut Decisions,
     ) {
         let Some(pending) = self.queue.get(id) else {
@@ -58,8 +58,8 @@ impl Scheduler {
         let wait_rule = self.queue.wait_rule(now, pending);
         match Choice::new(self.situation(now, ahead, wait_rule), pending) {
             Ok(choice) if choice.must_wait => {
-                ahead.add(choice.plan);
-                self.queue.set_plan(id, choice.plan);
+                ahead.add(choice.destination);
+                self.queue.set_destination(id, choice.destination);
             }
             choice => self.take_from_queue(now, id, choice, decisions),
         }
@@ -93,7 +93,7 @@ impl Scheduler {
     /// Prices a waiting request as one that cannot wait.
     fn choose_now(&self, now: Duration, id: RequestId) -> Result<Choice, NoEngine> {
         let pending = self.queue.get(id).ok_or(NoEngine)?;
-        let situation = self.situation(now, self.queue.plans(), WaitRule::Never);
+        let situation = self.situation(now, self.queue.destinations(), WaitRule::Never);
         Choice::new(situation, pending)
     }
 

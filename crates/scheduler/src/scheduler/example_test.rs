@@ -120,7 +120,11 @@ fn documented_example_has_the_schedulers_numbers() {
         panic!("{decision:?}");
     };
     let [a, b, c] = ENGINES;
-    assert_eq!(assignment.prefill.engine, b, "the page says that B wins");
+    assert_eq!(
+        assignment.plan.first().engine,
+        b,
+        "the page says that B wins"
+    );
     assert_eq!(assignment.reason, Reason::BestMatchBusy);
     assert_eq!(assignment.fallbacks, [c, a]);
 }

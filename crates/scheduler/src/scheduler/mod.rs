@@ -1,6 +1,7 @@
 //! Joins the ledger, the estimate and the queue.
 
 mod dispatch;
+mod pulls;
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,9 +12,11 @@ use crate::candidates::Offer;
 use crate::choice::{Choice, OtherPolicies, Shortlister, Situation};
 use crate::engine_set::{EngineId, EngineSet};
 use crate::estimate::{Estimator, duration};
-use crate::ledger::{Ledger, Origin, Output};
+use crate::ledger::{Flight, Ledger, Origin, Output};
 use crate::matches::Cached;
-use crate::queue::{Admission, Pending, Plans, Queue, RequestSize, SHEDDING_WAIT, WaitRule};
+use crate::plan::Plan;
+use crate::pulls::{Observer, Pulls};
+use crate::queue::{Admission, Destinations, Pending, Queue, RequestSize, SHEDDING_WAIT, WaitRule};
 use crate::reports::{Ending, EngineLoad, EngineReading, QueueLoad};
 use crate::request::{Request, RequestId};
 use crate::work::Work;
@@ -53,6 +56,7 @@ pub struct Scheduler {
     ledger: Ledger,
     estimator: Estimator,
     queue: Queue,
+    pulls: Pulls,
     shortlister: Shortlister,
     other_policies: OtherPolicies,
     aged_at: Duration,
@@ -97,6 +101,8 @@ impl Scheduler {
     /// assert!(scheduler.submit(now, RequestId(1), Request::matched(1000), offer).is_err());
     /// ```
     pub fn remove_engine(&mut self, now: Duration, engine: EngineId) {
+        self.pulls.restart_engine(now, engine);
+        self.set_peer_tier(now, engine, None);
         self.ledger.remove_engine(now, engine);
     }
 
@@ -135,9 +141,10 @@ impl Scheduler {
         self.ledger.set_cache_tokens(engine, tokens);
     }
 
-    /// Forgets an engine's limits and conversations, because it has restarted.
+    /// Forgets an engine's limits, conversations and connections, because it has restarted.
     pub fn record_restart(&mut self, now: Duration, engine: EngineId) {
         self.ledger.restart_engine(now, engine);
+        self.pulls.restart_engine(now, engine);
     }
 
     /// Records that another scheduler is in charge. Call it before each reading for as long as that is so. Its requests
@@ -166,7 +173,12 @@ impl Scheduler {
     /// assert_eq!(scheduler.load(engine).other_requests, 3);
     /// ```
     pub fn record_reading(&mut self, now: Duration, ranks: &[EngineId], reading: EngineReading) {
-        self.ledger.record_reading(now, ranks, reading);
+        let is_connecting = |rank: &&EngineId| self.pulls.peers.is_connecting(**rank);
+        let connecting = ranks.iter().filter(is_connecting).count() as u32;
+        self.ledger.record_reading(now, ranks, reading, connecting);
+        if let Some(tokens) = reading.pulled_tokens {
+            self.pulls.record_counter(now, ranks, tokens);
+        }
     }
 }
 
@@ -186,7 +198,7 @@ impl Scheduler {
     /// # let offer = Offer::new(Arc::new(Candidates::from_iter([Candidate::new(engine)])));
     /// let request = Request::matched(1000).with_queue_timeout(DEFAULT_QUEUE_TIMEOUT);
     /// match scheduler.submit(now, RequestId(1), request, offer)? {
-    ///     Submission::Decided(Decision::Assigned(assignment)) => println!("send to {:?}", assignment.prefill.engine),
+    ///     Submission::Decided(Decision::Assigned(assignment)) => println!("carry out {:?}", assignment.plan),
     ///     Submission::Decided(refusal) => println!("answer with status 429: {refusal:?}"),
     ///     Submission::Waiting => println!("`dispatch` returns the decision later"),
     /// }
@@ -215,7 +227,10 @@ impl Scheduler {
         self.queue.record_arrival(now, pending.request.precedence);
         self.absorb_changes(now);
         let wait_rule = self.queue.wait_rule(now, &pending);
-        let choice = Choice::new(self.situation(now, self.queue.plans(), wait_rule), &pending)?;
+        let choice = Choice::new(
+            self.situation(now, self.queue.destinations(), wait_rule),
+            &pending,
+        )?;
         if pending.request.precedence.is_sheddable && choice.expected_wait > SHEDDING_WAIT {
             return Ok(Submission::Decided(refusal(&choice)));
         }
@@ -236,13 +251,13 @@ impl Scheduler {
                     prefill_time,
                     tokens,
                 },
-                choice.plan,
+                choice.destination,
             );
             return Ok(Submission::Waiting);
         }
         let precedence = pending.request.precedence;
         self.queue
-            .record_passing(now, precedence, choice.plan.engine);
+            .record_passing(now, precedence, choice.destination.engine);
         self.queue.charge(precedence, tokens);
         let decision = self.reserve(now, pending, choice, tokens);
         Ok(Submission::Decided(decision))
@@ -319,8 +334,10 @@ impl Scheduler {
         self.aged_at = now;
         let oldest_match = self.queue.age(now).unwrap_or(now);
         self.ledger.age(now, oldest_match);
-        let queued_for = |engine| self.queue.plans().at(engine).requests;
+        let queued_for = |engine| self.queue.destinations().at(engine).requests;
         self.estimator.age(&self.ledger, elapsed, queued_for);
+        self.pulls
+            .age(Observer::new(now, &self.ledger, &self.estimator));
     }
 }
 
@@ -340,7 +357,7 @@ impl Scheduler {
     fn situation<'a>(
         &'a self,
         now: Duration,
-        ahead: &'a Plans,
+        ahead: &'a Destinations,
         wait_rule: WaitRule,
     ) -> Situation<'a> {
         Situation {
@@ -349,6 +366,7 @@ impl Scheduler {
             estimator: &self.estimator,
             shortlister: &self.shortlister,
             queue: &self.queue,
+            pulls: &self.pulls,
             ahead,
             wait_rule,
         }
@@ -357,7 +375,7 @@ impl Scheduler {
     /// Returns the tokens that an engine will compute for a request: the rest of its prompt, and its answers.
     fn expected_tokens(&self, request: &Request, choice: &Choice) -> u64 {
         let answers = f64::from(request.sequences) * self.estimator.traffic.answer_of(request);
-        choice.plan.load.tokens + answers as u64
+        choice.destination.load.tokens + answers as u64
     }
 
     fn reserve(
@@ -370,13 +388,19 @@ impl Scheduler {
         let Pending {
             id,
             request,
+            offer,
             arrived,
             ..
         } = pending;
         let placement = choice.assignment.placement();
+        if !offer.host_prefixes.is_empty() {
+            let speeds = &self.estimator.speeds;
+            let seconds = speeds.overhead() + speeds.usual_seconds(choice.destination.load.work);
+            self.pulls.price.earn_trial(seconds);
+        }
         self.estimator.record_choice(&self.ledger, &request);
         self.shortlister
-            .record_prompt(&self.ledger, &request, placement.prefill);
+            .record_prompt(&self.ledger, &request, placement.first());
         self.ledger.reserve(
             now,
             id,
@@ -384,7 +408,17 @@ impl Scheduler {
             placement,
             Origin::Scheduled { arrived, charge },
         );
+        self.pulls
+            .begin(Observer::new(now, &self.ledger, &self.estimator), id);
         Decision::Assigned(choice.assignment)
+    }
+
+    /// Takes a request out of the ledger, and returns it.
+    fn release(&mut self, now: Duration, id: RequestId, ending: Ending) -> Option<Flight> {
+        let flight = self.ledger.release(now, id, ending)?;
+        self.pulls
+            .end_request(now, (flight.placement.first(), id), ending);
+        Some(flight)
     }
 }
 
@@ -409,8 +443,9 @@ impl Scheduler {
     /// [readings](Self::record_reading) in a row lack the requests that were announced for an engine, it ignores further
     /// announcements for that engine, until a reading shows requests that may be the announced ones.
     ///
-    /// The call does nothing if the placement names an unknown engine. [`placement`](Self::placement) tells whether the
-    /// request is recorded.
+    /// The call does nothing if the placement sends the request to an unknown engine. [`placement`](Self::placement) tells
+    /// whether the request is recorded. A pull lowers the request's work, but nothing is learnt from it. If a
+    /// request was sent without its planned pull, announce that, so that the source is not blamed.
     ///
     /// A repetition for a recorded request is O(1). Otherwise O(requests at its engines + log waiting requests), plus a
     /// comparison of its prefix with those of a bounded number of these requests.
@@ -421,8 +456,9 @@ impl Scheduler {
     /// # let now = Duration::ZERO;
     /// # let mut scheduler = Scheduler::default();
     /// # let engine = scheduler.add_engine(now);
-    /// scheduler.announce(now, RequestId(1), Request::unmatched(1000), Placement::new(engine));
-    /// assert_eq!(scheduler.placement(RequestId(1)), Some(Placement::new(engine)));
+    /// let placement = Placement::new(Plan::serve(engine));
+    /// scheduler.announce(now, RequestId(1), Request::unmatched(1000), placement);
+    /// assert_eq!(scheduler.placement(RequestId(1)), Some(placement));
     /// ```
     pub fn announce(
         &mut self,
@@ -431,20 +467,25 @@ impl Scheduler {
         request: Request,
         placement: Placement,
     ) {
-        let placement = Placement {
-            decode: placement
-                .decode
-                .filter(|decode| *decode != placement.prefill),
-            ..placement
+        let mut plan = placement.plan;
+        if plan.decoder() == Some(plan.first()) {
+            plan = Plan::serve(*plan.first()).with_pull(plan.pull().copied());
+        }
+        let known = |engine| self.ledger.exists(engine).then_some(engine);
+        let Some(plan) = plan.filter_map(known) else {
+            return;
         };
-        let is_valid = placement.engines().all(|engine| self.ledger.exists(engine));
-        let is_unchanged = self
-            .placement(id)
-            .is_some_and(|known| known.engines().eq(placement.engines()));
-        if !is_valid || is_unchanged {
+        let placement = Placement { plan, ..placement };
+        let is_unchanged = self.ledger.flight(id).is_some_and(|flight| {
+            let known = flight.placement.plan;
+            let has_skipped_pull =
+                known.pull().is_some() && plan.pull().is_none() && flight.prefilled_at.is_none();
+            known.engines().eq(plan.engines()) && !has_skipped_pull
+        });
+        if is_unchanged {
             return;
         }
-        let (request, origin) = match self.ledger.release(now, id, Ending::Cancelled) {
+        let (request, origin) = match self.release(now, id, Ending::Cancelled) {
             Some(flight) if flight.discounted_by.is_none() => (flight.request, flight.origin),
             _ => (with_bounds(request), Origin::Announced),
         };
@@ -513,6 +554,9 @@ impl Scheduler {
             && flight.prefilled_at.is_none()
         {
             self.estimator.record_prompt(flight);
+            let observer = Observer::new(now, &self.ledger, &self.estimator);
+            self.pulls
+                .record_first_token(observer, (flight.placement.first(), id));
         }
         let speeds = &mut self.estimator.speeds;
         if let Some((engine, sample)) = self.ledger.end_prefill(now, id, speeds.max_sample()) {
@@ -588,7 +632,7 @@ impl Scheduler {
         {
             self.end_prefill(now, id);
         }
-        let Some(flight) = self.ledger.release(now, id, ending) else {
+        let Some(flight) = self.release(now, id, ending) else {
             self.queue.remove(id);
             return;
         };
@@ -600,7 +644,7 @@ impl Scheduler {
                 let prompt = flight
                     .request
                     .tokens
-                    .saturating_sub(flight.placement.cached.all);
+                    .saturating_sub(flight.placement.cached_after_pull().all);
                 let answers = self
                     .estimator
                     .record_end(now, &self.ledger, &flight, arrived);
@@ -649,7 +693,7 @@ impl Scheduler {
         let speeds = &self.estimator.speeds;
         EngineLoad {
             requests: engine.request_count(),
-            waiting_requests: self.queue.plans().at(id).requests,
+            waiting_requests: self.queue.destinations().at(id).requests,
             discounted_requests: engine.discounted_requests(),
             other_requests: engine.other_sequences().ceil() as u64,
             backlog_tokens: self.estimator.backlog_tokens(engine),

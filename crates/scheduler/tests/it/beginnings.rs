@@ -31,7 +31,7 @@ fn only_the_new_part_is_work_at_an_engine_that_has_the_beginning() {
     for matched in [KNOWN, KNOWN - 48] {
         let mut rig = after_turn(70_001, 0);
         let assignment = rig.assign(turn(71_000, 70_001), &cached(&[matched, KNOWN]));
-        assert_eq!(assignment.prefill.engine, EngineId(0));
+        assert_eq!(assignment.plan.first().engine, EngineId(0));
         assert_eq!(assignment.reason, Reason::SameConversation);
         assert_eq!(rig.load(0).backlog_tokens, 1000);
     }
@@ -45,7 +45,10 @@ fn rest_is_not_cached_at_an_engine_that_lacks_the_beginning() {
         ([20_000, KNOWN], 1, KNOWN),
     ] {
         let mut rig = after_turn(70_001, 0);
-        let chosen = rig.assign(turn(71_000, 70_001), &cached(&matches)).prefill;
+        let chosen = *rig
+            .assign(turn(71_000, 70_001), &cached(&matches))
+            .plan
+            .first();
         assert_eq!(chosen.engine, EngineId(engine), "{matches:?}");
         assert_eq!(chosen.cached.all, cached_tokens, "{matches:?}");
     }
@@ -56,7 +59,7 @@ fn rest_is_in_no_faster_tier_than_the_beginning() {
     let on_host = |tokens| Cached::on_device(1600).with_host(tokens);
     let offer = only(0).with_matches([(EngineId(0), on_host(KNOWN))].into_iter().collect());
     let assignment = after_turn(70_001, 0).assign(turn(71_000, 70_001), &offer);
-    assert_eq!(assignment.prefill.cached, on_host(70_000));
+    assert_eq!(assignment.plan.first().cached, on_host(70_000));
 }
 
 #[test]
@@ -69,7 +72,7 @@ fn last_turn_at_another_engine_counts_only_if_the_caller_can_have_missed_it() {
     ] {
         let mut rig = after_turn(last_tokens, 1);
         let offer = cached(&[KNOWN, KNOWN]);
-        let chosen = rig.assign(turn(71_000, 60_001), &offer).prefill;
+        let chosen = *rig.assign(turn(71_000, 60_001), &offer).plan.first();
         assert_eq!(chosen.engine, EngineId(engine), "{last_tokens}");
         assert_eq!(chosen.cached.all, cached_tokens, "{last_tokens}");
     }
@@ -79,7 +82,7 @@ fn last_turn_at_another_engine_counts_only_if_the_caller_can_have_missed_it() {
 fn new_question_about_a_document_is_work_at_the_engine_of_the_last_one() {
     let question = turn(43_000, 0).with_hint(Hint::SentOnly(EngineId(0), KNOWN));
     let assignment = after_turn(42_000, 0).assign(question, &cached(&[KNOWN, 0]));
-    assert_eq!(assignment.prefill.cached.all, KNOWN);
+    assert_eq!(assignment.plan.first().cached.all, KNOWN);
 }
 
 #[test]
@@ -90,7 +93,11 @@ fn turn_stays_at_an_engine_without_events_although_another_has_its_system_prompt
             let offer =
                 cached(&[0, system_tokens]).with_unseen_caches(EngineSet::from_iter([EngineId(0)]));
             let assignment = after_turn(last_tokens, 0).assign(request.clone(), &offer);
-            assert_eq!(assignment.prefill.engine, EngineId(0), "{system_tokens}");
+            assert_eq!(
+                assignment.plan.first().engine,
+                EngineId(0),
+                "{system_tokens}"
+            );
             assert_eq!(assignment.reason, Reason::SameConversation);
         }
     }

@@ -16,7 +16,10 @@ fn match_is_weighed_against_the_backlog() {
         let mut rig = Rig::new(2);
         rig.send(request(1, backlog), &only(1));
         let assignment = rig.assign(request(2, 3000), &cached(&[0, 2800]));
-        assert_eq!((assignment.prefill.engine.0, assignment.reason), expected);
+        assert_eq!(
+            (assignment.plan.first().engine.0, assignment.reason),
+            expected
+        );
         assert_eq!(assignment.best_match, 2800);
     }
 }
@@ -28,8 +31,8 @@ fn without_a_match_the_least_loaded_engine_is_chosen() {
         rig.send(request(engine.into(), tokens), &only(engine));
     }
     let assignment = rig.assign(request(9, 100), &empty(3));
-    assert_eq!(assignment.prefill.engine, EngineId(1));
-    assert_eq!(assignment.prefill.backlog_tokens, 500);
+    assert_eq!(assignment.plan.first().engine, EngineId(1));
+    assert_eq!(assignment.plan.first().backlog_tokens, 500);
     assert_eq!(assignment.reason, Reason::LeastLoaded);
 }
 
@@ -46,7 +49,7 @@ fn hit_counts_by_its_tier_and_fallbacks_come_best_first() {
     let offer = empty(4).with_matches((0..).map(EngineId).zip(worst_first).collect());
     let with_fallbacks = request(1, 8000).with_fallbacks(9);
     let assignment = Rig::new(4).assign(with_fallbacks, &offer);
-    assert_eq!(assignment.prefill.engine, EngineId(3));
+    assert_eq!(assignment.plan.first().engine, EngineId(3));
     assert_eq!(assignment.fallbacks, [2, 1, 0].map(EngineId));
 }
 
@@ -56,7 +59,7 @@ fn match_of_an_engine_that_may_not_serve_the_request_is_ignored() {
     let not_a_candidate = Offer::new(only(0).candidates).with_matches(all.matches.clone());
     for offer in [not_a_candidate, excluding(&all, &[1])] {
         let assignment = Rig::new(2).assign(request(1, 8000), &offer);
-        assert_eq!(assignment.prefill.engine, EngineId(0));
+        assert_eq!(assignment.plan.first().engine, EngineId(0));
         assert_eq!(assignment.best_match, 0);
     }
 }
@@ -87,7 +90,7 @@ fn prompt_in_flight_counts_as_cached_unless_it_is_refused_or_never_appears() {
             rig.finish(rig.last(), ending);
         }
         rig.pass(time);
-        let target = rig.assign(request(1, 1700), &only(0)).prefill;
+        let target = *rig.assign(request(1, 1700), &only(0)).plan.first();
         assert_eq!(target.cached.all, expected, "{ending:?} {time:?}");
     }
 }
@@ -102,7 +105,7 @@ fn prompt_in_flight_counts_only_within_its_scope() {
     for (scope, expected) in [(1, 1600), (2, 0)] {
         let mut rig = Rig::new(1);
         rig.send(in_scope(1), &only(0));
-        let target = rig.assign(in_scope(scope), &only(0)).prefill;
+        let target = *rig.assign(in_scope(scope), &only(0)).plan.first();
         assert_eq!(target.cached.all, expected);
     }
 }
@@ -147,9 +150,9 @@ fn blind_request_follows_its_conversation_whatever_the_caller_remembers() {
         let mut rig = Rig::new(3);
         rig.serve(request(1, 8000), &only(1));
         let assignment = rig.assign(blind(1, hint), &empty(3));
-        assert_eq!(assignment.prefill.engine, EngineId(1), "{hint:?}");
+        assert_eq!(assignment.plan.first().engine, EngineId(1), "{hint:?}");
         assert_eq!(assignment.reason, Reason::SameConversation);
-        assert!((4001..=8000).contains(&assignment.prefill.cached.all));
+        assert!((4001..=8000).contains(&assignment.plan.first().cached.all));
     }
 }
 
@@ -159,7 +162,11 @@ fn concurrent_prompts_with_one_key_stay_together_only_if_they_are_about_as_long(
         let mut rig = Rig::new(3);
         rig.send(request(1, tokens), &only(1));
         let assignment = rig.assign(blind(1, None), &only(1));
-        assert_eq!(assignment.prefill.cached.all > 0, is_related, "{tokens}");
+        assert_eq!(
+            assignment.plan.first().cached.all > 0,
+            is_related,
+            "{tokens}"
+        );
     }
 }
 
@@ -170,7 +177,7 @@ fn blind_request_of_an_unknown_conversation_follows_its_hint() {
         (Hint::Sent(EngineId(2), 4000), Reason::SameConversation),
     ] {
         let assignment = Rig::new(3).assign(blind(1, Some(hint)), &empty(3));
-        assert_eq!(assignment.prefill.engine, EngineId(2));
+        assert_eq!(assignment.plan.first().engine, EngineId(2));
         assert_eq!(assignment.reason, reason);
     }
 }

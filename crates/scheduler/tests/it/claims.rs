@@ -1,13 +1,15 @@
 //! The engines' metrics correct what callers report.
 
-use kvindex_scheduler::{Ending, EngineId, EngineReading, Placement, Request, RequestId, Role};
+use kvindex_scheduler::{
+    Ending, EngineId, EngineReading, Placement, Plan, Request, RequestId, Role,
+};
 use std::time::Duration;
 
 use crate::fleet::{Fleet, Job, USUAL};
 use crate::rig::{Rig, SECOND, cached, empty, in_groups, only, request};
 
 fn announce(rig: &mut Rig, id: RequestId, engine: u32, tokens: u32) {
-    let placement = Placement::new(EngineId(engine));
+    let placement = Placement::new(Plan::serve(EngineId(engine)));
     rig.scheduler
         .announce(rig.now, id, request(id.0, tokens), placement);
 }
@@ -32,7 +34,7 @@ fn announced_request_counts_once_and_can_move() {
         let backlogs = [0, 1].map(|engine| rig.load(engine).backlog_tokens);
         assert_eq!(backlogs, expected);
         let placement = rig.scheduler.placement(id).unwrap();
-        assert_eq!(placement.prefill, EngineId(engine));
+        assert_eq!(*placement.plan.first(), EngineId(engine));
     }
     assert_eq!(rig.send(request(1, 100), &empty(2)), 0);
 }
@@ -191,10 +193,11 @@ fn discounted_request_that_arrives_late_counts_as_load_but_does_not_end_the_wait
 
 #[test]
 fn renewal_does_not_revive_a_discounted_request() {
-    for decode in [None, Some(EngineId(0))] {
+    let engine = EngineId(0);
+    for plan in [Plan::serve(engine), Plan::pair(engine, engine)] {
         let mut rig = Rig::new(1);
         let id = RequestId(100);
-        let placement = Placement::new(EngineId(0)).with_decode(decode);
+        let placement = Placement::new(plan);
         for _ in 0..2 {
             rig.scheduler
                 .announce(rig.now, id, request(1, 400_000), placement);
@@ -202,7 +205,7 @@ fn renewal_does_not_revive_a_discounted_request() {
         }
         rig.scheduler
             .announce(rig.now, id, request(1, 400_000), placement);
-        assert!(rig.scheduler.is_discounted(id), "{decode:?}");
+        assert!(rig.scheduler.is_discounted(id), "{plan:?}");
     }
 }
 

@@ -21,7 +21,7 @@ fn withdrawn_engine_is_neither_chosen_nor_a_fallback() {
         withdraw(&mut rig, EngineId(0));
         let with_fallbacks = request(1, 9000).with_fallbacks(2);
         let assignment = rig.assign(with_fallbacks, &cached(&[9000, 1000, 0]));
-        assert_eq!(assignment.prefill.engine, EngineId(1));
+        assert_eq!(assignment.plan.first().engine, EngineId(1));
         assert_eq!(assignment.fallbacks, [EngineId(2)]);
     }
 }

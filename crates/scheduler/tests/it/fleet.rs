@@ -257,7 +257,7 @@ impl Fleet {
         let job = &mut self.jobs[number];
         match decision {
             Decision::Assigned(assignment) => {
-                let engine = assignment.prefill.engine.index();
+                let engine = assignment.plan.first().engine.index();
                 job.engine = Some(engine);
                 job.waited = assignment.waited;
                 self.engines[engine].waiting.push_back(number);

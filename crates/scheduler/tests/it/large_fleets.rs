@@ -108,7 +108,10 @@ fn prefill_engine_with_the_match_gets_a_decode_engine_of_its_group() {
         members[prefill].2 = 30_000;
         let assignment = case.rig.assign(request(1, 32_000), &in_groups(&members));
         let placement = assignment.placement();
-        assert_eq!(placement.prefill.index(), prefill);
-        assert_eq!(placement.decode.map(EngineId::index), Some(prefill + 1));
+        assert_eq!(placement.plan.first().index(), prefill);
+        assert_eq!(
+            placement.plan.decoder().map(|engine| engine.index()),
+            Some(prefill + 1)
+        );
     });
 }

@@ -17,6 +17,7 @@ mod large_fleets;
 mod pairs;
 mod policies;
 mod precedence;
+mod pulls;
 mod random_calls;
 mod sharing;
 mod speeds;

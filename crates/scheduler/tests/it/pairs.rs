@@ -20,7 +20,10 @@ fn request_is_split_within_a_group_when_that_pays() {
     ]);
     let route = |request, offer: &Offer| {
         let placement = Rig::new(5).assign(request, offer).placement();
-        (placement.prefill.0, placement.decode.map(|engine| engine.0))
+        (
+            placement.plan.first().0,
+            placement.plan.decoder().map(|engine| engine.0),
+        )
     };
     let long = || request(1, 10_000);
     let short = || request(1, 6460);

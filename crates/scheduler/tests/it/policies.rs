@@ -30,7 +30,7 @@ fn round_robin_takes_each_usable_engine_in_turn() {
             Vec::from_iter((1..count).map(|_| {
                 let assignment = rig.assign(under(Policy::RoundRobin, 1, 9000), &offer);
                 assert_eq!(assignment.reason, Reason::RoundRobin);
-                assignment.prefill.engine.0
+                assignment.plan.first().engine.0
             }))
         };
         let first = round();

@@ -2,11 +2,11 @@
 
 use fastrand::Rng;
 use kvindex_scheduler::{
-    Assignment, Cached, Candidate, Decision, Ending, EngineId, EngineReading, EngineSet, FlowId,
-    Hint, NoEngine, Offer, Placement, Policy, Precedence, QueueLoad, Request, RequestId, Role,
-    Scheduler, Submission,
+    Assignment, Cached, Candidate, Connection, ConnectionOutcome, Decision, Ending, EngineId,
+    EngineReading, EngineSet, FlowId, Hint, HostPrefixes, NoEngine, Offer, PeerTier, Placement,
+    Plan, Policy, Precedence, Pull, QueueLoad, Request, RequestId, Role, Scheduler, Submission,
 };
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +28,39 @@ struct Submitted {
     request: Request,
     candidates: Vec<Candidate>,
     excluded: EngineSet,
+    host_prefixes: HostPrefixes,
+}
+
+/// What a run does about pulls. All runs of one seed draw the same random values.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Pulling {
+    On,
+    /// The engines have peer tiers and connections, but none may be read when a request is priced.
+    NoSources,
+    /// The scheduler gets no call about pulls.
+    Off,
+}
+
+/// What the caller knows about the engines' peer tiers.
+#[derive(Default)]
+struct KnownPeers {
+    groups: BTreeMap<EngineId, u32>,
+    sources: EngineSet,
+    attempts: Vec<Connection>,
+    /// Both directions of each connection that was opened.
+    connections: BTreeSet<(EngineId, EngineId)>,
+    restarts: BTreeMap<EngineId, Duration>,
+    planned_pulls: usize,
+}
+
+impl KnownPeers {
+    fn restart(&mut self, now: Duration, engine: EngineId) {
+        self.attempts
+            .retain(|attempt| attempt.from != engine && attempt.to != engine);
+        self.connections
+            .retain(|(one, other)| *one != engine && *other != engine);
+        self.restarts.insert(engine, now);
+    }
 }
 
 /// A scheduler, and what its caller knows about it.
@@ -35,6 +68,8 @@ struct Run {
     random: Rng,
     /// Whether one value in 20 is absurd. Such values hide the usual states, so half of the runs have none.
     is_hostile: bool,
+    pulling: Pulling,
+    peers: KnownPeers,
     scheduler: Scheduler,
     now: Duration,
     /// All engines that were ever added, by number.
@@ -133,10 +168,12 @@ impl Run {
 
 /// Calls.
 impl Run {
-    fn new(seed: u64) -> Self {
+    fn new(seed: u64, pulling: Pulling) -> Self {
         let mut run = Self {
             random: Rng::with_seed(seed),
             is_hostile: seed.is_multiple_of(2),
+            pulling,
+            peers: KnownPeers::default(),
             scheduler: Scheduler::default(),
             now: Duration::ZERO,
             engines: Vec::new(),
@@ -155,8 +192,10 @@ impl Run {
                 let group = run.random.u32(..=size / 4);
                 candidate.group = (group > 0).then(|| group.to_string().into());
             }
+            run.change_peer_tier(candidate.engine);
             run.engines.push(candidate);
         }
+        run.change_sources();
         run
     }
 
@@ -165,6 +204,9 @@ impl Run {
         let id = self.any_id();
         let engine = self.any_engine();
         let tokens = self.number_below(40_000);
+        if self.one_in(4) {
+            self.call_about_pulls(id, engine);
+        }
         match self.random.u32(..100) {
             0..30 => self.submit(id),
             30..45 => self.scheduler.end_prefill(now, id),
@@ -172,7 +214,7 @@ impl Run {
             60..65 => self.announce(id),
             65..70 => {
                 let placement = self.scheduler.placement(id);
-                let engine = placement.map_or(engine, |placement| placement.prefill);
+                let engine = placement.map_or(engine, |placement| *placement.plan.first());
                 self.scheduler.record_cached(now, id, engine, tokens);
             }
             70..75 => self.scheduler.record_output(now, id, tokens),
@@ -189,7 +231,12 @@ impl Run {
     fn submit(&mut self, id: RequestId) {
         let rarity = self.random.choice([1, 1, 2, 10]).unwrap();
         let excluded = self.some_engines(8).into_iter();
+        let holders = self.some_engines(2).into_iter();
+        let prefixes =
+            holders.map(|holder| (holder.engine, self.number_below(4).saturating_mul(7000)));
+        let host_prefixes = HostPrefixes::from_iter(prefixes);
         let submitted = Submitted {
+            host_prefixes,
             time: self.now,
             request: self.any_request(),
             candidates: self.some_engines(rarity),
@@ -197,9 +244,12 @@ impl Run {
         };
         let matched = self.some_engines(3).into_iter();
         let matches = matched.map(|candidate| (candidate.engine, self.any_cached()));
-        let offer = Offer::new(Arc::new(submitted.candidates.iter().cloned().collect()))
+        let mut offer = Offer::new(Arc::new(submitted.candidates.iter().cloned().collect()))
             .with_excluded(submitted.excluded.clone())
             .with_matches(matches.collect());
+        if self.pulling != Pulling::Off {
+            offer.host_prefixes = submitted.host_prefixes.clone();
+        }
         let request = submitted.request.clone();
         let may_wait = request.policy == Policy::Cost && !request.queue_timeout.is_zero();
         self.waiting.insert(id, submitted);
@@ -222,9 +272,17 @@ impl Run {
     }
 
     fn announce(&mut self, id: RequestId) {
-        let placement = Placement::new(self.any_engine())
-            .with_decode(self.one_in(3).then(|| self.any_engine()))
-            .with_cached(self.any_cached());
+        let plan = if self.one_in(3) {
+            Plan::pair(self.any_engine(), self.any_engine())
+        } else {
+            Plan::serve(self.any_engine())
+        };
+        let pull = Pull {
+            source: self.any_engine(),
+            tokens: self.number_below(9000),
+        };
+        let plan = plan.with_pull(self.one_in(4).then_some(pull));
+        let placement = Placement::new(plan).with_cached(self.any_cached());
         let request = self.any_request();
         self.scheduler.announce(self.now, id, request, placement);
         if self.scheduler.placement(id).is_some() {
@@ -244,6 +302,10 @@ impl Run {
         if self.is_absurd() {
             reading.kv_usage = self.random.choice([f64::NAN, f64::INFINITY, -1.0, 1e300]);
         }
+        if self.random.bool() {
+            let grown = self.now.as_millis() as u64 * 10;
+            reading.pulled_tokens = self.random.choice([grown, grown, grown, 0, u64::MAX]);
+        }
         for _ in 0..self.random.u32(1..4) {
             self.scheduler.record_reading(self.now, &ranks, reading);
         }
@@ -254,6 +316,8 @@ impl Run {
         match self.random.u32(..10) {
             0 => {
                 self.scheduler.remove_engine(self.now, engine);
+                self.peers.restart(self.now, engine);
+                self.peers.groups.remove(&engine);
                 self.removed.extend(is_known.then_some(engine));
             }
             1 => {
@@ -265,7 +329,10 @@ impl Run {
                 self.asleep.remove(engine);
             }
             5 => self.add_engine(),
-            6 => self.scheduler.record_restart(self.now, engine),
+            6 => {
+                self.scheduler.record_restart(self.now, engine);
+                self.peers.restart(self.now, engine);
+            }
             _ => {
                 let tokens = u64::from(self.number_below(200_000));
                 let tokens = self.random.choice([tokens, tokens, u64::MAX, 0]);
@@ -297,8 +364,122 @@ impl Run {
     }
 }
 
+/// Calls about pulls.
+impl Run {
+    fn call_about_pulls(&mut self, id: RequestId, engine: EngineId) {
+        let tokens = self.number_below(40_000);
+        match self.random.u32(..30) {
+            0 => self.change_peer_tier(engine),
+            1 => self.change_sources(),
+            2..20 => self.connect(),
+            _ if self.pulling == Pulling::Off => {}
+            _ => self.scheduler.record_cached_tokens(self.now, id, tokens),
+        }
+    }
+
+    fn change_peer_tier(&mut self, engine: EngineId) {
+        let group = self
+            .random
+            .choice([Some(0), Some(0), Some(0), Some(0), Some(0), Some(1), None])
+            .unwrap();
+        let host_tokens = self
+            .random
+            .bool()
+            .then(|| u64::from(self.number_below(3_000_000)));
+        if self.pulling == Pulling::Off {
+            return;
+        }
+        let tier =
+            group.map(|group: u32| PeerTier::new(group.to_string()).with_host_tokens(host_tokens));
+        self.scheduler.set_peer_tier(self.now, engine, tier);
+        if self.peers.groups.remove(&engine) != group {
+            self.peers.restart(self.now, engine);
+        }
+        self.peers.groups.extend(group.map(|group| (engine, group)));
+    }
+
+    fn change_sources(&mut self) {
+        let engines = (0..self.engines.len() as u32).map(EngineId);
+        self.peers.sources = engines.filter(|_| !self.one_in(8)).collect();
+        if self.pulling == Pulling::On {
+            self.scheduler.set_sources(&self.peers.sources);
+        }
+    }
+
+    /// Takes the next attempts. With `Pulling::On`, they end at the next call, so that other calls come between.
+    fn connect(&mut self) {
+        let failing = self.any_engine();
+        match self.pulling {
+            Pulling::On => {
+                self.end_attempts(failing);
+                self.begin_attempts();
+            }
+            Pulling::NoSources => {
+                self.scheduler.set_sources(&self.peers.sources);
+                self.begin_attempts();
+                self.end_attempts(failing);
+                self.scheduler.set_sources(&EngineSet::default());
+            }
+            Pulling::Off => {}
+        }
+    }
+
+    fn begin_attempts(&mut self) {
+        self.peers.attempts = self.scheduler.take_connections(self.now);
+        for Connection { from, to, .. } in &self.peers.attempts {
+            assert_ne!(from, to);
+            assert_eq!(self.peers.groups[from], self.peers.groups[to]);
+            assert!(self.peers.sources.contains(*from) && self.peers.sources.contains(*to));
+            assert!(!self.asleep.contains(*from));
+        }
+    }
+
+    fn end_attempts(&mut self, failing: EngineId) {
+        for attempt in std::mem::take(&mut self.peers.attempts) {
+            let mut outcome = ConnectionOutcome::Failed;
+            if attempt.from != failing {
+                outcome = ConnectionOutcome::Opened;
+                self.peers
+                    .connections
+                    .extend([(attempt.from, attempt.to), (attempt.to, attempt.from)]);
+            }
+            self.scheduler.record_connection(self.now, attempt, outcome);
+        }
+    }
+}
+
 /// Invariants.
 impl Run {
+    fn check_pull(&mut self, assignment: &Assignment, submitted: &Submitted) {
+        let Some(pull) = assignment.plan.pull() else {
+            return;
+        };
+        let puller = assignment.plan.first();
+        let source = pull.source.engine;
+        let peers = &mut self.peers;
+        peers.planned_pulls += 1;
+        assert_eq!(peers.groups[&source], peers.groups[&puller.engine]);
+        assert!(peers.connections.contains(&(source, puller.engine)));
+        assert!(peers.sources.contains(source) && !self.removed.contains(source));
+        assert!(
+            peers
+                .restarts
+                .get(&source)
+                .is_none_or(|at| *at <= submitted.time)
+        );
+        assert_eq!(
+            self.scheduler.peer_status(self.now, source).unwrap().rest,
+            None
+        );
+        assert_eq!(submitted.request.adapter, None);
+        let prefix = submitted
+            .host_prefixes
+            .of(source)
+            .min(submitted.request.tokens);
+        assert!(pull.tokens > 0);
+        assert_eq!(puller.cached.all + pull.tokens, prefix);
+    }
+
     fn check_decision(&mut self, id: RequestId, decision: Result<Decision, NoEngine>) {
         let submitted = self.waiting.remove(&id).expect("a request is decided once");
         let unusable = submitted.excluded.union(&self.removed).union(&self.asleep);
@@ -308,6 +489,7 @@ impl Run {
         match &decision {
             Ok(Decision::Assigned(assignment)) => {
                 check_assignment(assignment, &submitted.request, &usable);
+                self.check_pull(assignment, &submitted);
                 assert_eq!(assignment.waited, self.now - submitted.time);
                 placement = Some(assignment.placement());
             }
@@ -331,7 +513,15 @@ impl Run {
             let is_valid = |value: f64| value.is_finite() && value >= 0.0;
             assert!(is_valid(load.occupancy), "{load:?}");
             assert!(is_valid(load.slowness), "{load:?}");
+            if let Some(status) = self.scheduler.peer_status(self.now, candidate.engine) {
+                assert!(is_valid(status.host_fill), "{status:?}");
+                assert!(
+                    status.connected <= status.peers && status.peers < 120,
+                    "{status:?}"
+                );
+            }
         }
+        assert!(!self.scheduler.pull_time(10_000).is_zero());
         assert!(!self.scheduler.prefill_time(10_000).is_zero());
     }
 
@@ -346,6 +536,14 @@ impl Run {
             self.scheduler.tick(self.now);
         }
         assert_eq!(self.scheduler.dispatch(self.now), []);
+        let reports = self.scheduler.take_pull_reports();
+        assert_eq!(reports.len(), self.peers.planned_pulls);
+        for report in reports {
+            assert!(
+                report.pulled_tokens <= Some(report.planned_tokens),
+                "{report:?}"
+            );
+        }
         for candidate in &self.engines {
             let load = self.scheduler.load(candidate.engine);
             let requests = load.requests + load.waiting_requests + load.discounted_requests;
@@ -365,8 +563,8 @@ fn check_assignment(assignment: &Assignment, request: &Request, usable: &[Candid
         let found = usable.iter().find(|candidate| candidate.engine == engine);
         found.unwrap_or_else(|| panic!("{engine:?} is not usable: {assignment:?}"))
     };
-    let first = find(assignment.prefill.engine);
-    if let Some(decode) = assignment.decode {
+    let first = find(assignment.plan.first().engine);
+    if let Some(decode) = assignment.plan.decoder() {
         let second = find(decode.engine);
         assert_eq!((first.role, second.role), (Role::Prefill, Role::Decode));
         assert_eq!(first.group, second.group);
@@ -374,7 +572,7 @@ fn check_assignment(assignment: &Assignment, request: &Request, usable: &[Candid
     } else {
         assert_ne!(first.role, Role::Prefill);
     }
-    assert!(assignment.prefill.cached.all <= request.tokens);
+    assert!(assignment.plan.first().cached.all <= request.tokens);
     assert!(assignment.fallbacks.len() <= request.fallbacks);
     let mut seen = EngineSet::from_iter([first.engine]);
     for fallback in &assignment.fallbacks {
@@ -384,9 +582,9 @@ fn check_assignment(assignment: &Assignment, request: &Request, usable: &[Candid
     }
 }
 
-fn run(seed: u64) -> Run {
+fn run(seed: u64, pulling: Pulling) -> Run {
     println!("seed {seed}");
-    let mut run = Run::new(seed);
+    let mut run = Run::new(seed, pulling);
     for call in 0..CALLS {
         run.call();
         if run.random.bool() {
@@ -401,14 +599,30 @@ fn run(seed: u64) -> Run {
 
 #[test]
 fn each_request_is_decided_once_in_time_within_its_offer_and_leaves_no_load() {
+    let mut pulls = 0;
     for seed in kvindex_testkit::seeds(60, 2000) {
-        run(seed).check_that_nothing_is_left();
+        let mut run = run(seed, Pulling::On);
+        run.check_that_nothing_is_left();
+        pulls += run.peers.planned_pulls;
+    }
+    assert!(pulls > 500, "the runs have planned only {pulls} pulls");
+}
+
+#[test]
+fn without_sources_decisions_are_those_of_a_fleet_without_peer_tiers() {
+    for seed in kvindex_testkit::seeds(20, 400) {
+        let without_sources = run(seed, Pulling::NoSources).decisions;
+        assert!(
+            without_sources == run(seed, Pulling::Off).decisions,
+            "seed {seed}"
+        );
     }
 }
 
 #[test]
 fn equal_calls_give_equal_decisions() {
     for seed in kvindex_testkit::seeds(10, 200) {
-        assert!(run(seed).decisions == run(seed).decisions, "seed {seed}");
+        let decisions = || run(seed, Pulling::On).decisions;
+        assert!(decisions() == decisions(), "seed {seed}");
     }
 }

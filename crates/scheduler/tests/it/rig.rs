@@ -62,7 +62,7 @@ impl Rig {
     /// Like `assign`, but returns only the engine that computes the prompt.
     #[track_caller]
     pub(crate) fn send(&mut self, request: Request, offer: &Offer) -> u32 {
-        self.assign(request, offer).prefill.engine.0
+        self.assign(request, offer).plan.first().engine.0
     }
 
     /// Sends a request and ends it.
@@ -79,7 +79,7 @@ impl Rig {
 
     /// Ends a prefill after the time that the scheduler expects, so that it learns no other speed.
     pub(crate) fn compute(&mut self, id: RequestId) {
-        let engine = self.scheduler.placement(id).unwrap().prefill;
+        let engine = *self.scheduler.placement(id).unwrap().plan.first();
         let overhead = self.scheduler.prefill_time(0);
         assert_eq!(self.pass(overhead + self.load(engine.0).backlog), []);
         self.end_prefill(id);
@@ -104,7 +104,7 @@ impl Rig {
     pub(crate) fn dispatch(&mut self) -> Vec<(u64, u32)> {
         let decisions = self.scheduler.dispatch(self.now).into_iter();
         let engines = decisions.map(|(id, decision)| match decision {
-            Ok(Decision::Assigned(assignment)) => (id.0, assignment.prefill.engine.0),
+            Ok(Decision::Assigned(assignment)) => (id.0, assignment.plan.first().engine.0),
             other => panic!("request {} got {other:?}", id.0),
         });
         engines.collect()

@@ -109,6 +109,9 @@ spec:
             {{- with $picker.engineServerName }}
             - {{ printf "--engine-server-name=%s" . | quote }}
             {{- end }}
+            {{- if eq (toString $picker.pulls) "false" }}
+            - --no-pulls
+            {{- end }}
             {{- range $picker.extraArgs }}
             - {{ quote . }}
             {{- end }}

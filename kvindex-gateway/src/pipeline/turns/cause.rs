@@ -48,6 +48,8 @@ pub(super) struct IndexAnswer {
     pub(super) best: Option<u64>,
     /// The same at the chosen engine; `None` unless that has events. Beyond `queried`, both are only assumed.
     pub(super) chosen: Option<u64>,
+    /// The part of `chosen` that the engine was to pull.
+    pub(super) pulled: u64,
 }
 
 /// A turn that has ended, and its previous turn.
@@ -160,6 +162,9 @@ impl TurnPair<'_> {
 
     /// Returns the cause of a loss that none of the changes explains.
     fn cause_besides(&self, found: &[PartChange]) -> LossCause {
+        if self.has_failed_pull() {
+            return LossCause::PullFailed;
+        }
         match self.location {
             TurnLocation::Displaced => LossCause::EngineUnavailable,
             TurnLocation::UnknownRank => LossCause::Unexplained,
@@ -168,6 +173,15 @@ impl TurnPair<'_> {
             TurnLocation::SameCache if self.index_doubts_eviction() => LossCause::Unexplained,
             TurnLocation::SameCache => self.cause_of_absence(found),
         }
+    }
+
+    /// Returns true if the plan had a pull, and would have saved half of the loss if that had worked.
+    fn has_failed_pull(&self) -> bool {
+        let Some(index) = self.index else {
+            return false;
+        };
+        let planned = index.chosen.unwrap_or(0);
+        index.pulled > 0 && planned >= self.reused.tokens() + self.lost_tokens() / 2
     }
 
     /// Returns true if the index shows that the previous engine would not have helped.

@@ -197,8 +197,8 @@ impl Turn {
 impl TurnAttempt {
     /// Returns the attempt along `route`; `None` if the request is no turn.
     pub(super) fn along(route: &Route, prompt: &PreparedPrompt) -> Option<Self> {
-        let prefill = &route.prefill;
-        let chosen = (prefill.engine.address.authority.clone(), prefill.rank);
+        let first = route.plan.first();
+        let chosen = (first.address().to_owned(), first.rank);
         let mut attempt = Self::new(prompt.turn.clone()?, chosen, prompt.tokens);
         if prompt.outcome == Outcome::Matched {
             attempt.expected_length = TokenCount::Counted(prompt.tokens);
@@ -210,7 +210,8 @@ impl TurnAttempt {
             // Without events, the size is only a default.
             attempt.block_tokens = prompt.hashing.map(|hashing| hashing.block_size.into());
             if let Some(queried) = prompt.length.counted {
-                attempt.record_answer(queried, route.best_match, &prefill.scheduled);
+                attempt.record_answer(queried, route.best_match, &first.scheduled);
+                attempt.add_pulled(route.plan.pulled_tokens().into());
             }
         }
         Some(attempt)
@@ -228,7 +229,18 @@ impl TurnAttempt {
             queried,
             best: was_indexed.then_some(best_match),
             chosen: has_events.then_some(chosen.cached_tokens),
+            pulled: 0,
         });
+    }
+
+    /// Counts a pulled prefix like one that the chosen engine has, so that it is no loss.
+    fn add_pulled(&mut self, tokens: u64) {
+        if let Some(index) = &mut self.index
+            && let Some(chosen) = &mut index.chosen
+        {
+            *chosen += tokens;
+            index.pulled = tokens;
+        }
     }
 
     fn new(turn: Arc<Turn>, chosen: Destination, estimated_tokens: u64) -> Self {

@@ -30,6 +30,8 @@ struct Conversation {
     headers: HeaderMap,
     engine: usize,
     is_engine_eligible: bool,
+    /// Whether its engine pulls what the other one has.
+    pulls: bool,
 }
 
 /// What happens between two turns.
@@ -98,6 +100,7 @@ impl Simulation {
             headers: HeaderMap::new(),
             engine: 0,
             is_engine_eligible: true,
+            pulls: false,
         }
     }
 
@@ -154,6 +157,9 @@ impl Simulation {
                 ..v1::ScheduledEngine::default()
             };
             attempt.record_answer(prompt_tokens, matches[0].max(matches[1]), &chosen);
+            if conversation.pulls {
+                attempt.add_pulled(matches[0].max(matches[1]) - chosen.cached_tokens);
+            }
         }
         let usage = TokenUsage {
             prompt: Some(prompt_tokens),
@@ -437,6 +443,7 @@ fn index_corrects_the_cause_and_stands_in_for_a_missing_count() {
             queried: 4100,
             best: Some(best),
             chosen: Some(chosen),
+            pulled: 0,
         }),
         block_tokens: Some(16),
     };
@@ -464,6 +471,7 @@ fn index_corrects_the_cause_and_stands_in_for_a_missing_count() {
         queried: 2000,
         best: Some(4000),
         chosen: Some(4000),
+        pulled: 0,
     });
     partial.reused = TokenCount::Counted(2400);
     assert_eq!(described(partial.loss()), "evicted");
@@ -472,6 +480,7 @@ fn index_corrects_the_cause_and_stands_in_for_a_missing_count() {
         queried: 2000,
         best: Some(2000),
         chosen: Some(2000),
+        pulled: 0,
     });
     partial.reused = TokenCount::Estimated(2000);
     assert_eq!(partial.loss(), None);
@@ -518,4 +527,35 @@ fn flood_of_one_credential_displaces_only_its_own_turns() {
     }
     let expected = simulation.plant(Incident::ChangedTool, &mut conversation);
     assert_eq!(simulation.next_turn(&mut conversation), expected);
+}
+
+#[test]
+fn pulled_prefix_is_no_loss_although_the_response_has_no_hit() {
+    for incident in [Incident::Detour, Incident::Departure] {
+        for pulls in [false, true] {
+            let mut simulation = Simulation::new(1);
+            simulation.streams = Some([v1::TrustState::Live; 2]);
+            simulation.tells_cached_tokens = false;
+            let mut conversation = simulation.conversation();
+            simulation.send_turns(&mut conversation, 5);
+            simulation.plant(incident, &mut conversation);
+            conversation.pulls = pulls;
+            let loss = simulation.next_turn(&mut conversation);
+            assert_eq!(loss.is_empty(), pulls, "{incident:?}: {loss}");
+        }
+    }
+}
+
+#[test]
+fn failed_pull_is_named_in_place_of_the_move() {
+    for incident in [Incident::Detour, Incident::Departure] {
+        let mut simulation = Simulation::new(1);
+        simulation.streams = Some([v1::TrustState::Live; 2]);
+        let mut conversation = simulation.conversation();
+        simulation.send_turns(&mut conversation, 5);
+        simulation.plant(incident, &mut conversation);
+        // The simulated engines count only their own prefix as cached.
+        conversation.pulls = true;
+        assert_eq!(simulation.next_turn(&mut conversation), "pull_failed");
+    }
 }

@@ -20,4 +20,4 @@ pub(crate) use descriptions::DescriptionCache;
 pub(crate) use events::publication;
 pub(crate) use query::{MAX_ITEMS, ValidatedQuery};
 pub(crate) use readings::engine_state;
-pub(super) use schedule::{MAX_REPORTS, ValidatedSchedule, report};
+pub(super) use schedule::{MAX_PLAN_STEPS, MAX_REPORTS, ValidatedSchedule, report};

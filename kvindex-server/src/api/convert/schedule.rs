@@ -12,11 +12,13 @@ use crate::api::error::ApiError;
 use crate::config::ApiLimits;
 use crate::schedule::{
     CandidateList, CandidateSource, ClientKey, EarlierTurn, EngineName, ListId, ModelKey,
-    NamedPlacement, Report, RequestState, RequestTerms, Submission, SubmittedPrompt,
+    NamedPlacement, Report, RequestState, RequestTerms, Submission, SubmittedPrompt, reserved_plan,
 };
 
 /// Maximum number of reports in one call.
 pub(crate) const MAX_REPORTS: usize = 1024;
+/// Maximum number of steps in a plan: pull, prefill and decode.
+pub(crate) const MAX_PLAN_STEPS: usize = 3;
 const MAX_FALLBACKS: u32 = 16;
 const MAX_QUEUE_TIMEOUT_MS: u32 = 300_000;
 /// vLLM's default limit of the choices of one request.
@@ -256,6 +258,7 @@ impl<'a> ValidatedSchedule<'a> {
             always_split: message.always_split,
             fallbacks: message.fallbacks as usize,
             policy: self.policy,
+            accepts_pulls: message.accepts_pulls,
         }
     }
 
@@ -291,6 +294,23 @@ impl<'a> ValidatedSchedule<'a> {
     }
 }
 
+/// Returns `None` for a request that waits.
+fn placement(reservation: &v1::Reservation) -> Result<Option<NamedPlacement>, ApiError> {
+    if reservation.plan.is_empty() {
+        return Ok(None);
+    }
+    if reserved_plan(&reservation.plan).is_none() {
+        return Err(ApiError::invalid(
+            "reservation.plan",
+            "must be one serve step, or a prefill and a decode step; a pull step may come first",
+        ));
+    }
+    Ok(Some(NamedPlacement {
+        steps: reservation.plan.clone(),
+        cached_tokens: capped(reservation.cached_tokens),
+    }))
+}
+
 /// Checks and converts the state of one request.
 pub(crate) fn report(
     progress: &v1::Progress,
@@ -319,16 +339,10 @@ pub(crate) fn report(
             .transpose();
         time.map_err(|_| ApiError::invalid(field, "must be a finite number, 0 or greater"))
     };
-    let prefill = engine_name(&reservation.worker_id, reservation.dp_rank);
-    let placement = prefill.map(|prefill| NamedPlacement {
-        prefill,
-        decode: engine_name(&reservation.decode_worker_id, reservation.decode_dp_rank),
-        cached_tokens: capped(reservation.cached_tokens),
-    });
     Ok(Report {
         id: RequestId(reservation.request_id),
         state,
-        placement,
+        placement: placement(reservation)?,
         tokens: capped(reservation.prompt_tokens),
         sequences: reservation.sequences.clamp(1, MAX_SEQUENCES),
         output_tokens: u32::try_from(progress.output_tokens).unwrap_or(u32::MAX),
@@ -336,6 +350,7 @@ pub(crate) fn report(
         lease: lease(reservation.lease_ms),
         first_token: time("first_token_ms", progress.first_token_ms)?,
         per_token: time("token_ms", progress.token_ms)?,
+        cached_tokens: progress.cached_tokens.map(capped),
         finished: None,
     })
 }

@@ -25,8 +25,8 @@ async fn node_with_a_worker() -> Guarded {
 
 fn invented(batch: u64, state: &str, worker: &str) -> Value {
     let report = |number: u64| {
-        let reservation = json!({"request_id": batch * BATCH + number, "model": "m", "worker_id": worker,
-            "prompt_tokens": 4_000_000, "lease_ms": 600_000});
+        let reservation = json!({"request_id": batch * BATCH + number, "model": "m",
+            "plan": [{"kind": "serve", "worker_id": worker}], "prompt_tokens": 4_000_000, "lease_ms": 600_000});
         json!({"reservation": reservation, "state": state, "first_token_ms": 1e18, "token_ms": 1e18})
     };
     json!({"requests": Vec::from_iter((1..=BATCH).map(report))})
@@ -70,7 +70,10 @@ async fn flood_of_reports_is_limited_and_takes_nothing_from_scheduled_requests()
         node.call(way, "router", "report_progress", end)
             .await
             .unwrap();
-        assert_eq!(schedule(&node, way).await["engine"]["worker_id"], "w");
+        assert_eq!(
+            schedule(&node, way).await["plan"][0]["engine"]["worker_id"],
+            "w"
+        );
 
         let labels = r#"{tenant="default",model="m"}"#;
         let metric = async |name: &str| {

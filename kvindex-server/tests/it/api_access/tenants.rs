@@ -357,7 +357,7 @@ async fn tenants_see_and_end_only_their_own_reservations() {
             .call(way, "a", "schedule", request.clone())
             .await
             .unwrap();
-        assert_ne!(own["engine"]["cached_tokens"], 0, "{own}");
+        assert_ne!(own["plan"][0]["engine"]["cached_tokens"], 0, "{own}");
         assert_eq!(
             node.call(way, "b", "schedule_status", json!({}))
                 .await
@@ -366,7 +366,10 @@ async fn tenants_see_and_end_only_their_own_reservations() {
         );
         let other = node.call(way, "b", "schedule", request).await.unwrap();
         assert_eq!(
-            (&other["engine"]["cached_tokens"], &other["blind"]),
+            (
+                &other["plan"][0]["engine"]["cached_tokens"],
+                &other["blind"]
+            ),
             (&json!(0), &json!("not_indexed"))
         );
         let end = json!({"requests": [{"reservation": own["reservation"], "state": "ended"}]});

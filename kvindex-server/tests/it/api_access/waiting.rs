@@ -72,13 +72,17 @@ async fn plain_call_gets_an_engine_at_its_deadline() {
     let mut first = repeated.clone();
     first["wait_ms"] = json!(0);
     let waiting = node.call(Way::Http, "root", "schedule", first).await;
-    assert!(waiting.unwrap()["engine"].is_null());
+    assert!(waiting.unwrap()["plan"][0].is_null());
     let calls = [repeated, long(3, 32)].map(|request| {
         let call = node.server.request("POST", "/v1/schedule").bearer("root");
         call.header("grpc-timeout", "2S").json(&request).send()
     });
     for response in wait::within_timeout("both calls return", join_all(calls)).await {
-        assert_eq!(response.json()["engine"]["worker_id"], "w", "{response:?}");
+        assert_eq!(
+            response.json()["plan"][0]["engine"]["worker_id"],
+            "w",
+            "{response:?}"
+        );
     }
 }
 
@@ -98,7 +102,7 @@ async fn plain_call_whose_engines_have_gone_gets_a_new_one() {
     };
     let (response, ()) = tokio::join!(call.send(), replace_engine);
     assert_eq!(
-        response.json()["engine"]["worker_id"],
+        response.json()["plan"][0]["engine"]["worker_id"],
         "new",
         "{response:?}"
     );
@@ -144,7 +148,7 @@ async fn polls_need_the_same_token_and_only_useless_ones_count_as_queries() {
         let decided = poll_as("router").await.unwrap();
         let decision = &decided["decisions"][0];
         assert_eq!(decision["request_id"], waiting["reservation"]["request_id"]);
-        assert_eq!(decision["response"]["engine"]["worker_id"], "w");
+        assert_eq!(decision["response"]["plan"][0]["engine"]["worker_id"], "w");
         // Without an acknowledgement the decision is sent again, but not without a limit.
         assert_eq!(poll_as("router").await.unwrap(), decided);
         let repeats = join_all((0..16 * BURST).map(|_| poll_as("router"))).await;

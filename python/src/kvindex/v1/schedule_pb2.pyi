@@ -15,6 +15,14 @@ class SchedulePolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SCHEDULE_POLICY_LENGTH_BUCKETS: _ClassVar[SchedulePolicy]
     SCHEDULE_POLICY_ROUND_ROBIN: _ClassVar[SchedulePolicy]
 
+class StepKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    STEP_KIND_UNSPECIFIED: _ClassVar[StepKind]
+    STEP_KIND_PULL: _ClassVar[StepKind]
+    STEP_KIND_PREFILL: _ClassVar[StepKind]
+    STEP_KIND_DECODE: _ClassVar[StepKind]
+    STEP_KIND_SERVE: _ClassVar[StepKind]
+
 class ScheduleReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     SCHEDULE_REASON_UNSPECIFIED: _ClassVar[ScheduleReason]
@@ -25,6 +33,7 @@ class ScheduleReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SCHEDULE_REASON_RANDOM: _ClassVar[ScheduleReason]
     SCHEDULE_REASON_LENGTH_BUCKET: _ClassVar[ScheduleReason]
     SCHEDULE_REASON_ROUND_ROBIN: _ClassVar[ScheduleReason]
+    SCHEDULE_REASON_PULL: _ClassVar[ScheduleReason]
 
 class BlindReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -45,6 +54,11 @@ SCHEDULE_POLICY_COST: SchedulePolicy
 SCHEDULE_POLICY_RANDOM: SchedulePolicy
 SCHEDULE_POLICY_LENGTH_BUCKETS: SchedulePolicy
 SCHEDULE_POLICY_ROUND_ROBIN: SchedulePolicy
+STEP_KIND_UNSPECIFIED: StepKind
+STEP_KIND_PULL: StepKind
+STEP_KIND_PREFILL: StepKind
+STEP_KIND_DECODE: StepKind
+STEP_KIND_SERVE: StepKind
 SCHEDULE_REASON_UNSPECIFIED: ScheduleReason
 SCHEDULE_REASON_BEST_MATCH: ScheduleReason
 SCHEDULE_REASON_BEST_MATCH_BUSY: ScheduleReason
@@ -53,6 +67,7 @@ SCHEDULE_REASON_LEAST_LOADED: ScheduleReason
 SCHEDULE_REASON_RANDOM: ScheduleReason
 SCHEDULE_REASON_LENGTH_BUCKET: ScheduleReason
 SCHEDULE_REASON_ROUND_ROBIN: ScheduleReason
+SCHEDULE_REASON_PULL: ScheduleReason
 BLIND_REASON_UNSPECIFIED: BlindReason
 BLIND_REASON_NOT_INDEXED: BlindReason
 BLIND_REASON_SUSPECT: BlindReason
@@ -64,7 +79,7 @@ PROGRESS_STATE_CANCELLED: ProgressState
 PROGRESS_STATE_FAILED: ProgressState
 
 class ScheduleRequest(_message.Message):
-    __slots__ = ("prompt", "candidates", "total_tokens", "conversation", "streamed", "request_id", "queue_timeout_ms", "wait_ms", "lease_ms", "policy", "fallbacks", "always_split", "scope", "previous", "unmatched", "skip_hits", "priority", "flow", "request_priority", "request_priority_crosses_flows", "sheddable", "sequences", "max_output_tokens", "keep_candidates", "candidates_id", "excluded", "client_id", "adapter_on_demand")
+    __slots__ = ("prompt", "candidates", "total_tokens", "conversation", "streamed", "request_id", "queue_timeout_ms", "wait_ms", "lease_ms", "policy", "fallbacks", "always_split", "scope", "previous", "unmatched", "skip_hits", "priority", "flow", "request_priority", "request_priority_crosses_flows", "sheddable", "sequences", "max_output_tokens", "keep_candidates", "candidates_id", "excluded", "client_id", "adapter_on_demand", "accepts_pulls")
     PROMPT_FIELD_NUMBER: _ClassVar[int]
     CANDIDATES_FIELD_NUMBER: _ClassVar[int]
     TOTAL_TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -93,6 +108,7 @@ class ScheduleRequest(_message.Message):
     EXCLUDED_FIELD_NUMBER: _ClassVar[int]
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     ADAPTER_ON_DEMAND_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_PULLS_FIELD_NUMBER: _ClassVar[int]
     prompt: _query_pb2.Prompt
     candidates: _containers.RepeatedCompositeFieldContainer[CandidateSet]
     total_tokens: int
@@ -121,7 +137,8 @@ class ScheduleRequest(_message.Message):
     excluded: _containers.RepeatedScalarFieldContainer[int]
     client_id: int
     adapter_on_demand: bool
-    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., queue_timeout_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., skip_hits: bool = ..., priority: _Optional[int] = ..., flow: _Optional[str] = ..., request_priority: _Optional[int] = ..., request_priority_crosses_flows: bool = ..., sheddable: bool = ..., sequences: _Optional[int] = ..., max_output_tokens: _Optional[int] = ..., keep_candidates: bool = ..., candidates_id: _Optional[str] = ..., excluded: _Optional[_Iterable[int]] = ..., client_id: _Optional[int] = ..., adapter_on_demand: bool = ...) -> None: ...
+    accepts_pulls: bool
+    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., queue_timeout_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., skip_hits: bool = ..., priority: _Optional[int] = ..., flow: _Optional[str] = ..., request_priority: _Optional[int] = ..., request_priority_crosses_flows: bool = ..., sheddable: bool = ..., sequences: _Optional[int] = ..., max_output_tokens: _Optional[int] = ..., keep_candidates: bool = ..., candidates_id: _Optional[str] = ..., excluded: _Optional[_Iterable[int]] = ..., client_id: _Optional[int] = ..., adapter_on_demand: bool = ..., accepts_pulls: bool = ...) -> None: ...
 
 class CandidateSet(_message.Message):
     __slots__ = ("names", "dp_rank", "role", "pd_group")
@@ -148,9 +165,8 @@ class PreviousTurn(_message.Message):
     def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., tokens: _Optional[int] = ..., is_latest: bool = ...) -> None: ...
 
 class ScheduleResponse(_message.Message):
-    __slots__ = ("engine", "decode", "fallbacks", "reason", "best_match_tokens", "waited_ms", "blind", "reservation", "freshness", "retry_after_ms", "candidates_id", "unknown_candidates", "wait_list_id", "prefill_tokens_per_s")
-    ENGINE_FIELD_NUMBER: _ClassVar[int]
-    DECODE_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("plan", "fallbacks", "reason", "best_match_tokens", "waited_ms", "blind", "reservation", "freshness", "retry_after_ms", "candidates_id", "unknown_candidates", "wait_list_id", "prefill_tokens_per_s")
+    PLAN_FIELD_NUMBER: _ClassVar[int]
     FALLBACKS_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     BEST_MATCH_TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -163,8 +179,7 @@ class ScheduleResponse(_message.Message):
     UNKNOWN_CANDIDATES_FIELD_NUMBER: _ClassVar[int]
     WAIT_LIST_ID_FIELD_NUMBER: _ClassVar[int]
     PREFILL_TOKENS_PER_S_FIELD_NUMBER: _ClassVar[int]
-    engine: ScheduledEngine
-    decode: ScheduledEngine
+    plan: _containers.RepeatedCompositeFieldContainer[PlanStep]
     fallbacks: _containers.RepeatedCompositeFieldContainer[ScheduledEngine]
     reason: ScheduleReason
     best_match_tokens: int
@@ -177,7 +192,27 @@ class ScheduleResponse(_message.Message):
     unknown_candidates: bool
     wait_list_id: int
     prefill_tokens_per_s: int
-    def __init__(self, engine: _Optional[_Union[ScheduledEngine, _Mapping]] = ..., decode: _Optional[_Union[ScheduledEngine, _Mapping]] = ..., fallbacks: _Optional[_Iterable[_Union[ScheduledEngine, _Mapping]]] = ..., reason: _Optional[_Union[ScheduleReason, str]] = ..., best_match_tokens: _Optional[int] = ..., waited_ms: _Optional[int] = ..., blind: _Optional[_Union[BlindReason, str]] = ..., reservation: _Optional[_Union[Reservation, _Mapping]] = ..., freshness: _Optional[_Union[_query_pb2.Freshness, _Mapping]] = ..., retry_after_ms: _Optional[int] = ..., candidates_id: _Optional[str] = ..., unknown_candidates: bool = ..., wait_list_id: _Optional[int] = ..., prefill_tokens_per_s: _Optional[int] = ...) -> None: ...
+    def __init__(self, plan: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., fallbacks: _Optional[_Iterable[_Union[ScheduledEngine, _Mapping]]] = ..., reason: _Optional[_Union[ScheduleReason, str]] = ..., best_match_tokens: _Optional[int] = ..., waited_ms: _Optional[int] = ..., blind: _Optional[_Union[BlindReason, str]] = ..., reservation: _Optional[_Union[Reservation, _Mapping]] = ..., freshness: _Optional[_Union[_query_pb2.Freshness, _Mapping]] = ..., retry_after_ms: _Optional[int] = ..., candidates_id: _Optional[str] = ..., unknown_candidates: bool = ..., wait_list_id: _Optional[int] = ..., prefill_tokens_per_s: _Optional[int] = ...) -> None: ...
+
+class PlanStep(_message.Message):
+    __slots__ = ("kind", "engine", "pull")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    ENGINE_FIELD_NUMBER: _ClassVar[int]
+    PULL_FIELD_NUMBER: _ClassVar[int]
+    kind: StepKind
+    engine: ScheduledEngine
+    pull: PullSource
+    def __init__(self, kind: _Optional[_Union[StepKind, str]] = ..., engine: _Optional[_Union[ScheduledEngine, _Mapping]] = ..., pull: _Optional[_Union[PullSource, _Mapping]] = ...) -> None: ...
+
+class PullSource(_message.Message):
+    __slots__ = ("host", "port", "tokens")
+    HOST_FIELD_NUMBER: _ClassVar[int]
+    PORT_FIELD_NUMBER: _ClassVar[int]
+    TOKENS_FIELD_NUMBER: _ClassVar[int]
+    host: str
+    port: int
+    tokens: int
+    def __init__(self, host: _Optional[str] = ..., port: _Optional[int] = ..., tokens: _Optional[int] = ...) -> None: ...
 
 class PollDecisionsRequest(_message.Message):
     __slots__ = ("model", "tenant", "client_id", "wait_list_id", "acknowledged")
@@ -232,14 +267,11 @@ class ScheduledEngine(_message.Message):
     def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., address: _Optional[str] = ..., cached_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[_Union[_query_pb2.TrustState, str]] = ...) -> None: ...
 
 class Reservation(_message.Message):
-    __slots__ = ("request_id", "model", "tenant", "worker_id", "dp_rank", "decode_worker_id", "decode_dp_rank", "prompt_tokens", "cached_tokens", "conversation", "lease_ms", "sample_id", "unmatched", "sequences", "unverified")
+    __slots__ = ("request_id", "model", "tenant", "plan", "prompt_tokens", "cached_tokens", "conversation", "lease_ms", "sample_id", "unmatched", "sequences", "unverified")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
-    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
-    DP_RANK_FIELD_NUMBER: _ClassVar[int]
-    DECODE_WORKER_ID_FIELD_NUMBER: _ClassVar[int]
-    DECODE_DP_RANK_FIELD_NUMBER: _ClassVar[int]
+    PLAN_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     CONVERSATION_FIELD_NUMBER: _ClassVar[int]
@@ -251,10 +283,7 @@ class Reservation(_message.Message):
     request_id: int
     model: str
     tenant: str
-    worker_id: str
-    dp_rank: int
-    decode_worker_id: str
-    decode_dp_rank: int
+    plan: _containers.RepeatedCompositeFieldContainer[ReservedStep]
     prompt_tokens: int
     cached_tokens: int
     conversation: int
@@ -263,7 +292,19 @@ class Reservation(_message.Message):
     unmatched: str
     sequences: int
     unverified: bool
-    def __init__(self, request_id: _Optional[int] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., decode_worker_id: _Optional[str] = ..., decode_dp_rank: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., conversation: _Optional[int] = ..., lease_ms: _Optional[int] = ..., sample_id: _Optional[int] = ..., unmatched: _Optional[str] = ..., sequences: _Optional[int] = ..., unverified: bool = ...) -> None: ...
+    def __init__(self, request_id: _Optional[int] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., plan: _Optional[_Iterable[_Union[ReservedStep, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., conversation: _Optional[int] = ..., lease_ms: _Optional[int] = ..., sample_id: _Optional[int] = ..., unmatched: _Optional[str] = ..., sequences: _Optional[int] = ..., unverified: bool = ...) -> None: ...
+
+class ReservedStep(_message.Message):
+    __slots__ = ("kind", "worker_id", "dp_rank", "pulled_tokens")
+    KIND_FIELD_NUMBER: _ClassVar[int]
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    DP_RANK_FIELD_NUMBER: _ClassVar[int]
+    PULLED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    kind: StepKind
+    worker_id: str
+    dp_rank: int
+    pulled_tokens: int
+    def __init__(self, kind: _Optional[_Union[StepKind, str]] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., pulled_tokens: _Optional[int] = ...) -> None: ...
 
 class ReportProgressRequest(_message.Message):
     __slots__ = ("requests", "skip_traffic")
@@ -308,7 +349,7 @@ class ScheduleStatusResponse(_message.Message):
     def __init__(self, models: _Optional[_Iterable[_Union[ModelSchedule, _Mapping]]] = ...) -> None: ...
 
 class ModelSchedule(_message.Message):
-    __slots__ = ("tenant", "model", "node_id", "waiting_requests", "waiting_tokens", "engines", "decisions", "queue_bytes", "queue_overflows", "shed_requests", "demand_tokens", "pulls")
+    __slots__ = ("tenant", "model", "node_id", "waiting_requests", "waiting_tokens", "engines", "decisions", "queue_bytes", "queue_overflows", "shed_requests", "demand_tokens", "pull_problems", "pulls")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -320,6 +361,7 @@ class ModelSchedule(_message.Message):
     QUEUE_OVERFLOWS_FIELD_NUMBER: _ClassVar[int]
     SHED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     DEMAND_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    PULL_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     PULLS_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     model: str
@@ -332,8 +374,19 @@ class ModelSchedule(_message.Message):
     queue_overflows: int
     shed_requests: int
     demand_tokens: int
+    pull_problems: _containers.RepeatedCompositeFieldContainer[PullProblem]
     pulls: ModelPulls
-    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., node_id: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., waiting_tokens: _Optional[int] = ..., engines: _Optional[_Iterable[_Union[EngineSchedule, _Mapping]]] = ..., decisions: _Optional[_Iterable[_Union[ScheduleDecision, _Mapping]]] = ..., queue_bytes: _Optional[int] = ..., queue_overflows: _Optional[int] = ..., shed_requests: _Optional[int] = ..., demand_tokens: _Optional[int] = ..., pulls: _Optional[_Union[ModelPulls, _Mapping]] = ...) -> None: ...
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., node_id: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., waiting_tokens: _Optional[int] = ..., engines: _Optional[_Iterable[_Union[EngineSchedule, _Mapping]]] = ..., decisions: _Optional[_Iterable[_Union[ScheduleDecision, _Mapping]]] = ..., queue_bytes: _Optional[int] = ..., queue_overflows: _Optional[int] = ..., shed_requests: _Optional[int] = ..., demand_tokens: _Optional[int] = ..., pull_problems: _Optional[_Iterable[_Union[PullProblem, _Mapping]]] = ..., pulls: _Optional[_Union[ModelPulls, _Mapping]] = ...) -> None: ...
+
+class PullProblem(_message.Message):
+    __slots__ = ("worker_id", "message", "remedy")
+    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    REMEDY_FIELD_NUMBER: _ClassVar[int]
+    worker_id: str
+    message: str
+    remedy: str
+    def __init__(self, worker_id: _Optional[str] = ..., message: _Optional[str] = ..., remedy: _Optional[str] = ...) -> None: ...
 
 class EngineSchedule(_message.Message):
     __slots__ = ("worker_id", "dp_rank", "requests", "waiting_requests", "backlog_tokens", "context_tokens", "other_requests", "slowness", "first_token_ms", "backlog_ms", "places", "occupancy", "discounted_requests", "peer")
@@ -368,7 +421,7 @@ class EngineSchedule(_message.Message):
     def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., requests: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., context_tokens: _Optional[int] = ..., other_requests: _Optional[int] = ..., slowness: _Optional[float] = ..., first_token_ms: _Optional[float] = ..., backlog_ms: _Optional[float] = ..., places: _Optional[int] = ..., occupancy: _Optional[float] = ..., discounted_requests: _Optional[int] = ..., peer: _Optional[_Union[PeerSchedule, _Mapping]] = ...) -> None: ...
 
 class ModelPulls(_message.Message):
-    __slots__ = ("done", "slow", "failed", "unknown", "pulled_tokens", "timed", "total_ms", "ms_per_10k_tokens")
+    __slots__ = ("done", "slow", "failed", "unknown", "pulled_tokens", "timed", "total_ms", "ms_per_10k_tokens", "accepted")
     DONE_FIELD_NUMBER: _ClassVar[int]
     SLOW_FIELD_NUMBER: _ClassVar[int]
     FAILED_FIELD_NUMBER: _ClassVar[int]
@@ -377,6 +430,7 @@ class ModelPulls(_message.Message):
     TIMED_FIELD_NUMBER: _ClassVar[int]
     TOTAL_MS_FIELD_NUMBER: _ClassVar[int]
     MS_PER_10K_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTED_FIELD_NUMBER: _ClassVar[int]
     done: int
     slow: int
     failed: int
@@ -385,29 +439,31 @@ class ModelPulls(_message.Message):
     timed: int
     total_ms: float
     ms_per_10k_tokens: float
-    def __init__(self, done: _Optional[int] = ..., slow: _Optional[int] = ..., failed: _Optional[int] = ..., unknown: _Optional[int] = ..., pulled_tokens: _Optional[int] = ..., timed: _Optional[int] = ..., total_ms: _Optional[float] = ..., ms_per_10k_tokens: _Optional[float] = ...) -> None: ...
+    accepted: bool
+    def __init__(self, done: _Optional[int] = ..., slow: _Optional[int] = ..., failed: _Optional[int] = ..., unknown: _Optional[int] = ..., pulled_tokens: _Optional[int] = ..., timed: _Optional[int] = ..., total_ms: _Optional[float] = ..., ms_per_10k_tokens: _Optional[float] = ..., accepted: bool = ...) -> None: ...
 
 class PeerSchedule(_message.Message):
-    __slots__ = ("peers", "connected_peers", "rest_ms", "host_fill", "source_pulls", "bad_source_pulls")
+    __slots__ = ("peers", "connected_peers", "rest_ms", "host_fill", "source_pulls", "bad_source_pulls", "is_source")
     PEERS_FIELD_NUMBER: _ClassVar[int]
     CONNECTED_PEERS_FIELD_NUMBER: _ClassVar[int]
     REST_MS_FIELD_NUMBER: _ClassVar[int]
     HOST_FILL_FIELD_NUMBER: _ClassVar[int]
     SOURCE_PULLS_FIELD_NUMBER: _ClassVar[int]
     BAD_SOURCE_PULLS_FIELD_NUMBER: _ClassVar[int]
+    IS_SOURCE_FIELD_NUMBER: _ClassVar[int]
     peers: int
     connected_peers: int
     rest_ms: int
     host_fill: float
     source_pulls: int
     bad_source_pulls: int
-    def __init__(self, peers: _Optional[int] = ..., connected_peers: _Optional[int] = ..., rest_ms: _Optional[int] = ..., host_fill: _Optional[float] = ..., source_pulls: _Optional[int] = ..., bad_source_pulls: _Optional[int] = ...) -> None: ...
+    is_source: bool
+    def __init__(self, peers: _Optional[int] = ..., connected_peers: _Optional[int] = ..., rest_ms: _Optional[int] = ..., host_fill: _Optional[float] = ..., source_pulls: _Optional[int] = ..., bad_source_pulls: _Optional[int] = ..., is_source: bool = ...) -> None: ...
 
 class ScheduleDecision(_message.Message):
-    __slots__ = ("age_ms", "worker_id", "dp_rank", "reason", "prompt_tokens", "cached_tokens", "best_match_tokens", "backlog_tokens", "waited_ms")
+    __slots__ = ("age_ms", "plan", "reason", "prompt_tokens", "cached_tokens", "best_match_tokens", "backlog_tokens", "waited_ms")
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
-    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
-    DP_RANK_FIELD_NUMBER: _ClassVar[int]
+    PLAN_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -415,12 +471,11 @@ class ScheduleDecision(_message.Message):
     BACKLOG_TOKENS_FIELD_NUMBER: _ClassVar[int]
     WAITED_MS_FIELD_NUMBER: _ClassVar[int]
     age_ms: int
-    worker_id: str
-    dp_rank: int
+    plan: _containers.RepeatedCompositeFieldContainer[ReservedStep]
     reason: ScheduleReason
     prompt_tokens: int
     cached_tokens: int
     best_match_tokens: int
     backlog_tokens: int
     waited_ms: int
-    def __init__(self, age_ms: _Optional[int] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., reason: _Optional[_Union[ScheduleReason, str]] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., best_match_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., waited_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, age_ms: _Optional[int] = ..., plan: _Optional[_Iterable[_Union[ReservedStep, _Mapping]]] = ..., reason: _Optional[_Union[ScheduleReason, str]] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., best_match_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., waited_ms: _Optional[int] = ...) -> None: ...

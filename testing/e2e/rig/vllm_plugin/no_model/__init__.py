@@ -1,7 +1,8 @@
-"""A vLLM platform without a forward pass, because vLLM's wheel has no kernels for CPUs.
+"""A vLLM platform with checksums in place of a model, because vLLM's wheel has no kernels for CPUs.
 
-The HTTP server, chat templates, scheduler, cache manager, event publisher and metrics are vLLM's own. The plugin uses
-vLLM's internal worker interface, so it fits one version: the one in rig/tools.py. vLLM finds it on PYTHONPATH.
+The HTTP server, chat templates, scheduler, cache manager, KV connectors, event publisher and metrics are vLLM's own.
+The plugin uses vLLM's internal worker interface, so it is tested with one version: the one in rig/tools.py. vLLM finds
+it on PYTHONPATH.
 """
 
 

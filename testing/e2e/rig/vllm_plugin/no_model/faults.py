@@ -2,6 +2,10 @@
 
 from starlette.requests import Request
 from starlette.responses import JSONResponse
+from vllm.entrypoints.serve.dev.server_info import api_router
+
+# The first `/server_info` would list the machine's packages, which takes over a minute while other engines start.
+api_router._get_system_env_info_cached = dict
 
 
 class Faults:

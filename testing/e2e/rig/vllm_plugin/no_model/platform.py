@@ -1,4 +1,4 @@
-"""Tells vLLM to use `NoModelWorker`."""
+"""Tells vLLM to use `NoModelWorker`, and answers what the KV connectors ask of a platform."""
 
 from vllm.platforms.interface import Platform, PlatformEnum
 
@@ -29,3 +29,15 @@ class NoModelPlatform(Platform):
     @classmethod
     def support_hybrid_kv_cache(cls):
         return True
+
+    @classmethod
+    def get_attn_backend_cls(cls, *_, **__):
+        return "no_model.worker.NoModelBackend"
+
+    @classmethod
+    def set_device(cls, device):
+        pass
+
+    @classmethod
+    def discover_numa_topology(cls):
+        return []

@@ -17,24 +17,24 @@ pub(crate) struct PlannedLoad {
 
 /// A waiting request at its best engine.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Plan {
+pub(crate) struct Destination {
     pub(crate) engine: EngineId,
     pub(crate) load: PlannedLoad,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Plans {
+pub(crate) struct Destinations {
     by_engine: HashMap<EngineId, PlannedLoad>,
     /// Prompt tokens to compute, at all engines.
     pub(super) tokens: u64,
 }
 
-impl Plans {
+impl Destinations {
     pub(crate) fn at(&self, engine: EngineId) -> PlannedLoad {
         self.by_engine.get(&engine).copied().unwrap_or_default()
     }
 
-    pub(crate) fn add(&mut self, Plan { engine, load }: Plan) {
+    pub(crate) fn add(&mut self, Destination { engine, load }: Destination) {
         let sum = self.by_engine.entry(engine).or_default();
         sum.requests += load.requests;
         sum.sequences += load.sequences;
@@ -43,7 +43,7 @@ impl Plans {
         self.tokens += load.tokens;
     }
 
-    pub(super) fn remove(&mut self, Plan { engine, load }: Plan) {
+    pub(super) fn remove(&mut self, Destination { engine, load }: Destination) {
         let sum = self.by_engine.entry(engine).or_default();
         sum.requests -= load.requests;
         sum.sequences -= load.sequences;

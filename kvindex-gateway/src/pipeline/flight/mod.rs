@@ -3,11 +3,14 @@
 //! The request counts as load, and its prompt as cached. Its response tells whether the engines work, and what the
 //! schedulers are told. Nothing of a prompt is remembered unless an engine accepts it.
 
+mod stage;
+mod transfers;
+
 use axum::http::StatusCode;
-use kvindex_client::Reservation;
+use kvindex_client::{Reservation, v1};
 use kvindex_engines::{Api, EngineFault, PromptUsage, RequestBody, ResponsePiece, ResponseReader};
-use kvindex_resilience::{Attempt, Blame, Failure, Outcome, Work};
-use kvindex_scheduler::{Ending, Placement, Request};
+use kvindex_resilience::{Blame, Failure, Outcome, Work};
+use kvindex_scheduler::{Ending, Placement, Plan, Request};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -21,21 +24,15 @@ use super::route::{Reservations, Route, RouteTarget};
 use super::turns::{RankKnowledge, TurnAttempt};
 use crate::access_log::{RequestEnd, RequestRecord, TokenUsage};
 use crate::fleet::{
-    Attempts, AwaitedParty, Condition, Effort, Engine, LoadGuard, ResponseForm, ResponseKind,
-    Supervisor, cached_tokens,
+    Attempts, AwaitedParty, Effort, Engine, ResponseForm, ResponseKind, Supervisor, cached_tokens,
 };
 use crate::status::PickRecord;
+use stage::Stage;
+pub(crate) use transfers::PairHalf;
+use transfers::PullProgress;
 
 /// Time between two reports of a stream's tokens to the local scheduler, whose lock all requests share.
 const OUTPUT_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Whether the engines of a route get their rank header.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum RankHeader {
-    Sent,
-    /// A sidecar or proxy calls the pair, and each engine chooses its rank itself.
-    Omitted,
-}
 
 /// A request at its engines. Dropping it releases their load.
 #[derive(Debug)]
@@ -64,24 +61,18 @@ pub(crate) struct InFlight {
     /// When the local scheduler was last told their number.
     events_recorded: Instant,
     has_output: bool,
+    pull: PullProgress,
     /// What the engine that computes the prompt has to do.
     prompt: Work,
     effort: Effort,
-    /// The engine whose `cached_tokens` tell this prompt's hit; `None` if the response has no such number.
+    /// The engine whose `cached_tokens` tell this prompt's hit; `None` if no response has such a number.
     usage_source: Option<Arc<Engine>>,
+    /// The usage of a prefill engine's response, once that has arrived. A decode engine may count all that it has
+    /// received as cached.
+    prefill_usage: Option<PromptUsage>,
     /// Whether the response has an id that later requests may name, until that id is known.
     awaits_id: bool,
     turn: Option<TurnAttempt>,
-}
-
-#[derive(Debug)]
-struct Stage {
-    engine: Arc<Engine>,
-    rank: Option<u32>,
-    load: LoadGuard,
-    work: Work,
-    /// `None` until the engine is called.
-    attempt: Option<Attempt>,
 }
 
 /// What is remembered if an engine accepts the request.
@@ -99,42 +90,7 @@ impl ClientRequest {
         supervisor: &Arc<Supervisor>,
         route: &Route,
     ) -> Arc<Attempts> {
-        Attempts::new(supervisor, &route.responder().engine, self.class.flow)
-    }
-}
-
-impl Stage {
-    fn new(
-        engine: &Arc<Engine>,
-        rank: Option<u32>,
-        work: Work,
-        effort: Effort,
-        attempts: &Attempts,
-    ) -> Self {
-        Self {
-            engine: Arc::clone(engine),
-            rank,
-            load: engine.state.add_request(effort, &attempts.signals),
-            work,
-            attempt: None,
-        }
-    }
-
-    /// Records that the engine is called, unless that is known already.
-    fn begin(&mut self, attempts: &Attempts) {
-        if self.attempt.is_none() {
-            self.attempt = attempts.begin(&self.load, self.work);
-        }
-    }
-
-    /// Returns what the schedulers are to be told.
-    fn end(self, attempts: &Attempts, outcome: Outcome) -> Ending {
-        self.attempt
-            .map_or(Ending::Cancelled, |attempt| attempts.end(attempt, outcome))
-    }
-
-    fn destination(&self) -> Destination {
-        (self.engine.address.authority.clone(), self.rank)
+        Attempts::new(supervisor, &route.plan.responder().engine, self.class.flow)
     }
 }
 
@@ -146,21 +102,23 @@ impl InFlight {
         matched: &PreparedPrompt,
         route: &Route,
         mut reservations: Reservations,
-        rank_header: RankHeader,
         attempts: Arc<Attempts>,
     ) -> Self {
-        let prefill = &route.prefill;
-        // A decode engine has loaded the prompt from its peer. Of several prompts or choices, vLLM tells the hit of
+        let plan = &route.plan;
+        let first = plan.first();
+        let is_direct = request.pair_caller.is_direct(plan);
+        // A sidecar or proxy hides the prefill engine's response. Of several prompts or choices, vLLM tells the hit of
         // only one, which may have found the blocks of another.
-        let tells_hit = route.decode.is_none() && request.demand.sequences == 1;
-        let cached_tokens = prefill.scheduled.cached_tokens.min(matched.tokens);
+        let tells_hit = is_direct && request.demand.sequences == 1;
+        // Without the pulled tokens, which the engine computes if the pull fails.
+        let cached_tokens = first.scheduled.cached_tokens.min(matched.tokens);
         let uncached_tokens = matched.tokens - cached_tokens;
         let effort = if request.computes {
             Effort::Computation
         } else {
             Effort::Lookup
         };
-        let is_evidence = request.computes && rank_header == RankHeader::Sent;
+        let is_evidence = request.computes && is_direct;
         let prompt = Work {
             form: request.observed_form,
             uncached_tokens,
@@ -180,13 +138,16 @@ impl InFlight {
         let stage = |(target, work): (&RouteTarget, Work)| {
             Stage::new(&target.engine, target.rank, work, effort, &attempts)
         };
-        let mut stages = Vec::from_iter(route.targets().zip([prompt, loaded]).map(stage));
-        let called = match rank_header {
-            RankHeader::Sent => 1,
-            RankHeader::Omitted => stages.len(),
-        };
+        let mut stages = Vec::from_iter(plan.engines().zip([prompt, loaded]).map(stage));
+        let called = if is_direct { 1 } else { stages.len() };
         for stage in &mut stages[..called] {
             stage.begin(&attempts);
+        }
+        let mut pull = PullProgress::NotOpen;
+        if plan.pull().is_some() {
+            pull = PullProgress::Open;
+            // The engine may wait for a source that hangs.
+            stages[0].load.set_blame_for_silence(Blame::Shared);
         }
         // Status 404 may also be about a stored response, or about a route that the engine lacks.
         let tells_about_name =
@@ -197,7 +158,7 @@ impl InFlight {
             .for_each(|shared| shared.set_arrival(request.arrived));
         let record = request.record.clone();
         record.set_pick(PickRecord::new(request, matched, route));
-        record.set_model(prefill.engine.model.indexed.clone());
+        record.set_model(first.engine.model.indexed.clone());
         if request
             .requested_name
             .as_ref()
@@ -205,8 +166,8 @@ impl InFlight {
         {
             record.mark_unlisted_model();
         }
-        record.add_attempt(&route.responder().engine.address.authority);
-        record.set_worker(&route.responder().engine.worker);
+        record.add_attempt(plan.responder().address());
+        record.set_worker(&plan.responder().engine.worker);
         Self {
             pipeline: Arc::clone(pipeline),
             record,
@@ -221,25 +182,26 @@ impl InFlight {
             },
             unconfirmed: Some(Unconfirmed {
                 affinity: matched.affinity.clone(),
-                prefill: (prefill.engine.address.authority.clone(), prefill.rank),
+                prefill: (first.address().to_owned(), first.rank),
             }),
             reservations: Some(reservations),
-            is_rank_known: !prefill.engine.has_ranks()
-                || rank_header == RankHeader::Sent && prefill.rank.is_some(),
+            is_rank_known: !first.engine.has_ranks() || is_direct && first.rank.is_some(),
             response: ResponseReader::default(),
             usage: None,
             events: 0,
             events_recorded: Instant::now(),
             has_output: false,
+            pull,
             prompt,
             effort,
-            usage_source: tells_hit.then(|| Arc::clone(&prefill.engine)),
+            usage_source: tells_hit.then(|| Arc::clone(&first.engine)),
+            prefill_usage: None,
             awaits_id: request.api == Ok(Api::Responses),
             turn: TurnAttempt::along(route, matched),
         }
     }
 
-    /// Returns the request's fields for the engines of `route`.
+    /// Returns the request's fields, to which the connectors add those of the plan.
     pub(crate) fn body_for(
         &self,
         request: &ClientRequest,
@@ -250,11 +212,6 @@ impl InFlight {
         if self.pipeline.unknown_prefixes.needs_report(matched, route) {
             body.request_report();
             self.pipeline.status.count_report();
-        }
-        if let (Ok(Api::SglangGenerate), Some(rank), None) =
-            (request.api, route.prefill.rank, &route.decode)
-        {
-            body.set_rank(rank);
         }
         Some(body)
     }
@@ -394,6 +351,7 @@ impl InFlight {
             self.has_output = true;
             self.release_prefill_stage();
             if let Some(stage) = self.stages.last() {
+                stage.load.set_blame_for_silence(stage.work.blame);
                 stage.load.record_first_output();
                 self.attempts.record_first_output();
             }
@@ -410,8 +368,9 @@ impl InFlight {
         if self.stages.len() > 1 {
             self.end_prefill();
         }
+        // The engine may have sent all of it to a client that reads slowly.
         for stage in &self.stages {
-            stage.load.record_hidden_response();
+            stage.load.set_blame_for_silence(Blame::Shared);
         }
     }
 
@@ -420,8 +379,7 @@ impl InFlight {
     /// It counts as served, because an engine on trial could not return otherwise. An ejected or avoided engine gets no
     /// such credit: the clients of an engine that hangs leave too.
     pub(crate) fn end_hidden_response(&mut self) {
-        let condition = self.stages.last().map(|last| last.engine.state.condition());
-        if matches!(condition, Some(Condition::Ready | Condition::OnTrial)) {
+        if self.stages.last().is_some_and(Stage::is_in_service) {
             self.on_output();
             self.complete();
         }
@@ -435,7 +393,10 @@ impl InFlight {
     }
 
     /// Returns [`Ending::Failed`] if the schedulers are to count the outcome against the engines.
-    fn end_stages(&mut self, outcome: Outcome) -> Ending {
+    fn end_stages(&mut self, mut outcome: Outcome) -> Ending {
+        if self.may_be_failed_pull(outcome) {
+            outcome = Outcome::Cancelled;
+        }
         let mut ending = Ending::Cancelled;
         for stage in self.stages.drain(..) {
             let is_failed = stage.end(&self.attempts, outcome) == Ending::Failed;
@@ -446,25 +407,10 @@ impl InFlight {
         ending
     }
 
-    /// Records that the prefill engine of a pair has just computed the prompt.
-    pub(crate) fn end_prefill(&mut self) {
-        if let Some(Reservations { local, shared, .. }) = &mut self.reservations {
-            local.end_prefill();
-            shared.iter_mut().for_each(Reservation::prefilled);
-        }
-        self.release_prefill_stage();
-    }
-
-    fn release_prefill_stage(&mut self) {
-        if self.stages.len() > 1 {
-            self.stages.remove(0).end(&self.attempts, Outcome::Served);
-            self.stages[0].begin(&self.attempts);
-        }
-    }
-
     /// Returns the engine that the request waits for.
-    pub(crate) fn first_engine(&self) -> Option<&Arc<Engine>> {
-        self.stages.first().map(|stage| &stage.engine)
+    pub(crate) fn awaited_engine(&self) -> Option<&Arc<Engine>> {
+        let called = self.stages.iter().find(|stage| stage.attempt.is_some());
+        called.or(self.stages.first()).map(|stage| &stage.engine)
     }
 
     /// Returns the engine that sends the response.
@@ -478,27 +424,15 @@ impl InFlight {
         self.end_stages(outcome);
         let mut stage = Stage::new(engine, rank, self.prompt, self.effort, &self.attempts);
         stage.begin(&self.attempts);
+        // The gateway has repeated the body, with its pull.
+        if self.pull == PullProgress::Open {
+            stage.load.set_blame_for_silence(Blame::Shared);
+        }
         self.is_rank_known = !engine.has_ranks();
         if let Some(source) = &mut self.usage_source {
             *source = Arc::clone(engine);
         }
-        let fleet = self.pipeline.fleet.snapshot();
-        let ranks = fleet.ranks_at(&engine.address.authority);
-        let moved =
-            ranks.min_by_key(|other| (other.engine.worker != engine.worker, other.header != rank));
-        if let (Some(Reservations { local, shared, .. }), Some(moved)) =
-            (&mut self.reservations, moved)
-        {
-            local.place(Request::default(), Placement::new(moved.id));
-            if let Some(shared) = shared {
-                shared.update(|record| {
-                    record.worker_id.clone_from(&moved.name);
-                    record.dp_rank = moved.dp_rank;
-                    record.cached_tokens = 0;
-                    record.decode_worker_id.clear();
-                });
-            }
-        }
+        self.reserve_only(engine, rank);
         if let Some(unconfirmed) = &mut self.unconfirmed {
             unconfirmed.prefill = stage.destination();
         }
@@ -507,8 +441,30 @@ impl InFlight {
         self.stages = vec![stage];
     }
 
+    /// Tells the schedulers that the request is at this engine alone.
+    fn reserve_only(&mut self, engine: &Engine, rank: Option<u32>) {
+        let fleet = self.pipeline.fleet.snapshot();
+        let ranks = fleet.ranks_at(&engine.address.authority);
+        let moved =
+            ranks.min_by_key(|other| (other.engine.worker != engine.worker, other.header != rank));
+        let (Some(Reservations { local, shared, .. }), Some(moved)) =
+            (&mut self.reservations, moved)
+        else {
+            return;
+        };
+        local.place(Request::default(), Placement::new(Plan::serve(moved.id)));
+        if let Some(shared) = shared {
+            let step = v1::ReservedStep::new(v1::StepKind::Serve, &moved.name, moved.dp_rank);
+            shared.update(|record| {
+                record.plan = vec![step];
+                record.cached_tokens = 0;
+            });
+        }
+    }
+
     /// Ends the request at these engines without a complete answer.
     pub(crate) fn fail(&mut self, outcome: Outcome) {
+        self.report_culprit(outcome);
         let ending = self.end_stages(outcome);
         self.release(ending);
         self.unconfirmed = None;
@@ -550,12 +506,11 @@ impl InFlight {
     }
 
     /// Returns the prompt's hit according to the response's usage.
-    fn resolve_hit(&self, usage: PromptUsage) -> Option<u64> {
+    fn resolve_hit(&self, usage: PromptUsage, form: ResponseForm) -> Option<u64> {
         let engine = self.usage_source.as_ref()?;
         let Some(api) = self.api else {
             return usage.cached;
         };
-        let form = self.prompt.form;
         cached_tokens(engine, ResponseKind { api, form }, usage)
     }
 
@@ -564,7 +519,12 @@ impl InFlight {
         let Some(mut usage) = self.response.usage() else {
             return;
         };
-        usage.cached = self.resolve_hit(usage);
+        if let Some(of_prefill) = self.prefill_usage {
+            usage.tokens = usage.tokens.or(of_prefill.tokens);
+            usage.cached = of_prefill.cached;
+        } else {
+            usage.cached = self.resolve_hit(usage, self.prompt.form);
+        }
         self.usage = Some(usage);
         self.record.set_usage(TokenUsage {
             prompt: usage.tokens,

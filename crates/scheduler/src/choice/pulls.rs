@@ -1,0 +1,190 @@
+//! Prices a pull as one more way for an engine to get a prefix.
+//!
+//! ```text
+//! saving = the work for the tokens that the pull brings
+//! price  = wait for the two links + time of the pull
+//! copy   = fill⁴ × the work for those of the tokens that a candidate has already
+//! ```
+//!
+//! An engine pulls if `price + copy < saving`, and its work in the cost is then less by the difference.
+//!
+//! For example, A has 50,000 tokens of a prompt, and a backlog of 2 s. B is idle, and would compute those tokens in 3.5 s.
+//! Pulling them takes 0.3 s, so B wins. But both then have the conversation. If conversations fill 90 % of all host tiers,
+//! that copy will evict another one, and costs 0.9⁴ × 3.5 s = 2.3 s. So the request waits for A.
+
+use super::{Chooser, PricedEngine};
+use crate::engine_set::{EngineId, EngineSet};
+use crate::matches::Cached;
+use crate::work::Work;
+
+/// A pull has at least this many tokens. Fewer take less time than one step of an engine.
+const MIN_PULL_TOKENS: u32 = 256;
+/// A trial has at least this many. The time of fewer would be lost in the noise.
+const MIN_TRIAL_TOKENS: u32 = 1024;
+/// Number of different lengths of prefixes that are considered, longest first. Bounds the time of a choice.
+const CONSIDERED_LENGTHS: usize = 16;
+/// A shortlist gets this many pullers for each of this many sources.
+const LISTED_PULLERS: usize = 8;
+const LISTED_SOURCES: usize = 4;
+/// The power of the host tiers' fill in the cost of a copy. Copies are nearly free at half, and cost a miss when full.
+const FILL_POWER: i32 = 4;
+
+/// Engines that may be read, and have equally much of the prompt on their host tiers.
+#[derive(Debug)]
+pub(super) struct Holders {
+    tokens: u32,
+    engines: EngineSet,
+}
+
+/// The best pull of one engine. Times are seconds at the usual engine.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PricedPull {
+    pub(super) source: EngineId,
+    /// The source's prefix, and the part of it that the puller lacks.
+    pub(super) prefix_tokens: u32,
+    pub(super) tokens: u32,
+    saving: f64,
+    price: f64,
+    copy: f64,
+}
+
+impl PricedPull {
+    fn gain(&self) -> f64 {
+        self.saving - self.price - self.copy
+    }
+}
+
+impl PricedEngine {
+    /// Returns its pull, if that is cheaper than computing.
+    fn gainful_pull(&self) -> Option<PricedPull> {
+        self.pull.filter(|pull| pull.gain() > 0.0)
+    }
+
+    /// Returns its match after that pull.
+    pub(super) fn cached_after_pull(&self) -> Cached {
+        let tokens = self.gainful_pull().map_or(0, |pull| pull.tokens);
+        self.cached.with_pulled(tokens)
+    }
+}
+
+impl Chooser<'_> {
+    /// Returns the sources that the request may name, longest first.
+    pub(super) fn find_holders(&self) -> Vec<Holders> {
+        let request = &self.pending.request;
+        // Adapters of one name may differ between engines, and their blocks have equal hashes.
+        if request.adapter.is_some() {
+            return Vec::new();
+        }
+        let situation = self.situation;
+        let groups = self.pending.offer.host_prefixes.groups();
+        let holders = groups.map(|(tokens, engines)| Holders {
+            tokens: tokens.min(request.tokens),
+            engines: situation
+                .pulls
+                .readable(situation.now, engines, self.pending.arrived),
+        });
+        holders
+            .take_while(|holders| holders.tokens >= MIN_PULL_TOKENS)
+            .filter(|holders| !holders.engines.is_empty())
+            .take(CONSIDERED_LENGTHS)
+            .collect()
+    }
+
+    /// Returns the engines of a large fleet that would be cheapest with a pull from one of the best sources.
+    pub(super) fn shortlisted_pullers(&self, computing: &EngineSet) -> EngineSet {
+        let pulls = self.situation.pulls;
+        let sources = self.holders.iter().flat_map(|holders| {
+            let engines = holders.engines.iter();
+            engines.map(|source| (source, holders.tokens))
+        });
+        let mut listed = EngineSet::default();
+        let mut covered = EngineSet::default();
+        for (source, prefix_tokens) in sources.take(LISTED_SOURCES) {
+            let Some(connected) = pulls.peers.connected_to(source) else {
+                continue;
+            };
+            let pullers = connected.intersection(computing).difference(&covered);
+            let work_of = |cached: Cached| {
+                let tokens = prefix_tokens.saturating_sub(cached.all);
+                let with_pull =
+                    self.usual_work(cached.with_pulled(tokens)) + pulls.price.seconds(tokens);
+                with_pull.min(self.usual_work(cached))
+            };
+            let matches = &self.pending.offer.matches;
+            let shortlister = self.situation.shortlister;
+            if !pullers.is_empty() {
+                listed.extend(shortlister.cheapest(&pullers, LISTED_PULLERS, matches, work_of));
+            }
+            covered = covered.union(connected);
+        }
+        listed
+    }
+
+    /// Finds the best pull of each engine that computes prompts, even if it loses time.
+    pub(super) fn price_pulls(&mut self) {
+        if self.holders.is_empty() {
+            return;
+        }
+        let longest_match = self.longest_match();
+        for position in 0..self.engines.len() {
+            let priced = &self.engines[position];
+            if priced.role.computes_prompts() {
+                self.engines[position].pull = self.best_pull(priced, longest_match);
+            }
+        }
+    }
+
+    fn best_pull(&self, priced: &PricedEngine, longest_match: u32) -> Option<PricedPull> {
+        let now = self.situation.now;
+        let pulls = self.situation.pulls;
+        let reach = pulls.reach_of(now, priced.engine)?;
+        let own_tokens = priced.cached.all;
+        let saving_until = |end: u32| {
+            let work = Work::of_range(own_tokens..end.max(own_tokens));
+            self.situation.estimator.speeds.usual_seconds(work)
+        };
+        let copy_share = pulls.peers.host_fill(priced.engine).powi(FILL_POWER);
+        let pull_from = |holders: &Holders| {
+            let sources = holders.engines.common_with(reach);
+            let waits =
+                sources.map(|source| (pulls.links.wait(now, source, priced.engine), source));
+            let (wait, source) = waits.min()?;
+            let tokens = holders.tokens - own_tokens;
+            Some(PricedPull {
+                source,
+                prefix_tokens: holders.tokens,
+                tokens,
+                saving: saving_until(holders.tokens),
+                price: wait.as_secs_f64() + pulls.price.seconds(tokens),
+                // What only a leaving engine has must get to another one anyway.
+                copy: copy_share * saving_until(holders.tokens.min(longest_match)),
+            })
+        };
+        self.holders
+            .iter()
+            .take_while(|holders| holders.tokens.saturating_sub(own_tokens) >= MIN_PULL_TOKENS)
+            .filter_map(pull_from)
+            .max_by(|one, other| one.gain().total_cmp(&other.gain()))
+    }
+
+    /// Returns the seconds of work at the usual engine that the cost counts for an engine, with its pull.
+    pub(super) fn work_with_pull(&self, priced: &PricedEngine) -> f64 {
+        let without_pull = self.usual_work(priced.assumed);
+        let Some(pull) = priced.gainful_pull() else {
+            return without_pull;
+        };
+        let lacking = pull.prefix_tokens.saturating_sub(priced.assumed.all);
+        let rest = self.usual_work(priced.assumed.with_pulled(lacking));
+        without_pull.min(rest + pull.price + pull.copy)
+    }
+
+    /// Returns what the chosen engine pulls: a pull that gains time, or a trial of the price.
+    pub(super) fn planned_pull(&self, chosen: &PricedEngine) -> Option<PricedPull> {
+        let pull = chosen.pull?;
+        let is_trial = pull.tokens >= MIN_TRIAL_TOKENS
+            && pull.price > pull.copy
+            && pull.copy < pull.saving
+            && -pull.gain() < self.situation.pulls.price.trial_budget();
+        (pull.gain() > 0.0 || is_trial).then_some(pull)
+    }
+}

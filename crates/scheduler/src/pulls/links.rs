@@ -1,0 +1,69 @@
+//! The queue on each engine's link: it sends one transfer at a time, and receives one at a time.
+
+use std::time::Duration;
+
+use crate::engine_set::EngineId;
+
+#[derive(Debug, Default)]
+pub(crate) struct Links {
+    /// By engine.
+    links: Vec<Link>,
+}
+
+/// The times at which the planned transfers should be over.
+#[derive(Debug, Clone, Copy, Default)]
+struct Link {
+    sends_until: Duration,
+    receives_until: Duration,
+}
+
+/// The expected use of two links by one pull.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Transfer {
+    pub(super) source: EngineId,
+    pub(super) puller: EngineId,
+    pub(super) begins: Duration,
+    pub(super) length: Duration,
+}
+
+impl Links {
+    /// Returns the time until a transfer between two engines could begin.
+    pub(crate) fn wait(&self, now: Duration, source: EngineId, puller: EngineId) -> Duration {
+        let sends_until = self.link(source).sends_until;
+        let receives_until = self.link(puller).receives_until;
+        sends_until.max(receives_until).saturating_sub(now)
+    }
+
+    pub(super) fn reserve(&mut self, transfer: Transfer) {
+        let end = transfer.begins + transfer.length;
+        self.link_mut(transfer.source).sends_until = end;
+        self.link_mut(transfer.puller).receives_until = end;
+    }
+
+    /// Gives back the time that a transfer no longer needs, because it is over or will not happen.
+    pub(super) fn release(&mut self, now: Duration, transfer: Transfer) {
+        let end = transfer.begins + transfer.length;
+        let unused = end.saturating_sub(now);
+        // A transfer that has not begun also keeps one link waiting for the other. Only the last can give that back.
+        let shorten = |until: &mut Duration| {
+            let freed = if *until == end {
+                unused
+            } else {
+                unused.min(transfer.length)
+            };
+            *until = until.saturating_sub(freed);
+        };
+        shorten(&mut self.link_mut(transfer.source).sends_until);
+        shorten(&mut self.link_mut(transfer.puller).receives_until);
+    }
+
+    fn link(&self, engine: EngineId) -> Link {
+        self.links.get(engine.index()).copied().unwrap_or_default()
+    }
+
+    fn link_mut(&mut self, engine: EngineId) -> &mut Link {
+        let count = self.links.len().max(engine.index() + 1);
+        self.links.resize(count, Link::default());
+        &mut self.links[engine.index()]
+    }
+}

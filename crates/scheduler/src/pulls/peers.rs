@@ -1,0 +1,421 @@
+//! Which engines may pull from each other, and which of them are connected.
+//!
+//! The first pull between two engines only opens their connection, and brings nothing. So the scheduler asks its owner
+//! to open each connection ahead. An engine keeps only so many, so a large group is split into *meshes*, in each of which
+//! all engines are connected to each other.
+//!
+//! For example, the 97th engine of a group splits it into meshes of 48 and 49. Further engines join the smaller one.
+//! If both shrink to 72 together, they become one again.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use crate::engine_set::{EngineId, EngineSet};
+use crate::ledger::Ledger;
+
+/// The most engines of a mesh. vLLM keeps 128 peers, and drops idle ones from 120 on. The rest is for engines that have
+/// left, and for the partners of prefill-decode pairs.
+const MAX_MESH: usize = 96;
+/// Two meshes with at most this many engines together become one. The distance to `MAX_MESH` prevents flapping.
+const MERGED_MESH: usize = 72;
+/// The least time between two rounds of attempts. In a round, each engine begins at most one.
+const ROUND_INTERVAL: Duration = Duration::from_millis(250);
+/// The most attempts at one time. Each is a request that the owner has to send.
+const MAX_ATTEMPTS: usize = 256;
+/// An attempt without a report fails after this long. Its request may wait behind long prompts.
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Limits of an engine's pause after a failed attempt. It doubles with each failure in a row.
+const MIN_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// A restart is remembered for this long. No request waits longer in the queue.
+const RESTART_MEMORY: Duration = Duration::from_secs(300);
+
+/// Says that an engine can pull from its peers' host tiers, and they from its own.
+///
+/// ```
+/// use kvindex_scheduler::PeerTier;
+///
+/// let tier = PeerTier::new("tenant-a/llama@3f2c/bfloat16/block-16").with_host_tokens(1_200_000);
+/// assert_eq!(tier.host_tokens, Some(1_200_000));
+/// ```
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PeerTier {
+    /// Engines pull from each other only if this is equal. Engines do not check what they receive, so it must cover the
+    /// tenant, the weights and the format of the KV cache.
+    pub group: Arc<str>,
+    /// The capacity of the host tier. Without it, that of the KV cache counts.
+    pub host_tokens: Option<u64>,
+}
+
+impl PeerTier {
+    /// Creates a tier of unknown capacity.
+    #[must_use]
+    pub fn new(group: impl Into<Arc<str>>) -> Self {
+        Self {
+            group: group.into(),
+            host_tokens: None,
+        }
+    }
+
+    /// Sets the capacity of the host tier.
+    #[must_use]
+    pub fn with_host_tokens(mut self, tokens: impl Into<Option<u64>>) -> Self {
+        self.host_tokens = tokens.into();
+        self
+    }
+}
+
+/// A connection that the scheduler's owner should open. It then serves pulls in both directions.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub struct Connection {
+    /// The engine that gets a request of one token.
+    pub from: EngineId,
+    /// The engine that this request names as its source.
+    pub to: EngineId,
+    /// Tells this attempt from an earlier one, such as before a restart.
+    deadline: Duration,
+}
+
+/// How an attempt to open a [`Connection`] has ended.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ConnectionOutcome {
+    /// The engine has served the request.
+    Opened,
+    /// It has not. The connection is asked for again later.
+    Failed,
+}
+
+/// The state of an engine that has a [`PeerTier`], for people.
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
+#[non_exhaustive]
+pub struct PeerStatus {
+    /// The engines that it should be connected to.
+    pub peers: usize,
+    /// Those that it is connected to.
+    pub connected: usize,
+    /// The time for which it is no source, because a pull from it has failed or was slow.
+    pub rest: Option<Duration>,
+    /// The share of its own and its peers' host tiers that recent conversations fill. From 1 on, no prefix is copied.
+    pub host_fill: f64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Peers {
+    peers: BTreeMap<EngineId, Peer>,
+    meshes: BTreeMap<MeshId, Mesh>,
+    last_mesh: MeshId,
+    sources: EngineSet,
+    /// When engines have last lost their host tiers.
+    restarts: BTreeMap<EngineId, Duration>,
+    next_round: Duration,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct MeshId(u64);
+
+#[derive(Debug)]
+struct Mesh {
+    group: Arc<str>,
+    members: Vec<EngineId>,
+}
+
+#[derive(Debug)]
+struct Peer {
+    tier: PeerTier,
+    mesh: MeshId,
+    /// A part of its mesh. Both ends have each connection.
+    connected: EngineSet,
+    attempt: Option<Connection>,
+    backoff: Duration,
+    next_attempt: Duration,
+    host_fill: f64,
+}
+
+/// What a choice reads.
+impl Peers {
+    pub(super) fn sources(&self) -> &EngineSet {
+        &self.sources
+    }
+
+    /// Returns the engines that have lost their host tier since `time`.
+    pub(super) fn emptied_after(&self, time: Duration) -> impl Iterator<Item = EngineId> {
+        let later = self.restarts.iter().filter(move |(_, at)| **at > time);
+        later.map(|(engine, _)| *engine)
+    }
+
+    pub(crate) fn connected_to(&self, engine: EngineId) -> Option<&EngineSet> {
+        Some(&self.peers.get(&engine)?.connected)
+    }
+
+    pub(crate) fn host_fill(&self, engine: EngineId) -> f64 {
+        self.peers.get(&engine).map_or(0.0, |peer| peer.host_fill)
+    }
+
+    /// Returns an engine and its peers, or nothing if it has no peer tier.
+    pub(crate) fn mesh_of(&self, engine: EngineId) -> &[EngineId] {
+        match self.peers.get(&engine) {
+            Some(peer) => &self.meshes[&peer.mesh].members,
+            None => &[],
+        }
+    }
+}
+
+/// Meshes.
+impl Peers {
+    pub(crate) fn set_sources(&mut self, engines: &EngineSet) {
+        self.sources.clone_from(engines);
+    }
+
+    pub(crate) fn set_tier(&mut self, now: Duration, engine: EngineId, tier: Option<PeerTier>) {
+        match (self.peers.get_mut(&engine), tier) {
+            (Some(peer), Some(tier)) if peer.tier.group == tier.group => peer.tier = tier,
+            (_, tier) => {
+                self.restart(now, engine);
+                self.leave(engine);
+                if let Some(tier) = tier {
+                    self.join(engine, tier);
+                }
+            }
+        }
+    }
+
+    /// Records that an engine has lost its host tier and its connections.
+    pub(super) fn restart(&mut self, now: Duration, engine: EngineId) {
+        if self.peers.contains_key(&engine) {
+            self.disconnect(engine);
+            self.restarts.insert(engine, now);
+        }
+    }
+
+    fn join(&mut self, engine: EngineId, tier: PeerTier) {
+        let smallest = self.meshes_of(&tier.group).min();
+        let mesh = match smallest {
+            Some((_, mesh)) => mesh,
+            None => self.add_mesh(&tier.group),
+        };
+        let peer = Peer {
+            tier,
+            mesh,
+            connected: EngineSet::default(),
+            attempt: None,
+            backoff: MIN_BACKOFF,
+            next_attempt: Duration::ZERO,
+            host_fill: 0.0,
+        };
+        self.peers.insert(engine, peer);
+        self.move_to(mesh, &[engine]);
+        if self.meshes[&mesh].members.len() > MAX_MESH {
+            self.split(mesh);
+        }
+    }
+
+    fn leave(&mut self, engine: EngineId) {
+        let Some(peer) = self.peers.remove(&engine) else {
+            return;
+        };
+        let mut members = self.remove_mesh(peer.mesh);
+        members.retain(|member| *member != engine);
+        if members.is_empty() {
+            return;
+        }
+        let mesh = match self.meshes_of(&peer.tier.group).min() {
+            Some((size, mesh)) if size + members.len() <= MERGED_MESH => mesh,
+            _ => self.add_mesh(&peer.tier.group),
+        };
+        self.move_to(mesh, &members);
+    }
+
+    fn split(&mut self, mesh: MeshId) {
+        let group = Arc::clone(&self.meshes[&mesh].group);
+        let members = self.remove_mesh(mesh);
+        for half in members.chunks(members.len().div_ceil(2)) {
+            let mesh = self.add_mesh(&group);
+            self.move_to(mesh, half);
+            let kept = EngineSet::from_iter(half.iter().copied());
+            self.change_peers(half, |peer| {
+                peer.connected = peer.connected.intersection(&kept);
+                peer.attempt.take_if(|attempt| !kept.contains(attempt.to));
+            });
+        }
+    }
+
+    /// Returns the meshes of a group, each after its size.
+    fn meshes_of(&self, group: &str) -> impl Iterator<Item = (usize, MeshId)> {
+        let meshes = self.meshes.iter();
+        let of_group = meshes.filter(move |(_, mesh)| *mesh.group == *group);
+        of_group.map(|(id, mesh)| (mesh.members.len(), *id))
+    }
+
+    fn add_mesh(&mut self, group: &Arc<str>) -> MeshId {
+        self.last_mesh.0 += 1;
+        let mesh = Mesh {
+            group: Arc::clone(group),
+            members: Vec::new(),
+        };
+        self.meshes.insert(self.last_mesh, mesh);
+        self.last_mesh
+    }
+
+    /// Returns its members, which the caller must move to other meshes.
+    fn remove_mesh(&mut self, mesh: MeshId) -> Vec<EngineId> {
+        let removed = self.meshes.remove(&mesh);
+        removed.map(|mesh| mesh.members).unwrap_or_default()
+    }
+
+    fn move_to(&mut self, id: MeshId, engines: &[EngineId]) {
+        if let Some(mesh) = self.meshes.get_mut(&id) {
+            mesh.members.extend(engines);
+        }
+        self.change_peers(engines, |peer| peer.mesh = id);
+    }
+
+    fn change_peers(&mut self, engines: &[EngineId], mut change: impl FnMut(&mut Peer)) {
+        for engine in engines {
+            if let Some(peer) = self.peers.get_mut(engine) {
+                change(peer);
+            }
+        }
+    }
+
+    /// Updates how full the host tiers are. O(engines).
+    pub(crate) fn age(&mut self, now: Duration, ledger: &Ledger) {
+        self.restarts.retain(|_, at| now <= *at + RESTART_MEMORY);
+        let fills = self.meshes.values().map(|mesh| {
+            let fill = self.fill_of(mesh, ledger);
+            (mesh.members.clone(), fill)
+        });
+        for (members, fill) in Vec::from_iter(fills) {
+            self.change_peers(&members, |peer| peer.host_fill = fill);
+        }
+    }
+
+    /// Returns contexts ÷ capacities, over the members whose capacity is known.
+    fn fill_of(&self, mesh: &Mesh, ledger: &Ledger) -> f64 {
+        let mut contexts = 0.0;
+        let mut capacities = 0.0_f64;
+        for member in &mesh.members {
+            let engine = ledger.engine(*member);
+            if let Some(capacity) = self.peers[member].tier.host_tokens.or(engine.cache_tokens) {
+                contexts += engine.context;
+                capacities += capacity as f64;
+            }
+        }
+        contexts / capacities.max(1.0)
+    }
+}
+
+/// Connections.
+impl Peers {
+    /// Forgets an engine's connections, so that they are opened again.
+    pub(super) fn disconnect(&mut self, engine: EngineId) {
+        let mesh = self.mesh_of(engine).to_vec();
+        self.change_peers(&mesh, |peer| {
+            peer.connected.remove(engine);
+            peer.attempt.take_if(|attempt| attempt.to == engine);
+        });
+        self.change_peers(&[engine], |peer| {
+            peer.connected = EngineSet::default();
+            peer.attempt = None;
+        });
+    }
+
+    /// Forgets one connection, so that it is opened again.
+    pub(super) fn disconnect_pair(&mut self, one: EngineId, other: EngineId) {
+        self.change_peers(&[one], |peer| peer.connected.remove(other));
+        self.change_peers(&[other], |peer| peer.connected.remove(one));
+    }
+
+    /// Returns true if an engine may have a request that opens a connection.
+    pub(crate) fn is_connecting(&self, engine: EngineId) -> bool {
+        let peer = self.peers.get(&engine);
+        peer.is_some_and(|peer| peer.attempt.is_some())
+    }
+
+    /// Begins the next attempts between `healthy` engines, if a round is due.
+    pub(super) fn begin_round(
+        &mut self,
+        now: Duration,
+        ledger: &Ledger,
+        healthy: &EngineSet,
+    ) -> Vec<Connection> {
+        let mut begun = Vec::new();
+        if self.peers.is_empty() || now < self.next_round {
+            return begun;
+        }
+        self.next_round = now + ROUND_INTERVAL;
+        let attempts = Vec::from_iter(self.peers.values().filter_map(|peer| peer.attempt));
+        let mut room = MAX_ATTEMPTS.saturating_sub(attempts.len());
+        for attempt in attempts {
+            if attempt.deadline <= now {
+                self.record_connection(now, attempt, ConnectionOutcome::Failed);
+            }
+        }
+        let serving = ledger.available().difference(ledger.unwanted());
+        for from in serving.intersection(healthy).iter() {
+            if room == 0 {
+                break;
+            }
+            if let Some(to) = self.next_to_connect(now, from, healthy) {
+                let deadline = now + ATTEMPT_TIMEOUT;
+                let connection = Connection { from, to, deadline };
+                self.change_peers(&[from], |peer| peer.attempt = Some(connection));
+                begun.push(connection);
+                room -= 1;
+            }
+        }
+        begun
+    }
+
+    fn next_to_connect(
+        &self,
+        now: Duration,
+        from: EngineId,
+        healthy: &EngineSet,
+    ) -> Option<EngineId> {
+        let peer = self.peers.get(&from)?;
+        let members = &self.meshes[&peer.mesh].members;
+        let is_complete = peer.connected.len() + 1 == members.len();
+        if is_complete || peer.attempt.is_some() || now < peer.next_attempt {
+            return None;
+        }
+        let is_needed = |to: &EngineId| {
+            let is_on_its_way = || self.peers[to].attempt.is_some_and(|other| other.to == from);
+            !peer.connected.contains(*to) && healthy.contains(*to) && !is_on_its_way()
+        };
+        // Each engine begins with its successor, so that a round names every engine about once.
+        let position = members.iter().position(|member| *member == from)?;
+        let others = members[position + 1..].iter().chain(&members[..position]);
+        others.copied().find(is_needed)
+    }
+
+    pub(crate) fn record_connection(
+        &mut self,
+        now: Duration,
+        connection: Connection,
+        outcome: ConnectionOutcome,
+    ) {
+        let Connection { from, to, .. } = connection;
+        let Some(peer) = self.peers.get_mut(&from) else {
+            return;
+        };
+        if peer.attempt != Some(connection) {
+            return;
+        }
+        peer.attempt = None;
+        match outcome {
+            ConnectionOutcome::Opened => {
+                peer.backoff = MIN_BACKOFF;
+                peer.connected.insert(to);
+                self.change_peers(&[to], |other| other.connected.insert(from));
+            }
+            ConnectionOutcome::Failed => {
+                peer.next_attempt = now + peer.backoff;
+                peer.backoff = MAX_BACKOFF.min(2 * peer.backoff);
+            }
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Learns how long a pull takes: `fixed + per_token × tokens`.
+//!
+//! Each timed pull moves the price a part of the way to what it took, as a factor. The two terms share that move by
+//! their parts of the pull's price, so short pulls teach the fixed time, and long ones the time for a token.
+//!
+//! For example, the price of 50,000 tokens starts at 1.03 s, and the first such pull takes 0.26 s. That is a quarter, and
+//! a first sample counts half, so the price halves. Later samples count less, down to a tenth.
+//!
+//! A price that is too high stops all pulls, and nothing would correct it. So a pull that seems to lose time is still
+//! planned now and then, as a *trial*. Trials may lose 2 % of the time that the requests need anyway.
+
+use std::time::Duration;
+
+/// Seconds for a pull, and for each of its tokens, until they are learnt. The second is for a dense model of about 30 B
+/// parameters at 100 Gbit/s, which is slow for a cluster of GPUs.
+const FIXED_PRIOR: f64 = 0.03;
+const PER_TOKEN_PRIOR: f64 = 20e-6;
+/// Limits of the two, in seconds. From both ends, a few samples lead back.
+const MIN_FIXED: f64 = 0.001;
+const MAX_FIXED: f64 = 2.0;
+const MIN_PER_TOKEN: f64 = 0.1e-6;
+const MAX_PER_TOKEN: f64 = 0.01;
+/// One sample counts as at most this many times longer or shorter than the price, so that a false one does little harm.
+const MAX_ERROR: f64 = 4.0;
+/// The price counts as at least and at most this many samples, beside a new one.
+const MIN_WEIGHT: f64 = 1.0;
+const MAX_WEIGHT: f64 = 9.0;
+/// The time in which the price loses two thirds of its weight. Rare samples, such as trials, then count more.
+const MEMORY: Duration = Duration::from_secs(120);
+/// The share of the requests' own prefill time that trials may lose.
+const TRIAL_SHARE: f64 = 0.02;
+
+#[derive(Debug)]
+pub(crate) struct Price {
+    fixed: f64,
+    per_token: f64,
+    weight: f64,
+    sampled_at: Duration,
+    /// Seconds that the next pull may be expected to lose.
+    trial_budget: f64,
+}
+
+/// What is known about the seconds of a pull. Its request has also waited for other things, whose time is uncertain.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct TimeRange {
+    pub(super) least: f64,
+    pub(super) most: f64,
+}
+
+impl Default for Price {
+    fn default() -> Self {
+        Self {
+            fixed: FIXED_PRIOR,
+            per_token: PER_TOKEN_PRIOR,
+            weight: MIN_WEIGHT,
+            sampled_at: Duration::ZERO,
+            trial_budget: 0.0,
+        }
+    }
+}
+
+impl Price {
+    /// Returns the seconds until pulled tokens are on the GPU, if the links are free.
+    pub(crate) fn seconds(&self, tokens: u32) -> f64 {
+        self.fixed + self.link_seconds(tokens)
+    }
+
+    /// Returns the part of that time in which the links are in use.
+    pub(super) fn link_seconds(&self, tokens: u32) -> f64 {
+        self.per_token * f64::from(tokens)
+    }
+
+    pub(crate) fn trial_budget(&self) -> f64 {
+        self.trial_budget
+    }
+
+    /// Records the seconds of the prefill of a request that was offered sources.
+    pub(crate) fn earn_trial(&mut self, prefill_seconds: f64) {
+        self.trial_budget += TRIAL_SHARE * prefill_seconds;
+    }
+
+    /// Records that a pull is planned. It will give a sample, so no trial is needed for now.
+    pub(super) fn spend_trial(&mut self) {
+        self.trial_budget = 0.0;
+    }
+
+    /// Learns from a pull. Returns its most probable seconds: those in `range` that are nearest to the price.
+    pub(super) fn record(&mut self, now: Duration, tokens: u32, range: TimeRange) -> f64 {
+        let expected = self.seconds(tokens);
+        if (range.least..=range.most).contains(&expected) {
+            return expected;
+        }
+        let measured = expected.max(range.least).min(range.most).max(MIN_FIXED);
+        let age = now.saturating_sub(self.sampled_at);
+        let weight = MIN_WEIGHT.max(self.weight * (-age.div_duration_f64(MEMORY)).exp());
+        self.weight = MAX_WEIGHT.min(weight + 1.0);
+        self.sampled_at = now;
+
+        let error = (measured / expected).clamp(1.0 / MAX_ERROR, MAX_ERROR);
+        let step = error.ln() / (weight + 1.0);
+        let fixed_share = self.fixed / expected;
+        let token_share = 1.0 - fixed_share;
+        // With this divisor, the price of this pull moves by the whole step, however the terms share it.
+        let squares = fixed_share * fixed_share + token_share * token_share;
+        let factor = |share: f64| (step * share / squares).exp();
+        self.fixed = (self.fixed * factor(fixed_share)).clamp(MIN_FIXED, MAX_FIXED);
+        self.per_token = (self.per_token * factor(token_share)).clamp(MIN_PER_TOKEN, MAX_PER_TOKEN);
+        measured
+    }
+}

@@ -1,0 +1,24 @@
+//! InferNex's proxy, which calls both engines of a pair and links them itself. It has no header for a rank or a pull.
+//!
+//! ```text
+//! x-openfuyao-prefill-pod-address-port: HOST:PORT
+//! x-openfuyao-decode-pod-address-port: HOST:PORT
+//! ```
+//!
+//! Source: the headers that InferNex's hermes-router sets for that proxy.
+
+use kvindex_scheduler::Plan;
+
+use crate::headers::{DECODE, HeaderList, PREFILL};
+use crate::pipeline::RouteTarget;
+
+/// Returns the headers that name a pair; none for another plan.
+pub(crate) fn headers(plan: &Plan<RouteTarget>) -> HeaderList {
+    let Some(decode) = plan.decoder() else {
+        return HeaderList::new();
+    };
+    vec![
+        (PREFILL, plan.first().address().to_owned()),
+        (DECODE, decode.address().to_owned()),
+    ]
+}

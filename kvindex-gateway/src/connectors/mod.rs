@@ -1,0 +1,173 @@
+//! Turns a plan into the requests for its engines, without any I/O. Each KV connector has a module with its fields.
+//!
+//! | module | carries out | requests |
+//! | --- | --- | --- |
+//! | `nixl` | a pair, also one whose connector is unknown | one after the other |
+//! | `offloading` | a pair, and every pull | one after the other |
+//! | `mooncake` | a pair | one after the other |
+//! | `sglang` | a pair | both at once |
+//! | `llm_d`, `infernex` | a pair that a sidecar or a proxy calls | one, with headers |
+//!
+//! For example, the plan "pull from A, prefill at B, decode at C" with NIXL becomes a request to B with the fields of
+//! `offloading` and of `nixl`, and then one to C with the fields from B's response. A gets no request.
+//!
+//! See docs/decisions/0076-one-module-for-each-connector.md.
+
+#[cfg(test)]
+mod connectors_test;
+pub(crate) mod infernex;
+mod llm_d;
+mod mooncake;
+pub(crate) mod nixl;
+mod offloading;
+mod sglang;
+mod vllm;
+
+use kvindex_core::EngineKind;
+use kvindex_engines::workers::Connector;
+use kvindex_engines::{Api, RequestBody};
+use kvindex_scheduler::Plan;
+
+use crate::headers::{HeaderList, RANK};
+use crate::pipeline::{PairCaller, RouteTarget};
+pub(crate) use offloading::{MAX_PULL_WAIT, may_repeat_pull};
+
+/// The requests that the router sends for a plan.
+#[derive(Debug)]
+pub(crate) enum Dispatch {
+    /// One request to the engine that responds. A client's request without JSON has no body here.
+    Single(Option<RequestBody>),
+    /// One request to the proxy, which calls the pair.
+    ToProxy(HeadedRequest),
+    /// The prefill request, and after its response the decode request.
+    InSequence(PairBodies, Handover),
+    /// Both requests together, because each engine waits for the other.
+    AtOnce(PairBodies),
+}
+
+/// A request with further headers.
+#[derive(Debug)]
+pub(crate) struct HeadedRequest {
+    pub(crate) headers: HeaderList,
+    pub(crate) body: Option<RequestBody>,
+}
+
+/// The bodies for the two engines of a pair.
+#[derive(Debug)]
+pub(crate) struct PairBodies {
+    pub(crate) prefill: RequestBody,
+    pub(crate) decode: RequestBody,
+}
+
+/// How a decode engine learns where the prompt's blocks are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Handover {
+    /// Its body tells that already, or it finds them in a shared store.
+    Prepared,
+    /// The prefill response tells it; see [`nixl::pass_on`].
+    InResponse,
+    /// Not at all, so it computes the prompt again.
+    Missing(MissingLink),
+}
+
+/// Why a decode engine cannot be told where the prompt's blocks are.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::Display)]
+pub(crate) enum MissingLink {
+    #[strum(to_string = "the two engines have no KV connector in common; run `kvindex doctor`")]
+    NoCommonConnector,
+    #[strum(
+        to_string = "the port of the prefill engine's peer tier is unknown; register it with --peer-port"
+    )]
+    UnknownPeerPort,
+    #[strum(
+        to_string = "the prefill engine's Mooncake id is unknown; the node must reach its --bootstrap-port"
+    )]
+    UnknownEngineId,
+    #[strum(
+        to_string = "the prefill response has no kv_transfer_params; unless the engines use NIXL, register them with --connector"
+    )]
+    NotInResponse,
+}
+
+impl Dispatch {
+    /// Returns how many copies of the client's body exist at once while it is sent.
+    pub(crate) fn copies(&self) -> usize {
+        match self {
+            Self::Single(body) | Self::ToProxy(HeadedRequest { body, .. }) => {
+                usize::from(body.as_ref().is_some_and(RequestBody::is_changed))
+            }
+            Self::InSequence(..) => 1,
+            Self::AtOnce(_) => 2,
+        }
+    }
+}
+
+/// Returns the router's requests for a plan. Only a request with an API and a body can have a pair.
+pub(crate) fn for_router(
+    plan: &Plan<RouteTarget>,
+    caller: PairCaller,
+    api: Option<Api>,
+    body: Option<RequestBody>,
+) -> Dispatch {
+    if !caller.is_direct(plan) {
+        let headers = infernex::headers(plan);
+        return Dispatch::ToProxy(HeadedRequest { headers, body });
+    }
+    match (api, body) {
+        (Some(api), Some(body)) if plan.is_pair() => for_pair(plan, api, body),
+        (api, body) => Dispatch::Single(body.map(|body| for_one_engine(plan, api, body))),
+    }
+}
+
+/// Returns the request that a gateway sends to the engine that responds. The picker cannot see whether that has a
+/// sidecar, or whose, so the request suits each.
+pub(crate) fn for_gateway(
+    plan: &Plan<RouteTarget>,
+    api: Option<Api>,
+    body: Option<RequestBody>,
+) -> HeadedRequest {
+    let mut headers = llm_d::headers(plan);
+    if plan.is_pair() {
+        headers.extend(infernex::headers(plan));
+        return HeadedRequest { headers, body };
+    }
+    headers.extend(plan.first().rank.map(|rank| (RANK, rank.to_string())));
+    let body = body.map(|body| for_one_engine(plan, api, body));
+    HeadedRequest { headers, body }
+}
+
+fn for_one_engine(
+    plan: &Plan<RouteTarget>,
+    api: Option<Api>,
+    mut body: RequestBody,
+) -> RequestBody {
+    offloading::add_pull(plan, &mut body);
+    if api == Some(Api::SglangGenerate) {
+        sglang::add_rank(plan.first(), &mut body);
+    }
+    body
+}
+
+fn for_pair(plan: &Plan<RouteTarget>, api: Api, body: RequestBody) -> Dispatch {
+    let prefill = plan.first();
+    let decode = plan.responder();
+    let of_prefill = &prefill.engine.transfer.connectors;
+    let of_decode = &decode.engine.transfer.connectors;
+    let connector = Connector::of_pair(of_prefill, of_decode);
+    if connector == Some(Connector::Sglang) || prefill.engine.model.kind == EngineKind::Sglang {
+        return Dispatch::AtOnce(sglang::pair(plan, api, body));
+    }
+    let mut bodies = vllm::pair(api, body);
+    offloading::add_pull(plan, &mut bodies.prefill);
+    let is_known = !of_prefill.is_empty() && !of_decode.is_empty();
+    let handover = match connector {
+        Some(Connector::Offloading) => offloading::link(prefill, &mut bodies),
+        Some(Connector::Mooncake) => mooncake::link(prefill, &mut bodies),
+        Some(Connector::SharedStore) => Handover::Prepared,
+        // A decode engine would wait for ever for blocks that another connector has announced.
+        None if is_known => Handover::Missing(MissingLink::NoCommonConnector),
+        // The other connectors ignore NIXL's fields, or use them alike.
+        _ => nixl::link(&mut bodies),
+    };
+    Dispatch::InSequence(bodies, handover)
+}

@@ -1,0 +1,41 @@
+//! vLLM's `NixlConnector`: the prefill engine returns an object that tells the decode engine where to read.
+//!
+//! ```text
+//! to prefill   "kv_transfer_params": {"do_remote_decode": true, "do_remote_prefill": false}
+//! its answer   "kv_transfer_params": {"do_remote_prefill": true, "remote_host": .., "remote_block_ids": .., ..}
+//! to decode    that object, unchanged
+//! ```
+//!
+//! The object names the rank that has computed the prompt. If no decode engine reads the blocks, their lease expires.
+//!
+//! Source: vLLM 0.36, `distributed/kv_transfer/kv_connector/v1/nixl/pull_scheduler.py`.
+
+use kvindex_engines::{RequestBody, TRANSFER};
+use serde_json::value::RawValue;
+use serde_json::{Map, Value, json};
+use std::collections::HashMap;
+
+use super::vllm::add_transfer;
+use super::{Handover, MissingLink, PairBodies};
+
+pub(super) fn link(bodies: &mut PairBodies) -> Handover {
+    let keys = json!({"do_remote_decode": true, "do_remote_prefill": false});
+    add_transfer(&mut bodies.prefill, &keys);
+    Handover::InResponse
+}
+
+/// Adds the object of a prefill response to the decode request.
+///
+/// # Errors
+/// If the response has none. The decode request is valid all the same.
+pub(crate) fn pass_on(response: &[u8], decode: &mut RequestBody) -> Result<(), MissingLink> {
+    let keys = transfer_of(response).ok_or(MissingLink::NotInResponse)?;
+    decode.add_transfer(&keys);
+    Ok(())
+}
+
+/// Parses only the one field, because a response may have megabytes of log probabilities.
+fn transfer_of(response: &[u8]) -> Option<Map<String, Value>> {
+    let fields: HashMap<String, &RawValue> = serde_json::from_slice(response).ok()?;
+    serde_json::from_str(fields.get(TRANSFER)?.get()).ok()
+}

@@ -1,0 +1,54 @@
+//! What the requests for all of vLLM's connectors have in common.
+//!
+//! Source: vLLM 0.35 and 0.36, `entrypoints/**/protocol.py`. Chat, completions, Messages, Responses and generate all read
+//! `kv_transfer_params` at the top of the body.
+
+use kvindex_engines::{Api, RequestBody};
+use serde_json::{Value, json};
+
+use super::PairBodies;
+
+/// The fields that contradict one whole answer of one token.
+const ANSWER_FIELDS: [&str; 4] = [
+    "stream_options",
+    "min_tokens",
+    "max_completion_tokens",
+    "background",
+];
+
+/// Returns the bodies of a pair before a connector links them. The prefill engine is asked for one token.
+pub(super) fn pair(api: Api, decode: RequestBody) -> PairBodies {
+    let mut prefill = decode.clone();
+    match api {
+        Api::Responses => {
+            prefill.set("max_output_tokens", "1");
+            prefill.set("store", "false");
+        }
+        Api::VllmGenerate => {
+            prefill.set_within("sampling_params", "max_tokens", "1".into());
+            prefill.set_within("sampling_params", "min_tokens", "0".into());
+        }
+        _ => prefill.set("max_tokens", "1"),
+    }
+    // Only with this key does vLLM accept a budget for thinking that exceeds the one token.
+    if api == Api::Messages && prefill.raw("thinking").is_some() {
+        add_transfer(&mut prefill, &json!({"do_remote_decode": true}));
+    }
+    prefill.set("stream", "false");
+    for field in ANSWER_FIELDS {
+        prefill.remove(field);
+    }
+    PairBodies { prefill, decode }
+}
+
+/// Adds the keys of an object to a body's `kv_transfer_params`.
+pub(super) fn add_transfer(body: &mut RequestBody, keys: &Value) {
+    if let Some(keys) = keys.as_object() {
+        body.add_transfer(keys);
+    }
+}
+
+/// Returns a name for one transfer. The request's own id would not do: a client can choose it, and a retry repeats it.
+pub(super) fn new_transfer_id() -> String {
+    format!("{:032x}", fastrand::u128(..))
+}

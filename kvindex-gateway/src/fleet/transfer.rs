@@ -1,0 +1,74 @@
+//! What a worker's definition says about moving KV blocks to or from its engine.
+
+use kvindex_client::v1;
+use kvindex_engines::workers::{Connector, PeerAddress};
+use std::collections::BTreeMap;
+
+/// The default of both SGLang and vLLM's `MooncakeConnector`.
+const DEFAULT_BOOTSTRAP_PORT: u16 = 8998;
+
+/// How an engine exchanges KV blocks with others. The default says that nothing is known.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(crate) struct EngineTransfer {
+    pub(crate) connectors: Vec<Connector>,
+    bootstrap_port: Option<u16>,
+    /// Mooncake's id of each data-parallel rank.
+    pub(crate) engine_ids: BTreeMap<u32, String>,
+    /// Equal for the engines that may pull from each other.
+    pub(crate) pull_key: Option<String>,
+    /// The peer tier of an engine without known ranks.
+    pub(super) peer: Option<PeerAddress>,
+}
+
+impl EngineTransfer {
+    pub(super) fn of_worker(worker: &v1::Worker) -> Self {
+        let Some(transfer) = &worker.transfer else {
+            return Self::default();
+        };
+        Self {
+            connectors: transfer.connectors().map(connector_of).collect(),
+            bootstrap_port: port_of(transfer.bootstrap_port),
+            engine_ids: transfer.engine_ids.clone().into_iter().collect(),
+            pull_key: Some(transfer.pull_key.clone()).filter(|key| !key.is_empty()),
+            peer: peer_of_rank(worker, 0),
+        }
+    }
+
+    /// Returns the port at which a decode engine finds this prefill engine, with SGLang or Mooncake.
+    pub(crate) fn bootstrap_port(&self) -> u16 {
+        self.bootstrap_port.unwrap_or(DEFAULT_BOOTSTRAP_PORT)
+    }
+
+    /// Returns true if the engine is known to carry out a pull that a request asks for.
+    pub(crate) fn has_peer_tier(&self) -> bool {
+        self.pull_key.is_some() || self.connectors.contains(&Connector::Offloading)
+    }
+}
+
+/// Returns the address of a rank's peer tier, if that is known.
+pub(super) fn peer_of_rank(worker: &v1::Worker, dp_rank: u32) -> Option<PeerAddress> {
+    let transfer = worker.transfer.as_ref()?;
+    let first_port = port_of(transfer.peer_port)?;
+    if transfer.peer_host.is_empty() {
+        return None;
+    }
+    Some(PeerAddress {
+        host: transfer.peer_host.clone(),
+        port: first_port.checked_add(u16::try_from(dp_rank).ok()?)?,
+    })
+}
+
+fn port_of(number: u32) -> Option<u16> {
+    u16::try_from(number).ok().filter(|port| *port > 0)
+}
+
+fn connector_of(connector: v1::KvConnector) -> Connector {
+    match connector {
+        v1::KvConnector::Nixl => Connector::Nixl,
+        v1::KvConnector::Mooncake => Connector::Mooncake,
+        v1::KvConnector::Offloading => Connector::Offloading,
+        v1::KvConnector::Sglang => Connector::Sglang,
+        v1::KvConnector::SharedStore => Connector::SharedStore,
+        v1::KvConnector::Other | v1::KvConnector::Unspecified => Connector::Other,
+    }
+}

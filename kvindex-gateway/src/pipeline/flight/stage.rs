@@ -1,0 +1,68 @@
+//! Counts a request as the load of one engine, and as an attempt at that engine's breaker.
+
+use kvindex_resilience::{Attempt, Outcome, Work};
+use kvindex_scheduler::Ending;
+use std::sync::Arc;
+
+use crate::fleet::{Attempts, Condition, Effort, Engine, LoadGuard};
+use crate::pipeline::affinity::Destination;
+
+/// One engine's part in a request.
+#[derive(Debug)]
+pub(super) struct Stage {
+    pub(super) engine: Arc<Engine>,
+    pub(super) rank: Option<u32>,
+    pub(super) load: LoadGuard,
+    pub(super) work: Work,
+    /// `None` until the engine is called.
+    pub(super) attempt: Option<Attempt>,
+}
+
+impl Stage {
+    pub(super) fn new(
+        engine: &Arc<Engine>,
+        rank: Option<u32>,
+        work: Work,
+        effort: Effort,
+        attempts: &Attempts,
+    ) -> Self {
+        Self {
+            engine: Arc::clone(engine),
+            rank,
+            load: engine.state.add_request(effort, &attempts.signals),
+            work,
+            attempt: None,
+        }
+    }
+
+    /// Records that the engine is called, unless that is known already.
+    pub(super) fn begin(&mut self, attempts: &Attempts) {
+        if self.attempt.is_none() {
+            self.attempt = attempts.begin(&self.load, self.work);
+        }
+    }
+
+    /// Ends the attempt without a verdict, so that the engine may get the request again.
+    pub(super) fn excuse(&mut self, attempts: &Attempts) {
+        if let Some(attempt) = self.attempt.take() {
+            attempts.end(attempt, Outcome::Cancelled);
+        }
+    }
+
+    pub(super) fn is_in_service(&self) -> bool {
+        matches!(
+            self.engine.state.condition(),
+            Condition::Ready | Condition::OnTrial
+        )
+    }
+
+    /// Returns what the schedulers are to be told.
+    pub(super) fn end(self, attempts: &Attempts, outcome: Outcome) -> Ending {
+        self.attempt
+            .map_or(Ending::Cancelled, |attempt| attempts.end(attempt, outcome))
+    }
+
+    pub(super) fn destination(&self) -> Destination {
+        (self.engine.address.authority.clone(), self.rank)
+    }
+}

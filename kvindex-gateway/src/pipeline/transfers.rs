@@ -1,0 +1,48 @@
+//! Decides whether a request's plan may have a pull, and who calls the engines of a pair.
+
+use kvindex_engines::{Api, Demand, RequestBody};
+use kvindex_scheduler::Plan;
+
+use super::candidates::EligibleEngines;
+
+/// The component that sends the two requests of a pair.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum PairCaller {
+    Router,
+    /// The router's proxy, which may be the only way to the decode engines.
+    Proxy,
+    /// The decode engine's sidecar, to which a gateway sends the picker's request.
+    Sidecar,
+}
+
+impl PairCaller {
+    /// Returns true if each engine of the plan gets its request from the router or the gateway. Otherwise the engines
+    /// choose their ranks, and a failure may be that of either.
+    pub(crate) fn is_direct<E>(self, plan: &Plan<E>) -> bool {
+        self == Self::Router || !plan.is_pair()
+    }
+
+    /// Returns true if any pull that a node may plan among these engines would be carried out safely.
+    pub(super) fn can_pull(self, engines: &EligibleEngines) -> bool {
+        let has_ranks = || engines.engines().any(|engine| engine.has_ranks());
+        match self {
+            Self::Router => true,
+            Self::Proxy => !engines.has_prefill_engine(),
+            // The sidecar's headers cannot name a rank.
+            Self::Sidecar if engines.has_prefill_engine() && has_ranks() => false,
+            // A gateway may repeat the request at an engine that the picker has not named.
+            Self::Sidecar => engines.selection.has_equal_peers,
+        }
+    }
+}
+
+/// Returns true if vLLM would use a pull for this request. Otherwise the pull would seem to fail, so any client could
+/// make a source rest.
+pub(super) fn suits_pull(api: Option<Api>, demand: &Demand, body: &RequestBody) -> bool {
+    // Several sequences would share the pull's id, and their response does not tell the hit of each.
+    if matches!(api, None | Some(Api::SglangGenerate)) || !demand.is_one_sequence {
+        return false;
+    }
+    // Options such as `max_load_tokens` limit the pull, and llm-d's sidecar would drop them.
+    !body.has_transfer_options() && !body.may_skip_cache()
+}

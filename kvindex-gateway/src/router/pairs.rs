@@ -1,0 +1,163 @@
+//! Calls the two engines of a pair.
+//!
+//! Both calls belong to the attempt, so both connections close when one call fails or the client leaves. The engines
+//! then abort their halves.
+
+use axum::body::{Bytes, to_bytes};
+use axum::http::{HeaderMap, header};
+use axum::response::Response;
+use futures_util::FutureExt;
+use kvindex_engines::{EngineCall, RequestBody};
+use std::pin::pin;
+use std::sync::Arc;
+
+use super::forward::{Attempt, AttemptError, Writing, insert, watched, with_body};
+use crate::connectors::{Handover, MissingLink, PairBodies, nixl};
+use crate::fleet::ResponseForm;
+use crate::pipeline::{InFlight, PairHalf};
+use crate::refusal::MAX_BODY;
+
+/// The response of a prefill engine that has not failed.
+enum PrefillAnswer {
+    /// The body of its response.
+    Computed(Bytes),
+    /// An error for the client, such as that for a prompt that is too long.
+    Rejected(Response),
+}
+
+impl Attempt<'_> {
+    /// Has the prefill engine compute the prompt, and then calls the decode engine.
+    pub(super) async fn call_in_sequence(
+        &self,
+        flight: &mut InFlight,
+        call: EngineCall,
+        bodies: PairBodies,
+        handover: Handover,
+        writing: Writing,
+    ) -> Result<Response, AttemptError> {
+        let PairBodies {
+            prefill,
+            mut decode,
+        } = bodies;
+        let computing = self.prefill(prefill_call(&call, prefill));
+        let response = match self.keeping_alive(computing).await? {
+            PrefillAnswer::Computed(response) => response,
+            PrefillAnswer::Rejected(response) => return Ok(response),
+        };
+        flight.record_prefill_response(&response);
+        let linked = match handover {
+            Handover::Prepared => Ok(()),
+            Handover::InResponse => nixl::pass_on(&response, &mut decode),
+            Handover::Missing(cause) => Err(cause),
+        };
+        drop(response);
+        if let Err(cause) = linked {
+            self.report_missing_link(cause);
+        }
+        let call = watched(self.decode_call(call, decode), writing);
+        self.send(self.route.plan.responder(), call, self.response_form)
+            .await
+    }
+
+    /// Calls both engines, and returns the decode engine's response once the prefill engine has answered too. An earlier
+    /// return would close that connection while the other prompts of a batch still need it.
+    pub(super) async fn call_at_once(
+        &self,
+        flight: &mut InFlight,
+        call: EngineCall,
+        bodies: PairBodies,
+        writing: Writing,
+    ) -> Result<Response, AttemptError> {
+        let PairBodies { prefill, decode } = bodies;
+        let for_prefill = watched(prefill_call(&call, prefill), Arc::clone(&writing));
+        let for_decode = watched(self.decode_call(call, decode), writing);
+        let responder = self.route.plan.responder();
+        let mut computing = pin!(self.keeping_alive(self.prefill(for_prefill)));
+        let mut decoding = pin!(self.send(responder, for_decode, self.response_form).fuse());
+        flight.begin_both_halves();
+        let signals = Arc::clone(&flight.attempts().signals);
+        let mut output = None;
+        let computed = loop {
+            tokio::select! {
+                biased;
+                computed = &mut computing => break computed,
+                decoded = &mut decoding => match decoded {
+                    Ok(response) if response.status().is_success() => output = Some(response),
+                    failed => {
+                        flight.excuse(PairHalf::Prefill);
+                        return failed;
+                    }
+                },
+                // The retry may then use the working engine again, which may be the only one of its role.
+                () = signals.should_leave() => flight.excuse_working_halves(),
+            }
+        };
+        if let Ok(PrefillAnswer::Computed(response)) = &computed {
+            flight.record_prefill_response(response);
+        }
+        // Output shows that the blocks have arrived, whatever has become of the prefill engine since.
+        if let Some(response) = output {
+            return Ok(response);
+        }
+        let failed = match computed {
+            Ok(PrefillAnswer::Computed(_)) => return decoding.await,
+            Ok(PrefillAnswer::Rejected(response)) => Ok(response),
+            Err(error) => Err(error),
+        };
+        flight.excuse(PairHalf::Decode);
+        failed
+    }
+
+    async fn prefill(&self, call: EngineCall) -> Result<PrefillAnswer, AttemptError> {
+        let engine = self.route.plan.first();
+        let response = self.send(engine, call, ResponseForm::Whole).await?;
+        if !response.status().is_success() {
+            return Ok(PrefillAnswer::Rejected(response));
+        }
+        match to_bytes(response.into_body(), MAX_BODY).await {
+            Ok(body) => Ok(PrefillAnswer::Computed(body)),
+            Err(error) => Err(AttemptError::Broken(format!(
+                "the prefill engine's response is incomplete: {error}"
+            ))),
+        }
+    }
+
+    /// Keeps a client's stream alive during the prefill, which brings neither headers nor comments.
+    async fn keeping_alive<T>(&self, prefill: impl Future<Output = T>) -> T {
+        if self.response_form == ResponseForm::Whole {
+            return prefill.await;
+        }
+        let mut headers = HeaderMap::new();
+        insert(&mut headers, "content-type", "text/event-stream");
+        self.keep_alive
+            .during(prefill, self.explained(headers), self.silent_until)
+            .await
+    }
+
+    fn decode_call(&self, mut call: EngineCall, body: RequestBody) -> EngineCall {
+        // The client may get the router's own headers, which name no compression.
+        if self.response_form == ResponseForm::Streamed {
+            call.headers.remove(header::ACCEPT_ENCODING);
+        }
+        with_body(call, Some(body))
+    }
+
+    fn report_missing_link(&self, cause: MissingLink) {
+        if self.router.missing_links.is_due() {
+            let plan = &self.route.plan;
+            tracing::warn!(
+                prefill = plan.first().address(),
+                decode = plan.responder().address(),
+                %cause,
+                "pair not linked; the decode engine computes the prompt again, unless it finds it in a shared store"
+            );
+        }
+    }
+}
+
+fn prefill_call(of_client: &EngineCall, body: RequestBody) -> EngineCall {
+    let mut call = with_body(of_client.clone(), Some(body));
+    // The router itself reads the response.
+    call.headers.remove(header::ACCEPT_ENCODING);
+    call
+}

@@ -1,0 +1,202 @@
+//! Decides which engines of a model may pull from each other, and which may be read at the moment.
+//!
+//! An engine is a *peer* while its definition has a pull key, and this node has confirmed that definition since the
+//! engine last started. Only peers with equal keys pull from each other, so a pull never changes a completion.
+//!
+//! A peer is also a *source* unless a pull from it would probably wait or miss. A drained or terminating engine stays a
+//! source, which is how it hands over its cache. For example:
+//!
+//! | the engine | peer | source |
+//! |---|---|---|
+//! | is drained, or its pod is not ready or terminates | yes | yes |
+//! | sleeps, is stalled, or its metrics cannot be read | yes | no |
+//! | has a stream that is suspect or disconnected | yes | no |
+//! | has restarted, and has not been asked for its weights since | no | no |
+
+use kvindex_core::DpRank;
+use kvindex_engines::EngineMetrics;
+use kvindex_engines::workers::{PeerAddress, PullKey, WorkerDefinition};
+use kvindex_scheduler::{EngineId, EngineSet, PeerTier, Scheduler};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+use super::roster::FleetEngine;
+use crate::node::{Node, PageKey, PageReading, StreamCondition, TrustState};
+
+/// An engine is stalled if it has had requests for this long without finishing a step. A step of 16,384 tokens, vLLM's
+/// largest default, usually takes less. A mistake costs little: one prefix is computed instead of pulled.
+const STALL_TIME: Duration = Duration::from_secs(5);
+
+/// The peer tier of one rank, as its worker's definition has it.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct DefinedPeer {
+    pub(super) key: PullKey,
+    pub(super) address: PeerAddress,
+    host_tokens: Option<u64>,
+    /// The page of metrics that shows the rank.
+    page: PageKey,
+}
+
+impl DefinedPeer {
+    /// Returns `None` if the worker must not pull.
+    pub(super) fn of(worker: &WorkerDefinition, rank: DpRank) -> Option<Self> {
+        let key = worker.pull_key().ok()?;
+        let own_address = worker.rank_address(rank);
+        let page_address = own_address.or_else(|| worker.spec.address.clone())?;
+        Some(Self {
+            key,
+            address: worker.peer_address(rank)?,
+            host_tokens: worker.host_tier_tokens(),
+            page: PageKey::new(&worker.spec, page_address),
+        })
+    }
+
+    fn keeps_connections_of(&self, earlier: &Self) -> bool {
+        self.key == earlier.key && self.address == earlier.address
+    }
+}
+
+/// The step counters of an engine that has requests, and the time since which they have had this value.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct LastStep {
+    progress: u64,
+    seen_at: Instant,
+}
+
+impl LastStep {
+    /// Returns `None` if the engine is idle, or has no step counters.
+    fn next(earlier: Option<Self>, metrics: &EngineMetrics) -> Option<Self> {
+        let mut readings = metrics.load.ranks().iter().map(|rank| rank.reading);
+        if !readings.any(|reading| reading.running > 0 || reading.waiting > 0) {
+            return None;
+        }
+        let progress = metrics.progress?;
+        let seen_at = match earlier {
+            Some(earlier) if earlier.progress == progress => earlier.seen_at,
+            _ => Instant::now(),
+        };
+        Some(Self { progress, seen_at })
+    }
+
+    fn shows_stall(self) -> bool {
+        self.seen_at.elapsed() >= STALL_TIME
+    }
+}
+
+/// The peers of a model at one time. It is empty, and costs nothing, in a fleet without peer tiers.
+#[derive(Debug, Default)]
+pub(super) struct FleetPeers {
+    peers: BTreeMap<EngineId, Arc<DefinedPeer>>,
+    pub(super) sources: EngineSet,
+    last_steps: BTreeMap<EngineId, LastStep>,
+}
+
+impl FleetPeers {
+    /// Returns the peers as they are now. `streams` has the condition of each engine. O(engines × log engines).
+    pub(super) fn read_next(
+        &self,
+        node: &Node,
+        engines: &[FleetEngine],
+        streams: &[StreamCondition],
+    ) -> Self {
+        let mut next = Self::default();
+        for (engine, stream) in engines.iter().zip(streams) {
+            let Some(peer) = &engine.peer else {
+                continue;
+            };
+            if !node.is_identity_confirmed(&engine.stream.worker) {
+                continue;
+            }
+            next.peers.insert(engine.id, Arc::clone(peer));
+
+            let reading = node.readings().get(&peer.page);
+            let Some(metrics) = reading.as_deref().and_then(PageReading::metrics) else {
+                continue;
+            };
+            let last_step = LastStep::next(self.last_steps.get(&engine.id).copied(), metrics);
+            if let Some(step) = last_step {
+                next.last_steps.insert(engine.id, step);
+            }
+            let is_stalled = last_step.is_some_and(LastStep::shows_stall);
+            let is_trusted = stream.is_connected && stream.state != TrustState::Suspect;
+            if is_trusted && !is_stalled && !metrics.is_asleep {
+                next.sources.insert(engine.id);
+            }
+        }
+        next
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.peers.is_empty()
+    }
+
+    /// Returns the peer tier that `puller` would read; `None` unless it may pull from `source`.
+    pub(super) fn source_for(&self, puller: EngineId, source: EngineId) -> Option<&DefinedPeer> {
+        let of_puller = self.peers.get(&puller)?;
+        let of_source = self.peers.get(&source)?;
+        let is_allowed = of_puller.key == of_source.key && self.sources.contains(source);
+        is_allowed.then_some(&**of_source)
+    }
+
+    /// Returns true if a scheduler that knows `before` has something to learn.
+    pub(super) fn differs_from(&self, before: &Self) -> bool {
+        self.peers != before.peers || !self.sources.iter().eq(before.sources.iter())
+    }
+
+    /// Tells a scheduler that knows `before` what has changed.
+    pub(super) fn update(&self, before: &Self, scheduler: &mut Scheduler, now: Duration) {
+        for (engine, earlier) in &before.peers {
+            let current = self.peers.get(engine);
+            if !current.is_some_and(|peer| peer.keeps_connections_of(earlier)) {
+                scheduler.set_peer_tier(now, *engine, None);
+            }
+        }
+        for (engine, peer) in &self.peers {
+            if before.peers.get(engine) != Some(peer) {
+                let tier = PeerTier::new(peer.key.to_string()).with_host_tokens(peer.host_tokens);
+                scheduler.set_peer_tier(now, *engine, Some(tier));
+            }
+        }
+        scheduler.set_sources(&self.sources);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvindex_engines::RankLoad;
+    use kvindex_scheduler::EngineReading;
+
+    #[tokio::test(start_paused = true)]
+    async fn engine_is_stalled_only_while_its_requests_see_no_step() {
+        let page = |running: u32, steps: u64| {
+            let reading = EngineReading::default().with_running(running);
+            EngineMetrics {
+                load: [RankLoad {
+                    rank: None,
+                    reading,
+                }]
+                .into_iter()
+                .collect(),
+                progress: Some(steps),
+                ..EngineMetrics::default()
+            }
+        };
+        let mut last_step = None;
+        for (metrics, is_stalled) in [
+            (page(0, 1), false),
+            (page(0, 1), false),
+            // The idle time does not count.
+            (page(1, 1), false),
+            (page(1, 2), false),
+            (page(1, 2), true),
+            (page(1, 3), false),
+        ] {
+            last_step = LastStep::next(last_step, &metrics);
+            assert_eq!(last_step.is_some_and(LastStep::shows_stall), is_stalled);
+            tokio::time::advance(STALL_TIME).await;
+        }
+    }
+}

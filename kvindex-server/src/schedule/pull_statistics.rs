@@ -1,0 +1,99 @@
+//! Counts the pulls that a model's scheduler has planned, by how they have ended.
+
+use hashbrown::HashMap;
+use kvindex_proto::v1;
+use kvindex_scheduler::{EngineId, PullOutcome, PullReport, Scheduler};
+use std::time::Duration;
+
+use super::fleet::ModelFleet;
+
+/// The length of the pull whose price the status has. The protocol's field has this number in its name.
+const PRICED_TOKENS: u32 = 10_000;
+
+/// The pulls of one model, since its scheduler has started.
+#[derive(Debug, Default)]
+pub(super) struct PullStatistics {
+    /// Its price is not filled in.
+    totals: v1::ModelPulls,
+    sources: HashMap<EngineId, SourceCounts>,
+}
+
+/// The pulls that have named one engine as their source.
+#[derive(Debug, Clone, Copy, Default)]
+struct SourceCounts {
+    pulls: u64,
+    failed_or_slow: u64,
+}
+
+impl PullStatistics {
+    pub(super) fn record(&mut self, report: &PullReport) {
+        let totals = &mut self.totals;
+        let count = match report.outcome {
+            PullOutcome::Done => &mut totals.done,
+            PullOutcome::Slow => &mut totals.slow,
+            PullOutcome::Failed => &mut totals.failed,
+            _ => &mut totals.unknown,
+        };
+        *count += 1;
+        totals.pulled_tokens += u64::from(report.pulled_tokens.unwrap_or(0));
+        // The time of a failed pull is that of a timeout, or of nothing.
+        if let Some(time) = report.time
+            && matches!(report.outcome, PullOutcome::Done | PullOutcome::Slow)
+        {
+            totals.timed += 1;
+            totals.total_ms += in_ms(time);
+        }
+
+        let source = self.sources.entry(report.source).or_default();
+        source.pulls += 1;
+        if matches!(report.outcome, PullOutcome::Failed | PullOutcome::Slow) {
+            source.failed_or_slow += 1;
+        }
+    }
+
+    pub(super) fn keep_engines_of(&mut self, fleet: &ModelFleet) {
+        self.sources
+            .retain(|engine, _| fleet.get(*engine).is_some());
+    }
+
+    /// Returns the totals; `None` if no pull was planned, and none of the model's `engines` has a peer tier.
+    pub(super) fn describe_model(
+        &self,
+        scheduler: &Scheduler,
+        engines: &[v1::EngineSchedule],
+    ) -> Option<v1::ModelPulls> {
+        let has_peer_tier = engines.iter().any(|engine| engine.peer.is_some());
+        if !has_peer_tier && self.totals == v1::ModelPulls::default() {
+            return None;
+        }
+        Some(v1::ModelPulls {
+            ms_per_10k_tokens: in_ms(scheduler.pull_time(PRICED_TOKENS)),
+            ..self.totals
+        })
+    }
+
+    /// Returns an engine's part in pulls; `None` without a peer tier.
+    pub(super) fn describe_engine(
+        &self,
+        now: Duration,
+        scheduler: &Scheduler,
+        fleet: &ModelFleet,
+        engine: EngineId,
+    ) -> Option<v1::PeerSchedule> {
+        let status = scheduler.peer_status(now, engine)?;
+        let counts = self.sources.get(&engine).copied().unwrap_or_default();
+        Some(v1::PeerSchedule {
+            peers: status.peers as u32,
+            connected_peers: status.connected as u32,
+            rest_ms: status.rest.map(|rest| rest.as_millis() as u64),
+            host_fill: status.host_fill,
+            source_pulls: counts.pulls,
+            bad_source_pulls: counts.failed_or_slow,
+            is_source: fleet.peers.sources.contains(engine),
+        })
+    }
+}
+
+fn in_ms(time: Duration) -> f64 {
+    time.as_secs_f64() * 1e3
+}

@@ -1,0 +1,71 @@
+"""The settings of vLLM's KV connectors, for `Vllm(connector=...)`. All transfers use TCP.
+
+Each connector has an address of its own, as a pod has, and listens on vLLM's default port.
+"""
+
+from itertools import count
+
+from rig import tools
+
+hosts = (f"127.3.0.{number}" for number in count(1))
+NIXL_ENV = {
+    "NO_MODEL_PACKAGES": tools.NIXL.folder,
+    "UCX_TLS": "tcp,self",
+    "UCX_NET_DEVICES": "lo",
+}
+
+
+class PeerTier:
+    """The `OffloadingConnector` with a host tier that peers can read. Needs `tools.NIXL`."""
+
+    port = 5710
+
+    def __init__(self):
+        self.host = next(hosts)
+        self.env = NIXL_ENV
+        tier = {"type": "p2p", "host": self.host, "num_threads": 0}
+        self.config = {
+            "kv_connector": "OffloadingConnector",
+            "kv_role": "kv_both",
+            "kv_connector_extra_config": {
+                "spec_name": "TieringOffloadingSpec",
+                # A block takes one page, so this holds 262,144 tokens.
+                "cpu_bytes_to_use": 64 << 20,
+                "self_describing_kv_events": True,
+                "secondary_tiers": [tier],
+            },
+        }
+
+
+class Nixl:
+    """The `NixlConnector` of a `kv_producer` or a `kv_consumer`. Needs `tools.NIXL`."""
+
+    def __init__(self, role):
+        self.host = next(hosts)
+        self.env = NIXL_ENV | {"VLLM_NIXL_SIDE_CHANNEL_HOST": self.host}
+        self.config = {
+            "kv_connector": "NixlConnector",
+            "kv_role": role,
+            "kv_buffer_device": "cpu",
+            "kv_connector_extra_config": {"num_threads": 0},
+        }
+
+
+class Mooncake:
+    """The `MooncakeConnector` of a `kv_producer` or a `kv_consumer`. Needs `tools.MOONCAKE`.
+
+    A producer listens on all addresses, so only one can run at a time.
+    """
+
+    def __init__(self, role):
+        self.host = next(hosts)
+        self.env = {
+            "NO_MODEL_PACKAGES": tools.MOONCAKE.folder,
+            "LD_LIBRARY_PATH": tools.MOONCAKE.library_path,
+            "MC_FORCE_TCP": 1,
+        }
+        self.config = {
+            "kv_connector": "MooncakeConnector",
+            "kv_role": role,
+            "kv_connector_extra_config": {"mooncake_protocol": "tcp"},
+        }

@@ -1,0 +1,15 @@
+"""Python runs this file first. NO_MODEL_PACKAGES names a folder with the libraries of a KV connector."""
+
+import ctypes
+import os
+import sys
+from pathlib import Path
+
+if packages := os.environ.get("NO_MODEL_PACKAGES"):
+    # Last, so that vLLM keeps the locked versions of the packages that both have.
+    sys.path.append(packages)
+    # NIXL crashes if the protobuf of conda-forge's PyTorch is loaded before its own.
+    nixl = Path(packages, ".nixl_cu12.mesonpy.libs")
+    if nixl.exists():
+        ctypes.CDLL(nixl / "libnixl.so")
+        ctypes.CDLL(nixl / "plugins/libplugin_UCX.so")
