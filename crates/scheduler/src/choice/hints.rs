@@ -7,7 +7,9 @@
 use super::Chooser;
 use crate::assignment::Reason;
 use crate::beginning::least_match_of_beginning;
-use crate::request::Hint;
+use crate::engine_set::EngineId;
+use crate::queue::Pending;
+use crate::request::{Hint, Request};
 
 /// The share of an earlier turn that counts as cached without a match. The rest allows for eviction and a changed end.
 const SENT_SHARE: f64 = 0.875;
@@ -38,6 +40,27 @@ impl Chooser<'_> {
             // The scheduler's own memory wins, because it has seen the turns of all replicas.
             _ => [own, None],
         }
+    }
+
+    /// Returns the engines of earlier turns whose host tier has the beginning, each with the length that it probably has.
+    ///
+    /// A pull brings all that its source has of the prompt, whatever the index has answered for.
+    pub(super) fn hinted_host_prefixes(&self) -> impl Iterator<Item = (EngineId, u32)> {
+        let Pending { request, offer, .. } = self.pending;
+        let answered = request.known_tokens;
+        let least = least_match_of_beginning(answered, request.prefix.block_size).max(1);
+        let computing_turn = self
+            .last_turn
+            .filter(|turn| self.situation.ledger.is_unanswered(*turn));
+        self.hints().into_iter().flatten().filter_map(move |hint| {
+            let (Hint::Sent(engine, sent) | Hint::SentOnly(engine, sent)) = hint else {
+                return None;
+            };
+            let end = sent.min(request.tokens);
+            let is_computed = computing_turn.is_none_or(|turn| turn.engine != engine);
+            let has_more = end > answered && is_computed && offer.host_prefixes.of(engine) >= least;
+            has_more.then(|| (engine, expected_length(request, answered, end)))
+        })
     }
 
     pub(super) fn apply_hints(&mut self) {
@@ -89,12 +112,7 @@ impl Chooser<'_> {
             priced.assumed = priced.cached.map(|tokens| tokens.saturating_add(extra));
             return;
         }
-        // Both parts were last used together, so a beginning that is the larger one vouches for the other.
-        let expected = if answered >= unknown {
-            request.prefix.whole_blocks(end)
-        } else {
-            answered + share_of_unknown(SENT_SHARE)
-        };
+        let expected = expected_length(request, answered, end);
         let extended = |tokens: u32| {
             if tokens >= least {
                 tokens.max(expected)
@@ -104,5 +122,16 @@ impl Chooser<'_> {
         };
         priced.cached = priced.cached.map(extended);
         priced.assumed = priced.cached;
+    }
+}
+
+/// Returns how much of an earlier turn of `end` tokens a cache probably has, if it has the first `answered`.
+fn expected_length(request: &Request, answered: u32, end: u32) -> u32 {
+    let unknown = end - answered;
+    // Both parts were last used together, so a beginning that is the larger one vouches for the other.
+    if answered >= unknown {
+        request.prefix.whole_blocks(end)
+    } else {
+        answered + (SENT_SHARE * f64::from(unknown)) as u32
     }
 }

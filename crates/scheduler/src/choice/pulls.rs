@@ -12,9 +12,12 @@
 //! Pulling them takes 0.3 s, so B wins. But both then have the conversation. If conversations fill 90 % of all host tiers,
 //! that copy will evict another one, and costs 0.9⁴ × 3.5 s = 2.3 s. So the request waits for A.
 
-use super::{Chooser, PricedEngine};
+use std::cmp::Reverse;
+
+use super::{Chooser, PricedEngine, Situation};
 use crate::engine_set::{EngineId, EngineSet};
 use crate::matches::Cached;
+use crate::queue::Pending;
 use crate::work::Work;
 
 /// A pull has at least this many tokens. Fewer take less time than one step of an engine.
@@ -70,24 +73,34 @@ impl PricedEngine {
 impl Chooser<'_> {
     /// Returns the sources that the request may name, longest first.
     pub(super) fn find_holders(&self) -> Vec<Holders> {
-        let request = &self.pending.request;
+        let Pending {
+            request,
+            offer,
+            arrived,
+            ..
+        } = self.pending;
         // Adapters of one name may differ between engines, and their blocks have equal hashes.
-        if request.adapter.is_some() {
+        if offer.host_prefixes.is_empty() || request.adapter.is_some() {
             return Vec::new();
         }
-        let situation = self.situation;
-        let groups = self.pending.offer.host_prefixes.groups();
-        let holders = groups.map(|(tokens, engines)| Holders {
+        let Situation { now, pulls, .. } = self.situation;
+        let holders_of = |tokens: u32, engines: &EngineSet| Holders {
             tokens: tokens.min(request.tokens),
-            engines: situation
-                .pulls
-                .readable(situation.now, engines, self.pending.arrived),
-        });
+            engines: pulls.readable(now, engines, *arrived),
+        };
+        let indexed = offer
+            .host_prefixes
+            .groups()
+            .map(|(tokens, engines)| holders_of(tokens, engines));
+        let hinted = self
+            .hinted_host_prefixes()
+            .map(|(engine, tokens)| holders_of(tokens, &EngineSet::from_iter([engine])));
+        let readable = hinted
+            .chain(indexed)
+            .filter(|holders| !holders.engines.is_empty());
+        let mut holders = Vec::from_iter(readable.take(CONSIDERED_LENGTHS));
+        holders.sort_by_key(|holders| Reverse(holders.tokens));
         holders
-            .take_while(|holders| holders.tokens >= MIN_PULL_TOKENS)
-            .filter(|holders| !holders.engines.is_empty())
-            .take(CONSIDERED_LENGTHS)
-            .collect()
     }
 
     /// Returns the engines of a large fleet that would be cheapest with a pull from one of the best sources.

@@ -18,11 +18,12 @@ use super::links::Transfer;
 use super::price::TimeRange;
 use super::rests::Blame;
 use crate::assignment::Placement;
+use crate::beginning::least_match_of_beginning;
 use crate::engine_set::EngineId;
 use crate::estimate::{Estimator, duration};
 use crate::ledger::Ledger;
 use crate::reports::Ending;
-use crate::request::RequestId;
+use crate::request::{Request, RequestId};
 use crate::work::Work;
 
 /// A pull is slow if it takes this many seconds longer than both its price and the computing of its tokens. That is
@@ -126,6 +127,8 @@ struct Counter {
 struct OpenPull {
     transfer: Transfer,
     tokens: u32,
+    /// Those of them that the index has shown. The others are an estimate, so their lack proves nothing.
+    indexed_tokens: u32,
     /// The puller's match without the pull.
     own_tokens: u32,
     planned_at: Duration,
@@ -175,7 +178,7 @@ impl OpenPulls {
 
 impl OpenPull {
     fn is_lacking(&self, pulled_tokens: u32) -> bool {
-        pulled_tokens < self.tokens.div_ceil(2)
+        pulled_tokens < self.indexed_tokens / 2
     }
 
     /// Returns the work of the other prompts that the puller has had since the plan.
@@ -261,10 +264,22 @@ impl Pulls {
         self.price.spend_trial();
         let engine = ledger.engine(puller);
         let rest = Work::of_prompt(flight.request.tokens, flight.placement.cached_after_pull());
+        let Request {
+            tokens,
+            known_tokens,
+            prefix,
+            ..
+        } = &flight.request;
+        let beginning = if known_tokens < tokens {
+            least_match_of_beginning(*known_tokens, prefix.block_size)
+        } else {
+            *tokens
+        };
         let counter = self.open.counters.get(&puller);
         let open = OpenPull {
             transfer,
             tokens: pull.tokens,
+            indexed_tokens: pull.tokens.min(beginning.saturating_sub(cached.all)),
             own_tokens: cached.all,
             planned_at: now,
             rest,

@@ -7,7 +7,7 @@
 //! For example, the 97th engine of a group splits it into meshes of 48 and 49. Further engines join the smaller one.
 //! If both shrink to 72 together, they become one again.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -109,8 +109,8 @@ pub(crate) struct Peers {
     meshes: BTreeMap<MeshId, Mesh>,
     last_mesh: MeshId,
     sources: EngineSet,
-    /// When engines have last lost their host tiers.
-    restarts: BTreeMap<EngineId, Duration>,
+    /// The engines that have lost their host tier or changed their group, each with the time. Oldest first.
+    restarts: VecDeque<(EngineId, Duration)>,
     next_round: Duration,
 }
 
@@ -143,7 +143,11 @@ impl Peers {
 
     /// Returns the engines that have lost their host tier since `time`.
     pub(super) fn emptied_after(&self, time: Duration) -> impl Iterator<Item = EngineId> {
-        let later = self.restarts.iter().filter(move |(_, at)| **at > time);
+        let later = self
+            .restarts
+            .iter()
+            .rev()
+            .take_while(move |(_, at)| *at > time);
         later.map(|(engine, _)| *engine)
     }
 
@@ -173,8 +177,10 @@ impl Peers {
     pub(crate) fn set_tier(&mut self, now: Duration, engine: EngineId, tier: Option<PeerTier>) {
         match (self.peers.get_mut(&engine), tier) {
             (Some(peer), Some(tier)) if peer.tier.group == tier.group => peer.tier = tier,
+            (None, None) => {}
             (_, tier) => {
-                self.restart(now, engine);
+                self.restarts.push_back((engine, now));
+                self.disconnect(engine);
                 self.leave(engine);
                 if let Some(tier) = tier {
                     self.join(engine, tier);
@@ -187,7 +193,7 @@ impl Peers {
     pub(super) fn restart(&mut self, now: Duration, engine: EngineId) {
         if self.peers.contains_key(&engine) {
             self.disconnect(engine);
-            self.restarts.insert(engine, now);
+            self.restarts.push_back((engine, now));
         }
     }
 
@@ -283,7 +289,7 @@ impl Peers {
 
     /// Updates how full the host tiers are. O(engines).
     pub(crate) fn age(&mut self, now: Duration, ledger: &Ledger) {
-        self.restarts.retain(|_, at| now <= *at + RESTART_MEMORY);
+        self.restarts.retain(|(_, at)| now <= *at + RESTART_MEMORY);
         let fills = self.meshes.values().map(|mesh| {
             let fill = self.fill_of(mesh, ledger);
             (mesh.members.clone(), fill)

@@ -2,8 +2,8 @@
 
 use kvindex_scheduler::{
     Assignment, Connection, ConnectionOutcome, Decision, Ending, EngineId, EngineReading,
-    EngineSet, Offer, PeerStatus, PeerTier, Placement, Plan, Pull, PullOutcome, PullReport, Reason,
-    Request, RequestId, Role,
+    EngineSet, Hint, Offer, PeerStatus, PeerTier, Placement, Plan, Pull, PullOutcome, PullReport,
+    Reason, Request, RequestId, Role,
 };
 use std::time::Duration;
 
@@ -173,6 +173,28 @@ fn only_the_host_tier_beyond_the_own_match_is_pulled() {
         let assignment = rig.assign(request(1, TOKENS), &offer);
         assert_eq!(assignment.plan.pulled_tokens(), pulled);
         assert_eq!(assignment.plan.first().cached.all, own);
+    }
+}
+
+#[test]
+fn earlier_turn_is_pulled_beyond_the_matched_beginning_and_its_lack_blames_no_source() {
+    const KNOWN: u32 = 24_000;
+    // The source has the beginning, or has evicted half of it. The puller may have the beginning too.
+    for (on_host, own, pulled) in [
+        (KNOWN, 0, PREFIX),
+        (KNOWN / 2, 0, KNOWN / 2),
+        (KNOWN, KNOWN, PREFIX - KNOWN),
+    ] {
+        let mut rig = connected(2);
+        let turn = request(1, TOKENS)
+            .with_known_tokens(KNOWN)
+            .with_hint(Hint::Sent(EngineId(0), PREFIX + 1));
+        let offer = excluding(&cached(&[on_host, own]), &[0])
+            .with_host_prefixes([(EngineId(0), on_host)].into_iter().collect());
+        assert_eq!(rig.assign(turn, &offer).plan.pulled_tokens(), pulled);
+        rig.scheduler
+            .record_cached_tokens(rig.now, rig.last(), on_host);
+        assert!(resting(&rig, 2).is_empty());
     }
 }
 

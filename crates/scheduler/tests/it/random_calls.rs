@@ -477,7 +477,15 @@ impl Run {
             .of(source)
             .min(submitted.request.tokens);
         assert!(pull.tokens > 0);
-        assert_eq!(puller.cached.all + pull.tokens, prefix);
+        let end = puller.cached.all + pull.tokens;
+        assert_eq!(end, pull.source.cached.host);
+        // Beyond the matched beginning, the source of an earlier turn may be expected to have more.
+        let is_estimate =
+            (submitted.request.known_tokens..=submitted.request.tokens).contains(&end);
+        assert!(
+            end == prefix || (prefix > 0 && is_estimate),
+            "{assignment:?}"
+        );
     }
 
     fn check_decision(&mut self, id: RequestId, decision: Result<Decision, NoEngine>) {
