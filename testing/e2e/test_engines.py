@@ -14,16 +14,26 @@ import pytest
 
 from rig import pages, processes, requests, tools, web
 from rig.embedder import Embedder
-from rig.engines import BLOCK_SIZE, MODEL, Sglang, VisionVllm, Vllm
+from rig.endpoints import EchoEngine
+from rig.engines import ADAPTER, BLOCK_SIZE, MODEL, Sglang, VisionVllm, Vllm
 from rig.gateway import PATIENT, Fronts
 from rig.kubefake import Kubefake
 from rig.node import Node
 from rig.own_router import OwnRouter
 from rig.processes import until
-from rig.requests import MATCHED_WORDS, chat, completion, image, message, text
+from rig.requests import (
+    MATCHED_WORDS,
+    chat,
+    completion,
+    image,
+    message,
+    text,
+    with_images,
+)
 from rig.truth import (
     LossyRelay,
     Observer,
+    Outcome,
     cached_tokens,
     hits_compared,
     prompt_tokens,
@@ -39,7 +49,9 @@ ENGINES = {
         "--no-enable-scale-out", "--no-enable-prompt-tokens-details"
     ),
     "vllm_with_images": lambda: VisionVllm(
-        "--mm-processor-kwargs", '{"do_image_splitting": false}'
+        "--mm-processor-kwargs",
+        '{"do_image_splitting": false}',
+        "--trust-request-mm-kwargs",
     ),
 }
 NEEDS = {
@@ -225,8 +237,8 @@ def check_after_abort(observer, prompt):
     return observer.check(*chat(prompt))
 
 
-def assert_exact(name, observer, record_property, rounds=2):
-    outcomes = list(mixed_traffic(observer, rounds))
+def record_exact(name, engine, outcomes, record_property):
+    """Adds a row to the truth table, and checks that it is exact. `outcomes` has pairs of a kind and an `Outcome`."""
     low = [
         (kind, it.predicted, it.cached)
         for kind, it in outcomes
@@ -239,12 +251,18 @@ def assert_exact(name, observer, record_property, rounds=2):
     ]
     hits = [kind for kind, outcome in outcomes if outcome.cached]
     equal = len(outcomes) - len(low) - len(high)
-    title = f"{observer.engine.kind} {observer.engine.version()}, {name}"
+    title = f"{engine.kind} {engine.version()}, {name}"
     record_property(
         "truth", (title, len(outcomes), len(hits), equal, len(low), len(high))
     )
     assert not low + high, "kind, predicted and cached tokens"
-    assert set(hits) >= set(KINDS[observer.engine.kind]), (
+
+
+def assert_exact(name, observer, record_property, rounds=2):
+    outcomes = list(mixed_traffic(observer, rounds))
+    record_exact(name, observer.engine, outcomes, record_property)
+    hits = {kind for kind, outcome in outcomes if outcome.cached}
+    assert hits >= set(KINDS[observer.engine.kind]), (
         "each kind must be tested with a hit"
     )
 
@@ -686,28 +704,149 @@ def test_a_batch_is_estimated_by_its_first_prompt(deployment, new_request, kind,
     assert_equals_cached_tokens(matched, alone)
 
 
-@needs_envoy
-@on_engines("vllm_with_images")
-@pytest.mark.parametrize("front", ["picker", "router", "command"])
-def test_the_text_before_an_image_matches(deployment, front):
-    def question(shade):
-        before = {"type": "text", "text": text(front, MATCHED_WORDS)}
-        return chat(message("user", [before, image(shade)]))
+# Prompts with images
 
-    deployment.cache(*question(0))
-    path, body = question(255)
-    if front == "command":
-        output = json.loads(deployment.match_request(body).stdout)
-        assert "image" in output["estimate"]
-        matched = output["workers"][0]["matched_tokens"]
-        answer = deployment.observer.send(path, body)
-    else:
-        outcome, matched, answer = deployment.ask(front, path, body)
-        assert outcome == "estimated: before_media"
+# The placeholder tokens of an image that is not split.
+IMAGE_TOKENS = 64
+
+with_vision = on_engines("vllm_with_images")
+each_image_api = pytest.mark.parametrize("api", ["chat", "messages", "responses"])
+
+
+def check_match_request(deployment, path, body):
+    """Predicts a request's hit with `match --request`, and then sends the request."""
+    deployment.observer.catch_up()
+    output = json.loads(deployment.match_request(body).stdout)
+    assert ("estimate" in output) == (body["model"] == ADAPTER), output
+    matched = max((row["matched_tokens"] for row in output["workers"]), default=0)
+    answer = deployment.observer.send(path, body)
+    predicted = usable(matched, prompt_tokens(answer))
+    return Outcome(predicted, cached_tokens(answer), answer)
+
+
+@needs_envoy
+@with_vision
+@each_image_api
+def test_the_match_with_images_equals_cached_tokens(
+    engine, deployment, api, record_property
+):
+    intro, question, more = (text((api, part), 40) for part in range(3))
+    prompts = {
+        "new": [image(0), question],
+        "other": [image(1), question],
+        "same": [image(0), question, more],
+        "second": [image(0), question, image(1), more],
+        "both": [image(0), question, image(1), more],
+    }
+    outcomes = [
+        (kind, check_match_request(deployment, *with_images(api, intro, *parts)))
+        for kind, parts in prompts.items()
+    ]
+    record_exact(f"images, {api}", engine, outcomes, record_property)
+    hits = {kind: outcome.cached for kind, outcome in outcomes}
+    assert hits["new"] < hits["other"] < hits["same"] - IMAGE_TOKENS
+    assert hits["second"] < hits["both"] - IMAGE_TOKENS
+
+
+@needs_envoy
+@with_vision
+def test_an_image_with_another_identity_equals_cached_tokens(
+    engine, deployment, record_property
+):
+    def question(picture, **fields):
+        before, after = text("identity", 40), text("question", 40)
+        return with_images("chat", before, picture, after, **fields)
+
+    deployment.cache(*question(image(2)))
+    # `match` fails for an adapter that has no blocks at all.
+    deployment.cache(*completion(text("adapter", 40), model=ADAPTER))
+    changed = {
+        "uuid": question(image(2) | {"uuid": "photo-1"}),
+        "processor": question(image(2), mm_processor_kwargs={"do_normalize": False}),
+        "salt": question(image(2), cache_salt="tenant-1"),
+        "adapter": question(image(2), model=ADAPTER),
+    }
+    outcomes = []
+    for kind, request in changed.items():
+        first = check_match_request(deployment, *request)
+        repeated = check_match_request(deployment, *request)
+        assert repeated.cached - first.cached > IMAGE_TOKENS, kind
+        outcomes += [(kind, first), (kind, repeated)]
+    record_exact("images, identity", engine, outcomes, record_property)
+
+
+@needs_envoy
+@with_vision
+def test_explain_finds_the_image_that_changed(deployment, folder):
+    previous, changed = (
+        with_images("chat", text("explain", 40), image(shade), text("question", 40))[1]
+        for shade in [3, 4]
+    )
+    (folder / "previous.json").write_text(json.dumps(previous))
+    flags = "--request", "-", "--previous", folder / "previous.json", "--output", "json"
+    done = deployment.node.command(
+        "explain", *flags, "--timeout", "60s", input=json.dumps(changed)
+    )
+    prompts = json.loads(done.stdout)["prompts"]
+    assert prompts["common_tokens"] >= 40 and prompts["lost_tokens"] > IMAGE_TOKENS
+
+
+@needs_envoy
+@with_vision
+@both_fronts
+def test_the_text_before_a_new_image_matches(deployment, front):
+    before = text(front, MATCHED_WORDS)
+    deployment.cache(*with_images("chat", before, image(0)))
+    outcome, matched, answer = deployment.ask(
+        front, *with_images("chat", before, image(255))
+    )
+    assert outcome == "estimated: before_media"
     assert_equals_cached_tokens(matched, answer)
     assert matched < prompt_tokens(answer) - 3 * BLOCK_SIZE, (
         "the engine has read the image"
     )
+
+
+def ask_until_known(deployment, front, path, body):
+    """Repeats a request until the front has had it rendered. Returns its match and its response."""
+
+    def ask():
+        deployment.observer.catch_up()
+        outcome, *result = deployment.ask(front, path, body)
+        return outcome == "estimated: known_beginning" and result
+
+    return until("the front knows the images", ask)
+
+
+@needs_envoy
+@with_vision
+@both_fronts
+@each_image_api
+def test_a_known_image_matches_at_a_front(deployment, front, api):
+    intro, question = (text((front, api, part), 40) for part in range(2))
+    known = with_images(api, intro, image(5), question)
+    assert deployment.ask(front, *known)[0] == "estimated: multimodal"
+    assert_equals_cached_tokens(*ask_until_known(deployment, front, *known))
+    other = with_images(api, intro, image(6), question)
+    assert deployment.ask(front, *other)[:2] == ("estimated: multimodal", 0)
+
+
+@needs_envoy
+@with_vision
+def test_a_conversation_with_an_image_returns_to_its_engine(engine):
+    deployment = Deployment(engine)
+    path, body = with_images("chat", image(7), text("conversation", 100))
+    _, answer = ask_until_known(deployment, "router", path, body)
+    # An idle engine that has served nothing yet. Its answers have no `cached_tokens`.
+    other = EchoEngine()
+    deployment.node.add_worker("other", MODEL, [1] * BLOCK_SIZE, address=other.address)
+    deployment.fronts.router.wait("indexed_endpoints", 2)
+
+    body["messages"] += [message("assistant", "Grey."), message("user", text(1, 40))]
+    outcome, matched, second = deployment.ask("router", path, body)
+    assert outcome == "estimated: known_beginning"
+    assert matched == prompt_tokens(answer) // BLOCK_SIZE * BLOCK_SIZE
+    assert_equals_cached_tokens(matched, second)
 
 
 @needs_envoy

@@ -64,6 +64,30 @@ def image(shade):
     }
 
 
+def with_images(api, *parts, **fields):
+    """Returns a request of chat, Messages or Responses with one message. Each part is a text or an `image`."""
+
+    def converted(part):
+        if isinstance(part, str):
+            kind = "input_text" if api == "responses" else "text"
+            return {"type": kind, "text": part}
+        url = part["image_url"]["url"]
+        if api == "responses":
+            return {"type": "input_image", "image_url": url, "detail": "auto"}
+        if api == "messages":
+            media_type, data = url.removeprefix("data:").split(";base64,")
+            source = {"type": "base64", "media_type": media_type, "data": data}
+            return {"type": "image", "source": source}
+        return part
+
+    question = message("user", [converted(part) for part in parts])
+    if api == "responses":
+        body = {"model": MODEL, "input": [question], "max_output_tokens": 16}
+        return RESPONSES, body | fields
+    path, body = chat(question, **fields)
+    return MESSAGES if api == "messages" else path, body
+
+
 def chat(*messages, **fields):
     return CHAT, {"model": MODEL, "max_tokens": 3, "messages": list(messages), **fields}
 
