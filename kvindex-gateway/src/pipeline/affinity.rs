@@ -45,6 +45,13 @@ struct Continuation {
     request: u64,
 }
 
+/// A beginning whose tokens are known, so that only the rest of a request is estimated from its bytes. Empty by default.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct CountedPart {
+    pub(super) bytes: usize,
+    pub(super) tokens: u64,
+}
+
 /// What a request's outline says about its place.
 #[derive(Debug, Clone)]
 pub(super) struct Affinity {
@@ -82,6 +89,7 @@ impl LastRoutes {
         session: Option<SessionId>,
         request: &PromptRequest,
         tokens: u64,
+        counted: CountedPart,
     ) -> Affinity {
         let outline = &request.outline;
         // Shorter keys, such as that of a system prompt, are shared with other conversations.
@@ -93,8 +101,7 @@ impl LastRoutes {
                 .take_while(|key| key.bytes > outline.conversation.bytes)
         };
         let last_keys = |count| own_keys().take(count).chain([&outline.conversation]);
-        let tokens_before =
-            |key: &PrefixKey| tokens * key.bytes as u64 / outline.end.bytes.max(1) as u64;
+        let tokens_before = |key: &PrefixKey| counted.tokens_before(*key, outline.end, tokens);
         let in_session = |key: &PrefixKey| PrefixKey {
             hash: session.map_or(key.hash, |session| session.key(caller, key.hash)),
             bytes: key.bytes,
@@ -156,6 +163,18 @@ impl LastRoutes {
         }
         self.continuations
             .insert((caller, continuation.beginning), continuation.request);
+    }
+}
+
+impl CountedPart {
+    /// Returns an estimate of the tokens before `key`, in a request that has `tokens` up to its key `end`.
+    fn tokens_before(self, key: PrefixKey, end: PrefixKey, tokens: u64) -> u64 {
+        let counted_tokens = self.tokens.min(tokens);
+        let Some(further_bytes) = key.bytes.checked_sub(self.bytes) else {
+            return counted_tokens * key.bytes as u64 / self.bytes as u64;
+        };
+        let rest_bytes = end.bytes.saturating_sub(self.bytes).max(1);
+        counted_tokens + (tokens - counted_tokens) * further_bytes as u64 / rest_bytes as u64
     }
 }
 
@@ -250,8 +269,22 @@ mod tests {
             let body = RequestBody::parse(&text.into()).unwrap();
             let request = PromptRequest::read(Api::Chat, &body, EngineKind::Vllm).unwrap();
             let caller = self.callers.identify(&HeaderMap::new(), &body);
-            self.routes.affinity(caller, None, &request, 0)
+            self.routes
+                .affinity(caller, None, &request, 0, CountedPart::default())
         }
+    }
+
+    #[test]
+    fn only_the_text_after_a_counted_part_is_estimated() {
+        let key = |bytes| PrefixKey { hash: 0, bytes };
+        let image = CountedPart {
+            bytes: 2000,
+            tokens: 64,
+        };
+        let before = |bytes| image.tokens_before(key(bytes), key(2400), 164);
+        assert_eq!([1000, 2000, 2200, 2400].map(before), [32, 64, 114, 164]);
+        let uncounted = CountedPart::default();
+        assert_eq!(uncounted.tokens_before(key(100), key(400), 80), 20);
     }
 
     #[test]

@@ -10,13 +10,14 @@ use prost::Message;
 use std::sync::Arc;
 
 use super::Pipeline;
-use super::affinity::Affinity;
+use super::affinity::{Affinity, CountedPart};
 use super::caller::Caller;
 use super::candidates::EligibleEngines;
 use super::length::{PromptLength, most_computed_tokens};
 use super::outcome::{BlindReason, MatchedPart, OtherRequest, Outcome};
 use super::rendering::{KnownMedia, MediaCredit, MediaJob, RenderJob, Rendered};
 use super::request::ClientRequest;
+use super::route::Route;
 use super::short_prompts::outcome_without_rendering;
 use super::turns::{Turn, TurnSender};
 use crate::fleet::Engine;
@@ -77,7 +78,7 @@ impl PreparedPrompt {
 
     /// Records the tokens that a node expects at the chosen engine. A known beginning that this engine lacks may be out of
     /// date, and rendering it costs much less than the prefill that follows.
-    pub(super) fn record_match(&self, cached_tokens: u64) {
+    pub(super) fn record_match(&self, route: &Route) {
         let (Some(source), Some(query)) = (&self.source, &self.query) else {
             return;
         };
@@ -86,14 +87,16 @@ impl PreparedPrompt {
         if self.outcome.unknown().is_some() {
             return;
         }
-        let is_missed = cached_tokens < u64::from(least);
+        let is_missed = route.expected_hit() < u64::from(least);
+        // A node also expects hashes that it has just routed there, whether they are right or not.
+        let is_confirmed = route.plan.first().scheduled.device_tokens >= u64::from(least);
         if is_missed {
             source.record_missed();
         }
         match &self.media_credit {
             Some(credit) if is_missed => credit.record_miss(),
-            Some(credit) => credit.record_hit(),
-            None => {}
+            Some(credit) if is_confirmed => credit.record_hit(),
+            _ => {}
         }
     }
 
@@ -196,12 +199,14 @@ impl Pipeline {
             return prepared.limited(request, engines);
         }
         let prompt = Arc::new(prompt);
+        let mut counted = CountedPart::default();
         // Only the engine that serves the request can put a stored response in front of its input.
         prepared.outcome = if request.names_stored_response() {
             Outcome::Blind(BlindReason::StoredPrompt)
         } else if prepared.query.is_none() {
             Outcome::Blind(BlindReason::NotIndexed)
         } else if let Some(known) = self.known_media(request, engines, &prepared, &prompt) {
+            counted = known.counted_part();
             prepared.media_credit = known.credit;
             prepared.add_rendered(Rendered::Beginning(known.beginning), &prompt)
         } else if let Some(outcome) =
@@ -210,9 +215,13 @@ impl Pipeline {
             outcome
         } else {
             let credentials = request.credentials.clone();
-            let affinity =
-                self.last_routes
-                    .affinity(caller, request.session, &prompt, prepared.tokens);
+            let affinity = self.last_routes.affinity(
+                caller,
+                request.session,
+                &prompt,
+                prepared.tokens,
+                counted,
+            );
             let job = RenderJob {
                 request: Arc::clone(&prompt),
                 credentials,
@@ -233,6 +242,7 @@ impl Pipeline {
                 request.session,
                 &prompt,
                 prepared.tokens,
+                counted,
             ));
             if let Some(turn) = &prepared.turn {
                 affinity.follow_changed_turn(turn);

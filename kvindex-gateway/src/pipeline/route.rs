@@ -181,7 +181,7 @@ impl Routing<'_> {
         if let Some(message) = self.message() {
             match self.choose_at_node(message).await {
                 Ok((route, shared)) => {
-                    self.prompt.record_match(route.expected_hit());
+                    self.prompt.record_match(&route);
                     local.place(self.local_request(), route.placement());
                     let reservations = Reservations {
                         local,

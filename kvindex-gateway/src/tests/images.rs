@@ -167,20 +167,18 @@ async fn image_behind_a_url_is_not_downloaded_for_a_match() {
 #[tokio::test(flavor = "multi_thread")]
 async fn conversation_stays_at_its_engine_once_its_hashes_have_proved_wrong() {
     let rig = start(Front::Router).await;
-    announce_image(&rig, &rig.engines[1], "another hash of A").await;
-    let mut replies = Vec::new();
-    for turns in 1..=9 {
-        replies.push(post_and_render(&rig, KEY, &conversation(&embedded("A"), turns)).await);
+    // The index has none of the rendered hashes, so each second turn misses.
+    for data in ["A", "B", "C", "D"] {
+        post_and_render(&rig, KEY, &conversation(&embedded(data), 1)).await;
+        let second = post_and_render(&rig, KEY, &conversation(&embedded(data), 2)).await;
+        assert_eq!(reason(&second), "known_beginning", "{data}");
     }
-    let (matched, paused) = replies[1..].split_at(4);
-    assert!(
-        matched
-            .iter()
-            .all(|reply| reason(reply) == "known_beginning")
-    );
-    for reply in paused {
-        assert_eq!(reason(reply), "multimodal");
-        assert_eq!(reply.header(ENGINE), matched[3].header(ENGINE));
+    let calls = render_calls(&rig).len();
+    let first = post_and_render(&rig, KEY, &conversation(&embedded("E"), 1)).await;
+    for turns in 2..=4 {
+        let later = post_and_render(&rig, KEY, &conversation(&embedded("E"), turns)).await;
+        assert_eq!(reason(&later), "multimodal");
+        assert_eq!(later.header(ENGINE), first.header(ENGINE));
     }
-    assert_eq!(render_calls(&rig).len(), 5);
+    assert_eq!(render_calls(&rig).len(), calls);
 }

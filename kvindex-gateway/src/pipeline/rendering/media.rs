@@ -17,6 +17,7 @@ use tokio::time::{sleep, timeout};
 
 use super::media_credit::MediaCredit;
 use super::{CALL_OVERHEAD, OVERTIME, OpenCall, Rendering, Tokenizer};
+use crate::pipeline::affinity::CountedPart;
 use crate::pipeline::candidates::EligibleEngines;
 
 /// Open calls with media at one engine. Its own requests may wait behind each of them, and with a single one, the second of
@@ -48,6 +49,17 @@ pub(in crate::pipeline) struct KnownMedia {
 
 /// An open call with media. It never counts as overdue, because its time depends on the client's images.
 struct MediaCall(OpenCall);
+
+impl KnownMedia {
+    /// Returns the beginning's size. The tokens of its media cannot be estimated from bytes.
+    pub(in crate::pipeline) fn counted_part(&self) -> CountedPart {
+        let beginning = &self.beginning;
+        CountedPart {
+            bytes: beginning.text_bytes,
+            tokens: beginning.hashes.len() as u64 * u64::from(beginning.block_size),
+        }
+    }
+}
 
 impl Rendering {
     /// Returns the beginning of a request if a known one includes media, and renders the request later if it must.

@@ -89,7 +89,7 @@ impl MediaCredits {
 }
 
 impl MediaCredit {
-    /// Records that the engine of a later turn has its beginning.
+    /// Records that the index shows the beginning of a later turn at its engine.
     pub(in crate::pipeline) fn record_hit(&self) {
         if let CreditState::Matching { credits } = &mut *self.state.lock() {
             *credits = MAX_CREDITS.min(*credits + 1);
