@@ -523,6 +523,8 @@ def test_pulls_are_shown_with_their_plans_and_a_resting_source(browser, node):
         return has_pull
 
     engines = [EchoEngine(), EchoEngine()]
+    for engine in engines:
+        engine.model_list = {"data": [{"id": "llama", "owned_by": "vllm"}]}
     with Publisher(2) as events, repeating(events.answer_replays, 0.01):
         hashes = list(range(1, 1 + len(prompt) // BLOCK_SIZE))
         for medium in "GPU", "CPU":

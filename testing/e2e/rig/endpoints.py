@@ -52,6 +52,8 @@ class EchoEngine(Endpoint):
         # Whether a scheduler counts `waiting` as load.
         self.shows_load = True
         self.other_metrics = ""
+        # The answer to `/v1/models`, in place of the description.
+        self.model_list = None
         self.tokenizer_hangs = False
         self.fault = None
         self.failed_paths = []
@@ -96,6 +98,8 @@ class EchoHandler(http.server.BaseHTTPRequestHandler):
             if engine.waiting and engine.shows_load:
                 page += 'vllm:num_requests_running{engine="0"} 0.0\n'
             self.reply(page)
+        elif self.path == "/v1/models" and engine.model_list:
+            self.reply(json.dumps(engine.model_list))
         elif self.path.endswith(("/tokenize", "/render")):
             if engine.tokenizer_hangs:
                 engine.release.wait()
