@@ -67,7 +67,10 @@ pub(super) fn prepare(
         None => HostPrefixes::default(),
     };
     let answer = match submission.prompt {
-        Some(prompt) => look_up(engines, fleet, &chosen, prompt, terms.adapter.as_deref()),
+        Some(prompt) => {
+            let adapter = terms.adapter.as_deref();
+            look_up(engines, fleet, &chosen, prompt, adapter, &pullable)
+        }
         None => PromptAnswer::default(),
     };
     let request = request(engines, fleet, &terms, &answer);
@@ -140,6 +143,7 @@ fn look_up(
     chosen: &ChosenSet,
     prompt: SubmittedPrompt,
     adapter: Option<&str>,
+    pullable: &HostPrefixes,
 ) -> PromptAnswer {
     let ModelEngines { node, key, .. } = engines;
     // The node that has hashed the prompt has also checked it.
@@ -164,7 +168,10 @@ fn look_up(
     let has_events =
         |engines: &EngineSet| engines.intersects(&fleet.indexed) || matches.has_any(engines);
     let allowed = chosen.set.candidates.engines().difference(&chosen.excluded);
-    let blind = if !prompt.is_indexed || !has_events(&allowed) {
+    let blind = if !pullable.is_empty() {
+        // New engines have sent no events yet, but can pull from those that they replace.
+        None
+    } else if !prompt.is_indexed || !has_events(&allowed) {
         Some(v1::BlindReason::NotIndexed)
     } else if !has_events(&allowed.difference(&fleet.suspect)) {
         Some(v1::BlindReason::Suspect)

@@ -175,6 +175,7 @@ async fn plan_has_all_that_a_caller_needs_for_a_pull_that_it_accepts() {
         (&json!("127.0.0.1"), &json!(5710))
     );
     assert_eq!(response["reason"], "pull");
+    assert_eq!(response["blind"], "", "although `b` has sent no event");
     assert_eq!(
         response["reservation"]["plan"][0]["pulled_tokens"],
         pull["tokens"]
