@@ -42,6 +42,8 @@ pub(crate) struct EngineFlags {
     pub(crate) is_sglang: bool,
     /// All names of the base model; empty if one of them is unknown.
     pub(crate) names: Vec<String>,
+    /// The folder or repository of the model, if the command line shows it.
+    pub(crate) model_path: Option<String>,
     pub(crate) http_port: Option<u16>,
     pub(crate) is_https: bool,
     /// The ports of rank 0, or the reason why there are none.
@@ -103,6 +105,7 @@ impl EngineFlags {
         Some(Self {
             is_sglang,
             names: line.names(&mut notes),
+            model_path: line.model_path().map(str::to_owned),
             http_port: if line.has(&["--port"]) {
                 line.number(&["--port"], &mut notes)
             } else {
@@ -330,6 +333,14 @@ impl FlagList {
             return Vec::new();
         }
         names.into_iter().map(str::to_owned).collect()
+    }
+
+    fn model_path(&self) -> Option<&str> {
+        // After the entry point of vLLM's image, an absolute path is the model. Otherwise it is a program.
+        let first_word = self.0.first().filter(|word| word.starts_with('/'));
+        self.value(&["--model", "--model-path"])
+            .or(self.model_argument())
+            .or(first_word.map(String::as_str))
     }
 
     /// Returns the model if it is an argument without a flag.

@@ -3,6 +3,7 @@
 use kvindex_engines::workers::{Choice, RawWorker, TransferSettings, WorkerDefinition};
 
 use super::engine_pod::EnginePod;
+use super::objects::Pod;
 
 const WEIGHTS_LABEL: &str = "kvindex.io/weights";
 const PEER_PORT_LABEL: &str = "kvindex.io/peer-port";
@@ -16,6 +17,13 @@ pub(crate) const LABELS: [&str; 4] = [
     CONNECTOR_LABEL,
     BOOTSTRAP_PORT_LABEL,
 ];
+
+/// Returns true if the operator has stated which weights the pod has.
+pub(crate) fn has_weights_label(pod: &Pod) -> bool {
+    let label = pod.labels.get(WEIGHTS_LABEL);
+    let text = label.or(pod.annotations.get(WEIGHTS_LABEL));
+    text.is_some_and(|text| !text.is_empty())
+}
 
 /// Writes the pod's labels into its worker. `server` serves the pod's requests. A port or a connector that cannot be read
 /// gets a note, because the engine can serve requests without it.

@@ -56,6 +56,8 @@ pub enum KvProperty {
     Parallelism,
     /// SGLang's `--disaggregation-transfer-backend`.
     TransferBackend,
+    /// The pod's volume that has the model's path, and the containers that fill it.
+    ModelFiles,
 }
 
 impl KvProperty {

@@ -7,6 +7,7 @@ use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use kvindex_engines::workers::KvProperty;
 
+use super::model_files;
 use crate::command_line::EngineFlags;
 use crate::config::LabelKeys;
 use crate::objects::{Container, ContainerRun, KubeService, ObjectName, Pod, Port, Slice};
@@ -121,7 +122,7 @@ fn containers(
                 name: container.name.clone(),
                 ports: container.ports.iter().flatten().filter_map(port).collect(),
                 has_engine_image: container.image.as_deref().is_some_and(is_engine_image),
-                flags: flags(container, pod, annotations),
+                flags: flags(container, spec, pod, annotations),
                 run: status.and_then(current_run),
                 waiting_reason: status.and_then(waiting_reason).unwrap_or_default(),
             }
@@ -136,6 +137,7 @@ fn is_engine_image(image: &str) -> bool {
 
 fn flags(
     container: &core::Container,
+    spec: &core::PodSpec,
     pod: &Pod,
     annotations: &BTreeMap<String, String>,
 ) -> Option<EngineFlags> {
@@ -156,10 +158,17 @@ fn flags(
         .map(|argument| variables.substitute(argument))
         .collect();
     let mut flags = EngineFlags::parse(arguments, variables, pod.group_index())?;
-    if let Some(settings) = &mut flags.transfer
-        && let Some(image) = &container.image
-    {
-        settings.identity.set(KvProperty::Image, image);
+    if let Some(settings) = &mut flags.transfer {
+        if let Some(image) = &container.image {
+            settings.identity.set(KvProperty::Image, image);
+        }
+        // Different volumes may have equal files, which only the operator can know.
+        if !transfer::has_weights_label(pod)
+            && let Some(path) = &flags.model_path
+            && let Some(origin) = model_files::origin(spec, container, path)
+        {
+            settings.identity.set(KvProperty::ModelFiles, &origin);
+        }
     }
     Some(flags)
 }

@@ -120,3 +120,50 @@ fn slice_contains_its_service_and_pod_uids() {
         "it belongs to no Service"
     );
 }
+
+#[test]
+fn pods_with_one_path_differ_if_its_files_come_from_elsewhere() {
+    let mounts = json!([
+        {"name": "files", "mountPath": "/mnt/models"},
+        {"name": "cache", "mountPath": "/mnt"},
+    ]);
+    let original = json!({
+        "metadata": {"name": "p", "labels": {}},
+        "spec": {
+            "containers": [{
+                "name": "engine", "command": ["vllm", "serve", "/mnt/models"], "volumeMounts": mounts,
+            }],
+            "initContainers": [{
+                "name": "download", "image": "a", "args": ["s3://a/$(VERSION)"], "volumeMounts": mounts,
+                "env": [{"name": "VERSION", "value": "a"}, {"name": "LEADER", "value": "a"}],
+            }],
+            "volumes": [
+                {"name": "files", "persistentVolumeClaim": {"claimName": "a"}},
+                {"name": "cache", "persistentVolumeClaim": {"claimName": "a"}},
+            ],
+        },
+    });
+    let settings_of = |pod: &serde_json::Value| {
+        let engine = read(pod.clone()).containers.remove(0);
+        engine.flags.unwrap().transfer.unwrap()
+    };
+    let mut labelled = original.clone();
+    labelled["metadata"]["labels"]["kvindex.io/weights"] = json!("v1");
+    for (field, differs) in [
+        ("/spec/volumes/0/persistentVolumeClaim/claimName", true),
+        ("/spec/initContainers/0/image", true),
+        ("/spec/initContainers/0/args/0", true),
+        ("/spec/initContainers/0/env/0/value", true),
+        ("/spec/initContainers/0/env/1/value", false),
+        ("/spec/volumes/1/persistentVolumeClaim/claimName", false),
+        ("/metadata/name", false),
+    ] {
+        let is_changed = |pod: &serde_json::Value| {
+            let mut other = pod.clone();
+            *other.pointer_mut(field).unwrap() = json!("b");
+            settings_of(&other) != settings_of(pod)
+        };
+        assert_eq!(is_changed(&original), differs, "{field}");
+        assert!(!is_changed(&labelled), "{field}");
+    }
+}

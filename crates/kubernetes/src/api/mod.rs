@@ -2,6 +2,7 @@
 
 mod client;
 mod convert;
+mod model_files;
 mod survey;
 mod watch;
 

@@ -1,0 +1,47 @@
+//! Tells from where a pod gets the files at its model's path.
+//!
+//! A local path does not identify the weights. For example, KServe puts every model at `/mnt/models`, so during a rollout
+//! the old and the new pods have the same command line. They differ only in the volume at that path, or in the container
+//! that fills it.
+
+use k8s_openapi::api::core::v1 as core;
+use serde_json::{Value, json};
+use std::path::Path;
+use xxhash_rust::xxh3::xxh3_64;
+
+/// Returns a text that is equal for pods that get the files at `model_path` in the same way; `None` if that path is on
+/// none of the engine's volumes.
+pub(super) fn origin(
+    spec: &core::PodSpec,
+    engine: &core::Container,
+    model_path: &str,
+) -> Option<String> {
+    let mounts = engine.volume_mounts.iter().flatten();
+    let mount = mounts
+        .filter(|mount| Path::new(model_path).starts_with(&mount.mount_path))
+        .max_by_key(|mount| mount.mount_path.len())?;
+    let mut volumes = spec.volumes.iter().flatten();
+    let volume = volumes.find(|volume| volume.name == mount.name);
+    let may_write = |container: &&core::Container| {
+        let mut mounts = container.volume_mounts.iter().flatten();
+        container.name != engine.name && mounts.any(|other| other.name == mount.name)
+    };
+    let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let writers = Vec::from_iter(containers.filter(may_write).map(task_of));
+    let facts = json!([mount, volume, writers]).to_string();
+    // A digest, because arguments may contain credentials.
+    let digest = xxh3_64(facts.as_bytes());
+    Some(format!("volume {} with origin {digest:016x}", mount.name))
+}
+
+/// Returns what decides which files a container writes.
+fn task_of(container: &core::Container) -> Value {
+    let words = Vec::from_iter(container.command.iter().chain(&container.args).flatten());
+    // Controllers add further variables, which may differ for each pod.
+    let is_named = |variable: &&core::EnvVar| {
+        let name = variable.name.as_str();
+        words.iter().any(|word| word.contains(name))
+    };
+    let variables = Vec::from_iter(container.env.iter().flatten().filter(is_named));
+    json!([container.image, words, variables])
+}
