@@ -108,7 +108,7 @@ pub(super) struct Registry {
     workers: BTreeMap<WorkerId, RegisteredWorker>,
     /// Streams that have a source. A query looks up every stream of its answer.
     with_source: hashbrown::HashSet<StreamId>,
-    /// The drained workers, for the same reason.
+    /// The workers that answers show as drained, for the same reason. A terminating pod's worker is among them.
     drained: hashbrown::HashSet<WorkerId>,
     pub(super) block_sizes: BlockSizes,
     pub(super) stream_totals: StreamTotals,
@@ -127,8 +127,9 @@ impl Registry {
         self.block_sizes.add(&worker.definition);
         self.stream_totals.add(&worker.definition);
         self.with_source.extend(sourced_streams(&worker));
-        self.drained
-            .extend(worker.drained.then(|| worker.definition.spec.id.clone()));
+        if worker.drained || worker.definition.pod_terminating {
+            self.drained.insert(worker.definition.spec.id.clone());
+        }
         self.workers
             .insert(worker.definition.spec.id.clone(), worker);
         before
