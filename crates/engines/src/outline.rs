@@ -163,6 +163,12 @@ impl Outline {
         !self.embedded.is_empty()
     }
 
+    /// Returns true if the request has media without their bytes, which an engine may have to download.
+    #[must_use]
+    pub fn has_linked_media(&self) -> bool {
+        self.linked_media.is_some()
+    }
+
     /// Returns true if `key` is the key after an embedded media.
     pub(crate) fn ends_media(&self, key: PrefixKey) -> bool {
         let end_bytes = |media: &EmbeddedMedia| media.end.bytes;

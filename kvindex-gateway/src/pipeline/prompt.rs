@@ -45,6 +45,8 @@ pub(crate) struct PreparedPrompt {
     pub(super) affinity: Option<Affinity>,
     /// Set if the request has messages, which later turns may continue.
     pub(super) turn: Option<Arc<Turn>>,
+    /// Whether an engine may download media before it begins. That time would count as the time of a pull.
+    pub(super) has_linked_media: bool,
     /// Where the query's hashes come from, if it has a known beginning.
     source: Option<BeginningSource>,
     /// Set if that beginning has media, and an engine has served it in an earlier turn.
@@ -182,6 +184,7 @@ impl Pipeline {
             }),
             affinity: None,
             turn: None,
+            has_linked_media: false,
             source: None,
             media_credit: None,
         };
@@ -195,6 +198,7 @@ impl Pipeline {
         prepared.tokens = prompt.estimated_tokens(None).min(MAX_QUERY_TOKENS as u64);
         prepared.length = PromptLength::at_most(prompt.most_tokens(None));
         prepared.caller = Some(caller);
+        prepared.has_linked_media = prompt.outline.has_linked_media();
         if self.callers.is_unverified(caller) {
             return prepared.limited(request, engines);
         }

@@ -325,6 +325,7 @@ impl Routing<'_> {
             sequences: local.sequences,
             adapter_on_demand: self.request.has_adapter_on_demand(),
             accepts_pulls: self.request.may_pull
+                && !prompt.has_linked_media
                 && self.request.pair_caller.can_pull(&self.engines),
             max_output_tokens: local.max_output_tokens.unwrap_or(0),
             ..v1::ScheduleRequest::default()

@@ -5,6 +5,17 @@ use kvindex_scheduler::Plan;
 
 use super::candidates::EligibleEngines;
 
+/// Fields that make a pull seem to fail, each with the JSON text of its harmless value. With the first two, an engine may
+/// cut off the beginning that the index has matched. The next two are the images of vLLM's generate call, which change
+/// the hashes of its tokens. With the last, an engine responds before it has pulled.
+const MISLEADING_FIELDS: [(&str, &str); 5] = [
+    ("truncate_prompt_tokens", "null"),
+    ("truncation", r#""disabled""#),
+    ("features", "null"),
+    ("content_parts", "null"),
+    ("background", "false"),
+];
+
 /// The component that sends the two requests of a pair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PairCaller {
@@ -42,6 +53,11 @@ pub(super) fn suits_pull(api: Option<Api>, demand: &Demand, body: &RequestBody) 
     // Several sequences would share the pull's id, and their response does not tell the hit of each.
     if matches!(api, None | Some(Api::SglangGenerate)) || !demand.is_one_sequence {
         return false;
+    }
+    for (name, harmless) in MISLEADING_FIELDS {
+        if body.raw(name).is_some_and(|json| json != harmless) {
+            return false;
+        }
     }
     // Options such as `max_load_tokens` limit the pull, and llm-d's sidecar would drop them.
     !body.has_transfer_options() && !body.may_skip_cache()

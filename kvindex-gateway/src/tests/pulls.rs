@@ -10,10 +10,13 @@ use kvindex_testkit::engine::{Event, IntoResponse, Json, Request, ScriptedEngine
 use kvindex_testkit::wait;
 use serde_json::{Value, json};
 
-use super::ext_proc::{Forwarded, GatewayConnection};
+use super::ext_proc::{
+    Forwarded, GatewayConnection, Stream, request_headers, request_piece, response_headers,
+};
 use super::rig::{FRONTS, Front, PATH, Rig, gateway_options};
 use crate::GatewayOptions;
 use crate::headers::{DESTINATION, LLMD_SOURCE};
+use crate::picker::wire::processing_response::Response as FromPicker;
 
 const KEY: &str = "Bearer key";
 const PROMPT_TOKENS: u32 = 8192;
@@ -198,6 +201,11 @@ async fn request_whose_pull_would_seem_to_fail_gets_none() {
         ("prompt", json!([prompt(), prompt()])),
         ("use_beam_search", json!(true)),
         ("echo", json!(true)),
+        ("truncate_prompt_tokens", json!(-1)),
+        ("truncation", json!("auto")),
+        ("features", json!({})),
+        ("content_parts", json!([])),
+        ("background", json!(true)),
         ("prompt_logprobs", json!(0)),
         (
             "sampling_params",
@@ -276,4 +284,58 @@ async fn waiting_for_a_source_is_no_evidence_against_the_engine() {
         reply = peers.rig.post(KEY, &request) => panic!("{reply:?}"),
         blames = arrival => assert_eq!(blames, [Blame::Shared]),
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn request_whose_engine_downloads_an_image_gets_no_pull() {
+    let peers = Peers::start(Front::Picker, gateway_options()).await;
+    let rendered = json!({"token_ids": request()["prompt"]});
+    peers
+        .puller
+        .answer("/v1/chat/completions/render", Json(rendered));
+    let text = json!({"role": "user", "content": "Look."});
+    let link = json!({"type": "image_url", "image_url": {"url": "http://slow"}});
+    let image = json!({"role": "user", "content": [link]});
+    for (messages, pulls) in [(json!([text, image]), false), (json!([text]), true)] {
+        let chat = json!({"model": "llama", "messages": messages});
+        let forwarded = peers
+            .pick(&[(":path", "/v1/chat/completions")], &chat)
+            .await;
+        assert_eq!(source_port(&forwarded.body).is_some(), pulls, "{chat}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pull_is_not_judged_if_its_client_leaves_before_the_first_token() {
+    let peers = Peers::start(Front::Picker, gateway_options()).await;
+    let mut request = request();
+    request["stream"] = json!(true);
+    // The end of such a request counts as its first token.
+    request["max_tokens"] = json!(1);
+    let connection = GatewayConnection::open(peers.rig.address).await;
+    let mut call = connection.call().await;
+    call.send(request_headers(&[("authorization", KEY)]));
+    call.send(request_piece(request.to_string(), Stream::Ends));
+    assert!(matches!(
+        call.next().await,
+        Some(FromPicker::RequestHeaders(_))
+    ));
+    // vLLM sends the headers of a stream before it pulls.
+    call.send(response_headers(200));
+    while !matches!(call.next().await.unwrap(), FromPicker::ResponseHeaders(_)) {}
+    drop((call, connection));
+
+    let pulls = async || {
+        let status = peers.rig.client.schedule_status(Default::default()).await;
+        let model = status.unwrap().models.remove(0);
+        model.pulls.unwrap_or_default()
+    };
+    // The other one is the cancelled pull of `Peers::start`.
+    wait::until("both pulls have ended", async || {
+        let pulls = pulls().await;
+        pulls.done + pulls.slow + pulls.failed + pulls.unknown == 2
+    })
+    .await;
+    let pulls = pulls().await;
+    assert_eq!((pulls.done, pulls.failed), (0, 0));
 }

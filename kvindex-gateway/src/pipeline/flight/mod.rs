@@ -567,6 +567,10 @@ impl InFlight {
             if !self.has_output {
                 record.sample_id = 0;
             }
+            // The engine has given up the pull, which says nothing about its source or its time.
+            if self.pull == PullProgress::Open {
+                record.plan.retain(|step| step.kind() != v1::StepKind::Pull);
+            }
         });
         let cached = usage.and_then(|usage| usage.cached);
         shared.end(cached, output_tokens);
