@@ -74,7 +74,7 @@ pub(crate) struct Selection {
     pub(crate) smallest_limit: Option<u32>,
     /// The largest one; `None` unless all have told theirs.
     pub(crate) largest_limit: Option<u32>,
-    /// Whether all responding engines that have a peer tier may pull from the same sources.
+    /// Whether all responding engines that may have a peer tier may pull from the same sources.
     pub(crate) has_equal_peers: bool,
     /// Includes `engines`.
     pub(crate) of_model: Arc<ModelEngines>,
@@ -249,7 +249,9 @@ impl FleetSnapshot {
         Selection {
             ranks,
             of_model,
-            has_equal_peers: have_equal_peers(&selected.engines),
+            has_equal_peers: have_equal_peers(
+                selected.engines.iter().map(|numbered| &*numbered.engine),
+            ),
             smallest_limit: limits.iter().copied().min(),
             largest_limit: if have_all_told { largest } else { None },
             engines: selected.engines,
@@ -261,12 +263,36 @@ impl FleetSnapshot {
     }
 }
 
-fn have_equal_peers(engines: &[Arc<NumberedEngine>]) -> bool {
+fn have_equal_peers<'a>(engines: impl Iterator<Item = &'a Engine>) -> bool {
     let mut keys = engines
-        .iter()
-        .map(|numbered| &numbered.engine)
-        .filter(|engine| engine.role.responds() && engine.transfer.has_peer_tier())
+        .filter(|engine| engine.role.responds() && may_have_peer_tier(engine))
         .map(|engine| &engine.transfer.pull_key);
     let first = keys.next();
     keys.all(|key| Some(key) == first)
+}
+
+/// An engine that no node has asked may have a peer tier, and any weights.
+fn may_have_peer_tier(engine: &Engine) -> bool {
+    let is_known = engine.model.indexed.is_some() && engine.model.served.is_some();
+    !is_known || engine.transfer.has_peer_tier()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvindex_engines::ServedModels;
+
+    #[test]
+    fn only_a_known_engine_is_trusted_to_have_no_peer_tier() {
+        let unknown = Engine::unlisted("a:1".into(), None);
+        let mut unasked = unknown.clone();
+        unasked.model.indexed = Some("m".into());
+        let mut plain = unasked.clone();
+        plain.model.served = Some(ServedModels::default());
+        let mut peer = plain.clone();
+        peer.transfer.pull_key = Some("key".into());
+        let is_equal = |other: &Engine| have_equal_peers([&peer, other].into_iter());
+        assert!(is_equal(&peer) && is_equal(&plain));
+        assert!(!is_equal(&unknown) && !is_equal(&unasked));
+    }
 }

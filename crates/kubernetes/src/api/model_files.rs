@@ -26,7 +26,11 @@ pub(super) fn origin(
         let mut mounts = container.volume_mounts.iter().flatten();
         container.name != engine.name && mounts.any(|other| other.name == mount.name)
     };
-    let containers = spec.init_containers.iter().flatten().chain(&spec.containers);
+    let containers = spec
+        .init_containers
+        .iter()
+        .flatten()
+        .chain(&spec.containers);
     let writers = Vec::from_iter(containers.filter(may_write).map(task_of));
     let facts = json!([mount, volume, writers]).to_string();
     // A digest, because arguments may contain credentials.
