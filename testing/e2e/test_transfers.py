@@ -369,6 +369,18 @@ def test_a_pair_answers_like_one_engine(pair, connector):
     for body, answer in zip(bodies, answers, strict=True):
         assert answer.text == alone(prefill, body)
 
+    def choice_of(server, body):
+        with web.send(server.address, CHAT, body, EXPLAIN) as response:
+            content = response.read().decode()
+        assert response.status == 200, content
+        return json.loads(content)["choices"][0]
+
+    # A prefill engine may give up its transfer if its one token is a stop token.
+    body = question(new_text(PREFIX_WORDS), return_token_ids=True)
+    first_token = choice_of(prefill, body)["token_ids"][0]
+    stopped = choice_of(fleet.router, body | {"stop_token_ids": [first_token]})
+    assert (stopped["finish_reason"], stopped["token_ids"]) == ("stop", [first_token])
+
 
 def test_the_prefill_engine_of_a_pair_pulls(peers):
     source, prefill, decode = peers

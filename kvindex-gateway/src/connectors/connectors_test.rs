@@ -121,6 +121,45 @@ fn mooncake_names_the_id_of_the_prefill_rank() {
 }
 
 #[test]
+fn mooncake_decode_engine_never_asks_for_blocks_that_a_stop_token_has_freed() {
+    let plan = pair(Connector::Mooncake);
+    let stops = json!({"stop_token_ids": [7]});
+    for (api, request, options) in [
+        (Api::Chat, stops.clone(), ""),
+        (Api::Completions, stops.clone(), ""),
+        (Api::Responses, stops.clone(), ""),
+        (
+            Api::VllmGenerate,
+            json!({"sampling_params": stops}),
+            "/sampling_params",
+        ),
+    ] {
+        let requests = sent_as(&plan, api, &request);
+        let of_prefill = requests.prefill.pointer(options).unwrap();
+        assert_eq!(of_prefill["ignore_eos"], true, "{api:?}");
+        assert_eq!(of_prefill["stop_token_ids"], json!([]), "{api:?}");
+        let of_decode = requests.decode.pointer(options).unwrap();
+        assert_eq!(of_decode["stop_token_ids"], json!([7]), "{api:?}");
+        assert!(of_decode["ignore_eos"].is_null(), "{api:?}");
+    }
+
+    let messages = sent_as(&plan, Api::Messages, &json!({}));
+    assert_eq!(messages.handover, Some(Handover::UnlessStopped));
+    for (reason, asks) in [
+        ("max_tokens", true),
+        ("stop_sequence", true),
+        ("end_turn", false),
+    ] {
+        let mut decode = RequestBody::default();
+        decode.add_transfer(messages.decode[TRANSFER].as_object().unwrap());
+        let response = json!({"stop_reason": reason}).to_string();
+        mooncake::unlink_if_stopped(response.as_bytes(), &mut decode);
+        let transfer = &json_of(&decode)[TRANSFER];
+        assert_eq!(transfer["do_remote_prefill"], asks, "{reason}");
+    }
+}
+
+#[test]
 fn pair_that_cannot_be_linked_gets_no_field_that_makes_an_engine_wait() {
     let unknown = |connector| {
         let mut engine = Engine::unlisted("p:8000".into(), None);

@@ -17,7 +17,7 @@
 mod connectors_test;
 pub(crate) mod infernex;
 mod llm_d;
-mod mooncake;
+pub(crate) mod mooncake;
 pub(crate) mod nixl;
 mod offloading;
 mod sglang;
@@ -64,6 +64,8 @@ pub(crate) struct PairBodies {
 pub(crate) enum Handover {
     /// Its body tells that already, or it finds them in a shared store.
     Prepared,
+    /// Its body tells that already, but the blocks may be gone; see [`mooncake::unlink_if_stopped`].
+    UnlessStopped,
     /// The prefill response tells it; see [`nixl::pass_on`].
     InResponse,
     /// Not at all, so it computes the prompt again.
@@ -162,7 +164,7 @@ fn for_pair(plan: &Plan<RouteTarget>, api: Api, body: RequestBody) -> Dispatch {
     let is_known = !of_prefill.is_empty() && !of_decode.is_empty();
     let handover = match connector {
         Some(Connector::Offloading) => offloading::link(prefill, &mut bodies),
-        Some(Connector::Mooncake) => mooncake::link(prefill, &mut bodies),
+        Some(Connector::Mooncake) => mooncake::link(prefill, api, &mut bodies),
         Some(Connector::SharedStore) => Handover::Prepared,
         // A decode engine would wait for ever for blocks that another connector has announced.
         None if is_known => Handover::Missing(MissingLink::NoCommonConnector),

@@ -8,15 +8,22 @@
 //!
 //! Each rank of the prefill engine has its own id, which a node has read from `GET /query` at that address.
 //!
+//! The prefill engine keeps the blocks only if its answer ends by its length. After a stop token, a decode engine that asks
+//! for them fails, or waits for minutes. So the prefill request has no stop tokens, if its API can say that.
+//!
 //! Source: vLLM 0.36, `distributed/kv_transfer/kv_connector/v1/mooncake/mooncake_connector.py`.
 
-use serde_json::json;
+use kvindex_engines::{Api, RequestBody};
+use serde_json::{Value, json};
 
 use super::vllm::{add_transfer, new_transfer_id};
 use super::{Handover, MissingLink, PairBodies};
 use crate::pipeline::RouteTarget;
 
-pub(super) fn link(prefill: &RouteTarget, bodies: &mut PairBodies) -> Handover {
+/// The fields with which no token ends an answer, each with its JSON text.
+const NO_STOP_TOKENS: [(&str, &str); 2] = [("ignore_eos", "true"), ("stop_token_ids", "[]")];
+
+pub(super) fn link(prefill: &RouteTarget, api: Api, bodies: &mut PairBodies) -> Handover {
     let engine = &prefill.engine;
     let Some(engine_id) = engine.transfer.engine_ids.get(&prefill.scheduled.dp_rank) else {
         return Handover::Missing(MissingLink::UnknownEngineId);
@@ -33,5 +40,28 @@ pub(super) fn link(prefill: &RouteTarget, bodies: &mut PairBodies) -> Handover {
     });
     add_transfer(&mut bodies.prefill, &for_prefill);
     add_transfer(&mut bodies.decode, &for_decode);
+    match api {
+        Api::Messages => return Handover::UnlessStopped,
+        Api::VllmGenerate => {
+            for (name, json) in NO_STOP_TOKENS {
+                bodies
+                    .prefill
+                    .set_within("sampling_params", name, json.into());
+            }
+        }
+        _ => {
+            for (name, json) in NO_STOP_TOKENS {
+                bodies.prefill.set(name, json);
+            }
+        }
+    }
     Handover::Prepared
+}
+
+/// Has the decode engine compute the prompt if the prefill engine's response, of Messages, ends with a stop token.
+pub(crate) fn unlink_if_stopped(response: &[u8], decode: &mut RequestBody) {
+    let message: Value = serde_json::from_slice(response).unwrap_or_default();
+    if message["stop_reason"] == "end_turn" {
+        add_transfer(decode, &json!({"do_remote_prefill": false}));
+    }
 }

@@ -12,7 +12,7 @@ use std::pin::pin;
 use std::sync::Arc;
 
 use super::forward::{Attempt, AttemptError, Writing, insert, watched, with_body};
-use crate::connectors::{Handover, MissingLink, PairBodies, nixl};
+use crate::connectors::{Handover, MissingLink, PairBodies, mooncake, nixl};
 use crate::fleet::ResponseForm;
 use crate::pipeline::{InFlight, PairHalf};
 use crate::refusal::MAX_BODY;
@@ -47,6 +47,10 @@ impl Attempt<'_> {
         flight.record_prefill_response(&response);
         let linked = match handover {
             Handover::Prepared => Ok(()),
+            Handover::UnlessStopped => {
+                mooncake::unlink_if_stopped(&response, &mut decode);
+                Ok(())
+            }
             Handover::InResponse => nixl::pass_on(&response, &mut decode),
             Handover::Missing(cause) => Err(cause),
         };

@@ -80,11 +80,17 @@ async fn pod_is_followed_until_it_has_ended() {
     pod.ready = true;
     kube.run(&pod);
     let definition = |server: &TestNode| discovered(&server.running).remove(0).definition;
-    wait::until("the pod is ready", async || !definition(&server).pod_unready).await;
+    wait::until("the pod is ready", async || {
+        !definition(&server).pod_unready
+    })
+    .await;
     assert!(!server.find(prompt(tokens(16))).await.workers[0].drained);
     // The pod keeps running and stays ready. It must get no new requests, but others may pull its blocks.
     kube.delete("vllm-0", 3600);
-    wait::until("the pod terminates", async || definition(&server).pod_terminating).await;
+    wait::until("the pod terminates", async || {
+        definition(&server).pod_terminating
+    })
+    .await;
     assert!(definition(&server).pod_unready);
     assert_eq!(holders(&mut server).await[0].1, 1);
     assert!(server.find(prompt(tokens(16))).await.workers[0].drained);
