@@ -3,14 +3,14 @@
 //! ```text
 //! saving = the work for the tokens that the pull brings
 //! price  = wait for the two links + time of the pull
-//! copy   = fill⁴ × the work for those of the tokens that a candidate has already
+//! copy   = fill⁸ × the work for those of the tokens that a candidate has already
 //! ```
 //!
-//! An engine pulls if `price + copy < saving`, and its work in the cost is then less by the difference.
+//! An engine pulls if `price + copy < saving`. In its cost, `1.5 × price + copy` replaces the saved work if that is less.
 //!
 //! For example, A has 50,000 tokens of a prompt, and a backlog of 2 s. B is idle, and would compute those tokens in 3.5 s.
-//! Pulling them takes 0.3 s, so B wins. But both then have the conversation. If conversations fill 90 % of all host tiers,
-//! that copy will evict another one, and costs 0.9⁴ × 3.5 s = 2.3 s. So the request waits for A.
+//! Pulling them takes 0.3 s, so B wins. But both then have the conversation. If conversations fill 95 % of all host tiers,
+//! that copy will evict another one, and costs 0.95⁸ × 3.5 s = 2.3 s. So the request waits for A.
 
 use std::cmp::Reverse;
 
@@ -29,8 +29,13 @@ const CONSIDERED_LENGTHS: usize = 16;
 /// A shortlist gets this many pullers for each of this many sources.
 const LISTED_PULLERS: usize = 8;
 const LISTED_SOURCES: usize = 4;
-/// The power of the host tiers' fill in the cost of a copy. Copies are nearly free at half, and cost a miss when full.
-const FILL_POWER: i32 = 4;
+/// The power of the host tiers' fill in the cost of a copy. Copies are nearly free at two thirds, and cost a miss when
+/// the tiers are full.
+const FILL_POWER: i32 = 8;
+
+/// The weight of a pull's price in the choice of an engine. Later prompts can pass a request while it pulls, so a small
+/// gain is not worth a move.
+const PRICE_IN_CHOICE: f64 = 1.5;
 
 /// Engines that may be read, and have equally much of the prompt on their host tiers.
 #[derive(Debug)]
@@ -188,7 +193,7 @@ impl Chooser<'_> {
         };
         let lacking = pull.prefix_tokens.saturating_sub(priced.assumed.all);
         let rest = self.usual_work(priced.assumed.with_pulled(lacking));
-        without_pull.min(rest + pull.price + pull.copy)
+        without_pull.min(rest + PRICE_IN_CHOICE * pull.price + pull.copy)
     }
 
     /// Returns what the chosen engine pulls: a pull that gains time, or a trial of the price.

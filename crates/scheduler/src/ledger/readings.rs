@@ -95,7 +95,7 @@ impl Ledger {
         let part = RankReading {
             reading: EngineReading {
                 running: running.div_ceil(rank_count),
-                waiting: waiting.div_ceil(rank_count),
+                waiting: waiting.saturating_sub(connecting).div_ceil(rank_count),
                 kv_usage: usage,
                 ..reading
             },

@@ -28,6 +28,9 @@ const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limits of an engine's pause after a failed attempt. It doubles with each failure in a row.
 const MIN_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(60);
+/// The share of their tokens that conversations in use have in the contexts, which fade between two turns. With this
+/// value, copies end where they began to cost more than they gain in the simulation.
+const CONTEXT_WEIGHT: f64 = 0.7;
 /// A restart is remembered for this long. No request waits longer in the queue.
 const RESTART_MEMORY: Duration = Duration::from_secs(300);
 
@@ -99,7 +102,7 @@ pub struct PeerStatus {
     pub connected: usize,
     /// The time for which it is no source, because a pull from it has failed or was slow.
     pub rest: Option<Duration>,
-    /// The share of its own and its peers' host tiers that recent conversations fill. From 1 on, no prefix is copied.
+    /// An estimate of the share of its own and its peers' host tiers that recent conversations fill. From 1 on, no prefix is copied.
     pub host_fill: f64,
 }
 
@@ -299,7 +302,7 @@ impl Peers {
         }
     }
 
-    /// Returns contexts ÷ capacities, over the members whose capacity is known.
+    /// Returns the conversations' tokens ÷ capacities, over the members whose capacity is known.
     fn fill_of(&self, mesh: &Mesh, ledger: &Ledger) -> f64 {
         let mut contexts = 0.0;
         let mut capacities = 0.0_f64;
@@ -310,7 +313,7 @@ impl Peers {
                 capacities += capacity as f64;
             }
         }
-        contexts / capacities.max(1.0)
+        contexts / CONTEXT_WEIGHT / capacities.max(1.0)
     }
 }
 

@@ -123,6 +123,15 @@ fn read_counter(rig: &mut Rig, engine: u32, pulled_tokens: u64) {
         .record_reading(rig.now, &[EngineId(engine)], reading);
 }
 
+/// Records readings that would otherwise show that an engine has one place.
+fn read_one_waiting(rig: &mut Rig, engine: u32) {
+    let reading = EngineReading::default().with_running(1).with_waiting(1);
+    for _ in 0..3 {
+        rig.scheduler
+            .record_reading(rig.now, &[EngineId(engine)], reading);
+    }
+}
+
 /// Gives engine 0 a backlog of about 1.5 s: longer than a pull of `PREFIX`, and shorter than its computing.
 fn occupy_holder(rig: &mut Rig) {
     rig.send(request(9, 28_000), &only(0));
@@ -404,16 +413,16 @@ fn connecting_and_pulling_requests_do_not_mislead_the_readings() {
     let from = rig.scheduler.take_connections(rig.now)[0].from.0;
     rig.read(from, 1);
     assert_eq!(rig.load(from).other_requests, 0);
+    rig.send(request(1, 100), &only(from));
+    rig.compute(rig.last());
+    read_one_waiting(&mut rig, from);
+    assert_eq!(rig.load(from).places, None);
 
     let mut rig = connected(2);
     rig.send(request(1, 100), &only(1));
     rig.compute(rig.last());
     begin(&mut rig, 0, 1);
-    for _ in 0..3 {
-        let reading = EngineReading::default().with_running(1).with_waiting(1);
-        rig.scheduler
-            .record_reading(rig.now, &[EngineId(1)], reading);
-    }
+    read_one_waiting(&mut rig, 1);
     assert_eq!(rig.load(1).places, None);
 }
 
