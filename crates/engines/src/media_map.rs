@@ -24,22 +24,22 @@ pub(crate) struct MediaMap {
     /// At least one, in the prompt's order.
     spans: Box<[Span]>,
     /// The prompt's end.
-    end: Position,
+    end: MapPoint,
     tokens_per_media: usize,
 }
 
 /// A place in a prompt, in bytes of its outline and in tokens.
 #[derive(Debug, Clone, Copy, Default)]
-pub(crate) struct Position {
+pub(crate) struct MapPoint {
     pub(crate) bytes: usize,
     pub(crate) tokens: usize,
 }
 
-type Span = Range<Position>;
+type Span = Range<MapPoint>;
 
 impl MediaMap {
     /// Creates the map of a prompt that has at least one media and one item.
-    pub(crate) fn new(media: &[EmbeddedMedia], items: &[MediaItem], end: Position) -> Self {
+    pub(crate) fn new(media: &[EmbeddedMedia], items: &[MediaItem], end: MapPoint) -> Self {
         let mut spans = Vec::new();
         if media.len() == items.len() {
             let mut later_items = items;
@@ -97,13 +97,13 @@ impl MediaMap {
 }
 
 fn span_around(media: &[EmbeddedMedia], items: &[MediaItem]) -> Span {
-    let start = Position {
+    let start = MapPoint {
         bytes: media
             .first()
             .map_or(0, |first| first.end.bytes - MEDIA_BYTES),
         tokens: items.first().map_or(0, |first| first.offset),
     };
-    let end = Position {
+    let end = MapPoint {
         bytes: media.last().map_or(0, |last| last.end.bytes),
         tokens: items.iter().map(MediaItem::end).max().unwrap_or(0),
     };

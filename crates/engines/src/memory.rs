@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use crate::media::{MediaRequest, RenderedMedia};
-use crate::media_map::{MediaMap, Position};
+use crate::media_map::{MapPoint, MediaMap};
 use crate::outline::{BYTES_PER_TOKEN, MEDIA_BYTES, Outline, PrefixKey};
 use crate::prompt::PromptRequest;
 
@@ -238,7 +238,7 @@ impl PromptMemory {
         }
         let outline = &request.outline;
         let end = outline.embedded_end();
-        let length = Position {
+        let length = MapPoint {
             bytes: end.bytes,
             tokens: rendered.token_ids.len() / 4,
         };
