@@ -7,7 +7,7 @@ pub(crate) const RANK: &str = "x-data-parallel-rank";
 /// llm-d: the prefill engine, for the sidecar of the decode engine.
 pub(crate) const LLMD_PREFILL: &str = "x-prefiller-host-port";
 /// llm-d: the source of a pull, for the sidecar.
-pub(crate) const LLMD_SOURCE: &str = "x-kv-cache-source-host-port";
+pub(crate) const LLMD_SOURCE: &str = kvindex_engines::SIDECAR_SOURCE_HEADER;
 /// InferNex: both engines of a pair, for its proxy.
 pub(crate) const PREFILL: &str = "x-openfuyao-prefill-pod-address-port";
 pub(crate) const DECODE: &str = "x-openfuyao-decode-pod-address-port";

@@ -81,7 +81,7 @@ pub use models::{
 };
 pub use outline::{Outline, PrefixKey};
 pub use parts::{Edit, PartChange, PartKind, PartPath, RequestPart, Section, changes};
-pub use peer_connection::ConnectingRequest;
+pub use peer_connection::{ConnectingRequest, SIDECAR_SOURCE_HEADER, pull_params};
 pub use prompt::{
     HIDDEN_FIELDS, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest, TOO_SHORT,
 };

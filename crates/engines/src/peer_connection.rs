@@ -1,19 +1,31 @@
-//! Has a vLLM engine open its connection to a peer.
+//! Names a peer in a request to vLLM, and has an engine open its connection to one.
 //!
 //! vLLM connects when a request first names a peer, and computes that request's prompt instead of waiting for the
 //! handshake. So the first pull between two engines would be lost, unless a request of one token has come before it.
 //! Source: `lookup` and `on_new_request` in vLLM's `kv_offload/tiering/p2p/manager.py`.
 
 use http::{HeaderValue, StatusCode};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::client::{EngineCall, EngineError};
 use crate::reader::{AskedEngine, EngineReader, on_reader_thread};
 use crate::workers::PeerAddress;
 
 const RANK_HEADER: &str = "x-data-parallel-rank";
-/// llm-d's sidecar replaces `kv_transfer_params`, and takes the source from this header instead.
-const SIDECAR_HEADER: &str = "x-kv-cache-source-host-port";
+/// llm-d's sidecar replaces `kv_transfer_params`, and takes the source of a pull from this header instead. The value is
+/// the source's address for HTTP, from whose port the sidecar derives the rank and the port of its peer tier.
+pub const SIDECAR_SOURCE_HEADER: &str = "x-kv-cache-source-host-port";
+
+/// Returns the keys of `kv_transfer_params` that make an engine pull from `source`. No other running transfer may have
+/// the same `transfer_id`.
+#[must_use]
+pub fn pull_params(source: &PeerAddress, transfer_id: u64) -> Value {
+    json!({"remote_kv_source": {
+        "kv_request_id": format!("kvindex-{transfer_id:016x}"),
+        "remote_host": source.host,
+        "remote_port": source.port,
+    }})
+}
 
 /// The request that opens a connection.
 #[derive(Debug, Clone, Copy)]
@@ -24,6 +36,8 @@ pub struct ConnectingRequest<'a> {
     pub rank_header: u32,
     /// The peer.
     pub peer: &'a PeerAddress,
+    /// The value of [`SIDECAR_SOURCE_HEADER`]; `None` if several ranks share the peer's address for HTTP.
+    pub peer_http_address: Option<&'a str>,
     /// A random number, so that no other transfer has the same id.
     pub transfer_id: u64,
 }
@@ -39,26 +53,17 @@ impl ConnectingRequest<'_> {
         reader: &EngineReader,
         mut engine: AskedEngine,
     ) -> Result<StatusCode, EngineError> {
-        let PeerAddress { host, port } = self.peer;
-        let source = json!({
-            "kv_request_id": format!("kvindex-{:016x}", self.transfer_id),
-            "remote_host": host,
-            "remote_port": port,
-        });
         // The prompt is shorter than a block, so the engine caches nothing.
         let body = json!({
             "model": self.model,
             "prompt": [0],
             "max_tokens": 1,
-            "kv_transfer_params": {"remote_kv_source": source},
+            "kv_transfer_params": pull_params(self.peer, self.transfer_id),
         });
-        let authority = if host.contains(':') {
-            format!("[{host}]:{port}")
-        } else {
-            format!("{host}:{port}")
-        };
-        if let Ok(value) = HeaderValue::try_from(authority) {
-            engine.headers.insert(SIDECAR_HEADER, value);
+        if let Some(address) = self.peer_http_address
+            && let Ok(value) = HeaderValue::from_str(address)
+        {
+            engine.headers.insert(SIDECAR_SOURCE_HEADER, value);
         }
         engine.headers.insert(RANK_HEADER, self.rank_header.into());
 

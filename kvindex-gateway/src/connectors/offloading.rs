@@ -11,10 +11,9 @@
 //!
 //! Source: vLLM 0.36, `v1/kv_offload/tiering/p2p/manager.py`.
 
-use kvindex_engines::RequestBody;
-use kvindex_engines::workers::PeerAddress;
+use kvindex_engines::{RequestBody, pull_params};
 use kvindex_scheduler::Plan;
-use serde_json::{Value, json};
+use serde_json::json;
 use std::time::Duration;
 
 use super::vllm::{add_transfer, new_transfer_id};
@@ -30,8 +29,7 @@ pub(super) fn add_pull(plan: &Plan<RouteTarget>, body: &mut RequestBody) {
     let Some(peer) = plan.pull().and_then(|pull| pull.source.peer_address()) else {
         return;
     };
-    let source = remote(peer, &new_transfer_id());
-    add_transfer(body, &json!({"remote_kv_source": source}));
+    add_transfer(body, &pull_params(peer, fastrand::u64(..)));
 }
 
 /// Returns true if `other` may get the request that was made for the plan's first engine. Nothing in vLLM checks that
@@ -51,12 +49,9 @@ pub(super) fn link(prefill: &RouteTarget, bodies: &mut PairBodies) -> Handover {
     };
     let id = new_transfer_id();
     let for_prefill = json!({"remote_decoder": {"kv_request_id": id}});
-    let for_decode = json!({"remote_prefiller": remote(peer, &id)});
+    let prefiller = json!({"kv_request_id": id, "remote_host": peer.host, "remote_port": peer.port});
+    let for_decode = json!({"remote_prefiller": prefiller});
     add_transfer(&mut bodies.prefill, &for_prefill);
     add_transfer(&mut bodies.decode, &for_decode);
     Handover::Prepared
-}
-
-fn remote(peer: &PeerAddress, id: &str) -> Value {
-    json!({"kv_request_id": id, "remote_host": peer.host, "remote_port": peer.port})
 }

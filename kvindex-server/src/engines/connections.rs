@@ -100,6 +100,7 @@ impl ConnectionOpener {
             model: &model,
             rank_header: worker.rank_header(rank).unwrap_or(rank.0),
             peer: &order.to,
+            peer_http_address: order.to_http_address.as_deref(),
             transfer_id: fastrand::u64(..),
         };
         let asked = self.engines.asked(&worker, &address, turn);

@@ -20,6 +20,8 @@ pub(crate) struct ConnectionOrder {
     pub(crate) from: StreamId,
     /// The peer tier that the request names.
     pub(crate) to: PeerAddress,
+    /// That rank's address for HTTP, by which a sidecar finds it; `None` if other ranks have the same.
+    pub(crate) to_http_address: Option<String>,
     /// The key of both engines.
     pub(crate) key: PullKey,
 }
@@ -28,10 +30,12 @@ impl ConnectionOrder {
     /// Returns `None` if the engines may no longer pull from each other.
     pub(super) fn new(fleet: &ModelFleet, connection: Connection) -> Option<Self> {
         let source = fleet.peers.source_for(connection.from, connection.to)?;
+        let http_address = fleet.get(connection.to)?.address.clone();
         Some(Self {
             connection,
             from: fleet.get(connection.from)?.stream.clone(),
             to: source.address.clone(),
+            to_http_address: http_address.filter(|address| fleet.named(address, None).count() == 1),
             key: source.key,
         })
     }

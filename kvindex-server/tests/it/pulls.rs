@@ -193,6 +193,14 @@ async fn plan_has_all_that_a_caller_needs_for_a_pull_that_it_accepts() {
         (&json!("llama"), &json!(1))
     );
     assert_eq!(requests[0].header("x-data-parallel-rank"), "0");
+
+    // llm-d's sidecar takes the port for one of HTTP, and derives the rank from it.
+    for (from, to) in [(&source, &puller), (&puller, &source)] {
+        for request in from.engine.requests_to(COMPLETIONS) {
+            let named = request.header("x-kv-cache-source-host-port");
+            assert_eq!(named, to.engine.address().to_string());
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
