@@ -2,7 +2,7 @@
 
 use kvindex_client::{Client, v1};
 use kvindex_server::preflight::Finding;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::PULLS_CHECK;
 
@@ -29,8 +29,26 @@ impl<'a> PeerEngine<'a> {
     }
 }
 
-/// Returns the findings about the pulls of every model.
-pub(super) fn check(workers: &[v1::Worker]) -> Vec<Finding> {
+/// Returns the findings about pulls.
+pub(super) async fn check(client: &Client, workers: &[v1::Worker]) -> Vec<Finding> {
+    let request = v1::ScheduleStatusRequest::default();
+    match client.schedule_status(request).await {
+        Ok(status) => {
+            let models = status.models.into_iter();
+            let problems = Vec::from_iter(models.flat_map(|model| model.pull_problems));
+            of_fleet(workers, &problems)
+        }
+        Err(error) => {
+            let mut findings = of_fleet(workers, &[]);
+            findings.push(Finding::skipped(PULLS_CHECK, error.to_string()));
+            findings
+        }
+    }
+}
+
+/// Returns the findings about every model, and about the `problems` of connecting their engines.
+fn of_fleet(workers: &[v1::Worker], problems: &[v1::PullProblem]) -> Vec<Finding> {
+    let unconnected = BTreeSet::from_iter(problems.iter().map(|problem| problem.worker_id.as_str()));
     let mut models: BTreeMap<String, Vec<&v1::Worker>> = BTreeMap::new();
     for worker in workers {
         let subject = if worker.tenant == kvindex_core::worker::DEFAULT_TENANT {
@@ -42,19 +60,14 @@ pub(super) fn check(workers: &[v1::Worker]) -> Vec<Finding> {
     }
     let findings = models
         .iter()
-        .flat_map(|(subject, workers)| of_model(subject, workers));
-    findings.collect()
+        .flat_map(|(subject, workers)| of_model(subject, workers, &unconnected));
+    findings.chain(of_connections(problems)).collect()
 }
 
 /// Returns the findings about engines that the node cannot connect to their peers, one for each cause.
-pub(super) async fn check_connections(client: &Client) -> Vec<Finding> {
-    let request = v1::ScheduleStatusRequest::default();
-    let models = match client.schedule_status(request).await {
-        Ok(status) => status.models,
-        Err(error) => return vec![Finding::skipped(PULLS_CHECK, error.to_string())],
-    };
+fn of_connections(problems: &[v1::PullProblem]) -> Vec<Finding> {
     let mut affected: BTreeMap<(&str, &str), Vec<&str>> = BTreeMap::new();
-    for problem in models.iter().flat_map(|model| &model.pull_problems) {
+    for problem in problems {
         let cause = (problem.message.as_str(), problem.remedy.as_str());
         affected.entry(cause).or_default().push(&problem.worker_id);
     }
@@ -66,7 +79,7 @@ pub(super) async fn check_connections(client: &Client) -> Vec<Finding> {
     findings
 }
 
-fn of_model(subject: &str, workers: &[&v1::Worker]) -> Vec<Finding> {
+fn of_model(subject: &str, workers: &[&v1::Worker], unconnected: &BTreeSet<&str>) -> Vec<Finding> {
     let peers: Vec<PeerEngine<'_>> = workers
         .iter()
         .filter_map(|worker| PeerEngine::of(worker))
@@ -94,7 +107,10 @@ fn of_model(subject: &str, workers: &[&v1::Worker]) -> Vec<Finding> {
     groups.sort_by_key(|group| (std::cmp::Reverse(group.len()), group[0].id));
 
     let mut findings = Vec::new();
-    let sizes = groups.iter().map(Vec::len);
+    let sizes = groups.iter().map(|group| {
+        let connected = group.iter().filter(|peer| !unconnected.contains(peer.id));
+        connected.count()
+    });
     let pulling: usize = sizes.filter(|size| *size > 1).sum();
     if pulling > 0 {
         let total = workers.len();
@@ -285,13 +301,30 @@ mod tests {
             ),
         ];
         for (workers, expected) in cases {
-            let findings = check(&workers);
+            let findings = of_fleet(&workers, &[]);
             assert_eq!(findings.len(), expected.len(), "{findings:?}");
             for (finding, (verdict, text)) in findings.iter().zip(expected) {
                 assert_eq!(finding.verdict, verdict, "{finding:?}");
                 assert!(finding.what.contains(text), "{finding:?}");
             }
         }
+    }
+
+    #[test]
+    fn pulls_are_not_on_for_an_engine_that_the_node_cannot_connect() {
+        let workers = ["a", "b", "c"].map(|id| peer(id, "r1"));
+        let problems = [v1::PullProblem {
+            worker_id: "a".into(),
+            message: "cause".into(),
+            remedy: "remedy".into(),
+        }];
+        let texts = |workers: &[v1::Worker]| {
+            let findings = of_fleet(workers, &problems).into_iter();
+            Vec::from_iter(findings.map(|finding| finding.what))
+        };
+        let verdict = "model m: pulls are on for 2 of 3 engines";
+        assert_eq!(texts(&workers), [verdict, "worker a: cause"]);
+        assert_eq!(texts(&workers[..2]), ["worker a: cause"]);
     }
 
     #[test]

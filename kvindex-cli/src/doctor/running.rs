@@ -64,8 +64,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
             streams(worker, findings);
         }
         pools(listed, findings);
-        findings.extend(pulls::check(&listed.workers));
-        findings.extend(pulls::check_connections(&client).await);
+        findings.extend(pulls::check(&client, &listed.workers).await);
     }
     let workers = listed.map(|listed| listed.workers).unwrap_or_default();
     hits(&client, &workers, findings).await;
