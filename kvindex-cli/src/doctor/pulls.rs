@@ -48,7 +48,8 @@ pub(super) async fn check(client: &Client, workers: &[v1::Worker]) -> Vec<Findin
 
 /// Returns the findings about every model, and about the `problems` of connecting their engines.
 fn of_fleet(workers: &[v1::Worker], problems: &[v1::PullProblem]) -> Vec<Finding> {
-    let unconnected = BTreeSet::from_iter(problems.iter().map(|problem| problem.worker_id.as_str()));
+    let unconnected =
+        BTreeSet::from_iter(problems.iter().map(|problem| problem.worker_id.as_str()));
     let mut models: BTreeMap<String, Vec<&v1::Worker>> = BTreeMap::new();
     for worker in workers {
         let subject = if worker.tenant == kvindex_core::worker::DEFAULT_TENANT {

@@ -49,7 +49,8 @@ pub(super) fn link(prefill: &RouteTarget, bodies: &mut PairBodies) -> Handover {
     };
     let id = new_transfer_id();
     let for_prefill = json!({"remote_decoder": {"kv_request_id": id}});
-    let prefiller = json!({"kv_request_id": id, "remote_host": peer.host, "remote_port": peer.port});
+    let prefiller =
+        json!({"kv_request_id": id, "remote_host": peer.host, "remote_port": peer.port});
     let for_decode = json!({"remote_prefiller": prefiller});
     add_transfer(&mut bodies.prefill, &for_prefill);
     add_transfer(&mut bodies.decode, &for_decode);

@@ -101,11 +101,12 @@ impl Unanswered {
         let shared = open.clone();
         let shared_arrival = Arc::clone(&arrival);
         engine.answer_with(PATH, move |request| {
-            let handle = shared.subscribe();
-            shared_arrival.notify_one();
+            let shared = shared.clone();
+            let arrival = Arc::clone(&shared_arrival);
             async move {
-                let _handle = handle;
                 if !is_probe(&request) {
+                    let _handle = shared.subscribe();
+                    arrival.notify_one();
                     pending::<()>().await;
                 }
                 StatusCode::BAD_REQUEST

@@ -262,7 +262,7 @@ fn described_engine(events: u16) -> ScriptedEngine {
     engine
 }
 
-fn ready_pod(script: &str, engine: &ScriptedEngine) -> Value {
+pub(crate) fn ready_pod(script: &str, engine: &ScriptedEngine) -> Value {
     let http_port = engine.address().port();
     let mut pod = pod(1, script);
     pod["status"] =

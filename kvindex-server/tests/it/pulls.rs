@@ -6,8 +6,11 @@
 use kvindex_proto::v1;
 use kvindex_testkit::engine::{Event, ScriptedEngine, StatusCode};
 use kvindex_testkit::wait;
-use kvindex_testkit_node::{TestCluster, TestNode};
+use kvindex_testkit_node::{TestCluster, TestNode, config};
 use serde_json::{Value, json};
+
+use crate::discovery_engines::ready_pod;
+use crate::discovery_rig::{Kube, discovered, key};
 
 const PROMPT_TOKENS: u32 = 8192;
 const BLOCK_TOKENS: u32 = 16;
@@ -285,6 +288,36 @@ async fn drained_engine_stays_a_source() {
     let mut at_any_engine = request_at("b");
     at_any_engine["candidates"] = json!([]);
     wait_for_plan(&node, &at_any_engine, "pull from a, serve b").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn terminating_pod_stays_a_source() {
+    let source = Peer::new("a", 5710);
+    let mut pod = ready_pod("vllm serve --config /a.yaml", &source.engine);
+    pod["metadata"]["labels"]["kvindex.io/weights"] = json!("v1");
+    pod["metadata"]["labels"]["kvindex.io/peer-port"] = json!("5710");
+    let kube = Kube::start().await;
+    kube.fake.run(&key("a"), &pod);
+    let node = TestNode::with(config(|config| config.discovery = kube.settings())).await;
+    let _puller = Peer::new("b", 5720).join(&node, 1).await;
+    wait_for_no_pull(&node).await;
+    wait_for_status(&node, "the engines are connected", |model| {
+        model["engines"][0]["peer"]["connected_peers"] == 1
+    })
+    .await;
+    source.engine.events().wait_for_subscriber().await;
+    source.store(PROMPT_TOKENS, "GPU");
+    source.store(PROMPT_TOKENS, "CPU");
+    let id = discovered(&node.running).remove(0).definition.spec.id;
+    let plan = format!("pull from {id}, serve b");
+    wait_for_plan(&node, &request_at("b"), &plan).await;
+
+    kube.delete("a", 3600);
+    // Before its deletion, the pod would serve this request itself.
+    let mut at_any_engine = request_at("b");
+    at_any_engine["candidates"] = json!([]);
+    wait_for_plan(&node, &at_any_engine, &plan).await;
+    node.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
