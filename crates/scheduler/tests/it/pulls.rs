@@ -169,6 +169,14 @@ fn pull_changes_the_choice_only_while_the_holder_is_busy() {
 }
 
 #[test]
+fn request_does_not_move_for_a_small_gain() {
+    let mut rig = connected(2);
+    rig.send(request(9, 20_000), &only(0));
+    assert!(rig.load(0).backlog > rig.scheduler.pull_time(PREFIX) + FAST / 2);
+    assert_eq!(rig.send(request(1, TOKENS), &held_by_first(2)), 0);
+}
+
+#[test]
 fn only_the_host_tier_beyond_the_own_match_is_pulled() {
     for (own, on_host, pulled) in [
         (0, 0, 0),
