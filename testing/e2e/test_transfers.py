@@ -57,6 +57,8 @@ def peers(shared_peers):
 
 def ready(engine):
     engine.wait_until_ready().set_token_seconds(TOKEN_SECONDS)
+    # The first call lists the installed packages. On a busy machine that takes longer than a node waits.
+    engine.call("/server_info")
     return engine
 
 
