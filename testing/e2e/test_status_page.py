@@ -543,6 +543,12 @@ def test_pulls_are_shown_with_their_plans_and_a_resting_source(browser, node):
 
         until("a pull fails", lambda: pull(cached_tokens=0))
         browser.wait_for("#pull-engines", "rests for")
+        browser.set_size(390, 844)
+        until(
+            "the page fits a phone",
+            lambda: browser.run("return document.documentElement.scrollWidth") <= 390,
+        )
+        browser.set_size(1200, 900)
         assert "resting sources: engine-0" in node.command("top", "--once").stdout
         metrics = web.call(node.address, "/metrics")
     for outcome in "done", "failed":
