@@ -1,11 +1,8 @@
 //! What a worker's definition says about moving KV blocks to or from its engine.
 
 use kvindex_client::v1;
-use kvindex_engines::workers::{Connector, PeerAddress};
+use kvindex_engines::workers::{Connector, DEFAULT_BOOTSTRAP_PORT, PeerAddress};
 use std::collections::BTreeMap;
-
-/// The default of both SGLang and vLLM's `MooncakeConnector`.
-const DEFAULT_BOOTSTRAP_PORT: u16 = 8998;
 
 /// How an engine exchanges KV blocks with others. The default says that nothing is known.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -33,7 +33,9 @@ use kvindex_net::{Host, HostPort};
 pub use pairs::{PairCheck, PairFault};
 pub use pull_key::{NoPulls, PullKey};
 pub use rank_routing::RankRouting;
-pub use transfer::{PeerAddress, RankEngineId, TransferFacts, TransferSettings};
+pub use transfer::{
+    DEFAULT_BOOTSTRAP_PORT, PeerAddress, RankEngineId, TransferFacts, TransferSettings,
+};
 
 /// Label with the block size in tokens, from registrations made for other indexers. A definition has no field for it,
 /// because the worker's events contain it.

@@ -17,7 +17,7 @@ use super::{Connector, FieldError, KvIdentity, KvProperty, RawWorker, WorkerDefi
 use crate::describe::is_name;
 
 /// The port on which SGLang and vLLM's `MooncakeConnector` serve their bootstrap unless they are given another.
-const DEFAULT_BOOTSTRAP_PORT: u16 = 8998;
+pub const DEFAULT_BOOTSTRAP_PORT: u16 = 8998;
 
 /// What one source knows about an engine's transfers.
 // Never skip a field when serializing: log entries identify fields by their position.
