@@ -14,6 +14,7 @@ BENCH = Path(__file__).parent
 RESULTS = BENCH / "results"
 SUMMARY = BENCH.parent / "docs/benchmarks.md"
 TARGETS = BENCH / "targets.md"
+LINKS = ("400 Gbit/s", "100 Gbit/s", "25 Gbit/s")
 MARKED = re.compile(
     r"(?P<mark><!-- (?P<file>\S+\.json): (?P<name>[^\n]+?) -->).*?<!-- end -->", re.S
 )
@@ -159,6 +160,36 @@ def policy_rows():
             }
 
 
+def pull_rows():
+    traces = {
+        "agent-sessions-a": "coding agents",
+        "mooncake-conversation": "chat",
+        "mooncake-synthetic": "synthetic",
+    }
+    titles = {f"{trace} A L": title for trace, title in traces.items()}
+    for file in ("routing-pulls.json", "routing-pulls-large.json"):
+        for result in load(file)["tables"]["cells"]:
+            if result["cell"] not in titles:
+                continue
+            seconds = result["without pulls, s"]
+            row = {
+                "trace": titles[result["cell"]],
+                "engines": str(load(file)["conditions"]["engines"]),
+                "without pulls": f"{seconds:.2f} s",
+            }
+            for link in LINKS:
+                row[link] = f"{result[link] * seconds:.2f} s ({result[link]:.2f} ×)"
+            yield row
+
+
+def drain_rows():
+    for result in load("routing-pulls-drains.json")["tables"]["changes"]:
+        row = {"change": result["change"]}
+        for column in ("without pulls", *LINKS):
+            row[column] = f"{result[f'{column} (mean)']:.2f} s"
+        yield row
+
+
 def gateway_rows():
     gateways = {
         "envoy": "Envoy alone, with round robin",
@@ -207,6 +238,8 @@ def schedule_rows():
 SUMMARY_TABLES = {
     "first token": first_token_rows,
     "policies": policy_rows,
+    "pulls": pull_rows,
+    "drains": drain_rows,
     "gateways": gateway_rows,
     "faults": fault_rows,
     "schedule": schedule_rows,

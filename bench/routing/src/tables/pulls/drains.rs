@@ -15,7 +15,7 @@ use crate::trace::{Request, Trace};
 const ENGINES: usize = 8;
 const CACHE_BLOCKS: usize = 4000;
 const SESSIONS_PER_ENGINE: f64 = 12.0;
-/// When the fleet changes, and for how many seconds it is then measured. The caches are full by then.
+/// When the fleet changes, and for how many seconds it is then measured. All sessions have started 15 minutes before.
 const CHANGE_AT_S: f64 = 1500.0;
 const MEASURED_S: f64 = 120.0;
 
