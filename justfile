@@ -65,7 +65,7 @@ bench-routing +traces:
     cargo run --release -p kvindex-routing-bench -- pulls cells --seeds 1000-1000 --engines 64 --only 'agent-sessions-a A L,agent-sessions-a P L' --cache target/routing.cache --traces {{ traces }} > target/routing-pulls-large.json
     mv target/routing-pulls.json target/routing-pulls-large.json bench/results/
     just _routing routing-pulls-drains "{{ traces }}" pulls drains --seeds 1000-1019
-    just _routing routing-pulls-scenarios "{{ traces }}" pulls scenarios --seeds report --runs 3 --worst 5
+    just _routing routing-pulls-scenarios "{{ traces }}" pulls scenarios --seeds report --runs 3 --worst 10
     just _routing routing "{{ traces }}" cells --all --earlier bench/results/routing-earlier.tsv
     python3 bench/report.py
 

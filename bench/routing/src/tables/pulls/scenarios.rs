@@ -14,9 +14,12 @@ use crate::tables::{Bench, distinct};
 
 /// Pulls have done harm if the mean time to first token is above this ratio.
 const HARM: f64 = 1.1;
-/// Each further run of a scenario delays every prompt by this factor more on its way to the engine. That is too little
-/// to matter, but changes the order of some events and thus all later choices.
-const JITTER: f64 = 1.001;
+/// Each further run of a scenario has this share of the load of the run before. That is too little to matter, but it
+/// shifts the arrivals against the engines' steps, and thus changes all later choices.
+const LOAD_STEP: f64 = 0.9995;
+/// A scenario that seems to show harm is measured again with this many runs. A single burst can decide the mean of one
+/// run, which then varies by 20 % without any pull.
+const CONFIRMING_RUNS: u16 = 20;
 
 /// One scenario with and without pulls.
 pub(crate) struct PullComparison {
@@ -26,17 +29,15 @@ pub(crate) struct PullComparison {
     pub(crate) description: String,
     pub(crate) with_pulls: Outcome,
     without_pulls: Outcome,
+    /// The ratio of the means over [`CONFIRMING_RUNS`]; `None` if the first runs have shown no harm.
+    confirmed_ratio: Option<f64>,
 }
 
 impl PullComparison {
     pub(crate) fn measure(bench: &Bench, draft: &Draft, runs: u16) -> Self {
         let transfers = Transfers::draw(draft);
         let level = draft.load_share * bench.capacity(draft);
-        let scenario = |run: u16| {
-            let mut scenario = transfers.scenario(draft, level);
-            scenario.conditions.hop_token_s *= JITTER.powi(run.into());
-            scenario
-        };
+        let scenario = |run: u16| transfers.scenario(draft, level * LOAD_STEP.powi(run.into()));
         let measure = |routing| Outcome::measure((0..runs).map(scenario), routing);
         Self {
             seed: draft.seed,
@@ -45,7 +46,17 @@ impl PullComparison {
             description: format!("{}; {}", draft.describe(), transfers.describe()),
             with_pulls: measure(Routing::Scheduler),
             without_pulls: measure(Routing::NoPulls),
+            confirmed_ratio: None,
         }
+    }
+
+    fn measure_and_confirm(bench: &Bench, draft: &Draft, runs: u16) -> Self {
+        let mut comparison = Self::measure(bench, draft, runs);
+        if comparison.mean_ratio() > HARM {
+            let repeated = Self::measure(bench, draft, CONFIRMING_RUNS.max(runs));
+            comparison.confirmed_ratio = Some(repeated.mean_ratio());
+        }
+        comparison
     }
 
     fn ratio(&self, figure: fn(&Figures) -> f64) -> f64 {
@@ -89,7 +100,7 @@ pub fn compare(
     runs: u16,
 ) -> Results {
     let mut all = bench.measure_seeds(generator, seeds, |draft| {
-        PullComparison::measure(bench, &draft, runs)
+        PullComparison::measure_and_confirm(bench, &draft, runs)
     });
     all.sort_by(|one, other| other.mean_ratio().total_cmp(&one.mean_ratio()));
     let mut results = Results::default();
@@ -112,6 +123,7 @@ pub fn compare(
             .row("worst seeds")
             .set("seed", comparison.seed)
             .set("mean TTFT", comparison.mean_ratio())
+            .set("with 20 runs", comparison.confirmed_ratio)
             .set("without pulls, s", comparison.without_pulls.figures.mean)
             .set(
                 "time to the end",
@@ -129,6 +141,9 @@ fn summarise(results: &mut Results, name: &str, members: &[&PullComparison]) {
     let pull_shares = members
         .iter()
         .map(|comparison| comparison.with_pulls.pull_share);
+    let confirmed = members
+        .iter()
+        .filter_map(|comparison| comparison.confirmed_ratio);
     let row = results.row("kinds").set("scenarios", name);
     set_spread(row, "mean TTFT", &means);
     set_spread(row, "p99 TTFT", &ratios(|figures| figures.p99));
@@ -137,6 +152,10 @@ fn summarise(results: &mut Results, name: &str, members: &[&PullComparison]) {
         .set(
             "above 1.1",
             means.iter().filter(|ratio| **ratio > HARM).count(),
+        )
+        .set(
+            "also with 20 runs",
+            confirmed.filter(|ratio| *ratio > HARM).count(),
         )
         .set("of", members.len());
 }
