@@ -102,7 +102,7 @@ struct IngestArgs {
     rounds: usize,
 }
 
-const RECORDING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/demo/cases/conv-a");
+const RECORDING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kvindex-demo/cases/conv-a");
 const ROUNDS: usize = 7;
 
 fn main() -> anyhow::Result<()> {

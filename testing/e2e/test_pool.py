@@ -304,7 +304,7 @@ def test_pool_check_names_the_settings_that_differ(folder):
         assert done.returncode == 1 and expected in done.stdout + done.stderr
 
 
-RECORDING = ROOT / "crates/demo/cases/bytes-cbor"
+RECORDING = ROOT / "kvindex-demo/cases/bytes-cbor"
 POOL_HOST = "127.0.0.12"
 
 

@@ -13,7 +13,7 @@ use crate::node::{Folder, run};
 
 pub(crate) fn case(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../crates/demo/cases")
+        .join("../kvindex-demo/cases")
         .join(name)
 }
 

@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use std::path::Path;
 
-const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../crates/demo/cases");
+const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kvindex-demo/cases");
 
 /// Call numbers used by the entry points.
 const MATCH: u8 = 0;

@@ -126,7 +126,7 @@ async fn hash_profiles_are_checked_against_engine_events() {
 
 /// Returns a prompt that the recorded engine holds at the end.
 fn recording_prompt() -> v1::Prompt {
-    let cases = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/cases");
+    let cases = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-demo/cases");
     let last = kvindex_demo::recording::Truth::open(&cases.join("basic"))
         .unwrap()
         .last()

@@ -87,12 +87,12 @@ fn no_crate_has_two_types_with_one_name() {
         "kvindex-cli",
         "kvindex-gateway",
         "crates/engines",
-        "crates/ingest",
+        "kvindex-ingest",
         "crates/kubernetes",
-        "crates/demo",
+        "kvindex-demo",
         "crates/net",
         "crates/resilience",
-        "crates/scheduler",
+        "kvindex-scheduler",
     ] {
         let mut types = BTreeMap::new();
         read_types(

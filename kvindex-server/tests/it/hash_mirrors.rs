@@ -10,7 +10,7 @@ use kvindex_core::internal::mirror::{
 use kvindex_demo::recording::{EngineHeader, EngineKind, Header, Query, Recording, Truth};
 
 fn cases() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/cases")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-demo/cases")
 }
 
 fn profile(header: &Header, engine: &EngineHeader) -> HashProfile {

@@ -271,7 +271,7 @@ pub(crate) fn worker(name: &str, endpoint: &str, replay_endpoint: &str) -> RawWo
 
 pub(crate) fn case(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../crates/demo/cases")
+        .join("../kvindex-demo/cases")
         .join(name)
 }
 

@@ -318,7 +318,7 @@ impl Rig {
 }
 
 pub(crate) fn recording(case: &str) -> Recording {
-    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/cases");
+    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-demo/cases");
     Recording::open(&cases.join(case)).unwrap()
 }
 

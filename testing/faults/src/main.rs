@@ -112,7 +112,7 @@ fn main() -> anyhow::Result<ExitCode> {
 fn play(args: &Args) -> anyhow::Result<TestSettings> {
     let program = args.program.clone().map_or_else(program::find, Ok)?;
     let bundled = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../../crates/demo/cases")
+        .join("../../kvindex-demo/cases")
         .join("conv-a");
     let case = Case::open(args.recording.as_deref().unwrap_or(&bundled))?;
     let network = args

@@ -20,7 +20,7 @@ use replay::Setting;
 use run::replay;
 
 fn cases_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates/demo/cases")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-demo/cases")
 }
 
 macro_rules! differences {

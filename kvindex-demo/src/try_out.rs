@@ -42,7 +42,7 @@ pub async fn gateway(envoy: &Path) -> anyhow::Result<String> {
             .address()
             .replace("127.0.0.1:", "")
     };
-    let config = include_str!("../../../deploy/envoy/envoy.yaml")
+    let config = include_str!("../../deploy/envoy/envoy.yaml")
         .replace(" 10100}", &format!(" {}}}", gateway.port()))
         .replace(" 8000}", &format!(" {}}}", port_of(0)))
         .replace(" 8001}", &format!(" {}}}", port_of(1)))

@@ -100,7 +100,7 @@ fn documented_example_has_the_schedulers_numbers() {
         let [a, b, c] = columns.map(|column| column[row]);
         format!("| {name} | {a:.2} | {b:.2} | {c:.2} |\n")
     }));
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/scheduling.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/scheduling.md");
     let page = std::fs::read_to_string(path).expect("the page is in the repository");
     assert!(
         page.contains(&table),

@@ -111,7 +111,7 @@ fn check(case: &Path) -> usize {
 
 #[test]
 fn example_follows_every_recording() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../demo/cases");
+    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-demo/cases");
     let names = std::fs::read_dir(&folder)
         .unwrap()
         .map(|file| file.unwrap().file_name().into_string().unwrap());

@@ -12,7 +12,7 @@ use super::*;
 use crate::decode::decode;
 
 fn recording(case: &str) -> Recording {
-    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../demo/cases");
+    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-demo/cases");
     Recording::open(&cases.join(case)).unwrap()
 }
 
@@ -156,7 +156,7 @@ fn only_the_correct_profile_matches() {
 /// An engine's own profile is never reported as wrong, in any recorded case.
 #[test]
 fn no_recorded_engine_differs_from_its_own_profile() {
-    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../demo/cases");
+    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-demo/cases");
     let mut states = Vec::new();
     for entry in std::fs::read_dir(cases).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
