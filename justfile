@@ -34,9 +34,9 @@ e2e *args:
 
 # Compares the index with others and three nodes with one, and measures the ingest of recorded engines; needs an idle machine; writes bench/results/.
 bench *args:
-    just _measure ingest cargo run --profile dist -p kvindex-bench -- ingest
-    cargo build --profile dist --bin kvindex
-    just _measure replication cargo run --profile dist -p kvindex-bench -- replication
+    just _measure ingest cargo run --release -p kvindex-bench -- ingest
+    cargo build --release --bin kvindex
+    just _measure replication cargo run --release -p kvindex-bench -- replication
     just _measure indexes cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- report {{ args }}
     just _measure fleets cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- fleets
     python3 bench/report.py
@@ -74,8 +74,8 @@ _routing name traces *args:
 
 # Compares answers, latency and memory of the server with Dynamo's standalone indexer; writes bench/results/service.json.
 bench-service *args:
-    cargo build --profile dist --bin kvindex
-    just _measure service cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- service --kvindex target/dist/kvindex {{ args }}
+    cargo build --release --bin kvindex
+    just _measure service cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- service --kvindex target/release/kvindex {{ args }}
     python3 bench/report.py
 
 # Replaces a published result, unless the run fails or is a smoke test.

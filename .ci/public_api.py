@@ -35,7 +35,7 @@ class Library:
     foreign: dict[str, list[str]] = field(default_factory=dict)
 
 
-# kvindex-proto is generated from the protocol, which has its own check. kvindex-net promises no stable API.
+# kvindex-proto is generated from the protocol, which has its own check. kvindex-net and kvindex-os promise no stable API.
 LIBRARIES = [
     Library(
         "kvindex_core",

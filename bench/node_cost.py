@@ -52,7 +52,7 @@ def arguments():
     parser.add_argument(
         "--profile",
         required=True,
-        choices=["dev", "release", "dist"],
+        choices=["dev", "release", "profiling"],
         help="the cargo profile that the programs were built with, for the conditions",
     )
     parser.add_argument(

@@ -58,3 +58,25 @@ jobs:
         with:
           name: documentation
           path: target/site
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - uses: Swatinem/rust-cache@v2
+        with:
+          save-if: ${{ github.ref == 'refs/heads/main' }}
+      - run: cargo run --locked --bin kvindex -- demo
+      # A cluster also flushes a log and takes snapshots.
+      - run: cargo run --locked --bin kvindex -- demo --nodes 3
+  image:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: docker build --tag kvindex .
+      - run: docker run --rm kvindex demo

@@ -54,22 +54,8 @@ fn main() -> ExitCode {
     // `Cli::parse` would print the help without the examples.
     let cli =
         Cli::from_arg_matches(&help::command().get_matches()).unwrap_or_else(|error| error.exit());
-    raise_open_file_limit();
+    kvindex_os::raise_open_file_limit();
     run(cli).unwrap_or_else(|error| failure::report(&error))
-}
-
-/// Raises the soft limit of open files to the hard one. The usual 1,024 are enough for only 30 engines.
-fn raise_open_file_limit() {
-    use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
-    let maximum = getrlimit(Resource::Nofile).maximum;
-    // If the system refuses, the old limit stays, and `kvindex doctor` reports it.
-    let _ = setrlimit(
-        Resource::Nofile,
-        Rlimit {
-            current: maximum,
-            maximum,
-        },
-    );
 }
 
 fn run(cli: Cli) -> anyhow::Result<ExitCode> {

@@ -1,6 +1,7 @@
 //! Shows the gain: the same conversations go to simulated engines in turn, and then through the router.
 
 use anyhow::{Context, ensure};
+use futures_util::future::BoxFuture;
 use futures_util::future::try_join_all;
 use indicatif::ProgressBar;
 use serde_json::{Value, json};
@@ -42,29 +43,31 @@ impl RoutingComparison {
     ///
     /// # Errors
     /// Returns an error if a component does not start, or a request fails.
-    pub async fn run() -> anyhow::Result<Self> {
-        let bar = progress_bar((2 * CONVERSATIONS * TURNS).into(), "requests");
-        let sent = AtomicUsize::new(0);
-        let next_engine = |testbed: &Testbed| {
-            let (_, engine) =
-                &testbed.engines[sent.fetch_add(1, Ordering::Relaxed) % ENGINES.len()];
-            format!("http://{}", engine.address())
-        };
-        bar.set_message("round robin");
-        let round_robin = measure(&next_engine, &bar).await?;
-        bar.set_message("kvindex");
-        let scheduler = measure(&|testbed| testbed.url.clone(), &bar).await?;
-        bar.finish_and_clear();
-        Ok(Self {
-            round_robin,
-            scheduler,
+    pub fn run() -> BoxFuture<'static, anyhow::Result<Self>> {
+        Box::pin(async move {
+            let bar = progress_bar((2 * CONVERSATIONS * TURNS).into(), "requests");
+            let sent = AtomicUsize::new(0);
+            let next_engine = |testbed: &Testbed| {
+                let (_, engine) =
+                    &testbed.engines[sent.fetch_add(1, Ordering::Relaxed) % ENGINES.len()];
+                format!("http://{}", engine.address())
+            };
+            bar.set_message("round robin");
+            let round_robin = measure(&next_engine, &bar).await?;
+            bar.set_message("kvindex");
+            let scheduler = measure(&|testbed| testbed.url.clone(), &bar).await?;
+            bar.finish_and_clear();
+            Ok(Self {
+                round_robin,
+                scheduler,
+            })
         })
     }
 }
 
 /// Holds all conversations. `destination` returns the URL for the next request.
 async fn measure(
-    destination: &dyn Fn(&Testbed) -> String,
+    destination: &(dyn Fn(&Testbed) -> String + Sync),
     bar: &ProgressBar,
 ) -> anyhow::Result<Totals> {
     let options = EngineOptions {

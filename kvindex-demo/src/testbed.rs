@@ -4,6 +4,7 @@ use anyhow::{Context, bail, ensure};
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, Method, Request, header};
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use kvindex_client::v1::{self, TrustState};
 use kvindex_client::{Answer, Client, ClientConfig, PromptTokens};
 use kvindex_net::HttpClient;
@@ -176,52 +177,58 @@ impl Testbed {
     ///
     /// # Errors
     /// If a component does not start in time.
-    pub async fn with_router(
+    pub fn with_router(
         specs: &[EngineSpec],
         options: EngineOptions,
         router_options: RouterOptions,
-    ) -> anyhow::Result<Self> {
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let index = App::start(Config::defaults(), listener)
-            .await
-            .context("cannot start the index")?;
-        // Long timeouts: a busy machine must not change the routing.
-        let config = ClientConfig::new(format!("http://{}", index.local_addr()));
-        let config = config
-            .routing_timeout(STEP_TIMEOUT)
-            .admin_timeout(STEP_TIMEOUT)
-            .progress_timeout(STEP_TIMEOUT);
-        let client = Client::connect(config.clone())?;
-        let mut engines = Vec::new();
-        for EngineSpec { id, role, group } in specs {
-            let engine = Engine::start(options.clone()).await?;
-            let worker = v1::RegisterRequest {
-                role: role.map(str::to_owned),
-                pd_group: group.map(str::to_owned),
-                ..registration(id, &options, &engine)
-            };
-            client
-                .register(worker)
+    ) -> BoxFuture<'_, anyhow::Result<Self>> {
+        Box::pin(async move {
+            let listener = TcpListener::bind("127.0.0.1:0").await?;
+            let index = App::start(Config::defaults(), listener.into())
                 .await
-                .with_context(|| format!("registering {id}"))?;
-            engines.push((*id, engine));
-        }
-        let router_client = Client::connect(config)?;
-        let router = Router::new(router_client.clone(), router_options);
-        let listener = TcpListener::bind("127.0.0.1:0").await?;
-        let url = format!("http://{}", listener.local_addr()?);
-        tokio::spawn(Arc::clone(&router).serve(listener, None, std::future::pending()));
-        let testbed = Self {
-            index: Some(index),
-            client,
-            router_client,
-            engines,
-            router,
-            url,
-            model: options.model,
-        };
-        testbed.wait_connected(specs.len()).await?;
-        Ok(testbed)
+                .context("cannot start the index")?;
+            // Long timeouts: a busy machine must not change the routing.
+            let config = ClientConfig::new(format!("http://{}", index.local_addr()));
+            let config = config
+                .routing_timeout(STEP_TIMEOUT)
+                .admin_timeout(STEP_TIMEOUT)
+                .progress_timeout(STEP_TIMEOUT);
+            let client = Client::connect(config.clone())?;
+            let mut engines = Vec::new();
+            for EngineSpec { id, role, group } in specs {
+                let engine = Engine::start(options.clone()).await?;
+                let worker = v1::RegisterRequest {
+                    role: role.map(str::to_owned),
+                    pd_group: group.map(str::to_owned),
+                    ..registration(id, &options, &engine)
+                };
+                client
+                    .register(worker)
+                    .await
+                    .with_context(|| format!("registering {id}"))?;
+                engines.push((*id, engine));
+            }
+            let router_client = Client::connect(config)?;
+            let router = Router::new(router_client.clone(), router_options);
+            let listener = TcpListener::bind("127.0.0.1:0").await?;
+            let url = format!("http://{}", listener.local_addr()?);
+            tokio::spawn(Arc::clone(&router).serve(
+                listener,
+                None,
+                Box::pin(std::future::pending()),
+            ));
+            let testbed = Self {
+                index: Some(index),
+                client,
+                router_client,
+                engines,
+                router,
+                url,
+                model: options.model,
+            };
+            testbed.wait_connected(specs.len()).await?;
+            Ok(testbed)
+        })
     }
 
     /// Registers an external engine at `address`, without events.

@@ -20,7 +20,7 @@ mod workers;
 
 pub use access::{AccessError, NewToken, RandomError, check_access};
 pub use app::{
-    App, AppError, ListenError, Listeners, RunningApp, StartError, StopError, UnprotectedListener,
+    App, ListenError, Listeners, RunningApp, StartError, StopError, UnprotectedListener,
     read_data_dir, unprotected,
 };
 pub use engines::{EngineKeyError, Engines};

@@ -128,9 +128,16 @@ def test_navigation_has_every_page_except_decisions():
     files = {
         str(path.relative_to(DOCS))
         for path in DOCS.rglob("*.md")
-        if path.parent.name != "decisions"
+        if not path.is_relative_to(DOCS / "decisions")
     }
     assert files == {*PAGES, "SUMMARY.md"}
+
+
+def test_index_of_decisions_has_every_decision():
+    folder = DOCS / "decisions"
+    links, _ = read_markdown(folder / "README.md")
+    decisions = {str(path.relative_to(folder)) for path in folder.rglob("0*.md")}
+    assert decisions - set(links) == set()
 
 
 def test_pages_name_only_existing_settings_and_metrics():

@@ -116,6 +116,26 @@ def test_the_images_user_can_run_the_binary_and_write_its_data(release_files):
     assert {file.mode for file in files.values()} == {0o755}
 
 
+@pytest.mark.needs(tools.HADOLINT)
+def test_the_dockerfile_passes_hadolint():
+    processes.run(tools.HADOLINT / "bin/hadolint", ROOT / "Dockerfile")
+
+
+def test_the_dockerfiles_image_starts_like_the_releases(release_files):
+    """The chart and the compose files must work with either image."""
+    with tarfile.open(
+        only(release_files, f"kvindex-*-image-{release.ARCH}.tar")
+    ) as archive:
+        (manifest,) = json.load(archive.extractfile("manifest.json"))
+        config = json.load(archive.extractfile(manifest["Config"]))["config"]
+    assert {
+        f"USER {config['User']}",
+        f"EXPOSE {' '.join(config['ExposedPorts'])}",
+        f"ENTRYPOINT {json.dumps(config['Entrypoint'])}",
+        f"CMD {json.dumps(config['Cmd'])}",
+    } <= set((ROOT / "Dockerfile").read_text().splitlines())
+
+
 def test_the_wheel_runs_the_demo_in_an_empty_folder(venv, folder):
     processes.run(venv / "kvindex", "demo", cwd=folder)
 

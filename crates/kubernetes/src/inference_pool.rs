@@ -2,6 +2,7 @@
 //! While the API server is unreachable, the last known ones stay in use.
 
 use futures_util::StreamExt;
+use futures_util::future::BoxFuture;
 use futures_util::stream::{self, BoxStream};
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind};
@@ -83,10 +84,12 @@ impl InferencePool {
     ///
     /// # Errors
     /// Returns an error if neither a kubeconfig nor a service account names an API server.
-    pub async fn connect(name: String) -> kube::Result<Self> {
-        Ok(Self {
-            client: Client::try_default().await?,
-            name,
+    pub fn connect(name: String) -> BoxFuture<'static, kube::Result<Self>> {
+        Box::pin(async move {
+            Ok(Self {
+                client: Client::try_default().await?,
+                name,
+            })
         })
     }
 
@@ -97,75 +100,84 @@ impl InferencePool {
 
     /// Calls `update` with the priority of each `InferenceObjective` of the pool after every change, without end. A
     /// cluster need not have that kind; it is noticed within a minute once it is installed.
-    pub async fn watch_objectives(&self, update: impl Fn(BTreeMap<String, i32>)) {
-        let mut stores = Vec::new();
-        let mut watches = Vec::new();
-        let (namespace, pool) = self.namespace_and_name();
-        for group in OBJECTIVE_GROUPS {
-            let gvk = GroupVersionKind::gvk(group, OBJECTIVE_VERSION, "InferenceObjective");
-            let kind = ApiResource::from_gvk(&gvk);
-            let api = Api::<DynamicObject>::namespaced_with(self.client.clone(), namespace, &kind);
-            let writer = Writer::<DynamicObject>::new(kind);
-            stores.push(writer.as_reader());
-            let events = watcher::watcher(api, watcher::Config::default()).default_backoff();
-            watches.push(events.reflect(writer).boxed());
-        }
-        let mut events = stream::select_all(watches);
-        while let Some(event) = events.next().await {
-            match event {
-                Ok(Event::Init | Event::InitApply(_)) => {}
-                Ok(_) => {
-                    let objectives = stores.iter().flat_map(reflector::Store::state);
-                    let of_pool = objectives.filter_map(|objective| priority_of(&objective, pool));
-                    update(of_pool.collect());
-                }
-                // The cluster does not have the kind in this group.
-                Err(watcher::Error::InitialListFailed(kube::Error::Api(status)))
-                    if status.code == 404 => {}
-                Err(error) => tracing::warn!(
-                    pool,
-                    %error,
-                    "cannot watch InferenceObjectives; keeping the known priorities and retrying"
-                ),
+    pub fn watch_objectives<'a>(
+        &'a self,
+        update: &'a (dyn Fn(BTreeMap<String, i32>) + Sync),
+    ) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let mut stores = Vec::new();
+            let mut watches = Vec::new();
+            let (namespace, pool) = self.namespace_and_name();
+            for group in OBJECTIVE_GROUPS {
+                let gvk = GroupVersionKind::gvk(group, OBJECTIVE_VERSION, "InferenceObjective");
+                let kind = ApiResource::from_gvk(&gvk);
+                let api =
+                    Api::<DynamicObject>::namespaced_with(self.client.clone(), namespace, &kind);
+                let writer = Writer::<DynamicObject>::new(kind);
+                stores.push(writer.as_reader());
+                let events = watcher::watcher(api, watcher::Config::default()).default_backoff();
+                watches.push(events.reflect(writer).boxed());
             }
-        }
+            let mut events = stream::select_all(watches);
+            while let Some(event) = events.next().await {
+                match event {
+                    Ok(Event::Init | Event::InitApply(_)) => {}
+                    Ok(_) => {
+                        let objectives = stores.iter().flat_map(reflector::Store::state);
+                        let of_pool =
+                            objectives.filter_map(|objective| priority_of(&objective, pool));
+                        update(of_pool.collect());
+                    }
+                    // The cluster does not have the kind in this group.
+                    Err(watcher::Error::InitialListFailed(kube::Error::Api(status)))
+                        if status.code == 404 => {}
+                    Err(error) => tracing::warn!(
+                        pool,
+                        %error,
+                        "cannot watch InferenceObjectives; keeping the known priorities and retrying"
+                    ),
+                }
+            }
+        })
     }
 
     /// Calls `update` with the ready pods after every change, without end.
-    pub async fn watch(&self, update: impl Fn(Vec<PoolPod>)) {
-        let client = &self.client;
-        let pool = self.name.as_str();
-        let (namespace, name) = self.namespace_and_name();
-        let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(
-            "inference.networking.k8s.io",
-            "v1",
-            "InferencePool",
-        ));
-        let pools = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &kind);
-        let mut pools = watcher::watch_object(pools, name).default_backoff().boxed();
-        let mut current = None;
-        let mut pods = stream::pending().boxed();
-        loop {
-            tokio::select! {
-                Some(ready) = pods.next() => update(ready),
-                Some(object) = pools.next() => match object.map(|object| PoolSpec::of(&object?.data["spec"])) {
-                    Err(error) => tracing::warn!(pool, %error, "cannot watch the InferencePool; retrying"),
-                    Ok(None) => {
-                        tracing::warn!(pool, "the InferencePool is missing or invalid; refusing all requests");
-                        current = None;
-                        pods = stream::pending().boxed();
-                        update(Vec::new());
-                    }
-                    Ok(Some(spec)) if current.as_ref() != Some(&spec) => {
-                        tracing::info!(pool, spec.selector, ?spec.ports, "watching the pods of the InferencePool");
-                        current = Some(spec.clone());
-                        pods = ready_pods(Api::namespaced(client.clone(), namespace), spec);
-                    }
-                    Ok(Some(_)) => {}
-                },
-                else => return,
+    pub fn watch<'a>(&'a self, update: &'a (dyn Fn(Vec<PoolPod>) + Sync)) -> BoxFuture<'a, ()> {
+        Box::pin(async move {
+            let client = &self.client;
+            let pool = self.name.as_str();
+            let (namespace, name) = self.namespace_and_name();
+            let kind = ApiResource::from_gvk(&GroupVersionKind::gvk(
+                "inference.networking.k8s.io",
+                "v1",
+                "InferencePool",
+            ));
+            let pools = Api::<DynamicObject>::namespaced_with(client.clone(), namespace, &kind);
+            let mut pools = watcher::watch_object(pools, name).default_backoff().boxed();
+            let mut current = None;
+            let mut pods = stream::pending().boxed();
+            loop {
+                tokio::select! {
+                    Some(ready) = pods.next() => update(ready),
+                    Some(object) = pools.next() => match object.map(|object| PoolSpec::of(&object?.data["spec"])) {
+                        Err(error) => tracing::warn!(pool, %error, "cannot watch the InferencePool; retrying"),
+                        Ok(None) => {
+                            tracing::warn!(pool, "the InferencePool is missing or invalid; refusing all requests");
+                            current = None;
+                            pods = stream::pending().boxed();
+                            update(Vec::new());
+                        }
+                        Ok(Some(spec)) if current.as_ref() != Some(&spec) => {
+                            tracing::info!(pool, spec.selector, ?spec.ports, "watching the pods of the InferencePool");
+                            current = Some(spec.clone());
+                            pods = ready_pods(Api::namespaced(client.clone(), namespace), spec);
+                        }
+                        Ok(Some(_)) => {}
+                    },
+                    else => return,
+                }
             }
-        }
+        })
     }
 }
 

@@ -1,6 +1,7 @@
 //! Explains what discovery finds in a cluster: the verdict on every pod, and existing labels that resemble the terms of
 //! a selector without matches. Needs no running node.
 
+use futures_util::future::BoxFuture;
 use std::fmt::Write;
 
 use kvindex_core::command::GapPolicy;
@@ -69,22 +70,24 @@ impl From<DiscoveryFailure> for SurveyError {
 ///
 /// # Errors
 /// Returns an error if no cluster is configured, or if the API server does not respond or denies access.
-pub async fn survey(config: &DiscoveryConfig) -> Result<Survey, SurveyError> {
-    let connection = api::connect(config).await?;
-    let (objects, services) = api::list_all(&connection, config).await?;
-    let found = evaluate(&objects, &KnownFacts::new(), config, GapPolicy::default());
-    let pods: Vec<&Labels> = objects.pods.iter().map(|pod| &pod.labels).collect();
-    Ok(Survey {
-        server: connection.server.clone(),
-        api_version: connection.version().await?,
-        namespace: connection.namespace().to_owned(),
-        selection: found.selection,
-        pods: found.pods,
-        pod_terms: terms(config.pod_selector.as_ref(), &pods),
-        service_terms: terms(
-            config.service_selector.as_ref(),
-            &services.iter().collect::<Vec<_>>(),
-        ),
+pub fn survey(config: &DiscoveryConfig) -> BoxFuture<'_, Result<Survey, SurveyError>> {
+    Box::pin(async move {
+        let connection = api::connect(config).await?;
+        let (objects, services) = api::list_all(&connection, config).await?;
+        let found = evaluate(&objects, &KnownFacts::new(), config, GapPolicy::default());
+        let pods: Vec<&Labels> = objects.pods.iter().map(|pod| &pod.labels).collect();
+        Ok(Survey {
+            server: connection.server.clone(),
+            api_version: connection.version().await?,
+            namespace: connection.namespace().to_owned(),
+            selection: found.selection,
+            pods: found.pods,
+            pod_terms: terms(config.pod_selector.as_ref(), &pods),
+            service_terms: terms(
+                config.service_selector.as_ref(),
+                &services.iter().collect::<Vec<_>>(),
+            ),
+        })
     })
 }
 
@@ -95,14 +98,16 @@ fn terms(selector: Option<&Selector>, labels: &[&Labels]) -> Vec<NearTerm> {
 }
 
 /// Returns the same text as [`Survey::nearest_text`], based on the labels of one page of pods and Services.
-pub async fn nearest_labels(config: &DiscoveryConfig) -> Result<String, DiscoveryFailure> {
-    let connection = api::connect(config).await?;
-    let (pods, services) = api::sample_labels(&connection, config).await?;
-    let pods: Vec<_> = pods.iter().collect();
-    let services: Vec<_> = services.iter().collect();
-    let pod_terms = terms(config.pod_selector.as_ref(), &pods);
-    let service_terms = terms(config.service_selector.as_ref(), &services);
-    Ok(format_suggestions(&pod_terms, &service_terms, pods.len()))
+pub fn nearest_labels(config: &DiscoveryConfig) -> BoxFuture<'_, Result<String, DiscoveryFailure>> {
+    Box::pin(async move {
+        let connection = api::connect(config).await?;
+        let (pods, services) = api::sample_labels(&connection, config).await?;
+        let pods: Vec<_> = pods.iter().collect();
+        let services: Vec<_> = services.iter().collect();
+        let pod_terms = terms(config.pod_selector.as_ref(), &pods);
+        let service_terms = terms(config.service_selector.as_ref(), &services);
+        Ok(format_suggestions(&pod_terms, &service_terms, pods.len()))
+    })
 }
 
 fn format_suggestions(

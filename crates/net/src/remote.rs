@@ -86,12 +86,9 @@ impl Remote {
             .with_time(KEEP_ALIVE_IDLE)
             .with_interval(KEEP_ALIVE_INTERVAL);
         socket.set_tcp_keepalive(&keep_alive)?;
-        #[cfg(target_os = "linux")]
-        {
-            socket.set_tcp_user_timeout(Some(self.ack_timeout()))?;
-            if self == Self::Peer {
-                socket.set_tcp_notsent_lowat(MAX_UNSENT_BYTES)?;
-            }
+        kvindex_os::set_ack_timeout(socket, self.ack_timeout())?;
+        if self == Self::Peer {
+            kvindex_os::limit_unsent_bytes(socket, MAX_UNSENT_BYTES)?;
         }
         Ok(())
     }

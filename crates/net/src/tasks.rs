@@ -2,6 +2,7 @@
 //! learn when one of them ends.
 
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -45,6 +46,19 @@ impl Tasks {
 
     /// Starts a task that never returns. It is cancelled when the tasks stop.
     pub fn spawn(&mut self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(name, Box::pin(task));
+    }
+
+    /// Starts a task that returns by itself after [`Self::stopping`] has become true, and not before.
+    pub fn spawn_graceful(
+        &mut self,
+        name: &'static str,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) {
+        self.spawn_graceful_boxed(name, Box::pin(task));
+    }
+
+    fn spawn_boxed(&mut self, name: &'static str, task: BoxFuture<'static, ()>) {
         let mut stopping = self.stopping();
         self.spawn_graceful(name, async move {
             tokio::select! {
@@ -55,12 +69,8 @@ impl Tasks {
         });
     }
 
-    /// Starts a task that returns by itself after [`Self::stopping`] has become true, and not before.
-    pub fn spawn_graceful(
-        &mut self,
-        name: &'static str,
-        task: impl Future<Output = ()> + Send + 'static,
-    ) {
+    /// Not generic, so that tokio's machinery for a task is compiled once for all of them.
+    fn spawn_graceful_boxed(&mut self, name: &'static str, task: BoxFuture<'static, ()>) {
         let on_failure = self.on_failure;
         let guard = ExitGuard {
             name,

@@ -158,11 +158,11 @@ impl InnerNode {
     pub(super) async fn run_until(
         self,
         logs: &Logs,
-        shutdown: impl Future<Output = ()>,
+        shutdown: impl Future<Output = ()> + Send,
     ) -> anyhow::Result<()> {
         // Without a file, SIGHUP keeps its meaning: the terminal has closed, and the process ends.
         if self.source.file.is_none() {
-            return Ok(self.running.run_until(shutdown).await?);
+            return Ok(self.running.run_until(Box::pin(shutdown)).await?);
         }
         let hang_up = signal(SignalKind::hangup()).context("cannot wait for SIGHUP")?;
         let reload = Reload::new(&self.source, &self.running, logs);
@@ -172,7 +172,7 @@ impl InnerNode {
                 () = reload.run(hang_up) => {}
             }
         };
-        Ok(self.running.run_until(shutdown).await?)
+        Ok(self.running.run_until(Box::pin(shutdown)).await?)
     }
 }
 

@@ -8,7 +8,6 @@ use kvindex_net::HostPort;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -285,7 +284,7 @@ async fn serve(
     stop: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
     let draining = Notify::new();
-    let mut serving = pin!(router.serve(ports.clients, ports.admin, draining.notified()));
+    let mut serving = router.serve(ports.clients, ports.admin, Box::pin(draining.notified()));
     tokio::select! {
         served = &mut serving => return served,
         () = signals.next() => {}

@@ -114,7 +114,7 @@ async fn serve(source: &ConfigSource, loaded: LoadedConfig) -> anyhow::Result<()
             () = reload.run(hang_up) => {}
         }
     };
-    Ok(running.run_until(shutdown).await?)
+    Ok(running.run_until(Box::pin(shutdown)).await?)
 }
 
 async fn wait(interrupt: &mut Signal, terminate: &mut Signal) {

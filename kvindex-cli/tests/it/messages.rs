@@ -120,12 +120,15 @@ fn wrong_server_is_named() {
 }
 
 /// The folders with the code of the binary.
-const SOURCES: [&str; 7] = [
+const SOURCES: [&str; 10] = [
     "crates",
     "kvindex-cli",
     "kvindex-client",
     "kvindex-core",
+    "kvindex-demo",
     "kvindex-gateway",
+    "kvindex-ingest",
+    "kvindex-scheduler",
     "kvindex-server",
     "proto",
 ];
@@ -152,7 +155,14 @@ fn add_sources(folder: &Path, files: &mut Vec<PathBuf>) {
 
 /// Returns true if a text names a page or a folder of the repository.
 fn names_repository_file(text: &str) -> bool {
-    let folders = ["docs/", "deploy/", "bench/", "testing/", "crates/"];
+    let folders = [
+        "docs/",
+        "deploy/",
+        "bench/",
+        "testing/",
+        "crates/",
+        "kvindex-demo/",
+    ];
     // A Markdown link belongs to a generated page of the site.
     let mut words = text.split_whitespace().filter(|word| !word.contains("]("));
     words.any(|word| word.contains(".md") || folders.iter().any(|folder| word.contains(folder)))

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use futures_util::future::{join_all, select_all};
 use openraft::ChangeMembers;
 use std::collections::{BTreeMap, BTreeSet};
@@ -115,46 +116,49 @@ impl Replica {
         }
     }
 
-    async fn start_shards(
+    fn start_shards(
         &mut self,
         settings: RaftSettings,
         deps: ReplicaDeps,
-    ) -> Result<(), StartError> {
-        deps.check(self.identity)?;
-        let ReplicaParts {
-            logs,
-            snapshots,
-            machine,
-            transport,
-        } = deps.parts;
-        let build_lock = Arc::default();
-        for shard in (0..self.identity.shards).map(ShardId) {
-            let shard_deps = ShardDeps {
-                cluster: self.identity.cluster,
-                node: self.identity.node,
-                shard,
-                settings,
-                log: logs
-                    .shard_log(shard)
-                    .await
-                    .map_err(|error| StartError::of_log(&error))?,
-                snapshots: Arc::clone(&snapshots),
-                build_lock: Arc::clone(&build_lock),
-                machine: Arc::clone(&machine),
-                transport: Arc::clone(&transport),
-            };
-            // openraft's error does not state whether the log is damaged.
-            let started = Shard::start(shard_deps)
-                .await
-                .map_err(|error| match logs.failure() {
-                    Some(failure) => StartError::of_log(&failure),
-                    None => error,
-                });
-            let shard = started?;
-            self.lags.0.push(shard.lag_reader());
-            self.shards.push(Arc::new(shard));
-        }
-        Ok(())
+    ) -> BoxFuture<'_, Result<(), StartError>> {
+        Box::pin(async move {
+            deps.check(self.identity)?;
+            let ReplicaParts {
+                logs,
+                snapshots,
+                machine,
+                transport,
+            } = deps.parts;
+            let build_lock = Arc::default();
+            for shard in (0..self.identity.shards).map(ShardId) {
+                let shard_deps = ShardDeps {
+                    cluster: self.identity.cluster,
+                    node: self.identity.node,
+                    shard,
+                    settings,
+                    log: logs
+                        .shard_log(shard)
+                        .await
+                        .map_err(|error| StartError::of_log(&error))?,
+                    snapshots: Arc::clone(&snapshots),
+                    build_lock: Arc::clone(&build_lock),
+                    machine: Arc::clone(&machine),
+                    transport: Arc::clone(&transport),
+                };
+                // openraft's error does not state whether the log is damaged.
+                let started =
+                    Shard::start(shard_deps)
+                        .await
+                        .map_err(|error| match logs.failure() {
+                            Some(failure) => StartError::of_log(&failure),
+                            None => error,
+                        });
+                let shard = started?;
+                self.lags.0.push(shard.lag_reader());
+                self.shards.push(Arc::new(shard));
+            }
+            Ok(())
+        })
     }
 
     /// Returns the identity of this node.
@@ -280,17 +284,19 @@ impl Replica {
         })
     }
 
-    async fn pass_to_shard(&self, request: &[u8]) -> Result<Bytes, Refusal> {
-        let request = ReceivedRequest::parse(request)?;
-        let Envelope::Shard { sender, .. } = request.envelope() else {
-            return Err(Refusal::Malformed);
-        };
-        let body = request.body_for(Some(self.identity))?;
-        let shard = self.shard(sender.shard).map_err(|_| Refusal::NoShard {
-            shards: self.identity.shards,
-            asked: sender.shard,
-        })?;
-        Ok(encode_response(&shard.handle(sender.from, body).await))
+    fn pass_to_shard<'a>(&'a self, request: &'a [u8]) -> BoxFuture<'a, Result<Bytes, Refusal>> {
+        Box::pin(async move {
+            let request = ReceivedRequest::parse(request)?;
+            let Envelope::Shard { sender, .. } = request.envelope() else {
+                return Err(Refusal::Malformed);
+            };
+            let body = request.body_for(Some(self.identity))?;
+            let shard = self.shard(sender.shard).map_err(|_| Refusal::NoShard {
+                shards: self.identity.shards,
+                asked: sender.shard,
+            })?;
+            Ok(encode_response(&shard.handle(sender.from, body).await))
+        })
     }
 
     /// Logs a rejected request. Repetitions are suppressed, because a misconfigured node sends many requests per

@@ -1,4 +1,7 @@
 //! One shard on this node: a Raft group and its operations.
+//!
+//! The methods that a replica awaits return boxed futures. Otherwise each crate that uses a replica would compile them
+//! again, with their part of openraft.
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
@@ -224,79 +227,86 @@ impl Shard {
     }
 
     /// Initializes the shard with these voters. Has no effect if it is already initialized.
-    pub(crate) async fn initialize(
+    pub(crate) fn initialize(
         &self,
         voters: BTreeMap<NodeId, NodeAddress>,
-    ) -> Result<(), String> {
-        match self.raft.initialize(voters).await {
-            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(error) => Err(format!("{}: {error}", self.id)),
-        }
+    ) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            match self.raft.initialize(voters).await {
+                Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
+                Err(error) => Err(format!("{}: {error}", self.id)),
+            }
+        })
     }
 
     /// Proposes an encoded entry if this node is the leader. Returns its log position and the result of applying it.
-    pub(crate) async fn propose_as_leader(
+    pub(crate) fn propose_as_leader(
         &self,
         entry: Bytes,
         deadline: Instant,
-    ) -> Result<(LogPosition, Bytes), ProposeError> {
-        let shard = self.id;
-        if entry.len() > MAX_ENTRY_BYTES {
-            let reason = format!(
-                "the change takes {} bytes in the log, the limit is {MAX_ENTRY_BYTES}: split it",
-                entry.len()
-            );
-            return Err(ProposeError::Refused { shard, reason });
-        }
-        let unknown = |reason: String| ProposeError::UnknownOutcome { shard, reason };
-        let written = timeout_at(deadline, self.raft.client_write(EncodedCommands(entry))).await;
-        match written.map_err(|_| unknown("no quorum responded in time".into()))? {
-            Ok(response) => Ok((position(response.log_id), response.data.0)),
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                Err(ProposeError::NotLeader {
+    ) -> BoxFuture<'_, Result<(LogPosition, Bytes), ProposeError>> {
+        Box::pin(async move {
+            let shard = self.id;
+            if entry.len() > MAX_ENTRY_BYTES {
+                let reason = format!(
+                    "the change takes {} bytes in the log, the limit is {MAX_ENTRY_BYTES}: split it",
+                    entry.len()
+                );
+                return Err(ProposeError::Refused { shard, reason });
+            }
+            let unknown = |reason: String| ProposeError::UnknownOutcome { shard, reason };
+            let written =
+                timeout_at(deadline, self.raft.client_write(EncodedCommands(entry))).await;
+            match written.map_err(|_| unknown("no quorum responded in time".into()))? {
+                Ok(response) => Ok((position(response.log_id), response.data.0)),
+                Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
+                    Err(ProposeError::NotLeader {
+                        shard,
+                        leader: self.other_leader(&forward),
+                    })
+                }
+                Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
+                    Err(unknown("another node became the leader".into()))
+                }
+                Err(error @ RaftError::APIError(_)) => Err(ProposeError::Refused {
                     shard,
-                    leader: self.other_leader(&forward),
-                })
+                    reason: error.to_string(),
+                }),
+                Err(RaftError::Fatal(fatal)) => Err(unknown(fatal.to_string())),
             }
-            Err(RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
-                Err(unknown("another node became the leader".into()))
-            }
-            Err(error @ RaftError::APIError(_)) => Err(ProposeError::Refused {
-                shard,
-                reason: error.to_string(),
-            }),
-            Err(RaftError::Fatal(fatal)) => Err(unknown(fatal.to_string())),
-        }
+        })
     }
 
     /// Waits until this node has applied everything that `level` requires.
-    pub(crate) async fn barrier(
+    pub(crate) fn barrier(
         &self,
         level: ReadLevel,
         deadline: Instant,
-    ) -> Result<(), ReadError> {
-        if level == ReadLevel::Local {
-            return Ok(());
-        }
-        loop {
-            let reason = match timeout_at(deadline, self.try_barrier(level)).await {
-                Ok(Ok(())) => return Ok(()),
-                Ok(Err(reason)) => reason,
-                Err(_) => {
+    ) -> BoxFuture<'_, Result<(), ReadError>> {
+        Box::pin(async move {
+            if level == ReadLevel::Local {
+                return Ok(());
+            }
+            loop {
+                let reason = match timeout_at(deadline, self.try_barrier(level)).await {
+                    Ok(Ok(())) => return Ok(()),
+                    Ok(Err(reason)) => reason,
+                    Err(_) => {
+                        return Err(ReadError {
+                            shard: self.id,
+                            reason: "no response in time".into(),
+                        });
+                    }
+                };
+                if Instant::now() + RETRY_DELAY >= deadline {
                     return Err(ReadError {
                         shard: self.id,
-                        reason: "no response in time".into(),
+                        reason,
                     });
                 }
-            };
-            if Instant::now() + RETRY_DELAY >= deadline {
-                return Err(ReadError {
-                    shard: self.id,
-                    reason,
-                });
+                sleep(RETRY_DELAY).await;
             }
-            sleep(RETRY_DELAY).await;
-        }
+        })
     }
 
     async fn try_barrier(&self, level: ReadLevel) -> Result<(), String> {
@@ -431,12 +441,14 @@ impl Shard {
     }
 
     /// Replaces the state of this replica by that of another member.
-    pub(crate) async fn copy_from(&self, source: NodeId) -> Result<(), CopyError> {
-        let address = self
-            .address_of(source)
-            .ok_or_else(|| CopyError::Failed(format!("{source} is not a member of the shard")))?;
-        let link = self.network.link_to(source, &address);
-        self.copier.copy_from(source, &link).await
+    pub(crate) fn copy_from(&self, source: NodeId) -> BoxFuture<'_, Result<(), CopyError>> {
+        Box::pin(async move {
+            let address = self.address_of(source).ok_or_else(|| {
+                CopyError::Failed(format!("{source} is not a member of the shard"))
+            })?;
+            let link = self.network.link_to(source, &address);
+            self.copier.copy_from(source, &link).await
+        })
     }
 
     /// Returns the status of the shard as seen by this node.
@@ -485,50 +497,56 @@ impl Shard {
     }
 
     /// Changes the membership. Only the leader can do this. Returns once a quorum of the new members has the change.
-    pub(crate) async fn change_membership(
+    pub(crate) fn change_membership(
         &self,
         change: ChangeMembers<NodeId, NodeAddress>,
-    ) -> Result<(), ProposeError> {
-        // A voter that loses its vote stays a learner until it is removed explicitly.
-        let retain = true;
-        let shard = self.id;
-        match self.raft.change_membership(change, retain).await {
-            Ok(_) => Ok(()),
-            Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
-                Err(ProposeError::NotLeader {
-                    shard,
-                    leader: self.other_leader(&forward),
-                })
-            }
-            Err(error @ RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
-                Err(ProposeError::UnknownOutcome {
+    ) -> BoxFuture<'_, Result<(), ProposeError>> {
+        Box::pin(async move {
+            // A voter that loses its vote stays a learner until it is removed explicitly.
+            let retain = true;
+            let shard = self.id;
+            match self.raft.change_membership(change, retain).await {
+                Ok(_) => Ok(()),
+                Err(RaftError::APIError(ClientWriteError::ForwardToLeader(forward))) => {
+                    Err(ProposeError::NotLeader {
+                        shard,
+                        leader: self.other_leader(&forward),
+                    })
+                }
+                Err(error @ RaftError::APIError(ClientWriteError::LogEntryDiscarded(_))) => {
+                    Err(ProposeError::UnknownOutcome {
+                        shard,
+                        reason: error.to_string(),
+                    })
+                }
+                Err(error) => Err(ProposeError::Refused {
                     shard,
                     reason: error.to_string(),
-                })
+                }),
             }
-            Err(error) => Err(ProposeError::Refused {
-                shard,
-                reason: error.to_string(),
-            }),
-        }
+        })
     }
 
     /// Starts a transfer of leadership to another voter, which takes over once its log is complete.
-    pub(crate) async fn transfer_leadership(&self, to: NodeId) -> Result<(), String> {
-        self.raft
-            .trigger()
-            .transfer_leader(to)
-            .await
-            .map_err(|error| error.to_string())
+    pub(crate) fn transfer_leadership(&self, to: NodeId) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            self.raft
+                .trigger()
+                .transfer_leader(to)
+                .await
+                .map_err(|error| error.to_string())
+        })
     }
 
     /// Starts a snapshot. The log before it is purged afterwards.
-    pub(crate) async fn snapshot(&self) -> Result<(), String> {
-        self.raft
-            .trigger()
-            .snapshot()
-            .await
-            .map_err(|error| error.to_string())
+    pub(crate) fn snapshot(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async move {
+            self.raft
+                .trigger()
+                .snapshot()
+                .await
+                .map_err(|error| error.to_string())
+        })
     }
 
     /// Returns the size of the stored snapshot, in bytes.
@@ -543,10 +561,12 @@ impl Shard {
         self.log.log_bytes()
     }
 
-    pub(crate) async fn shutdown(&self) {
-        // Fails only if the shard has already stopped.
-        let _ = self.raft.shutdown().await;
-        self.snapshots.close().await;
+    pub(crate) fn shutdown(&self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            // Fails only if the shard has already stopped.
+            let _ = self.raft.shutdown().await;
+            self.snapshots.close().await;
+        })
     }
 }
 

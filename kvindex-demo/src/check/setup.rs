@@ -431,7 +431,7 @@ async fn start_single_node(listen: SocketAddr) -> anyhow::Result<(Topology, Vec<
         listen,
         ..Config::defaults()
     };
-    let running = App::start(config, listener)
+    let running = App::start(config, listener.into())
         .await
         .context("the node cannot start")?;
     let address = running.local_addr();

@@ -8,6 +8,7 @@ mod metrics;
 mod rank;
 
 use anyhow::Context;
+use futures_util::future::BoxFuture;
 use kvindex_client::v1;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -71,28 +72,30 @@ impl Engine {
     ///
     /// # Errors
     /// If no port can be bound.
-    pub async fn start(options: EngineOptions) -> anyhow::Result<Self> {
-        let listener = TcpListener::bind(options.listen)
-            .await
-            .context("cannot bind the engine's port")?;
-        let address = listener.local_addr()?;
-        let start = |rank| {
-            Events::start(rank, &options.events)
-                .map(Arc::new)
-                .context("cannot open the event sockets")
-        };
-        let events = (0..options.ranks.max(1))
-            .map(start)
-            .collect::<anyhow::Result<Vec<_>>>()?;
-        let routes = http::routes(options, &events, address);
-        let serving = tokio::spawn(async move {
-            // Runs until the task is aborted.
-            let _ = axum::serve(listener, routes).await;
-        });
-        Ok(Self {
-            address,
-            events,
-            serving,
+    pub fn start(options: EngineOptions) -> BoxFuture<'static, anyhow::Result<Self>> {
+        Box::pin(async move {
+            let listener = TcpListener::bind(options.listen)
+                .await
+                .context("cannot bind the engine's port")?;
+            let address = listener.local_addr()?;
+            let start = |rank| {
+                Events::start(rank, &options.events)
+                    .map(Arc::new)
+                    .context("cannot open the event sockets")
+            };
+            let events = (0..options.ranks.max(1))
+                .map(start)
+                .collect::<anyhow::Result<Vec<_>>>()?;
+            let routes = http::routes(options, &events, address);
+            let serving = tokio::spawn(async move {
+                // Runs until the task is aborted.
+                let _ = axum::serve(listener, routes).await;
+            });
+            Ok(Self {
+                address,
+                events,
+                serving,
+            })
         })
     }
 

@@ -17,6 +17,7 @@ pub(crate) mod wire {
 use anyhow::Context;
 use axum::Extension;
 use axum::routing::post;
+use futures_util::future::BoxFuture;
 use kvindex_client::Client;
 use kvindex_kubernetes::InferencePool;
 use kvindex_net::Tasks;
@@ -79,16 +80,14 @@ pub(crate) struct Picker {
 /// # Errors
 /// If the certificate is invalid, a pool is given and no Kubernetes API server is configured, or a background task
 /// fails.
-pub async fn serve(
+pub fn serve(
     client: Client,
     options: PickerOptions,
     listener: TcpListener,
     admin: TcpListener,
-    shutdown: impl Future<Output = ()>,
-) -> anyhow::Result<()> {
-    Picker::new(client, options)
-        .serve(listener, admin, shutdown)
-        .await
+    shutdown: BoxFuture<'_, ()>,
+) -> BoxFuture<'_, anyhow::Result<()>> {
+    Box::pin(Picker::new(client, options).serve(listener, admin, shutdown))
 }
 
 impl Picker {
@@ -113,7 +112,7 @@ impl Picker {
         self: Arc<Self>,
         listener: TcpListener,
         admin: TcpListener,
-        shutdown: impl Future<Output = ()>,
+        shutdown: BoxFuture<'_, ()>,
     ) -> anyhow::Result<()> {
         let (health, health_service) = tonic_health::server::health_reporter();
         health
@@ -182,7 +181,7 @@ impl Picker {
         let pipeline = Arc::clone(&self.pipeline);
         tasks.spawn("InferenceObjective watch", async move {
             let update = move |priorities| pipeline.objectives.set_cluster_priorities(priorities);
-            pool_of_objectives.watch_objectives(update).await;
+            pool_of_objectives.watch_objectives(&update).await;
         });
         tasks.spawn("InferencePool watch", async move {
             // Without their workers, the pods would get requests for models that they do not serve.
@@ -191,7 +190,7 @@ impl Picker {
                 fleet.set_pods(pods);
                 synced.notify_one();
             };
-            pool.watch(update).await;
+            pool.watch(&update).await;
         });
         Ok(tasks)
     }

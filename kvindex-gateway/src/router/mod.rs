@@ -18,6 +18,7 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use axum::{Extension, Router as Routes};
+use futures_util::future::BoxFuture;
 use kvindex_client::Client;
 use kvindex_engines::EngineCall;
 use kvindex_net::{HostPort, LogThrottle, Tasks};
@@ -147,11 +148,20 @@ impl Router {
     ///
     /// # Errors
     /// If the certificate is invalid, or a background task fails.
-    pub async fn serve(
+    pub fn serve(
         self: Arc<Self>,
         listener: TcpListener,
         admin: Option<TcpListener>,
-        shutdown: impl Future<Output = ()>,
+        shutdown: BoxFuture<'_, ()>,
+    ) -> BoxFuture<'_, anyhow::Result<()>> {
+        Box::pin(self.run(listener, admin, shutdown))
+    }
+
+    async fn run(
+        self: Arc<Self>,
+        listener: TcpListener,
+        admin: Option<TcpListener>,
+        shutdown: BoxFuture<'_, ()>,
     ) -> anyhow::Result<()> {
         let mut tasks = self.follow_engines().await;
         let tls = self.options.tls.start(&mut tasks)?;

@@ -33,7 +33,9 @@ fn connect() -> DuplexStream {
     tokio::spawn(async move { deadlines.expire_leases().await });
     spawn_leased(budget.lease(0), async move {
         let stopping = watch::Sender::new(());
-        server.serve_http(socket, stopping.subscribe()).await;
+        server
+            .serve_http(Box::new(socket), stopping.subscribe())
+            .await;
     });
     client
 }

@@ -14,13 +14,13 @@ use hyper::service::{Service, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
+use kvindex_net::ByteStream;
 use std::convert::Infallible;
 use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, interval, sleep};
@@ -128,22 +128,19 @@ impl Server {
             return; // already closed
         }
         let Some(tls) = &self.tls else {
-            return self.serve_http(socket, stopping).await;
+            return self.serve_http(Box::new(socket), stopping).await;
         };
         let accepted = tokio::select! {
             accepted = tls.accept(socket) => accepted,
             _ = stopping.changed() => return,
         };
         match accepted {
-            Ok(socket) => self.serve_http(socket, stopping).await,
+            Ok(socket) => self.serve_http(Box::new(socket), stopping).await,
             Err(error) => tracing::debug!(%error, "TLS handshake failed"),
         }
     }
 
-    async fn serve_http<S>(&self, socket: S, mut stopping: watch::Receiver<()>)
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
+    async fn serve_http(&self, socket: Box<dyn ByteStream>, mut stopping: watch::Receiver<()>) {
         // The empty streams of one connection get a quarter of the budget. A gateway opens further connections.
         let table = StreamTable::new(
             LEASE.with(Arc::clone),
@@ -261,7 +258,7 @@ mod tests {
     use super::*;
     use crate::budget::DEFAULT_MEMORY_BUDGET_BYTES;
     use axum::routing::post;
-    use tokio::io::{AsyncWriteExt, DuplexStream, duplex};
+    use tokio::io::{AsyncWrite, AsyncWriteExt, DuplexStream, duplex};
 
     /// HPACK for `POST` to `http` and `/`.
     const POST: [u8; 3] = [0x83, 0x86, 0x84];
@@ -277,7 +274,9 @@ mod tests {
         };
         spawn_leased(budget.lease(0), async move {
             let stopping = watch::Sender::new(());
-            server.serve_http(socket, stopping.subscribe()).await;
+            server
+                .serve_http(Box::new(socket), stopping.subscribe())
+                .await;
         });
         client
             .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")

@@ -225,7 +225,7 @@ async fn start_front(front: Front, client: &Client, gateway: GatewayOptions) -> 
                 ..Default::default()
             },
         );
-        tokio::spawn(Arc::clone(&picker).serve(listener, bind().await, pending()));
+        tokio::spawn(Arc::clone(&picker).serve(listener, bind().await, Box::pin(pending())));
         Arc::clone(&picker.pipeline)
     } else {
         let router = Router::new(
@@ -235,7 +235,7 @@ async fn start_front(front: Front, client: &Client, gateway: GatewayOptions) -> 
                 ..Default::default()
             },
         );
-        tokio::spawn(Arc::clone(&router).serve(listener, None, pending()));
+        tokio::spawn(Arc::clone(&router).serve(listener, None, Box::pin(pending())));
         Arc::clone(&router.pipeline)
     };
     StartedFront {

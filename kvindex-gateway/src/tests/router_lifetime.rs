@@ -37,7 +37,7 @@ impl Replica {
             admin: admin.local_addr().unwrap(),
             fleet: Arc::clone(router.fleet()),
             running: Some(running),
-            served: tokio::spawn(router.serve(listener, Some(admin), shutdown)),
+            served: tokio::spawn(router.serve(listener, Some(admin), Box::pin(shutdown))),
         }
     }
 

@@ -11,7 +11,10 @@ use super::{DecodedBatch, decode, rank_of};
 
 /// Returns the schemas, each with the releases that share it and their samples.
 pub(super) fn schemas() -> Vec<Value> {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../kvindex-demo/wire_vectors.json");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../kvindex-demo/wire_vectors.json"
+    );
     serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap()
 }
 

@@ -1,8 +1,6 @@
 //! The access file: TOML with `[[tokens]]` and `[[tenants]]`, validated as a whole. It contains digests of the tokens,
 //! not the tokens.
 
-use figment::Figment;
-use figment::providers::{Format, Toml};
 use serde::Deserialize;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +18,7 @@ use super::capacity::Account;
 use super::engines::HostPattern;
 use super::quota::{Bucket, Rate};
 use super::token::Digest;
+use crate::config::parse_toml;
 
 /// Maximum size of the file in bytes, enough for some thousand tokens.
 pub(super) const MAX_FILE_BYTES: u64 = 4 << 20;
@@ -186,9 +185,8 @@ impl AccessTable {
 
     /// Parses an access file. Limits that are also in `before` keep their current usage.
     pub(super) fn parse(text: &str, before: Option<&Self>) -> Result<Self, AccessError> {
-        let raw: RawFile = Figment::from(Toml::string(text))
-            .extract()
-            .map_err(malformed)?;
+        let raw: RawFile =
+            parse_toml(text).map_err(|error| AccessError::Malformed(error.to_string()))?;
         check_count("tokens", raw.tokens.len(), MAX_TOKENS)?;
         check_count("tenants", raw.tenants.len(), MAX_TENANTS)?;
         let mut tenants = BTreeMap::new();
@@ -285,17 +283,6 @@ impl InvalidField {
             reason: self.reason,
         }
     }
-}
-
-#[allow(clippy::needless_pass_by_value)] // signature required by `map_err`
-fn malformed(error: figment::Error) -> AccessError {
-    let at = error.path.join(".");
-    let kind = error.kind.to_string();
-    AccessError::Malformed(if at.is_empty() {
-        kind
-    } else {
-        format!("{at}: {kind}")
-    })
 }
 
 fn check_count(at: &str, found: usize, limit: usize) -> Result<(), AccessError> {

@@ -3,8 +3,7 @@
 use axum::RequestExt;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, Query, Request};
-use axum::http::{Method, Uri};
-
+use axum::http::Uri;
 use bytes::BytesMut;
 use kvindex_engines::RequestBody;
 use kvindex_proto::v1;
@@ -24,24 +23,62 @@ use crate::config::ApiLimits;
 /// Name of the general size limit, for error messages.
 const MAX_BODY_KEY: &str = "limits.max_body";
 
-/// Reads the message of an HTTP call. The content type is ignored, because `curl -d` sends that of a form.
-pub(super) async fn read_message<T: DeserializeOwned + Send + 'static>(
-    api: &Api,
-    spec: CallSpec,
-    mut request: Request,
-) -> Result<T, ApiError> {
-    let parse = |bytes: &Bytes| parse_bounded(bytes, &api.limits);
-    match *request.method() {
-        Method::POST if !spec.is_large => parse(&read_small_body(api, request.into_body()).await?),
-        Method::POST if spec.kind.is_query() => {
+/// The place in which an HTTP call has its message. These are types and not values, so that each message is compiled
+/// with only the decoder that it needs.
+pub(super) trait MessageSource {
+    fn read<T: DeserializeOwned + Send + 'static>(
+        api: &Api,
+        spec: CallSpec,
+        request: Request,
+    ) -> impl Future<Output = Result<T, ApiError>> + Send;
+}
+
+/// The JSON body of a POST. The content type is ignored, because `curl -d` sends that of a form.
+pub(super) struct JsonBody;
+
+impl MessageSource for JsonBody {
+    async fn read<T: DeserializeOwned + Send + 'static>(
+        api: &Api,
+        spec: CallSpec,
+        request: Request,
+    ) -> Result<T, ApiError> {
+        let parse = |bytes: &Bytes| parse_bounded(bytes, &api.limits);
+        if !spec.is_large {
+            parse(&read_small_body(api, request.into_body()).await?)
+        } else if spec.kind.is_query() {
             read_query_body(api, request, usize::MAX, parse).await
+        } else {
+            parse(&read_events(api, request).await?)
         }
-        Method::POST => parse(&read_events(api, request).await?),
-        Method::DELETE => match request.extract_parts().await {
+    }
+}
+
+/// The query string of a GET.
+pub(super) struct QueryString;
+
+impl MessageSource for QueryString {
+    async fn read<T: DeserializeOwned + Send + 'static>(
+        _: &Api,
+        _: CallSpec,
+        request: Request,
+    ) -> Result<T, ApiError> {
+        parse_parameters(request.uri())
+    }
+}
+
+/// The parameters in the path of a DELETE.
+pub(super) struct PathParameters;
+
+impl MessageSource for PathParameters {
+    async fn read<T: DeserializeOwned + Send + 'static>(
+        _: &Api,
+        _: CallSpec,
+        mut request: Request,
+    ) -> Result<T, ApiError> {
+        match request.extract_parts().await {
             Ok(Path(message)) => Ok(message),
             Err(error) => Err(ApiError::new(ApiErrorKind::Invalid, error.body_text())),
-        },
-        _ => parse_parameters(request.uri()),
+        }
     }
 }
 

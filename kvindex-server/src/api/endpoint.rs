@@ -5,25 +5,27 @@ use axum::http::Extensions;
 use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Json};
+use bytes::Bytes;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use prost::Message;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
+use tonic::Status;
 use tonic::server::Grpc;
 use tonic_prost::ProstCodec;
-use tower::service_fn;
 use utoipa::ToSchema;
 
 use super::Api;
 use super::arrived::Arrived;
-use super::body::read_message;
+use super::body::{JsonBody, MessageSource, PathParameters, QueryString};
 use super::call::{CallKind, CallSpec};
 use super::error::{ApiError, ApiErrorKind};
 use super::message_limits::MessageShape;
 use super::observe::CallName;
 use super::openapi::{self, Describe};
+use super::unary::{EncodedResponse, serve_unary};
 use crate::access::Caller;
 
 pub(super) type Handler =
@@ -139,21 +141,49 @@ impl NativeCall {
         }
     }
 
-    /// Serves a function over gRPC and HTTP.
-    pub(super) fn both<Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
+    /// Serves a function over gRPC, and as a POST of `path` with the message in its body.
+    pub(super) fn post<Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
         self,
+        path: &'static str,
         answer: fn(RequestContext, Q) -> F,
     ) -> Self {
-        self.protobuf(answer, None).json(answer, None)
+        self.route("POST", path)
+            .protobuf(answer, None)
+            .json(JsonBody, answer, None)
     }
 
-    /// Like [`both`](Self::both), for a call whose response decides its name in metrics.
-    pub(super) fn both_counted_as<Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
+    /// Serves a function over gRPC, and as a GET of `path` with the message in its query string.
+    pub(super) fn get<Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
         self,
+        path: &'static str,
+        answer: fn(RequestContext, Q) -> F,
+    ) -> Self {
+        self.route("GET", path)
+            .protobuf(answer, None)
+            .json(QueryString, answer, None)
+    }
+
+    /// Serves a function over gRPC, and as a DELETE of `path` with the message in its parameters.
+    pub(super) fn delete<Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
+        self,
+        path: &'static str,
+        answer: fn(RequestContext, Q) -> F,
+    ) -> Self {
+        self.route("DELETE", path)
+            .protobuf(answer, None)
+            .json(PathParameters, answer, None)
+    }
+
+    /// Like [`post`](Self::post), for a call whose response decides its name in metrics.
+    pub(super) fn post_counted_as<Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
+        self,
+        path: &'static str,
         name: fn(&R) -> CallName,
         answer: fn(RequestContext, Q) -> F,
     ) -> Self {
-        self.protobuf(answer, Some(name)).json(answer, Some(name))
+        self.route("POST", path)
+            .protobuf(answer, Some(name))
+            .json(JsonBody, answer, Some(name))
     }
 
     pub(super) fn protobuf<Q: ApiMessage, R: Message + 'static, F: Answering<R>>(
@@ -161,32 +191,36 @@ impl NativeCall {
         answer: fn(RequestContext, Q) -> F,
         rename: Rename<R>,
     ) -> Self {
-        self.raw_grpc(move |api, request| async move {
-            let mut server = grpc_server(&api);
-            let service = service_fn(move |request: tonic::Request<Q>| {
-                let context = RequestContext::of(&api, request.extensions());
-                async move {
-                    let mut response =
-                        tonic::Response::new(answer(context?, request.into_inner()).await?);
-                    if let Some(name) = rename.map(|name| name(response.get_ref())) {
-                        response.extensions_mut().insert(name);
+        let answer_encoded =
+            move |api: &Arc<Api>, request: tonic::Request<Bytes>| -> EncodedResponse {
+                let context = RequestContext::of(api, request.extensions());
+                Box::pin(async move {
+                    // The code and the text that tonic's own codec returns.
+                    let message = Q::decode(request.into_inner())
+                        .map_err(|error| Status::internal(error.to_string()))?;
+                    let reply = answer(context?, message).await?;
+                    let mut response = tonic::Response::new(reply.encode_to_vec().into());
+                    if let Some(name) = rename {
+                        response.extensions_mut().insert(name(&reply));
                     }
                     Ok(response)
-                }
-            });
-            server.unary(service, request).await
+                })
+            };
+        self.raw_grpc(move |api, request| async move {
+            serve_unary(api, request, &answer_encoded).await
         })
     }
 
-    pub(super) fn json<Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
+    pub(super) fn json<S: MessageSource, Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
         self,
+        _source: S,
         answer: fn(RequestContext, Q) -> F,
         rename: Rename<R>,
     ) -> Self {
         let spec = self.spec;
         let handle = move |api, request: Request| async move {
             let context = RequestContext::of(&api, request.extensions())?;
-            let message = read_message(&api, spec, request).await?;
+            let message = S::read(&api, spec, request).await?;
             let response = answer(context, message).await?;
             Ok::<_, ApiError>((
                 rename.map(|name| Extension(name(&response))),

@@ -25,6 +25,7 @@ mod stream;
 mod table;
 mod tokenize;
 mod traffic;
+mod unary;
 mod waiting;
 mod wire_scanner;
 

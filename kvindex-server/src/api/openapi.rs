@@ -8,7 +8,8 @@ use prost::Message;
 use prost_types::FileDescriptorSet;
 use serde_json::{Map, Value, json};
 use std::sync::{Arc, LazyLock};
-use utoipa::ToSchema;
+use utoipa::openapi::{RefOr, Schema};
+use utoipa::{PartialSchema, ToSchema};
 
 use super::Api;
 use super::call::CallKind;
@@ -114,13 +115,18 @@ fn comment_of(path: &str) -> Option<String> {
 fn reference<T: ToSchema>(schemas: &mut Schemas) -> Value {
     let mut all = vec![(T::name().into_owned(), T::schema())];
     T::schemas(&mut all);
+    add_schemas(&T::name(), all, schemas)
+}
+
+/// Adds `all`, and returns a reference to the schema `name`.
+fn add_schemas(name: &str, all: Vec<(String, RefOr<Schema>)>, schemas: &mut Schemas) -> Value {
     schemas.extend(all.into_iter().map(|(name, schema)| (name, json!(schema))));
-    json!({"$ref": format!("#/components/schemas/{}", T::name())})
+    json!({"$ref": format!("#/components/schemas/{name}")})
 }
 
 /// Returns the fields of a message as parameters in `place`.
-fn parameters<T: ToSchema>(place: &str) -> Value {
-    let message = json!(T::schema());
+fn parameters(message: &RefOr<Schema>, place: &str) -> Value {
+    let message = json!(message);
     let parameter = |(name, field): (&String, &Value)| {
         // An optional field may be null, but a parameter can only be absent.
         let mut schema = json!({"type": field["type"].get(0).unwrap_or(&field["type"])});
@@ -142,15 +148,27 @@ fn parameters<T: ToSchema>(place: &str) -> Value {
 }
 
 pub(super) fn messages<Q: ToSchema, R: ToSchema>(method: &str, schemas: &mut Schemas) -> Value {
-    let content = json!({JSON: {"schema": reference::<R>(schemas)}});
+    let response = reference::<R>(schemas);
+    operation(method, &Q::schema(), reference::<Q>, &response, schemas)
+}
+
+/// The part of [`messages`] that is the same for all types. `add_request` is called only for a request in a body.
+fn operation(
+    method: &str,
+    request: &RefOr<Schema>,
+    add_request: fn(&mut Schemas) -> Value,
+    response: &Value,
+    schemas: &mut Schemas,
+) -> Value {
+    let content = json!({JSON: {"schema": response}});
     let mut operation =
         json!({"responses": {"200": {"description": "Success", "content": content}}});
     match method {
-        "GET" => operation["parameters"] = parameters::<Q>("query"),
-        "DELETE" => operation["parameters"] = parameters::<Q>("path"),
+        "GET" => operation["parameters"] = parameters(request, "query"),
+        "DELETE" => operation["parameters"] = parameters(request, "path"),
         _ => {
             operation["requestBody"] =
-                json!({"required": true, "content": {JSON: {"schema": reference::<Q>(schemas)}}});
+                json!({"required": true, "content": {JSON: {"schema": add_request(schemas)}}});
         }
     }
     operation
@@ -164,7 +182,7 @@ pub(super) fn tokenize(method: &str, schemas: &mut Schemas) -> Value {
 
 pub(super) fn watch(_: &str, schemas: &mut Schemas) -> Value {
     json!({
-        "parameters": parameters::<WatchParams>("query"),
+        "parameters": parameters(&WatchParams::schema(), "query"),
         "responses": {"200": {
             "description": "Server-sent events. Each has its kind as name, and this as data",
             "content": {"text/event-stream": {"schema": reference::<v1::WatchResponse>(schemas)}},

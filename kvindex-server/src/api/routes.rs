@@ -7,6 +7,7 @@ use axum::extract::Request;
 use axum::http::{self, HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{MethodFilter, on};
+use futures_util::future::BoxFuture;
 use kvindex_net::RequestHandler;
 use std::sync::Arc;
 use tonic::Status;
@@ -139,14 +140,14 @@ impl Routes {
 }
 
 impl RequestHandler for Routes {
-    fn handle(&self, request: Request) -> impl Future<Output = Response> + Send {
+    fn handle(&self, request: Request) -> BoxFuture<'_, Response> {
         let api = &*self.api;
         let (method, grpc) = self.identify(&request);
-        observe(api, method, request, move |request| {
+        Box::pin(observe(api, method, request, move |request| {
             guard(api, method, request, move |request| {
                 self.route(method.spec, grpc, request)
             })
-        })
+        }))
     }
 }
 

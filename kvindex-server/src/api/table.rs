@@ -3,6 +3,7 @@
 
 use std::sync::LazyLock;
 
+use super::body::JsonBody;
 use super::call::CallKind::{
     Batch, Change, Description, Inspect, Metrics, Probe, Progress, Publish, Query, Report,
     Schedule, Watch,
@@ -44,21 +45,27 @@ fn queries() -> Vec<NativeCall> {
             .rpc("/kvindex.v1.QueryService/Match")
             .route("POST", "/v1/match")
             .large(&shapes::MATCH)
-            .json(|cx, request| async move { cx.api.find(&cx.caller, &request, cx.arrived).await }, None)
+            .json(
+                JsonBody,
+                |cx, request| async move { cx.api.find(&cx.caller, &request, cx.arrived).await },
+                None,
+            )
             .protobuf(
                 |cx, request| async move { cx.api.find_encoded(&cx.caller, &request, cx.arrived).await },
                 None,
             ),
         call("match_batch", Batch)
             .rpc("/kvindex.v1.QueryService/MatchBatch")
-            .route("POST", "/v1/match_batch")
             .large(&shapes::BATCH)
-            .both(|cx, request| async move { cx.api.find_batch(&cx.caller, &request, cx.arrived).await }),
+            .post("/v1/match_batch", |cx, request| async move {
+                cx.api.find_batch(&cx.caller, &request, cx.arrived).await
+            }),
         call("explain", Query)
             .rpc("/kvindex.v1.QueryService/Explain")
-            .route("POST", "/v1/explain")
             .large(&shapes::EXPLAIN)
-            .both(|cx, request| async move { cx.api.explain(&cx.caller, &request, cx.arrived).await }),
+            .post("/v1/explain", |cx, request| async move {
+                cx.api.explain(&cx.caller, &request, cx.arrived).await
+            }),
         call("tokenize", Query)
             .rpc("/kvindex.v1.QueryService/Tokenize")
             .route("POST", "/v1/tokenize")
@@ -67,20 +74,24 @@ fn queries() -> Vec<NativeCall> {
             .raw_http(http::tokenize, openapi::tokenize),
         call("list_workers", Query)
             .rpc("/kvindex.v1.QueryService/ListWorkers")
-            .route("GET", "/v1/workers")
-            .both(|cx, request| async move { cx.api.list_workers(&cx.caller, &request, cx.arrived).await }),
+            .get("/v1/workers", |cx, request| async move {
+                cx.api.list_workers(&cx.caller, &request, cx.arrived).await
+            }),
         call("hot_prefixes", Query)
             .rpc("/kvindex.v1.QueryService/HotPrefixes")
-            .route("GET", "/v1/hot")
-            .both(|cx, request| async move { cx.api.hot_prefixes(&cx.caller, &request, cx.arrived).await }),
+            .get("/v1/hot", |cx, request| async move {
+                cx.api.hot_prefixes(&cx.caller, &request, cx.arrived).await
+            }),
         call("hits", Query)
             .rpc("/kvindex.v1.QueryService/Hits")
-            .route("GET", "/v1/hits")
-            .both(|cx, request| async move { cx.api.hits(&cx.caller, &request, cx.arrived).await }),
+            .get("/v1/hits", |cx, request| async move {
+                cx.api.hits(&cx.caller, &request, cx.arrived).await
+            }),
         call("report_route", Report)
             .rpc("/kvindex.v1.QueryService/ReportRoute")
-            .route("POST", "/v1/report_route")
-            .both(|cx, request| async move { cx.api.report_route(&cx.caller, request).await }),
+            .post("/v1/report_route", |cx, request| async move {
+                cx.api.report_route(&cx.caller, request).await
+            }),
         call("watch", Watch)
             .rpc("/kvindex.v1.QueryService/Watch")
             .route("GET", "/v1/watch")
@@ -94,24 +105,24 @@ fn schedule() -> Vec<NativeCall> {
     vec![
         call("schedule", Schedule)
             .rpc("/kvindex.v1.ScheduleService/Schedule")
-            .route("POST", "/v1/schedule")
             .large(&shapes::SCHEDULE)
-            .both_counted_as(call_name, |cx, request| async move {
+            .post_counted_as("/v1/schedule", call_name, |cx, request| async move {
                 cx.api.schedule(&cx.caller, request, cx.arrived).await
             }),
         call("poll_decisions", Progress)
             .rpc("/kvindex.v1.ScheduleService/PollDecisions")
-            .route("POST", "/v1/poll_decisions")
-            .both(|cx, request| async move { cx.api.poll_decisions(&cx.caller, &request).await }),
+            .post("/v1/poll_decisions", |cx, request| async move {
+                cx.api.poll_decisions(&cx.caller, &request).await
+            }),
         call("report_progress", Progress)
             .rpc("/kvindex.v1.ScheduleService/ReportProgress")
-            .route("POST", "/v1/report_progress")
             .small(&shapes::PROGRESS)
-            .both(|cx, request| async move { cx.api.report_progress(&cx.caller, &request).await }),
+            .post("/v1/report_progress", |cx, request| async move {
+                cx.api.report_progress(&cx.caller, &request).await
+            }),
         call("schedule_status", Query)
             .rpc("/kvindex.v1.ScheduleService/ScheduleStatus")
-            .route("GET", "/v1/schedule")
-            .both(|cx, request| async move {
+            .get("/v1/schedule", |cx, request| async move {
                 cx.api
                     .schedule_status(&cx.caller, &request, cx.arrived)
                     .await
@@ -123,15 +134,15 @@ fn traffic() -> Vec<NativeCall> {
     vec![
         call("report_requests", Progress)
             .rpc("/kvindex.v1.TrafficService/ReportRequests")
-            .route("POST", "/v1/report_requests")
             .small(&shapes::REQUESTS)
-            .both(|cx, request| async move { cx.api.report_requests(&cx.caller, &request).await }),
+            .post("/v1/report_requests", |cx, request| async move {
+                cx.api.report_requests(&cx.caller, &request).await
+            }),
         call("traffic", Query)
             .rpc("/kvindex.v1.TrafficService/Traffic")
-            .route("GET", "/v1/traffic")
-            .both(
-                |cx, request| async move { cx.api.traffic(&cx.caller, &request, cx.arrived).await },
-            ),
+            .get("/v1/traffic", |cx, request| async move {
+                cx.api.traffic(&cx.caller, &request, cx.arrived).await
+            }),
     ]
 }
 
@@ -139,27 +150,32 @@ fn ingest() -> Vec<NativeCall> {
     vec![
         call("register", Change)
             .rpc("/kvindex.v1.IngestService/Register")
-            .route("POST", "/v1/workers")
             .small(&shapes::REGISTER)
-            .both(|cx, request| async move { cx.api.register(&cx.caller, request).await }),
+            .post("/v1/workers", |cx, request| async move {
+                cx.api.register(&cx.caller, request).await
+            }),
         // Ids may contain slashes.
         call("unregister", Change)
             .rpc("/kvindex.v1.IngestService/Unregister")
-            .route("DELETE", "/v1/workers/{*worker_id}")
-            .both(|cx, request| async move { cx.api.unregister(&cx.caller, request).await }),
+            .delete("/v1/workers/{*worker_id}", |cx, request| async move {
+                cx.api.unregister(&cx.caller, request).await
+            }),
         call("clear", Change)
             .rpc("/kvindex.v1.IngestService/Clear")
-            .route("POST", "/v1/clear")
-            .both(|cx, request| async move { cx.api.clear(&cx.caller, request).await }),
+            .post("/v1/clear", |cx, request| async move {
+                cx.api.clear(&cx.caller, request).await
+            }),
         call("drain", Change)
             .rpc("/kvindex.v1.IngestService/Drain")
-            .route("POST", "/v1/drain")
-            .both(|cx, request| async move { cx.api.drain(&cx.caller, request).await }),
+            .post("/v1/drain", |cx, request| async move {
+                cx.api.drain(&cx.caller, request).await
+            }),
         call("publish", Publish)
             .rpc("/kvindex.v1.IngestService/Publish")
-            .route("POST", "/v1/publish")
             .large(&shapes::PUBLISH)
-            .both(|cx, request| async move { cx.api.publish(&cx.caller, request).await }),
+            .post("/v1/publish", |cx, request| async move {
+                cx.api.publish(&cx.caller, request).await
+            }),
     ]
 }
 
@@ -167,20 +183,24 @@ fn cluster() -> Vec<NativeCall> {
     vec![
         call("cluster_status", Inspect)
             .rpc("/kvindex.v1.ClusterService/ClusterStatus")
-            .route("GET", "/v1/cluster")
-            .both(|cx, request| async move { cx.api.cluster_status(&cx.caller, request).await }),
+            .get("/v1/cluster", |cx, request| async move {
+                cx.api.cluster_status(&cx.caller, request).await
+            }),
         call("remove_node", Change)
             .rpc("/kvindex.v1.ClusterService/RemoveNode")
-            .route("POST", "/v1/cluster/remove_node")
-            .both(|cx, request| async move { cx.api.remove_node(&cx.caller, request).await }),
+            .post("/v1/cluster/remove_node", |cx, request| async move {
+                cx.api.remove_node(&cx.caller, request).await
+            }),
         call("set_voter", Change)
             .rpc("/kvindex.v1.ClusterService/SetVoter")
-            .route("POST", "/v1/cluster/set_voter")
-            .both(|cx, request| async move { cx.api.set_voter(&cx.caller, request).await }),
+            .post("/v1/cluster/set_voter", |cx, request| async move {
+                cx.api.set_voter(&cx.caller, request).await
+            }),
         call("hand_over", Change)
             .rpc("/kvindex.v1.ClusterService/HandOver")
-            .route("POST", "/v1/cluster/hand_over")
-            .both(|cx, request| async move { cx.api.hand_over(&cx.caller, request).await }),
+            .post("/v1/cluster/hand_over", |cx, request| async move {
+                cx.api.hand_over(&cx.caller, request).await
+            }),
     ]
 }
 

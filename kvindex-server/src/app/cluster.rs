@@ -182,18 +182,20 @@ async fn start_with_peers(
 ///
 /// # Errors
 /// Returns an error if the directory holds no data, is in use or is damaged.
-pub async fn read_data_dir(config: &Config) -> Result<Arc<KvIndex>, StartError> {
-    let node = Arc::new(Node::new(config, Metrics::new()));
-    let idle = Arc::new(Ingest::new(config.ingest.into())?);
-    let deps = cluster_deps(
-        &config.cluster,
-        NodeAddress::default(),
-        &node,
-        &idle,
-        Arc::new(NoPeers),
-    )?;
-    Cluster::new(deps).read_stored().await?;
-    Ok(node.index())
+pub fn read_data_dir(config: &Config) -> BoxFuture<'_, Result<Arc<KvIndex>, StartError>> {
+    Box::pin(async move {
+        let node = Arc::new(Node::new(config, Metrics::new()));
+        let idle = Arc::new(Ingest::new(config.ingest.into())?);
+        let deps = cluster_deps(
+            &config.cluster,
+            NodeAddress::default(),
+            &node,
+            &idle,
+            Arc::new(NoPeers),
+        )?;
+        Cluster::new(deps).read_stored().await?;
+        Ok(node.index())
+    })
 }
 
 fn peer_tls(

@@ -150,7 +150,7 @@ async fn serve_and_drain(
     live: LiveConfig,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let served = kvindex_net::serve(server, routes, stopping.clone());
+    let served = kvindex_net::serve(server, Arc::new(routes), stopping.clone());
     let drain_timeout = async {
         // An error means that the node was dropped, which is a stop too.
         let _ = stopping.wait_for(|stop| *stop).await;

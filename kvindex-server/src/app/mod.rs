@@ -5,7 +5,7 @@ mod cluster;
 mod listeners;
 mod unprotected;
 
-use std::future::Future;
+use futures_util::future::BoxFuture;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -107,38 +107,31 @@ impl TenantStreamLimits for Access {
 pub struct App;
 
 impl App {
-    /// Serves on `listeners` until `shutdown` resolves, then stops gracefully.
-    ///
-    /// # Errors
-    /// Returns an error if the node cannot start, or if it fails while it runs or stops.
-    pub async fn run(
-        config: Config,
-        listeners: impl Into<Listeners>,
-        shutdown: impl Future<Output = ()>,
-    ) -> Result<(), AppError> {
-        Ok(Self::start(config, listeners)
-            .await?
-            .run_until(shutdown)
-            .await?)
-    }
-
     /// Starts a node on bound listeners; it is serving when this returns. A node without a peer port is also ready
     /// then. Binds the metrics listener if it is configured but missing in `listeners`.
     ///
     /// # Errors
     /// Returns an error if the stored data cannot be read, an address cannot be bound, or another part cannot start.
-    pub async fn start(
+    pub fn start(
         config: Config,
-        listeners: impl Into<Listeners>,
-    ) -> Result<RunningApp, StartError> {
-        Self::start_with_engine_trust(config, listeners.into(), ServerTrust::AnyCertificate).await
+        listeners: Listeners,
+    ) -> BoxFuture<'static, Result<RunningApp, StartError>> {
+        Self::start_with_engine_trust(config, listeners, ServerTrust::AnyCertificate)
     }
 
     /// Like [`Self::start`], but the node's HTTP calls go only to the engines in `engine_trust`.
     ///
     /// # Errors
     /// Returns the errors of [`Self::start`].
-    pub async fn start_with_engine_trust(
+    pub fn start_with_engine_trust(
+        config: Config,
+        listeners: Listeners,
+        engine_trust: ServerTrust,
+    ) -> BoxFuture<'static, Result<RunningApp, StartError>> {
+        Box::pin(Self::start_parts(config, listeners, engine_trust))
+    }
+
+    async fn start_parts(
         config: Config,
         mut listeners: Listeners,
         engine_trust: ServerTrust,
@@ -179,6 +172,12 @@ impl App {
             listed.apply_once().await;
         }
         unprotected::warn(&config, local_addr, metrics_addr);
+        if !kvindex_os::CAN_SET_ACK_TIMEOUT {
+            tracing::warn!(
+                "cannot set a time limit for TCP acknowledgements on this system, so a client that vanishes can hold \
+                 its connection for minutes; use Linux in production"
+            );
+        }
         access.watch_file(&mut tasks);
         engines.watch_key_file(&mut tasks);
         tasks.spawn(
@@ -252,17 +251,6 @@ impl App {
     }
 }
 
-/// Reason why [`App::run`] failed.
-#[derive(Debug, thiserror::Error)]
-pub enum AppError {
-    /// The node could not start.
-    #[error(transparent)]
-    Start(#[from] StartError),
-    /// The node did not stop cleanly.
-    #[error(transparent)]
-    Stop(#[from] StopError),
-}
-
 /// A running node.
 #[derive(Debug)]
 pub struct RunningApp {
@@ -309,19 +297,24 @@ impl RunningApp {
     ///
     /// # Errors
     /// Returns an error if the node fails while it runs or stops.
-    pub async fn run_until(mut self, shutdown: impl Future<Output = ()>) -> Result<(), StopError> {
-        let failure = tokio::select! {
-            () = shutdown => return self.shutdown().await,
-            failure = self.failed() => failure,
-        };
-        let timeout = self.live.get().drain + STOP_TIMEOUT;
-        if tokio::time::timeout(timeout, self.shutdown())
-            .await
-            .is_err()
-        {
-            tracing::error!(?timeout, "graceful stop timed out; stopping at once");
-        }
-        Err(failure)
+    pub fn run_until(
+        mut self,
+        shutdown: BoxFuture<'_, ()>,
+    ) -> BoxFuture<'_, Result<(), StopError>> {
+        Box::pin(async move {
+            let failure = tokio::select! {
+                () = shutdown => return self.shutdown().await,
+                failure = self.failed() => failure,
+            };
+            let timeout = self.live.get().drain + STOP_TIMEOUT;
+            if tokio::time::timeout(timeout, self.shutdown())
+                .await
+                .is_err()
+            {
+                tracing::error!(?timeout, "graceful stop timed out; stopping at once");
+            }
+            Err(failure)
+        })
     }
 
     /// Resolves when a task or the cluster part has failed.
@@ -336,11 +329,13 @@ impl RunningApp {
     ///
     /// # Errors
     /// Returns an error if a task has failed.
-    pub async fn shutdown(mut self) -> Result<(), StopError> {
-        // Ingest still runs, so no event is lost while other nodes take over.
-        self.member.cluster.prepare_stop().await;
-        let stopped = self.tasks.stop().await;
-        Ok(stopped.and(self.member.shutdown().await)?)
+    pub fn shutdown(mut self) -> BoxFuture<'static, Result<(), StopError>> {
+        Box::pin(async move {
+            // Ingest still runs, so no event is lost while other nodes take over.
+            self.member.cluster.prepare_stop().await;
+            let stopped = self.tasks.stop().await;
+            Ok(stopped.and(self.member.shutdown().await)?)
+        })
     }
 }
 
@@ -358,10 +353,12 @@ mod tests {
         ];
         for (task, cause) in failing {
             let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-            let mut running = App::start(Config::defaults(), listener).await.unwrap();
+            let mut running = App::start(Config::defaults(), listener.into())
+                .await
+                .unwrap();
             running.tasks.spawn("example", task);
             let error = running
-                .run_until(std::future::pending())
+                .run_until(std::future::pending().boxed())
                 .await
                 .unwrap_err()
                 .to_string();

@@ -8,6 +8,7 @@
 //!
 //! So no node ever runs with the new members under the old id, and an interrupted recovery can be repeated.
 
+use futures_util::future::BoxFuture;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -102,58 +103,61 @@ impl Recovery {
     ///
     /// # Errors
     /// Returns an error if the directory is empty, in use, damaged or unreadable.
-    pub async fn prepare(path: &Path) -> Result<Self, RecoveryError> {
-        let storage = find_storage(path)?;
-        let logs = storage.logs().map_err(|error| storage_error(path, error))?;
-        // Read under the lock, because another recovery may have changed it.
-        let identity = read_identity(path)?.ok_or_else(|| damaged(path, "node.json is missing"))?;
-        let snapshots = storage
-            .snapshots()
-            .map_err(|error| storage_error(path, error))?;
-        let node = Arc::new(Node::new(&Config::defaults(), Metrics::new()));
-        let machine = Arc::new(NodeStateMachine::new(
-            Arc::clone(&node),
-            identity.shards,
-            SnapshotContent::Full,
-        ));
-        let replica = StoppedReplica::read(
-            identity.shards,
-            LogStore::start(logs),
-            snapshots,
-            Arc::clone(&machine) as _,
-        )
-        .await
-        .map_err(|error| match error {
-            StartError::Damaged(_) => damaged(path, error),
-            _ => unreadable(path, error),
-        })?;
-        let empty_shards = replica.empty_shards();
-        if empty_shards.len() == usize::from(identity.shards) {
-            return Err(RecoveryError::NoData(path.to_owned()));
-        }
-        let directory = machine.directory();
-        let listed = directory.get(identity.node);
-        // No peer address, because a new node that takes the old one would replace this node.
-        let address = NodeAddress {
-            peer: String::new(),
-            public: listed.map_or_else(String::new, |known| known.address.public.clone()),
-        };
-        let nodes = directory.nodes().map(|(id, _)| id);
-        let stats = node.stats();
-        let survivor = Survivor {
-            identity,
-            other_nodes: nodes.filter(|id| *id != identity.node).collect(),
-            was_removed: directory.was_removed(identity.node),
-            workers: stats.workers,
-            entries: stats.entries,
-            empty_shards,
-        };
-        Ok(Self {
-            path: path.to_owned(),
-            survivor,
-            replica,
-            address,
-            version: machine.version(),
+    pub fn prepare(path: &Path) -> BoxFuture<'_, Result<Self, RecoveryError>> {
+        Box::pin(async move {
+            let storage = find_storage(path)?;
+            let logs = storage.logs().map_err(|error| storage_error(path, error))?;
+            // Read under the lock, because another recovery may have changed it.
+            let identity =
+                read_identity(path)?.ok_or_else(|| damaged(path, "node.json is missing"))?;
+            let snapshots = storage
+                .snapshots()
+                .map_err(|error| storage_error(path, error))?;
+            let node = Arc::new(Node::new(&Config::defaults(), Metrics::new()));
+            let machine = Arc::new(NodeStateMachine::new(
+                Arc::clone(&node),
+                identity.shards,
+                SnapshotContent::Full,
+            ));
+            let replica = StoppedReplica::read(
+                identity.shards,
+                LogStore::start(logs),
+                snapshots,
+                Arc::clone(&machine) as _,
+            )
+            .await
+            .map_err(|error| match error {
+                StartError::Damaged(_) => damaged(path, error),
+                _ => unreadable(path, error),
+            })?;
+            let empty_shards = replica.empty_shards();
+            if empty_shards.len() == usize::from(identity.shards) {
+                return Err(RecoveryError::NoData(path.to_owned()));
+            }
+            let directory = machine.directory();
+            let listed = directory.get(identity.node);
+            // No peer address, because a new node that takes the old one would replace this node.
+            let address = NodeAddress {
+                peer: String::new(),
+                public: listed.map_or_else(String::new, |known| known.address.public.clone()),
+            };
+            let nodes = directory.nodes().map(|(id, _)| id);
+            let stats = node.stats();
+            let survivor = Survivor {
+                identity,
+                other_nodes: nodes.filter(|id| *id != identity.node).collect(),
+                was_removed: directory.was_removed(identity.node),
+                workers: stats.workers,
+                entries: stats.entries,
+                empty_shards,
+            };
+            Ok(Self {
+                path: path.to_owned(),
+                survivor,
+                replica,
+                address,
+                version: machine.version(),
+            })
         })
     }
 
@@ -167,31 +171,33 @@ impl Recovery {
     ///
     /// # Errors
     /// Returns an error if a write fails. The recovery can then be repeated.
-    pub async fn finish(mut self) -> Result<ClusterId, RecoveryError> {
-        let path = &self.path;
-        let old = self.survivor.identity;
-        let random = getrandom::u64().map_err(|error| unfinished(path, error))?;
-        let cluster = old.cluster.successor(random);
-        let change = DirectoryChange::Recover {
-            node: old.node,
-            address: self.address.clone(),
-            last_id: self.replica.highest_node().max(old.node),
-            version: self.version,
-        };
-        let command = ShardCommand::Host(HostCommand::Directory(change).to_bytes());
-        identity::store_recovering(path, old).map_err(|error| unfinished(path, error))?;
-        self.replica
-            .make_only_member(old.node, &self.address, DIRECTORY_SHARD, command)
-            .await
-            .map_err(|error| unfinished(path, error))?;
-        // All of the log was readable, and entries that it lacks are part of the accepted loss.
-        delete_damage_note(path).map_err(|error| unfinished(path, error))?;
-        let record = NodeRecord {
-            identity: NodeIdentity { cluster, ..old },
-            founders: Default::default(),
-        };
-        identity::store(path, &record).map_err(|error| unfinished(path, error))?;
-        Ok(cluster)
+    pub fn finish(mut self) -> BoxFuture<'static, Result<ClusterId, RecoveryError>> {
+        Box::pin(async move {
+            let path = &self.path;
+            let old = self.survivor.identity;
+            let random = getrandom::u64().map_err(|error| unfinished(path, error))?;
+            let cluster = old.cluster.successor(random);
+            let change = DirectoryChange::Recover {
+                node: old.node,
+                address: self.address.clone(),
+                last_id: self.replica.highest_node().max(old.node),
+                version: self.version,
+            };
+            let command = ShardCommand::Host(HostCommand::Directory(change).to_bytes());
+            identity::store_recovering(path, old).map_err(|error| unfinished(path, error))?;
+            self.replica
+                .make_only_member(old.node, &self.address, DIRECTORY_SHARD, command)
+                .await
+                .map_err(|error| unfinished(path, error))?;
+            // All of the log was readable, and entries that it lacks are part of the accepted loss.
+            delete_damage_note(path).map_err(|error| unfinished(path, error))?;
+            let record = NodeRecord {
+                identity: NodeIdentity { cluster, ..old },
+                founders: Default::default(),
+            };
+            identity::store(path, &record).map_err(|error| unfinished(path, error))?;
+            Ok(cluster)
+        })
     }
 }
 

@@ -56,46 +56,50 @@ impl Default for PeerListener {
 
 /// Serves peers on `listener` until `stopping` is true or its sender is dropped. Open calls then have two seconds to
 /// end.
-pub async fn serve_peers(
+pub fn serve_peers(
     listener: TcpListener,
     options: PeerListener,
     handler: Arc<dyn PeerHandler>,
     mut stopping: watch::Receiver<bool>,
-) {
-    let server = Server {
-        listener,
-        remote: Remote::Peer,
-        limiter: ConnectionLimiter::new("peer", options.max_connections, options.metrics),
-        tls_mode: options.tls.map_or(TlsMode::Plaintext, TlsMode::Peer),
-        timeouts: Timeouts::default(),
-    };
-    let (_serving, ended) = watch::channel(());
-    let service = PeerServer::new(PeerService {
-        handler,
-        ended,
-        permits: Arc::new(Semaphore::new(MAX_CALLS)),
+) -> BoxFuture<'static, ()> {
+    Box::pin(async move {
+        let server = Server {
+            listener,
+            remote: Remote::Peer,
+            limiter: ConnectionLimiter::new("peer", options.max_connections, options.metrics),
+            tls_mode: options.tls.map_or(TlsMode::Plaintext, TlsMode::Peer),
+            timeouts: Timeouts::default(),
+        };
+        let (_serving, ended) = watch::channel(());
+        let service = PeerServer::new(PeerService {
+            handler,
+            ended,
+            permits: Arc::new(Semaphore::new(MAX_CALLS)),
+        })
+        .max_decoding_message_size(MAX_MESSAGE)
+        .max_encoding_message_size(MAX_MESSAGE);
+        let served = kvindex_net::serve(server, Arc::new(PeerRoutes(service)), stopping.clone());
+        let grace = async {
+            let _ = stopping.wait_for(|stop| *stop).await;
+            tokio::time::sleep(SHUTDOWN_GRACE).await;
+        };
+        tokio::select! {
+            () = served => {}
+            () = grace => tracing::warn!("shutdown timeout reached; closed open peer calls"),
+        }
     })
-    .max_decoding_message_size(MAX_MESSAGE)
-    .max_encoding_message_size(MAX_MESSAGE);
-    let served = kvindex_net::serve(server, PeerRoutes(service), stopping.clone());
-    let grace = async {
-        let _ = stopping.wait_for(|stop| *stop).await;
-        tokio::time::sleep(SHUTDOWN_GRACE).await;
-    };
-    tokio::select! {
-        () = served => {}
-        () = grace => tracing::warn!("shutdown timeout reached; closed open peer calls"),
-    }
 }
 
 struct PeerRoutes(PeerServer<PeerService>);
 
 impl RequestHandler for PeerRoutes {
-    async fn handle(&self, request: http::Request<Body>) -> http::Response<Body> {
-        // TLS has authenticated the peer, if anything does.
-        kvindex_net::mark_authorized(request.extensions());
-        let Ok(response) = self.0.clone().oneshot(request).await;
-        response.map(Body::new)
+    fn handle(&self, request: http::Request<Body>) -> BoxFuture<'_, http::Response<Body>> {
+        Box::pin(async move {
+            // TLS has authenticated the peer, if anything does.
+            kvindex_net::mark_authorized(request.extensions());
+            let Ok(response) = self.0.clone().oneshot(request).await;
+            response.map(Body::new)
+        })
     }
 }
 

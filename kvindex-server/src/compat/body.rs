@@ -4,6 +4,7 @@ use axum::http::StatusCode;
 use kvindex_core::limits::MAX_PROMPT_TOKENS;
 use kvindex_proto::v1;
 use rmp::Marker;
+use rmp_serde::decode::ReadReader;
 use serde::de::{DeserializeOwned, IgnoredAny, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_path_to_error::{Path, Segment, Track};
@@ -19,6 +20,8 @@ use crate::config::ApiLimits;
 
 /// Maximum nesting of lists and maps. No valid request has more than two levels.
 const MAX_DEPTH: usize = 16;
+
+const TRAILING_BYTES: &str = "more bytes follow the object";
 
 /// A request's body.
 #[derive(Debug, Clone, Copy)]
@@ -48,64 +51,94 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for WithUnknown<T> {
 }
 
 impl DialectBody<'_> {
-    /// Parses the body. Only the conductor refuses unknown fields.
+    /// Parses a body of Mooncake's API. Only the conductor refuses unknown fields.
     pub(super) fn parse<T: DeserializeOwned>(self) -> Result<T, Refusal> {
+        if !self.wire.is_conductor() {
+            return self.parse_json();
+        }
+        self.check_limits()?;
+        match self.decode() {
+            Ok(WithUnknown(body, None)) => Ok(body),
+            Ok(WithUnknown(_, Some(name))) => Err(Refusal::unknown_field(&name)),
+            Err(message) => Err(self.explain(&message, Self::error_path::<T>)),
+        }
+    }
+
+    /// Parses a JSON body, and ignores unknown fields. Unlike [`Self::parse`], it compiles no MessagePack decoder for
+    /// `T`.
+    pub(super) fn parse_json<T: DeserializeOwned>(self) -> Result<T, Refusal> {
+        self.check_limits()?;
+        self.decode_json()
+            .map_err(|message| self.explain(&message, Self::json_error_path::<T>))
+    }
+
+    fn check_limits(self) -> Result<(), Refusal> {
         if self.wire != WireFormat::MsgPack {
             check_json(self.bytes, self.limits)?;
         }
         if self.bytes.len() > MAX_STRING_BYTES {
-            self.decode::<ShortStrings>(None)
-                .map_err(|message| self.explain::<ShortStrings>(&message))?;
+            self.decode::<ShortStrings>()
+                .map_err(|message| self.explain(&message, Self::error_path::<ShortStrings>))?;
         }
-        let parsed = if self.wire.is_conductor() {
-            self.decode(None)
-        } else {
-            self.decode(None).map(|body| WithUnknown(body, None))
-        };
-        match parsed {
-            Ok(WithUnknown(body, None)) => Ok(body),
-            Ok(WithUnknown(_, Some(name))) => Err(Refusal::unknown_field(&name)),
-            Err(message) => Err(self.explain::<T>(&message)),
-        }
+        Ok(())
     }
 
-    /// Tracking the path of an error makes parsing slower, so it is done in a second pass.
-    fn decode<T: DeserializeOwned>(self, track: Option<&mut Track>) -> Result<T, String> {
-        // serde accepts an array as the values of a struct's fields.
-        if !self.is_object() {
-            return Err("the body must be an object".into());
+    fn decode<T: DeserializeOwned>(self) -> Result<T, String> {
+        if self.wire != WireFormat::MsgPack {
+            return self.decode_json();
         }
-        let (body, has_ended) = if self.wire == WireFormat::MsgPack {
-            let mut msgpack = rmp_serde::Deserializer::new(Cursor::new(self.bytes));
-            msgpack.set_max_depth(MAX_DEPTH);
-            (
-                deserialize(&mut msgpack, track)?,
-                msgpack.position() == self.bytes.len() as u64,
+        self.check_object()?;
+        let mut msgpack = self.msgpack();
+        let body = T::deserialize(&mut msgpack).map_err(|error| error.to_string())?;
+        if msgpack.position() != self.bytes.len() as u64 {
+            return Err(TRAILING_BYTES.into());
+        }
+        Ok(body)
+    }
+
+    fn decode_json<T: DeserializeOwned>(self) -> Result<T, String> {
+        self.check_object()?;
+        let mut json = serde_json::Deserializer::from_slice(self.bytes);
+        let body = T::deserialize(&mut json).map_err(|error| error.to_string())?;
+        json.end().map_err(|_| TRAILING_BYTES)?;
+        Ok(body)
+    }
+
+    /// serde accepts an array as the values of a struct's fields, so this is checked first.
+    fn check_object(self) -> Result<(), &'static str> {
+        let is_object = if self.wire == WireFormat::MsgPack {
+            let marker = self.bytes.first().copied().map(Marker::from_u8);
+            matches!(
+                marker,
+                Some(Marker::FixMap(_) | Marker::Map16 | Marker::Map32)
             )
         } else {
-            let mut json = serde_json::Deserializer::from_slice(self.bytes);
-            (deserialize(&mut json, track)?, json.end().is_ok())
+            self.bytes.trim_ascii_start().starts_with(b"{")
         };
-        if has_ended {
-            Ok(body)
+        is_object.then_some(()).ok_or("the body must be an object")
+    }
+
+    fn msgpack(&self) -> rmp_serde::Deserializer<ReadReader<Cursor<&[u8]>>> {
+        let mut msgpack = rmp_serde::Deserializer::new(Cursor::new(self.bytes));
+        msgpack.set_max_depth(MAX_DEPTH);
+        msgpack
+    }
+
+    /// Parses the body as a `T` again, and returns where that fails. Tracking the path would slow down the first pass.
+    fn error_path<T: DeserializeOwned>(self) -> Path {
+        if self.wire == WireFormat::MsgPack {
+            track_error::<T>(&mut self.msgpack())
         } else {
-            Err("more bytes follow the object".into())
+            self.json_error_path::<T>()
         }
     }
 
-    fn is_object(self) -> bool {
-        if self.wire != WireFormat::MsgPack {
-            return self.bytes.trim_ascii_start().starts_with(b"{");
-        }
-        let marker = self.bytes.first().copied().map(Marker::from_u8);
-        matches!(
-            marker,
-            Some(Marker::FixMap(_) | Marker::Map16 | Marker::Map32)
-        )
+    fn json_error_path<T: DeserializeOwned>(self) -> Path {
+        track_error::<T>(&mut serde_json::Deserializer::from_slice(self.bytes))
     }
 
-    /// Returns the refusal for a body that is no `T`.
-    fn explain<T: DeserializeOwned>(self, message: &str) -> Refusal {
+    /// Returns the refusal for a body whose parsing has failed with `message`.
+    fn explain(self, message: &str, error_path: fn(Self) -> Path) -> Refusal {
         let malformed = |message: &str| {
             let is_msgpack = self.wire == WireFormat::MsgPack;
             let (reason, name) = if is_msgpack {
@@ -119,25 +152,17 @@ impl DialectBody<'_> {
                 format!("Invalid {name}: {message}"),
             )
         };
-        if let Err(message) = self.decode::<IgnoredAny>(None) {
+        if let Err(message) = self.decode::<IgnoredAny>() {
             return malformed(&message);
         }
-        let mut track = Track::new();
-        // Fails as before, and records where.
-        let _ = self.decode::<T>(Some(&mut track));
-        field_refusal(&track.path(), message).unwrap_or_else(|| malformed(message))
+        field_refusal(&error_path(self), message).unwrap_or_else(|| malformed(message))
     }
 }
 
-fn deserialize<'de, T: Deserialize<'de>>(
-    from: impl Deserializer<'de>,
-    track: Option<&mut Track>,
-) -> Result<T, String> {
-    let body = match track {
-        Some(track) => T::deserialize(serde_path_to_error::Deserializer::new(from, track)),
-        None => T::deserialize(from),
-    };
-    body.map_err(|error| error.to_string())
+fn track_error<'de, T: Deserialize<'de>>(from: impl Deserializer<'de>) -> Path {
+    let mut track = Track::new();
+    let _ = T::deserialize(serde_path_to_error::Deserializer::new(from, &mut track));
+    track.path()
 }
 
 /// Returns `None` if the error is about no field. serde tells the kind of an error only in its text.

@@ -172,7 +172,7 @@ impl DynamoQuery {
             cache_salt,
             token_ids,
             block_hashes,
-        } = body.parse()?;
+        } = body.parse_json()?;
         let tenant = routing_group.unwrap_or_default();
         // Error messages repeat these names.
         for (field, name) in [

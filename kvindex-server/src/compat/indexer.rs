@@ -227,11 +227,11 @@ async fn change_rank(
     let headers = HeaderMap::new();
     Ok(match (wire, change) {
         (WireFormat::Dynamo, RankChange::Register) => {
-            dynamo::register(ctx, body.parse()?).await?;
+            dynamo::register(ctx, body.parse_json()?).await?;
             wire.answer(StatusCode::CREATED, headers, &json!({"status": "ok"}))
         }
         (WireFormat::Dynamo, RankChange::Unregister) => {
-            dynamo::unregister(ctx, body.parse()?).await?;
+            dynamo::unregister(ctx, body.parse_json()?).await?;
             wire.answer(StatusCode::OK, headers, &json!({"status": "ok"}))
         }
         (_, RankChange::Register) => wire.answer(

@@ -1,7 +1,5 @@
 //! Loads the configuration from file, environment and flags, and records the origin of every value.
 
-use figment::Figment;
-use figment::providers::{Format, Toml};
 use serde::Deserialize;
 use serde_json::{Map, Value};
 use std::collections::BTreeMap;
@@ -12,7 +10,7 @@ use super::keys::{Flags, Key, Section, Shown};
 use super::limits::{INDEX_CAP, WORKER_LIMIT};
 use super::memory::MemoryLimit;
 use super::pools::RawPool;
-use super::{Config, ConfigError, LoadedConfig, Setting};
+use super::{Config, ConfigError, LoadedConfig, Setting, parse_toml};
 use kvindex_engines::workers::RawWorker;
 
 /// Prefix of kvindex's environment variables.
@@ -103,13 +101,12 @@ impl Reader {
             #[serde(default)]
             pools: Vec<RawPool>,
         }
-        let malformed = |error: figment::Error| ConfigError::Malformed {
+        let malformed = |error| ConfigError::Malformed {
             file: file.clone(),
-            error: error.into(),
+            error,
         };
-        let figment = Figment::from(Toml::string(text));
-        let FileOnly { workers, pools } = figment.extract().map_err(malformed)?;
-        let sections: Map<String, Value> = figment.extract().map_err(malformed)?;
+        let FileOnly { workers, pools } = parse_toml(text).map_err(malformed)?;
+        let sections: Map<String, Value> = parse_toml(text).map_err(malformed)?;
         let mut reader = Self {
             written: BTreeMap::new(),
             workers,

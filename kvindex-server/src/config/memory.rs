@@ -1,8 +1,7 @@
 //! Finds the memory that this process may use: that of the machine, or its limit in cgroups v1 or v2. The defaults of
 //! `limits.max_index` and `the ingest budget` follow from it.
 
-use std::fs;
-use std::path::{Component, Path, PathBuf};
+use std::path::PathBuf;
 
 use super::ClusterConfig;
 use super::forms::size;
@@ -19,9 +18,6 @@ const PEAK_FACTOR_IN_MEMORY: u64 = 4;
 /// Divisor of the memory limit that gives the default size of the event backlog.
 const BACKLOG_DIVISOR: u64 = 8;
 
-/// cgroups v1 report a number near 2^63 if there is no limit.
-const NO_LIMIT: u64 = 1 << 60;
-
 /// The memory that a process may use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemoryLimit {
@@ -35,7 +31,11 @@ impl MemoryLimit {
     /// Returns the lowest limit that applies to this process.
     #[must_use]
     pub fn of_this_process() -> Self {
-        Self::lowest(physical_memory(), Self::of_control_group(Path::new("/")))
+        let control_group = kvindex_os::control_group_limit().map(|limit| Self {
+            bytes: limit.bytes,
+            file: Some(limit.file),
+        });
+        Self::lowest(kvindex_os::physical_memory(), control_group)
     }
 
     /// Returns the name of the limit's source, for messages.
@@ -54,19 +54,6 @@ impl MemoryLimit {
                 bytes: physical,
                 file: None,
             })
-    }
-
-    fn of_control_group(root: &Path) -> Option<Self> {
-        let groups = fs::read_to_string(root.join("proc/self/cgroup")).ok()?;
-        let files = groups.lines().flat_map(|line| limit_files(root, line));
-        let limit = |file: PathBuf| {
-            let bytes = fs::read_to_string(&file).ok()?.trim().parse().ok()?;
-            (bytes < NO_LIMIT).then_some(Self {
-                bytes,
-                file: Some(file),
-            })
-        };
-        files.filter_map(limit).min_by_key(|limit| limit.bytes)
     }
 
     /// Returns the maximum index size for this limit.
@@ -101,72 +88,10 @@ fn peak_factor(cluster: &ClusterConfig) -> u64 {
     }
 }
 
-/// Returns the memory of the machine in bytes.
-fn physical_memory() -> u64 {
-    let info = rustix::system::sysinfo();
-    // The types of the fields differ between systems.
-    #[allow(clippy::unnecessary_cast)]
-    (info.totalram as u64).saturating_mul(u64::from(info.mem_unit))
-}
-
-/// Returns the files that may contain a limit, for a line of `/proc/self/cgroup`: `0::/path` for v2, `4:memory:/path`
-/// for v1. In a container the path may be the host's and not exist there; the limit is then found in the mounted group.
-fn limit_files(root: &Path, line: &str) -> Vec<PathBuf> {
-    let mut parts = line.splitn(3, ':').skip(1);
-    let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else {
-        return Vec::new();
-    };
-    let (mount, names): (_, &[&str]) = match controllers {
-        "" => (root.join("sys/fs/cgroup"), &["memory.max", "memory.high"]),
-        some if some.split(',').any(|name| name == "memory") => (
-            root.join("sys/fs/cgroup/memory"),
-            &["memory.limit_in_bytes"],
-        ),
-        _ => return Vec::new(),
-    };
-    let mut folder = mount;
-    let mut folders = vec![folder.clone()];
-    for component in Path::new(path).components() {
-        if let Component::Normal(name) = component {
-            folder.push(name);
-            folders.push(folder.clone());
-        }
-    }
-    folders
-        .iter()
-        .flat_map(|folder| names.iter().map(|name| folder.join(name)))
-        .collect()
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use figment::Jail;
-
-    /// Returns the limit found in a file system with these files.
-    #[allow(clippy::result_large_err)]
-    fn limit(files: &[(&str, &str)]) -> Option<(u64, String)> {
-        let mut found = None;
-        Jail::expect_with(|jail| {
-            for (file, text) in files {
-                fs::create_dir_all(jail.directory().join(file).parent().unwrap()).unwrap();
-                fs::write(jail.directory().join(file), text).unwrap();
-            }
-            let limit = MemoryLimit::of_control_group(jail.directory());
-            found = limit.map(|limit| {
-                let file = limit
-                    .file
-                    .as_ref()
-                    .unwrap()
-                    .strip_prefix(jail.directory())
-                    .unwrap();
-                (limit.bytes, file.display().to_string())
-            });
-            Ok(())
-        });
-        found
-    }
 
     #[test]
     fn index_share_reserves_memory_for_the_process() {
@@ -201,69 +126,5 @@ mod tests {
         assert_eq!(MemoryLimit::lowest(8, None), physical);
         assert_eq!(MemoryLimit::lowest(8, Some(group(9))), physical);
         assert_eq!(MemoryLimit::lowest(8, Some(group(7))), group(7));
-    }
-
-    #[test]
-    fn v2_uses_the_lowest_limit_of_group_and_parents() {
-        let pod = "sys/fs/cgroup/kubepods/pod1/memory.max";
-        let own = ("proc/self/cgroup", "0::/kubepods/pod1/c1\n");
-        let c1 = "sys/fs/cgroup/kubepods/pod1/c1/memory.max";
-        assert_eq!(
-            limit(&[own, (pod, "2000\n"), (c1, "3000\n")]),
-            Some((2000, pod.into()))
-        );
-        assert_eq!(
-            limit(&[own, (pod, "max\n"), (c1, "3000\n")]),
-            Some((3000, c1.into()))
-        );
-        assert_eq!(limit(&[own, (pod, "max\n"), (c1, "max\n")]), None);
-        let high = "sys/fs/cgroup/kubepods/pod1/c1/memory.high";
-        assert_eq!(
-            limit(&[own, (c1, "3000\n"), (high, "2500\n")]),
-            Some((2500, high.into()))
-        );
-    }
-
-    #[test]
-    fn v2_reads_the_root_group_in_a_container() {
-        let max = "sys/fs/cgroup/memory.max";
-        assert_eq!(
-            limit(&[("proc/self/cgroup", "0::/\n"), (max, "536870912\n")]),
-            Some((536_870_912, max.into()))
-        );
-        assert_eq!(
-            limit(&[("proc/self/cgroup", "0::/../..\n"), (max, "7\n")]),
-            Some((7, max.into()))
-        );
-    }
-
-    #[test]
-    fn v1_reads_the_mounted_and_the_host_path() {
-        let groups = (
-            "proc/self/cgroup",
-            "5:cpu,cpuacct:/a\n4:memory:/docker/abc\n0::/\n",
-        );
-        let mounted = "sys/fs/cgroup/memory/memory.limit_in_bytes";
-        let own = "sys/fs/cgroup/memory/docker/abc/memory.limit_in_bytes";
-        assert_eq!(
-            limit(&[groups, (mounted, "4096\n")]),
-            Some((4096, mounted.into()))
-        );
-        let none = "9223372036854771712\n";
-        assert_eq!(
-            limit(&[groups, (mounted, none), (own, "8192\n")]),
-            Some((8192, own.into()))
-        );
-        assert_eq!(limit(&[groups, (mounted, none)]), None);
-    }
-
-    #[test]
-    fn missing_or_invalid_groups_mean_no_limit() {
-        assert_eq!(limit(&[]), None);
-        let max = ("sys/fs/cgroup/memory.max", "12x");
-        assert_eq!(
-            limit(&[("proc/self/cgroup", "0\nnonsense\n0::/\n"), max]),
-            None
-        );
     }
 }

@@ -19,6 +19,7 @@ mod memory;
 mod pools;
 mod server;
 mod tls;
+mod toml_file;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write;
@@ -47,6 +48,8 @@ pub use pools::PoolConfig;
 pub(crate) use pools::{HASH_PLACEHOLDER, PoolKeyForm, PoolKeys};
 pub use server::{LogConfig, LogFormat, NetConfig};
 pub use tls::{PeerTlsConfig, PublicTlsConfig, TlsConfig};
+pub use toml_file::TomlError;
+pub(crate) use toml_file::parse_toml;
 
 section! {
     /// A checked configuration.
@@ -166,7 +169,7 @@ pub enum ConfigError {
         /// The file.
         file: String,
         /// What is invalid.
-        error: Box<figment::Error>,
+        error: TomlError,
     },
     /// An unknown key, or a key in the wrong section.
     #[error(

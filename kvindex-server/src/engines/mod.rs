@@ -12,6 +12,7 @@ mod turns;
 use arc_swap::ArcSwap;
 use axum::http::{HeaderMap, HeaderValue, header};
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use kvindex_core::EngineKind;
 use kvindex_engines::{
     AskedEngine, DescribeError, DetokenizeError, EngineAddress, EngineClient, EngineDescription,
@@ -232,18 +233,20 @@ impl Engines {
     ///
     /// # Errors
     /// Returns an error with the remedy if the engine does not tell what the definition needs.
-    pub async fn complete(
-        &self,
-        worker: &WorkerDefinition,
-        registered: Option<&WorkerDefinition>,
-    ) -> Result<WorkerDefinition, FieldError> {
-        let completed = self.ask_and_complete(worker, registered).await;
-        completed.map_err(|error| match error {
-            CompletionError::NotDescribed { address, reason } => {
-                let message = format!("{address}: {reason}, or give --model and --endpoint");
-                FieldError::new("address", message)
-            }
-            CompletionError::Unusable(error) => error,
+    pub fn complete<'a>(
+        &'a self,
+        worker: &'a WorkerDefinition,
+        registered: Option<&'a WorkerDefinition>,
+    ) -> BoxFuture<'a, Result<WorkerDefinition, FieldError>> {
+        Box::pin(async move {
+            let completed = self.ask_and_complete(worker, registered).await;
+            completed.map_err(|error| match error {
+                CompletionError::NotDescribed { address, reason } => {
+                    let message = format!("{address}: {reason}, or give --model and --endpoint");
+                    FieldError::new("address", message)
+                }
+                CompletionError::Unusable(error) => error,
+            })
         })
     }
 

@@ -3,6 +3,7 @@
 //! The first block is hashed with all common settings, and the master's keys are searched for these hashes. The hash
 //! that occurs shows algorithm, seed and block size. The text around it shows the key form.
 
+use futures_util::future::BoxFuture;
 use kvindex_core::Query;
 use kvindex_core::internal::mirror::{Digest, HashProfile};
 use kvindex_net::ConnectionBudget;
@@ -60,41 +61,48 @@ pub async fn check_master(pool: &PoolConfig) -> Result<(), String> {
 ///
 /// # Errors
 /// Returns an error if the prompt is shorter than a block, or if no master answers.
-pub async fn check(pool: &PoolConfig, tokens: &[u32], max_keys: u64) -> Result<PoolCheck, String> {
-    let too_short = || {
-        format!(
-            "the prompt has {} tokens; it must fill a block of {}",
-            tokens.len(),
-            pool.block_size
-        )
-    };
-    let digest = first_digest(&pool.hash_profile, pool.block_size, tokens).ok_or_else(too_short)?;
-    let expected: Vec<String> = keys_of(&digest, &pool.keys.expand()).collect();
-    let master = Master::leader(&pool.masters, &ConnectionBudget::default()).await?;
-    let key_count = master.key_count().await?;
-    let searched = key_count <= max_keys;
-    let (found, differences) = if searched {
-        search(
-            pool,
-            tokens,
-            &String::from_utf8_lossy(&master.all_keys(key_count).await?),
-        )
-        .unwrap_or_default()
-    } else {
-        let located = expected.iter().zip(master.locate(&expected).await?);
-        (
-            located
-                .filter_map(|(key, hosts)| hosts.map(|_| key.clone()))
-                .collect(),
-            Vec::new(),
-        )
-    };
-    Ok(PoolCheck {
-        key_count,
-        searched,
-        expected,
-        found,
-        differences,
+pub fn check<'a>(
+    pool: &'a PoolConfig,
+    tokens: &'a [u32],
+    max_keys: u64,
+) -> BoxFuture<'a, Result<PoolCheck, String>> {
+    Box::pin(async move {
+        let too_short = || {
+            format!(
+                "the prompt has {} tokens; it must fill a block of {}",
+                tokens.len(),
+                pool.block_size
+            )
+        };
+        let digest =
+            first_digest(&pool.hash_profile, pool.block_size, tokens).ok_or_else(too_short)?;
+        let expected: Vec<String> = keys_of(&digest, &pool.keys.expand()).collect();
+        let master = Master::leader(&pool.masters, &ConnectionBudget::default()).await?;
+        let key_count = master.key_count().await?;
+        let searched = key_count <= max_keys;
+        let (found, differences) = if searched {
+            search(
+                pool,
+                tokens,
+                &String::from_utf8_lossy(&master.all_keys(key_count).await?),
+            )
+            .unwrap_or_default()
+        } else {
+            let located = expected.iter().zip(master.locate(&expected).await?);
+            (
+                located
+                    .filter_map(|(key, hosts)| hosts.map(|_| key.clone()))
+                    .collect(),
+                Vec::new(),
+            )
+        };
+        Ok(PoolCheck {
+            key_count,
+            searched,
+            expected,
+            found,
+            differences,
+        })
     })
 }
 

@@ -7,6 +7,7 @@ mod kubernetes;
 mod machine;
 mod network;
 
+use futures_util::future::BoxFuture;
 use std::path::Path;
 
 use crate::config::{Config, ConfigError, Flags};
@@ -15,27 +16,29 @@ pub use finding::{CheckStatus, Finding};
 
 /// Checks the configuration that `file`, the environment and `flags` give, then the machine and the services that it
 /// names. Leaves nothing changed. Takes seconds if a service does not respond.
-pub async fn check(file: Option<&Path>, flags: &Flags) -> Vec<Finding> {
-    let mut findings = Vec::new();
-    let Some(config) = configuration(file, flags, &mut findings) else {
-        return findings;
-    };
-    files::check(&config, &mut findings);
-    machine::check(&config, &mut findings).await;
-    network::check(&config, &mut findings).await;
-    kubernetes::check(&config.discovery, &mut findings).await;
-    engines::check(&config, &mut findings).await;
-    for pool in &config.pools {
-        findings.push(match check_master(pool).await {
-            Ok(()) => Finding::ok("pools", format!("pool {}: the master responds", pool.id)),
-            Err(error) => Finding::failed(
-                "pools",
-                format!("pool {}: {error}", pool.id),
-                "start the master, or correct `masters` in its [[pools]]",
-            ),
-        });
-    }
-    findings
+pub fn check<'a>(file: Option<&'a Path>, flags: &'a Flags) -> BoxFuture<'a, Vec<Finding>> {
+    Box::pin(async move {
+        let mut findings = Vec::new();
+        let Some(config) = configuration(file, flags, &mut findings) else {
+            return findings;
+        };
+        files::check(&config, &mut findings);
+        machine::check(&config, &mut findings).await;
+        network::check(&config, &mut findings).await;
+        kubernetes::check(&config.discovery, &mut findings).await;
+        engines::check(&config, &mut findings).await;
+        for pool in &config.pools {
+            findings.push(match check_master(pool).await {
+                Ok(()) => Finding::ok("pools", format!("pool {}: the master responds", pool.id)),
+                Err(error) => Finding::failed(
+                    "pools",
+                    format!("pool {}: {error}", pool.id),
+                    "start the master, or correct `masters` in its [[pools]]",
+                ),
+            });
+        }
+        findings
+    })
 }
 
 /// Loads the configuration that `serve` would use. Without it the machine cannot be checked.

@@ -86,13 +86,13 @@ fn no_crate_has_two_types_with_one_name() {
         "kvindex-client",
         "kvindex-cli",
         "kvindex-gateway",
-        "crates/engines",
         "kvindex-ingest",
-        "crates/kubernetes",
         "kvindex-demo",
+        "kvindex-scheduler",
+        "crates/engines",
+        "crates/kubernetes",
         "crates/net",
         "crates/resilience",
-        "kvindex-scheduler",
     ] {
         let mut types = BTreeMap::new();
         read_types(

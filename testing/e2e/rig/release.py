@@ -1,4 +1,4 @@
-"""Makes the files of a release from the tests' build, because an optimised build takes half an hour."""
+"""Makes the files of a release from the tests' build, because an optimised build would add a quarter of an hour."""
 
 import os
 import platform

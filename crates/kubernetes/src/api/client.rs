@@ -1,5 +1,6 @@
 //! Connects to the API server, with a kubeconfig or from inside a cluster, and translates its errors.
 
+use futures_util::future::BoxFuture;
 use std::io;
 use std::path::Path;
 use std::time::Duration;
@@ -96,35 +97,38 @@ impl KubeClient {
 
 /// Creates a client for the API server given by [`DiscoveryConfig::kubeconfig`], or else by KUBECONFIG, the user's kubeconfig or
 /// the cluster around this process. Without `discovery.namespace`, the namespace is that of the kubeconfig or the pod.
-pub async fn connect(settings: &DiscoveryConfig) -> Result<KubeClient, DiscoveryFailure> {
-    let not_configured = |message: String| DiscoveryFailure::new(Condition::NotConfigured, message);
-    let mut config = match &settings.kubeconfig {
-        Some(path) => from_file(path).await.map_err(|error| {
-            not_configured(format!("{} cannot be used: {error}", path.display()))
-        })?,
-        None => Config::infer().await.map_err(|error| {
-            not_configured(format!("no Kubernetes API server is configured: {error}"))
-        })?,
-    };
-    config.connect_timeout = Some(CONNECT_TIMEOUT);
-    // The watches retry themselves, so that failures are reported.
-    config.default_retry = false;
-    let server = config.cluster_url.to_string();
-    let own = config.default_namespace.clone();
-    let client = limited_client(config).map_err(|error| {
-        not_configured(format!(
-            "the configuration for {server} cannot be used: {error}"
-        ))
-    })?;
-    let namespace = match settings.namespace.as_deref() {
-        Some(ALL_NAMESPACES) => None,
-        Some(named) => Some(named.to_owned()),
-        None => Some(own),
-    };
-    Ok(KubeClient {
-        client,
-        server,
-        namespace,
+pub fn connect(settings: &DiscoveryConfig) -> BoxFuture<'_, Result<KubeClient, DiscoveryFailure>> {
+    Box::pin(async move {
+        let not_configured =
+            |message: String| DiscoveryFailure::new(Condition::NotConfigured, message);
+        let mut config = match &settings.kubeconfig {
+            Some(path) => from_file(path).await.map_err(|error| {
+                not_configured(format!("{} cannot be used: {error}", path.display()))
+            })?,
+            None => Config::infer().await.map_err(|error| {
+                not_configured(format!("no Kubernetes API server is configured: {error}"))
+            })?,
+        };
+        config.connect_timeout = Some(CONNECT_TIMEOUT);
+        // The watches retry themselves, so that failures are reported.
+        config.default_retry = false;
+        let server = config.cluster_url.to_string();
+        let own = config.default_namespace.clone();
+        let client = limited_client(config).map_err(|error| {
+            not_configured(format!(
+                "the configuration for {server} cannot be used: {error}"
+            ))
+        })?;
+        let namespace = match settings.namespace.as_deref() {
+            Some(ALL_NAMESPACES) => None,
+            Some(named) => Some(named.to_owned()),
+            None => Some(own),
+        };
+        Ok(KubeClient {
+            client,
+            server,
+            namespace,
+        })
     })
 }
 

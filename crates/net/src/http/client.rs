@@ -1,6 +1,7 @@
 //! The HTTP/1 client for all calls that are not gRPC: to engines, to pool masters, and to a node's probes and metrics.
 
 use axum::body::Bytes;
+use futures_util::future::BoxFuture;
 use http_body_util::{BodyExt, Full, Limited};
 use hyper::{Request, Response};
 use hyper_util::client::legacy::Client;
@@ -136,28 +137,33 @@ impl HttpClient {
     ///
     /// # Errors
     /// If no response begins.
-    pub async fn send(&self, request: Request<Bytes>) -> Result<Response<ReceivedBody>, HttpError> {
-        let has_body = !request.body().is_empty();
-        let mut request = request.map(Full::new);
-        let connection = capture_connection(&mut request);
-        let owner: NameOwner = request.extensions_mut().remove().unwrap_or_default();
-        let response = run_call(owner, self.0.request(request))
-            .await
-            .map_err(|error| {
-                if error.is_connect() {
-                    HttpError::Unreachable(root_cause(&error))
-                } else {
-                    HttpError::Broken(root_cause(&error))
-                }
-            })?;
-        // A server that rejects a request before it has read the body may close the connection without notice.
-        if has_body
-            && !response.status().is_success()
-            && let Some(connection) = &*connection.connection_metadata()
-        {
-            connection.poison();
-        }
-        Ok(ReceivedBody::wrap(response))
+    pub fn send(
+        &self,
+        request: Request<Bytes>,
+    ) -> BoxFuture<'_, Result<Response<ReceivedBody>, HttpError>> {
+        Box::pin(async move {
+            let has_body = !request.body().is_empty();
+            let mut request = request.map(Full::new);
+            let connection = capture_connection(&mut request);
+            let owner: NameOwner = request.extensions_mut().remove().unwrap_or_default();
+            let response = run_call(owner, self.0.request(request))
+                .await
+                .map_err(|error| {
+                    if error.is_connect() {
+                        HttpError::Unreachable(root_cause(&error))
+                    } else {
+                        HttpError::Broken(root_cause(&error))
+                    }
+                })?;
+            // A server that rejects a request before it has read the body may close the connection without notice.
+            if has_body
+                && !response.status().is_success()
+                && let Some(connection) = &*connection.connection_metadata()
+            {
+                connection.poison();
+            }
+            Ok(ReceivedBody::wrap(response))
+        })
     }
 
     /// Sends a request, and returns the response with its whole body.

@@ -19,7 +19,7 @@ pub use limiter::{ConnectionLimiter, is_within_fair_share};
 pub use metrics::NetMetrics;
 pub use response_body::size_hint_with;
 pub use server::{
-    ConnectionInfo, RequestHandler, Server, Timeouts, TlsMode, mark_authorized, serve,
+    ByteStream, ConnectionInfo, RequestHandler, Server, Timeouts, TlsMode, mark_authorized, serve,
 };
 pub use tls::{
     CertificateReload, ClientAuth, PeerTls, TlsError, TlsFile, TlsFiles, examine_peer_certificate,

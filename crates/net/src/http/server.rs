@@ -3,6 +3,7 @@
 
 use axum::body::Body;
 use axum::http::{Extensions, Request, Response};
+use futures_util::future::BoxFuture;
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -72,8 +73,13 @@ impl ConnectionInfo {
 /// Handler for the requests that a listener receives.
 pub trait RequestHandler: Send + Sync + 'static {
     /// Answers one request.
-    fn handle(&self, request: Request<Body>) -> impl Future<Output = Response<Body>> + Send;
+    fn handle(&self, request: Request<Body>) -> BoxFuture<'_, Response<Body>>;
 }
+
+/// A connection with or without TLS. The servers take it as a trait object, so that hyper is compiled once for both.
+pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for S {}
 
 /// A listener with its limits.
 #[derive(Debug)]
@@ -138,12 +144,19 @@ impl TlsMode {
 
 /// Serves requests until `stopping` is true or its sender is dropped, then waits until open calls have ended. Dropping
 /// the future aborts them.
-pub async fn serve(
+pub fn serve(
     server: Server,
-    handler: impl RequestHandler,
+    handler: Arc<dyn RequestHandler>,
+    stopping: watch::Receiver<bool>,
+) -> BoxFuture<'static, ()> {
+    Box::pin(accept_connections(server, handler, stopping))
+}
+
+async fn accept_connections(
+    server: Server,
+    handler: Arc<dyn RequestHandler>,
     mut stopping: watch::Receiver<bool>,
 ) {
-    let handler = Arc::new(handler);
     let Server {
         listener,
         remote,
@@ -188,16 +201,16 @@ async fn stopped(stopping: &mut watch::Receiver<bool>) {
 }
 
 /// One connection.
-struct ClientConnection<H> {
+struct ClientConnection {
     from: SocketAddr,
     remote: Remote,
     info: ConnectionInfo,
-    handler: Arc<H>,
+    handler: Arc<dyn RequestHandler>,
     timeouts: Timeouts,
     activity: Arc<Activity>,
 }
 
-impl<H: RequestHandler> ClientConnection<H> {
+impl ClientConnection {
     async fn serve(
         self,
         stream: TcpStream,
@@ -233,7 +246,7 @@ impl<H: RequestHandler> ClientConnection<H> {
             } else {
                 HttpVersion::Http1
             };
-            self.drive(stream, version, stopping).await;
+            self.drive(Box::new(stream), version, stopping).await;
         }
     }
 
@@ -272,13 +285,15 @@ impl<H: RequestHandler> ClientConnection<H> {
         } else {
             HttpVersion::Http1
         };
-        self.drive(stream, version, stopping).await;
+        self.drive(Box::new(stream), version, stopping).await;
     }
 
-    async fn drive<S>(self, stream: S, version: HttpVersion, mut stopping: watch::Receiver<bool>)
-    where
-        S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
-    {
+    async fn drive(
+        self,
+        stream: Box<dyn ByteStream>,
+        version: HttpVersion,
+        mut stopping: watch::Receiver<bool>,
+    ) {
         let from = self.from;
         let info = self.info;
         let version = match self.remote {
@@ -299,8 +314,7 @@ impl<H: RequestHandler> ClientConnection<H> {
             request.extensions_mut().insert(info);
             let handler = Arc::clone(&handler);
             let stalls = Arc::clone(&service_stalls);
-            // Boxed, because hyper and tokio move the future several times.
-            Box::pin(async move {
+            async move {
                 let is_head = request.method() == axum::http::Method::HEAD;
                 let request =
                     request.map(|body| Body::new(WatchedRequest::new(body, Arc::clone(&call))));
@@ -312,7 +326,7 @@ impl<H: RequestHandler> ClientConnection<H> {
                 Ok::<_, Infallible>(
                     response.map(|body| ResponseBody::new(body, version, stalls, call)),
                 )
-            })
+            }
         });
         let executor = CountingExecutor::default();
         let http = http(executor.clone(), self.remote, version, self.timeouts.idle);

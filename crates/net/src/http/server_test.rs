@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use axum::routing::get;
+use futures_util::future::BoxFuture;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::Instant;
 
@@ -32,9 +33,11 @@ const GET: &[u8] = b"GET / HTTP/1.1\r\nhost: x\r\n\r\n";
 const GET_ENDLESS: &[u8] = b"GET /endless HTTP/1.1\r\nhost: x\r\n\r\n";
 
 impl RequestHandler for axum::Router {
-    async fn handle(&self, request: Request<Body>) -> Response<Body> {
-        let Ok(response) = tower::Service::call(&mut self.clone(), request).await;
-        response
+    fn handle(&self, request: Request<Body>) -> BoxFuture<'_, Response<Body>> {
+        Box::pin(async move {
+            let Ok(response) = tower::Service::call(&mut self.clone(), request).await;
+            response
+        })
     }
 }
 
@@ -116,7 +119,7 @@ fn open_with(limit: usize, scheme: Scheme, timeouts: Timeouts) -> Served {
             tls_mode,
             timeouts,
         },
-        router,
+        Arc::new(router),
         stopping,
     ));
     Served {

@@ -167,7 +167,7 @@ impl DataDir {
 
     /// Flushes the whole file system of the directory.
     pub(super) fn flush_file_system(&self) -> io::Result<()> {
-        Ok(rustix::fs::syncfs(&self.engine)?)
+        kvindex_os::flush_file_system(&self.engine)
     }
 
     /// Returns the directory for the engine's files.

@@ -58,7 +58,15 @@ impl SledBackend {
     ///
     /// # Errors
     /// Returns an error if the directory does not contain a sled log, is in use by another process, or is damaged.
+    /// Returns an error on systems other than Linux, where a commit would not be durable.
     pub fn open(folder: &Path) -> Result<Self, LogError> {
+        if !kvindex_os::CAN_FLUSH_FILE_SYSTEM {
+            return Err(LogError::Directory {
+                path: folder.to_owned(),
+                why: "sled's commits are durable only on Linux; use the log store `segments`"
+                    .into(),
+            });
+        }
         let dir = DataDir::open(folder, BackendKind::Sled)?;
         let why = |error: &dyn fmt::Display| format!("sled cannot open this log: {error}");
         let broken = |error: &dyn fmt::Display| LogError::Broken {

@@ -18,13 +18,13 @@ use std::io;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use kvindex_os::ThreadMemory;
 use parking_lot::Mutex;
 
 use crate::counters::IngestCounters;
 use crate::error::catch_panic;
 use crate::limits::MAX_PAYLOAD_BYTES;
 use context::CopyingContext;
-use kernel::ThreadMemory;
 pub(super) use socket::MeteredSocket;
 
 /// Interval between two readings of the memory that libzmq's threads have touched. At 10 Gbit/s, 25 MB arrive in it.
@@ -72,6 +72,12 @@ impl Watchdog {
     /// Starts the thread, which ends when the watchdog and its contexts are dropped. libzmq shares `budget` bytes with
     /// the backlog.
     pub(super) fn start(budget: usize, counters: Arc<IngestCounters>) -> io::Result<Arc<Self>> {
+        if !kvindex_os::CAN_MEASURE_SOCKETS {
+            tracing::warn!(
+                "cannot measure ZeroMQ's memory on this system, so a faulty engine can exceed the ingest budget; use \
+                 Linux in production"
+            );
+        }
         let (sockets, threads) = Default::default();
         let watchdog = Arc::new(Self {
             budget: budget as u64,
@@ -90,8 +96,7 @@ impl Watchdog {
     pub(super) fn new_context(self: &Arc<Self>) -> io::Result<MeteredContext> {
         let context = Arc::new(catch_panic(CopyingContext::new)??);
         // libzmq starts its threads with the first socket.
-        let threads =
-            ThreadMemory::of_threads_started_by(|| Ok(context.socket(zmq::PAIR).map(drop)?))?;
+        let threads = kernel::threads_started_by(|| Ok(context.socket(zmq::PAIR).map(drop)?))?;
         self.threads.lock().extend(threads);
         Ok(MeteredContext {
             context,

@@ -1,7 +1,9 @@
 //! Metrics of the process. Their names are those of the Prometheus client
 //! libraries, so that existing dashboards and alerts work.
 
+use kvindex_os::ProcessUsage;
 use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
@@ -25,7 +27,9 @@ pub(crate) fn registry() -> Registry {
         .set(1);
     registry.register("kvindex_build", "Version of kvindex, as a label", build);
     // Values that cannot be read are omitted, for example on systems without /proc.
-    let _ = usage(&mut registry);
+    if let Some(usage) = kvindex_os::process_usage() {
+        register_usage(&mut registry, &usage);
+    }
     registry
 }
 
@@ -35,34 +39,29 @@ fn register_gauge(registry: &mut Registry, name: &str, help: &str, value: f64) {
     registry.register(name, help, gauge);
 }
 
-#[cfg(target_os = "linux")]
-fn usage(registry: &mut Registry) -> procfs::ProcResult<()> {
-    use procfs::WithCurrentSystemInfo;
-    use prometheus_client::metrics::counter::Counter;
-
-    let process = procfs::process::Process::myself()?;
-    let stat = process.stat()?;
+fn register_usage(registry: &mut Registry, usage: &ProcessUsage) {
     register_gauge(
         registry,
         "process_resident_memory_bytes",
         "Resident memory",
-        stat.rss_bytes().get() as f64,
+        usage.resident_bytes as f64,
     );
-    let ticks = procfs::ticks_per_second() as f64;
     let cpu = Counter::<f64, AtomicU64>::default();
-    cpu.inc_by((stat.utime + stat.stime) as f64 / ticks);
+    cpu.inc_by(usage.cpu_time.as_secs_f64());
     registry.register(
         "process_cpu_seconds",
         "CPU time in user and system mode",
         cpu,
     );
-    register_gauge(
-        registry,
-        "process_open_fds",
-        "Open files and sockets",
-        process.fd_count()? as f64,
-    );
-    if let procfs::process::LimitValue::Value(limit) = process.limits()?.max_open_files.soft_limit {
+    if let Some(open_files) = usage.open_files {
+        register_gauge(
+            registry,
+            "process_open_fds",
+            "Open files and sockets",
+            open_files as f64,
+        );
+    }
+    if let Some(limit) = usage.max_open_files {
         register_gauge(
             registry,
             "process_max_fds",
@@ -70,19 +69,12 @@ fn usage(registry: &mut Registry) -> procfs::ProcResult<()> {
             limit as f64,
         );
     }
-    // The kernel reports the start relative to the boot time, which is constant. As no clock is read, the value is the
-    // same at every scrape, and no change looks like a restart.
-    let started = procfs::boot_time_secs()? as f64 + stat.starttime as f64 / ticks;
-    register_gauge(
-        registry,
-        "process_start_time_seconds",
-        "Start time in seconds since 1970",
-        started,
-    );
-    Ok(())
-}
-
-#[cfg(not(target_os = "linux"))]
-fn usage(_: &mut Registry) -> std::io::Result<()> {
-    Ok(())
+    if let Some(start_time) = usage.start_time {
+        register_gauge(
+            registry,
+            "process_start_time_seconds",
+            "Start time in seconds since 1970",
+            start_time.as_secs_f64(),
+        );
+    }
 }

@@ -78,7 +78,7 @@ impl TestNode {
     /// Returns the reason why the node did not start.
     pub async fn start_on(port: &ReservedPort, config: Config) -> Result<Self, StartError> {
         let listener = kvindex_net::listen(port.address()).unwrap();
-        let running = App::start(config, listener).await?;
+        let running = App::start(config, listener.into()).await?;
         let channel = lazy_channel(port.address());
         Ok(Self {
             running,

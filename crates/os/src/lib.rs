@@ -1,0 +1,86 @@
+//! The calls of kvindex that only Linux has, and what other Unix systems, such as macOS, do instead.
+//!
+//! **This crate has no stable API. Do not depend on it.** It is published only because `kvindex-core`,
+//! `kvindex-ingest` and `kvindex-net` need it.
+//!
+//! The modules `linux` and `other` have the same items, so no other crate asks which system it runs on. If a
+//! protection depends on a call, a constant `CAN_*` says whether the call works, and the protection's owner warns at its
+//! start.
+//!
+//! | item | used for | without Linux |
+//! |---|---|---|
+//! | [`flush_file_system`] | durable commits in sled | sled is refused |
+//! | [`ReadCounter`], [`threads_named`], [`abort_tcp`] | the limit on ZeroMQ's memory | no limit, and a warning |
+//! | [`set_ack_timeout`] | closing dead connections | slower, and a warning |
+//! | [`limit_unsent_bytes`] | heartbeats beside large messages | they wait longer |
+//! | [`control_group_limit`] | the default size of the index | the physical memory counts |
+//! | `process_usage`, with the feature `process-usage` | the metrics `process_*` | they are left out |
+//! | [`raise_open_file_limit`] | many engines and clients | raised to at most 65,536 |
+//!
+//! Flushing a single file needs nothing from here. On macOS, `File::sync_all` and `File::sync_data` use `F_FULLFSYNC`,
+//! which also empties the disk's cache.
+
+#[cfg(target_os = "linux")]
+mod linux;
+#[cfg(not(target_os = "linux"))]
+mod other;
+
+#[cfg(target_os = "linux")]
+use linux as system;
+#[cfg(not(target_os = "linux"))]
+use other as system;
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+#[cfg(feature = "process-usage")]
+pub use system::process_usage;
+pub use system::{
+    CAN_FLUSH_FILE_SYSTEM, CAN_MEASURE_SOCKETS, CAN_SET_ACK_TIMEOUT, ReadCounter, ThreadMemory,
+    abort_tcp, control_group_limit, flush_file_system, limit_unsent_bytes, raise_open_file_limit,
+    set_ack_timeout, threads_named,
+};
+
+/// The memory limit of a control group (cgroup).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ControlGroupLimit {
+    /// The limit in bytes.
+    pub bytes: u64,
+    /// The file that contains the limit.
+    pub file: PathBuf,
+}
+
+/// The resources that this process uses. A value that cannot be read is `None`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ProcessUsage {
+    /// Resident memory in bytes.
+    pub resident_bytes: u64,
+    /// CPU time in user and system mode.
+    pub cpu_time: Duration,
+    /// Number of open files and sockets.
+    pub open_files: Option<usize>,
+    /// Soft limit of open files; also `None` if there is no limit.
+    pub max_open_files: Option<u64>,
+    /// Start of the process, as the time since 1970. It is the same at every call.
+    pub start_time: Option<Duration>,
+}
+
+/// Returns the memory of the machine in bytes.
+#[must_use]
+#[allow(unsafe_code)] // rustix has a call for this only on Linux.
+pub fn physical_memory() -> u64 {
+    // SAFETY: the call takes and returns only a number.
+    let pages = unsafe { libc::sysconf(libc::_SC_PHYS_PAGES) };
+    let page_bytes = rustix::param::page_size() as u64;
+    u64::try_from(pages).unwrap_or(0).saturating_mul(page_bytes)
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    #[test]
+    fn physical_memory_is_the_total_that_the_kernel_reports() {
+        let machine = rustix::system::sysinfo();
+        let total = machine.totalram * u64::from(machine.mem_unit);
+        assert_eq!(super::physical_memory(), total);
+    }
+}
