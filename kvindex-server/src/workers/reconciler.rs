@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use kvindex_core::WorkerId;
@@ -14,6 +15,8 @@ use kvindex_engines::workers::{EngineField, WorkerDefinition};
 
 /// Maximum number of concurrent changes. Each waits for a quorum, and they share its round trips.
 const MAX_CONCURRENT_CHANGES: usize = 64;
+/// Time limit for catching up with a worker's shard.
+pub(super) const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 /// The leader of this shard runs discovery.
 const DISCOVERY_SHARD: ShardId = ShardId(0);
 /// Reason if another worker still uses the endpoint.
@@ -240,13 +243,18 @@ async fn unregister(
     if failed_shards.has(&removal.worker) {
         return Err((removal, SHARD_UNAVAILABLE.into()));
     }
-    cluster
-        .unregister(removal.worker.clone())
-        .await
-        .map_err(|error| {
+    match cluster.unregister(removal.worker.clone()).await {
+        Ok(was_known) => {
+            // The limit of workers is checked against this node's list. If the removal reached it between two checks,
+            // a later worker would take the place of an earlier one. After a timeout, a refused worker is retried.
+            let _ = cluster.barrier_of(&removal.worker, BARRIER_TIMEOUT).await;
+            Ok(was_known)
+        }
+        Err(error) => {
             failed_shards.record_error(&removal.worker, &error);
-            (removal, error.to_string())
-        })
+            Err((removal, error.to_string()))
+        }
+    }
 }
 
 async fn register(

@@ -13,7 +13,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::sync::watch;
 
-use super::reconciler::{Changeset, FailedChange, Reconciler, WorkerRemoval};
+use super::reconciler::{BARRIER_TIMEOUT, Changeset, FailedChange, Reconciler, WorkerRemoval};
 use crate::cluster::Cluster;
 use crate::config::Config;
 use crate::engines::{CompletionError, Engines};
@@ -26,8 +26,6 @@ const FIRST_BACKOFF: Duration = Duration::from_secs(1);
 const MAX_BACKOFF: Duration = Duration::from_secs(10);
 /// Delay before an engine that has not answered is asked again. It idles for up to this long after it has loaded.
 const ENGINE_RETRY_INTERVAL: Duration = Duration::from_secs(2);
-/// Time limit for catching up with a worker's shard.
-const BARRIER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Number of engines that are asked for their settings at the same time.
 const MAX_CONCURRENT_QUESTIONS: usize = 32;
 /// Maximum number of workers named in one log line.

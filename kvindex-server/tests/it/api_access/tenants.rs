@@ -4,6 +4,9 @@ use serde_json::{Value, json};
 
 use super::rig::{ALL, Answer, Guarded, WAYS, Way, token, without_times};
 
+/// The address of every worker. Nothing listens there.
+const ADDRESS: &str = "127.0.0.1:1";
+
 fn tokens() -> String {
     [
         token("root", ALL, "*", ""),
@@ -12,7 +15,7 @@ fn tokens() -> String {
         token("a-and-b", ALL, "a b", ""),
         token("default-and-a", ALL, "default a", ""),
         ["a", "b", "default"]
-            .map(|name| format!("[[tenants]]\nname = {name:?}\nengines = [\"10.0.0.1\"]\n"))
+            .map(|name| format!("[[tenants]]\nname = {name:?}\nengines = [\"127.0.0.1\"]\n"))
             .concat(),
     ]
     .concat()
@@ -33,7 +36,7 @@ async fn do_as(node: &Guarded, token: &str, call: &str, request: Value) {
 }
 
 fn described(id: &str, tenant: &str) -> Value {
-    json!({"worker_id": id, "model": "llama", "tenant": tenant, "address": "10.0.0.1:8000",
+    json!({"worker_id": id, "model": "llama", "tenant": tenant, "address": ADDRESS,
         "role": "prefill", "pd_group": "g", "labels": {"rack": tenant}})
 }
 
@@ -94,7 +97,7 @@ fn attempts() -> Vec<(&'static str, Value)> {
         ("match", question(&hashes)),
         (
             "match",
-            with(json!({"candidates": ["b/w", "w-of-b", "10.0.0.1:8000"]})),
+            with(json!({"candidates": ["b/w", "w-of-b", ADDRESS]})),
         ),
         ("match", with(json!({"labels": {"rack": "b"}}))),
         ("match", with(json!({"report_applied": true}))),
@@ -157,11 +160,23 @@ fn attempts() -> Vec<(&'static str, Value)> {
     ]
 }
 
+/// Waits until the node has failed to ask the engine of tenant a, because that changes the list of workers.
+async fn until_engine_was_asked(node: &Guarded) {
+    kvindex_testkit::wait::until("the worker has a problem", async || {
+        let listed = node.call(Way::Grpc, "a", "list_workers", json!({})).await;
+        listed.unwrap()["workers"][0]["problems"][0].is_object()
+    })
+    .await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn other_tenants_do_not_change_answers() {
     for way in WAYS {
         let with_b = node_with_a_and_b().await;
         let without_b = node_with_a().await;
+        for node in [&with_b, &without_b] {
+            until_engine_was_asked(node).await;
+        }
         for (call, request) in attempts() {
             let actual = node_answer(&with_b, way, call, &request).await;
             let expected = node_answer(&without_b, way, call, &request).await;
