@@ -1323,7 +1323,7 @@ tests:
         values: '0x150'
       - series: 'kvindex_discovery_engines{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",state="silent"}'
         values: '0x150'
-      - series: 'kvindex_discovery_engines{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",state="silent_decode"}'
+      - series: 'kvindex_discovery_engines{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",state="without_events"}'
         values: '4x150'
       - series: 'kvindex_discovery_engines{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",state="emitting_decode"}'
         values: '0x150'

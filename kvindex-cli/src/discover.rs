@@ -133,7 +133,7 @@ fn append_selectors(text: &mut String, selection: &Selection) {
 }
 
 fn rows(reports: &[&PodReport]) -> String {
-    let mut rows = tables::table(&["pod", "verdict", "role", "ready", "streams", "why"]);
+    let mut rows = tables::table(&["pod", "verdict", "role", "ready", "ranks", "streams", "why"]);
     for report in reports {
         let mut why = vec![report.verdict.reason()];
         why.extend(report.notes.iter().cloned());
@@ -141,6 +141,10 @@ fn rows(reports: &[&PodReport]) -> String {
             [] => "-".to_owned(),
             [only] => only.clone(),
             [first, .., last] => format!("{first} to {last}"),
+        };
+        let ranks = match report.ranks.len() {
+            0 => "-".to_owned(),
+            count => count.to_string(),
         };
         let role = if report.role.is_empty() {
             "-"
@@ -155,6 +159,7 @@ fn rows(reports: &[&PodReport]) -> String {
                 report.verdict.name(),
                 role,
                 ready,
+                &ranks,
                 &streams,
                 &why,
             ]

@@ -12,6 +12,7 @@ pub(crate) fn kind_of(engine: v1::EngineKind) -> EngineKind {
     match engine {
         v1::EngineKind::Unspecified | v1::EngineKind::Vllm => EngineKind::Vllm,
         v1::EngineKind::Sglang => EngineKind::Sglang,
+        v1::EngineKind::Other => EngineKind::Other,
     }
 }
 

@@ -174,7 +174,7 @@ pub(crate) fn workers(response: &v1::ListWorkersResponse) -> String {
     parts.join("\n")
 }
 
-/// Formats the registered workers, with a row for each stream.
+/// Formats the registered workers, with a row for each rank.
 fn registered_workers(response: &v1::ListWorkersResponse) -> String {
     let mut rows = table(&[
         "worker",
@@ -191,14 +191,18 @@ fn registered_workers(response: &v1::ListWorkersResponse) -> String {
         "hash check",
     ]);
     for worker in &response.workers {
-        let row = |stream: Option<&v1::WorkerStream>| {
+        let row = |rank: Option<u32>| {
+            let stream = worker
+                .streams
+                .iter()
+                .find(|stream| Some(stream.dp_rank) == rank);
             let stamp = stream.and_then(|stream| stream.trust.clone());
             vec![
                 cell(worker.worker_id.clone() + if worker.drained { DRAINED_NOTE } else { "" }),
                 cell(model_names(worker)),
                 cell(&worker.tenant),
                 cell(worker.engine().name()),
-                cell(stream.map_or_else(|| "-".into(), |stream| stream.dp_rank.to_string())),
+                cell(rank.map_or_else(|| "-".into(), |rank| rank.to_string())),
                 cell(
                     stream
                         .and_then(|s| s.endpoint.as_deref())
@@ -216,10 +220,10 @@ fn registered_workers(response: &v1::ListWorkersResponse) -> String {
                 cell(stream.map_or("-", |stream| stream.hash_check().name())),
             ]
         };
-        if worker.streams.is_empty() {
+        if worker.ranks.is_empty() {
             rows.add_row(row(None));
         }
-        rows.add_rows(worker.streams.iter().map(|stream| row(Some(stream))));
+        rows.add_rows(worker.ranks.iter().map(|rank| row(Some(rank.dp_rank))));
     }
     let problems = || response.workers.iter().flat_map(|worker| &worker.problems);
     let note = if problems().any(|problem| problem.alarm || problem.flag.is_empty()) {
@@ -234,7 +238,7 @@ fn registered_workers(response: &v1::ListWorkersResponse) -> String {
 
 /// Returns the word for where the events of a row without an endpoint come from.
 fn events_source(worker: &v1::Worker, stream: Option<&v1::WorkerStream>) -> &'static str {
-    if worker.without_events && stream.is_none() {
+    if !worker.ranks.is_empty() && stream.is_none() {
         "no events"
     } else {
         "pushed"

@@ -82,9 +82,11 @@ pub enum EngineKind {
     Vllm,
     /// SGLang.
     Sglang,
+    /// Another server with OpenAI's API, such as llama.cpp. If it has events, they must have vLLM's format and meaning.
+    Other,
 }
 
-named_values!(EngineKind: Vllm, Sglang);
+named_values!(EngineKind: Vllm, Sglang, Other);
 
 impl EngineKind {
     /// Returns the engine's name in configurations and APIs.
@@ -102,7 +104,7 @@ impl EngineKind {
             return Ok(());
         };
         let is_too_old = |release| match self {
-            Self::Vllm => false,
+            Self::Vllm | Self::Other => false,
             Self::Sglang => release < OLDEST_SGLANG,
         };
         if parse_version(version).is_some_and(is_too_old) {
@@ -142,7 +144,8 @@ impl EngineProfile {
     /// an adapter the path that it was loaded from (part of vLLM's hashes since 0.31).
     pub(crate) fn hides_identity(&self, adapter: Option<&str>) -> bool {
         match self.kind {
-            EngineKind::Sglang => true,
+            // Nothing is known about the hashes of another engine.
+            EngineKind::Sglang | EngineKind::Other => true,
             EngineKind::Vllm => {
                 adapter.is_some()
                     && self
@@ -159,7 +162,7 @@ impl EngineProfile {
             EngineKind::Vllm => self
                 .version
                 .is_none_or(|version| version >= Release::new(0, 26, 0)),
-            EngineKind::Sglang => false,
+            EngineKind::Sglang | EngineKind::Other => false,
         }
     }
 
@@ -170,7 +173,7 @@ impl EngineProfile {
             EngineKind::Vllm => self
                 .version
                 .is_none_or(|version| version >= Release::new(0, 35, 0)),
-            EngineKind::Sglang => false,
+            EngineKind::Sglang | EngineKind::Other => false,
         }
     }
 
@@ -179,7 +182,7 @@ impl EngineProfile {
     pub(crate) fn offloads_in_chunks(&self) -> bool {
         match self.kind {
             EngineKind::Vllm => true,
-            EngineKind::Sglang => false,
+            EngineKind::Sglang | EngineKind::Other => false,
         }
     }
 
@@ -188,7 +191,7 @@ impl EngineProfile {
     #[must_use]
     pub fn hash_scheme(&self, keys: EventKeys, lookahead: u8) -> HashScheme {
         match self.kind {
-            EngineKind::Vllm => {
+            EngineKind::Vllm | EngineKind::Other => {
                 let bare = matches!(
                     self.version,
                     Some(Release {

@@ -18,7 +18,7 @@ pub struct Offer {
     pub excluded: EngineSet,
     /// What the index shows. It may name engines that are no candidates.
     pub matches: Matches,
-    /// The engines about which `matches` says nothing, although the index has answered for the others.
+    /// The engines without events, about which `matches` says nothing.
     pub unseen_caches: EngineSet,
     /// What the request could pull. It may name engines that are no candidates.
     pub host_prefixes: HostPrefixes,
@@ -51,7 +51,7 @@ impl Offer {
         self
     }
 
-    /// Sets the engines whose caches the index cannot see. An earlier turn counts as cached there without a match.
+    /// Sets the engines whose caches the index cannot see. What was sent there counts as cached without a match.
     #[must_use]
     pub fn with_unseen_caches(mut self, engines: EngineSet) -> Self {
         self.unseen_caches = engines;

@@ -120,7 +120,8 @@ pub fn dialect_body(input: &[u8]) -> bool {
     let items = prompt.token_ids.len() + prompt.token_ids_le.len() + prompt.sequence_hashes.len();
     assert!(items <= body.len(), "{items} of {} bytes", body.len());
     // The hashes are chained from the received ones, which are not kept.
-    if wire == WireFormat::Dynamo && by == QueryBy::Hashes {
+    if matches!(wire, WireFormat::Dynamo | WireFormat::KvConductorMsgPack) && by == QueryBy::Hashes
+    {
         return true;
     }
     let prompt = unpack_tokens(prompt);
@@ -132,10 +133,19 @@ pub fn dialect_body(input: &[u8]) -> bool {
     let json = serde_json::to_vec(&written).expect("JSON can be written");
     let packed = rmp_serde::to_vec_named(&written).expect("JSON can be written as MessagePack");
     let again = match wire {
-        WireFormat::MsgPack | WireFormat::Conductor => {
-            vec![(WireFormat::Conductor, json), (WireFormat::MsgPack, packed)]
+        WireFormat::Mooncake | WireFormat::MooncakeMsgPack => {
+            vec![
+                (WireFormat::Mooncake, json),
+                (WireFormat::MooncakeMsgPack, packed),
+            ]
         }
-        WireFormat::Rfc | WireFormat::Dynamo => vec![(wire, json)],
+        WireFormat::KvConductor | WireFormat::KvConductorMsgPack => {
+            vec![
+                (WireFormat::KvConductor, json),
+                (WireFormat::KvConductorMsgPack, packed),
+            ]
+        }
+        WireFormat::Dynamo => vec![(wire, json)],
     };
     for (wire, body) in again {
         assert_eq!(
@@ -148,9 +158,9 @@ pub fn dialect_body(input: &[u8]) -> bool {
 }
 
 const WIRES: [WireFormat; 4] = [
-    WireFormat::Rfc,
-    WireFormat::MsgPack,
-    WireFormat::Conductor,
+    WireFormat::KvConductorMsgPack,
+    WireFormat::MooncakeMsgPack,
+    WireFormat::Mooncake,
     WireFormat::Dynamo,
 ];
 

@@ -26,6 +26,12 @@ FOREIGN_KINDS = {
     "HTTPRoute",
 }
 
+MONITORED = [
+    "monitoring.serviceMonitor.enabled=true",
+    'networkPolicy.monitoring=[{"podSelector": {}}]',
+]
+ROUTERS = ["router.enabled=true", "router.replicaCount=2"]
+
 
 @functools.cache
 def objects(example):
@@ -60,7 +66,6 @@ def test_is_valid_for_the_oldest_and_the_newest_kubernetes(example):
         assert chart.template(
             *chart.examples()[example], version=version
         ).stdout == chart.rendered(example)
-    assert ("StatefulSet", "kvindex") in objects(example)
     for item in objects(example).values():
         if item["kind"] not in FOREIGN_KINDS:
             validate(json.dumps(item))
@@ -133,22 +138,27 @@ def test_grants_only_the_rights_that_discovery_needs(example):
         for rule in role["rules"]:
             assert set(rule["verbs"]) == {"get", "list", "watch"}
             assert "*" not in rule["resources"] + rule["apiGroups"]
-    pod = objects(example)["StatefulSet", "kvindex"]["spec"]["template"]["spec"]
+    pod = chart.node_pod(example)
     assert pod["automountServiceAccountToken"] == ('source = "kubernetes"' in config)
 
 
 @each_example
-def test_nodes_have_no_privileges_and_time_to_stop(example):
-    pod = objects(example)["StatefulSet", "kvindex"]["spec"]["template"]["spec"]
+def test_pods_have_no_privileges(example):
+    for workload in of_kind(example, "StatefulSet", "Deployment"):
+        pod = workload["spec"]["template"]["spec"]
+        assert pod["containers"][0]["securityContext"] == {
+            "allowPrivilegeEscalation": False,
+            "readOnlyRootFilesystem": True,
+            "privileged": False,
+            "capabilities": {"drop": ["ALL"]},
+        }
+        assert pod["securityContext"]["runAsNonRoot"]
+        assert pod["securityContext"]["seccompProfile"]["type"] == "RuntimeDefault"
+
+
+def test_nodes_have_time_to_stop():
+    pod = chart.node_pod("default")
     container = pod["containers"][0]
-    assert container["securityContext"] == {
-        "allowPrivilegeEscalation": False,
-        "readOnlyRootFilesystem": True,
-        "privileged": False,
-        "capabilities": {"drop": ["ALL"]},
-    }
-    assert pod["securityContext"]["runAsNonRoot"]
-    assert pod["securityContext"]["seccompProfile"]["type"] == "RuntimeDefault"
     # A node drains its calls and transfers its shards.
     assert (
         pod["terminationGracePeriodSeconds"]
@@ -302,17 +312,20 @@ def test_pickers_reach_the_engines_of_an_existing_pool_on_any_port():
 
 
 @pytest.mark.parametrize(
-    "monitor, job", [("kvindex", "kvindex-peers"), ("kvindex-picker", "kvindex-picker")]
+    "monitor, job",
+    [
+        ("kvindex", "kvindex-peers"),
+        ("kvindex-picker", "kvindex-picker"),
+        ("kvindex-router", "kvindex-admin-router"),
+    ],
 )
 def test_each_service_monitor_selects_one_service_and_a_port_of_it(monitor, job):
-    spec = with_picker("monitoring.serviceMonitor.enabled=true")[
-        "ServiceMonitor", monitor
-    ]
+    spec = with_picker(*MONITORED, *ROUTERS)["ServiceMonitor", monitor]
     wanted = spec["selector"]["matchLabels"].items()
     [service] = [
         item
-        for item in of_kind("picker", "Service")
-        if wanted <= item["metadata"]["labels"].items()
+        for (kind, _), item in (objects("picker") | objects("routers")).items()
+        if kind == "Service" and wanted <= item["metadata"]["labels"].items()
     ]
     assert service["metadata"]["name"] == job
     assert spec["endpoints"][0]["port"] in [
@@ -331,3 +344,63 @@ def test_switches_of_the_nodes_apply_to_the_pickers():
     assert not {"affinity", "topologySpreadConstraints"} & set(
         found["Deployment", "kvindex-picker"]["template"]["spec"]
     )
+
+
+def test_single_router_is_the_only_pod():
+    workloads = of_kind("router", "StatefulSet", "Deployment")
+    assert [item["metadata"]["name"] for item in workloads] == ["kvindex-router"]
+
+
+def test_network_policies_allow_exactly_the_connections_of_several_routers():
+    found = objects("routers")
+    routers = found["NetworkPolicy", "kvindex-router"]["spec"]
+    nodes = found["NetworkPolicy", "kvindex"]["spec"]
+    namespace = [{"podSelector": {}}]
+    assert peers_by_port(routers["ingress"]) == {"http": namespace}
+    assert peers_by_port(routers["egress"]) == {
+        53: None,
+        9590: [{"podSelector": nodes["podSelector"]}],
+        8000: namespace,
+    }
+    assert [{"podSelector": routers["podSelector"]}] in [
+        rule["from"] for rule in nodes["ingress"]
+    ]
+
+
+def test_network_policies_follow_from_other_values():
+    found = with_picker(
+        'picker.gateways=[{"name": "g", "namespace": "edge"}]',
+        "picker.inferencePool.targetPorts=[8123]",
+        *ROUTERS,
+        "router.enginePorts=[8456]",
+        'router.service.type="LoadBalancer"',
+    )
+    nodes, pickers, routers = (
+        found["NetworkPolicy", f"kvindex{suffix}"]
+        for suffix in ("", "-picker", "-router")
+    )
+    edge = {
+        "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": "edge"}}
+    }
+    assert edge in peers_by_port(pickers["ingress"])["ext-proc"]
+    assert {8123, 8456} <= set(peers_by_port(nodes["egress"]))
+    assert peers_by_port(routers["ingress"]) == {"http": None}
+
+
+def test_common_labels_and_user_reach_every_object_but_no_selector():
+    settings = [
+        *ROUTERS,
+        *MONITORED,
+        'commonLabels={"team": "ai"}',
+        "podSecurityContext.runAsUser=1000",
+    ]
+    flags = [f"--set-json={setting}" for setting in settings]
+    for item in chart.objects(
+        chart.template(*chart.examples()["picker"], *flags).stdout
+    ).values():
+        assert item["metadata"]["labels"]["team"] == "ai", item["kind"]
+        spec = item.get("spec", {})
+        assert "team" not in json.dumps(spec.get("selector", spec.get("podSelector")))
+        if pod := spec.get("template"):
+            assert pod["metadata"]["labels"]["team"] == "ai"
+            assert pod["spec"]["securityContext"]["runAsUser"] == 1000

@@ -92,9 +92,7 @@ def test_chart_knows_which_settings_need_no_restart(keys):
 @pytest.mark.parametrize("example", chart.examples())
 def test_node_accepts_the_charts_settings(example, folder):
     (folder / "kvindex.toml").write_text(chart.node_config(example))
-    pod = chart.objects(chart.rendered(example))["StatefulSet", "kvindex"]["spec"][
-        "template"
-    ]["spec"]
+    pod = chart.node_pod(example)
     given = [item for item in pod["containers"][0]["env"] if item["name"] != "POD_NAME"]
     variables = {
         item["name"]: item["value"].replace("$(POD_NAME)", "kvindex-0")
@@ -142,7 +140,7 @@ def test_values_of_a_serving_stack_find_its_engine_and_allow_its_ports(file):
 
 
 def infernex_pod(number, events, replay):
-    labels = {"openfuyao.com/engine": "vllm", "openfuyao.com/model": "demo-model"}
+    labels = {"openfuyao.com/pdRole": "aggregate", "openfuyao.com/model": "demo-model"}
     named = {"http": 8000 + number, "zmq-pub": events, "zmq-replay": replay}
     container = {
         "name": "engine",

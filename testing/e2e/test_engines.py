@@ -15,7 +15,7 @@ import pytest
 from rig import pages, processes, requests, tools, web
 from rig.embedder import Embedder
 from rig.endpoints import EchoEngine
-from rig.engines import ADAPTER, BLOCK_SIZE, MODEL, Sglang, VisionVllm, Vllm
+from rig.engines import ADAPTER, BLOCK_SIZE, MODEL, RustVllm, Sglang, VisionVllm, Vllm
 from rig.gateway import PATIENT, Fronts
 from rig.kubefake import Kubefake
 from rig.node import Node
@@ -556,6 +556,34 @@ def test_the_match_of_a_front_equals_cached_tokens(
     )
     assert outcome == "matched"
     assert_equals_cached_tokens(matched, answer)
+
+
+@needs_envoy
+@NEEDS["vllm"]
+def test_the_match_equals_cached_tokens_behind_the_rust_frontend(
+    new_request, record_property
+):
+    deployment = Deployment(RustVllm().wait_until_ready())
+    assert deployment.node.workers()[0]["engine"] == "vllm"
+    outcomes = []
+    for kind in requests.all_kinds():
+        with web.send(
+            deployment.observer.engine.address, *new_request(kind, "try")
+        ) as response:
+            response.read()
+        if response.status in (400, 404):
+            # This frontend lacks some APIs and fields.
+            continue
+        request = deployment.cache(*new_request(kind))
+        _, matched, answer = deployment.ask("router", *request)
+        length = prompt_tokens(answer)
+        outcome = Outcome(
+            usable(matched, length), usable(cached_tokens(answer), length), answer
+        )
+        assert outcome.cached > 0, kind
+        outcomes.append((kind, outcome))
+    assert {"chat", "streamed", "tools", "completion"} <= set(dict(outcomes))
+    record_exact("Rust frontend", deployment.observer.engine, outcomes, record_property)
 
 
 @needs_envoy

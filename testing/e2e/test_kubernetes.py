@@ -7,6 +7,7 @@ import contextlib
 import json
 import re
 import secrets
+import shlex
 from collections import Counter
 from dataclasses import dataclass
 from pathlib import Path
@@ -401,3 +402,51 @@ def test_terminating_engine_keeps_its_blocks_and_gets_no_request(kubernetes, env
 
     kubernetes.kubectl("delete", "pod/leaving", "--grace-period=0", "--force")
     wait_for_engines(kubernetes, 1)
+
+
+@needs_installation
+def test_readmes_command_puts_the_router_in_front_of_pods_without_events(kubernetes):
+    (command,) = re.findall(
+        r"^helm install .*?[^\\]$", (ROOT / "README.md").read_text(), re.M | re.S
+    )
+    arguments = shlex.split(command.replace("\\\n", "").replace("REGISTRY/", ""))[1:]
+    namespace = arguments[arguments.index("-n") + 1]
+
+    def kubectl(*arguments, **options):
+        return kubernetes.kubectl("--namespace", namespace, *arguments, **options)
+
+    image = kubernetes.pods(ENGINES)[0]["spec"]["containers"][0]["image"]
+    engines = (
+        (MANIFESTS / "engines-without-events.yaml").read_text().replace("IMAGE", image)
+    )
+    kubectl("create", "namespace", namespace)
+    kubectl("apply", "--filename=-", input=engines)
+    kubernetes.run_client(HELM, *arguments, "--wait", TIMEOUT, cwd=ROOT)
+
+    def listed():
+        return kubectl("exec", "deployment/kvindex-router", "--", "kvindex", "workers")
+
+    until("both pods are workers", lambda: listed().count("no events") == 2, PATIENCE)
+    service = json.loads(kubectl("get", "service/kvindex-router", "--output=json"))[
+        "spec"
+    ]
+    router = f"{service['clusterIP']}:{service['ports'][0]['port']}"
+    until(
+        "the Service has the router", lambda: web.call(router, "/v1/models"), PATIENCE
+    )
+
+    system = {"role": "system", "content": secrets.token_hex(200)}
+    for _ in range(4):
+        messages = [system]
+        previous_tokens = 0
+        for _ in range(4):
+            messages.append({"role": "user", "content": secrets.token_hex(100)})
+            request = {"model": "simulated", "messages": messages, "max_tokens": 1}
+            usage = json.loads(web.call(router, "/v1/chat/completions", request))[
+                "usage"
+            ]
+            assert (
+                usage["prompt_tokens_details"]["cached_tokens"] >= previous_tokens - 32
+            )
+            previous_tokens = usage["prompt_tokens"]
+            messages.append({"role": "assistant", "content": "Yes."})

@@ -13,7 +13,7 @@ use kvindex_routing_bench::store::Store;
 use kvindex_routing_bench::tables::cells::{CellOptions, Extent};
 use kvindex_routing_bench::tables::pulls::traces::TraceOptions;
 use kvindex_routing_bench::tables::{
-    Bench, cells, faults, joining, no_node, pulls, saturation, scenarios, variations,
+    Bench, cells, faults, joining, no_events, no_node, pulls, saturation, scenarios, variations,
 };
 use kvindex_routing_bench::trace::Trace;
 
@@ -77,6 +77,8 @@ enum Command {
     Joining(Selection),
     /// Compares the failed requests of kvindex and of a plain balancer, in scenarios with faults
     Faults(Selection),
+    /// Compares the scheduler with the best peer that needs no events, on engines that publish none
+    NoEvents(Selection),
     /// Compares four replicas without a node with four of SGLang's policy
     NoNode {
         #[command(flatten)]
@@ -299,6 +301,7 @@ fn main() -> anyhow::Result<()> {
         Command::Saturation => saturation::measure(&bench),
         Command::Joining(selection) => selection.measure(joining::measure, &bench, &traces),
         Command::Faults(selection) => selection.measure(faults::compare, &bench, &traces),
+        Command::NoEvents(selection) => selection.measure(no_events::compare, &bench, &traces),
         Command::NoNode { selection, cells } => {
             let mut results = selection.measure(no_node::compare, &bench, &traces);
             if cells {

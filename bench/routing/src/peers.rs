@@ -7,7 +7,7 @@ use kvindex_scheduler::Plan;
 use crate::client::Lookup;
 use crate::index::EVENT_LAG_S;
 use crate::router::{Progress, Response, Routed, Router, Timer, World};
-use crate::scenario::{Member, Scenario};
+use crate::scenario::{Member, Publishers, Scenario};
 use crate::setup::Peer;
 use crate::trace::Request;
 
@@ -38,6 +38,7 @@ struct EngineRecord<'a> {
     /// As in [`Signals`].
     backlog: f64,
     active_tokens: f64,
+    /// The prompts that it has sent, if the peer uses these in place of events.
     tree: BlockCache,
 }
 
@@ -65,12 +66,18 @@ struct Signals {
 
 impl<'a> PeerRouter<'a> {
     pub(crate) fn new(peer: Peer, scenario: &'a Scenario<'a>) -> Self {
+        // llm-d sizes its table of sent blocks by the engine's cache. Dynamo's expires after a time, but gets the same.
+        let tree_caches = if peer == Peer::Sglang {
+            SGLANG_TREE_CACHES
+        } else {
+            1
+        };
         let record = |member: &Member| EngineRecord {
             unfinished: Vec::new(),
             unindexed: Vec::new(),
             backlog: 0.0,
             active_tokens: 0.0,
-            tree: BlockCache::new(SGLANG_TREE_CACHES * member.spec.cache_blocks),
+            tree: BlockCache::new(tree_caches * member.spec.cache_blocks),
         };
         Self {
             peer,
@@ -86,6 +93,20 @@ impl<'a> PeerRouter<'a> {
         }
     }
 
+    /// Returns true if the peer matches prompts with those that it has sent. llm-d and Dynamo have such a mode, for
+    /// fleets in which not all engines publish events.
+    fn uses_own_tree(&self) -> bool {
+        match self.peer {
+            Peer::Sglang => true,
+            Peer::Llmd | Peer::LlmdSticky | Peer::Dynamo => {
+                self.scenario.conditions.publishers != Publishers::All
+            }
+            Peer::RoundRobin | Peer::LeastRequests | Peer::Smg | Peer::Hermes | Peer::Lmetric => {
+                false
+            }
+        }
+    }
+
     /// Returns the leading blocks of a prompt that the peer expects at an engine.
     fn cached_blocks(
         &self,
@@ -95,10 +116,12 @@ impl<'a> PeerRouter<'a> {
         request: &Request,
     ) -> usize {
         let record = &self.records[replica][engine];
+        // It compares text, so it needs no lookup.
+        if self.uses_own_tree() {
+            return record.tree.prefix(&request.blocks);
+        }
         match self.peer {
-            Peer::RoundRobin | Peer::LeastRequests => 0,
-            // It compares text, so it needs no lookup.
-            Peer::Sglang => record.tree.prefix(&request.blocks),
+            Peer::RoundRobin | Peer::LeastRequests | Peer::Sglang => 0,
             _ if request.client.lookup == Lookup::Missing => 0,
             Peer::Dynamo | Peer::Hermes => world.index.prefix(engine, &request.blocks),
             Peer::Llmd | Peer::LlmdSticky | Peer::Lmetric | Peer::Smg => {
@@ -231,6 +254,7 @@ impl Router for PeerRouter<'_> {
             own_tokens,
             ..
         } = all[engine];
+        let uses_own_tree = self.uses_own_tree();
         let record = &mut self.records[replica][engine];
         record.unfinished.push(Flight {
             request,
@@ -245,7 +269,7 @@ impl Router for PeerRouter<'_> {
         if request.client.lookup == Lookup::Answered {
             record.unindexed.push((request, f64::INFINITY));
         }
-        if self.peer == Peer::Sglang {
+        if uses_own_tree {
             record.tree.touch(&request.blocks);
         }
         self.sent[replica] += 1;

@@ -351,8 +351,10 @@ impl Replay<'_> {
             EngineEvent::Stored { .. }
             | EngineEvent::Removed(_)
             | EngineEvent::HostTierChanged { .. } => {
-                let arrives_at = now + self.scenario.conditions.event_lag_s;
-                self.world.index.publish(arrives_at, engine, event);
+                if self.scenario.has_events(engine) {
+                    let arrives_at = now + self.scenario.conditions.event_lag_s;
+                    self.world.index.publish(arrives_at, engine, event);
+                }
             }
             EngineEvent::FirstToken {
                 request: FIRST_OPENING..,

@@ -38,6 +38,9 @@ pub(crate) struct Scenario<'a> {
 pub(crate) struct Conditions {
     /// Whether callers name the conversation of a request.
     pub(crate) has_keys: bool,
+    pub(crate) publishers: Publishers,
+    /// The number of engines that are ranks behind one address, and report only the sum of their loads.
+    pub(crate) ranks_per_address: usize,
     pub(crate) telemetry: Telemetry,
     pub(crate) usage: Usage,
     /// The size that an engine tells for its cache ÷ the tokens that fit into it.
@@ -56,6 +59,8 @@ impl Default for Conditions {
     fn default() -> Self {
         Self {
             has_keys: true,
+            publishers: Publishers::All,
+            ranks_per_address: 1,
             telemetry: Telemetry::RequestsAndMemory,
             usage: Usage::WithCachedTokens,
             told_cache: Some(1.0),
@@ -65,6 +70,14 @@ impl Default for Conditions {
             hop_token_s: 1e-6,
         }
     }
+}
+
+/// The engines that publish KV events.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Publishers {
+    All,
+    FirstHalf,
+    None,
 }
 
 /// What the engines' metrics show.
@@ -175,6 +188,14 @@ impl<'a> Scenario<'a> {
 
     pub(crate) fn block_tokens(&self) -> u64 {
         self.fleet[0].spec.block_tokens
+    }
+
+    pub(crate) fn has_events(&self, engine: usize) -> bool {
+        match self.conditions.publishers {
+            Publishers::All => true,
+            Publishers::FirstHalf => engine < self.fleet.len() / 2,
+            Publishers::None => false,
+        }
     }
 
     pub(crate) fn has_host_tiers(&self) -> bool {

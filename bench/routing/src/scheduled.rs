@@ -19,7 +19,7 @@ use crate::client::{Delivery, Lookup, Path};
 use crate::connections::Connections;
 use crate::prompt_memory::PromptMemory;
 use crate::router::{Opening, Progress, Response, Routed, Router, Timer, World};
-use crate::scenario::{EngineChange, FleetChange, Scenario, Telemetry};
+use crate::scenario::{EngineChange, FleetChange, Publishers, Scenario, Telemetry};
 use crate::setup::Routing;
 use crate::trace::Request;
 
@@ -113,6 +113,11 @@ impl<'a> ScheduledRouter<'a> {
         self.routing != Routing::NoNode && request.client.lookup == Lookup::Answered
     }
 
+    /// Without any events, a node gets a prompt's hashes, but the index has no answer for them.
+    fn is_indexed(&self) -> bool {
+        self.scenario.conditions.publishers != Publishers::None
+    }
+
     fn accepts_pulls(&self) -> bool {
         self.scenario.has_host_tiers()
             && matches!(self.routing, Routing::Scheduler | Routing::NoQueue)
@@ -157,7 +162,9 @@ impl<'a> ScheduledRouter<'a> {
     }
 
     fn offer(&self, world: &World, request: &Request) -> Offer {
-        let offer = Offer::new(Arc::clone(&self.candidates));
+        let is_unseen = |engine: &EngineId| !self.scenario.has_events(engine.index());
+        let unseen = self.present.iter().filter(is_unseen).collect();
+        let offer = Offer::new(Arc::clone(&self.candidates)).with_unseen_caches(unseen);
         if !self.is_matched(request) {
             return offer;
         }
@@ -206,6 +213,9 @@ impl<'a> ScheduledRouter<'a> {
                 let memory = &self.replicas[replica].memory;
                 described.hint = memory.previous_turn(request, described.known_tokens);
             }
+            if !self.is_indexed() {
+                described.known_tokens = 0;
+            }
         }
         match self.routing {
             Routing::Scheduler | Routing::NoPulls => {
@@ -252,13 +262,14 @@ impl<'a> ScheduledRouter<'a> {
         });
         if self.is_matched(request) {
             self.prefills.push((request.number, engine.index()));
+            let is_indexed = self.is_indexed();
             let memory = &mut self.replicas[self.scenario.replica_of(request)].memory;
             memory.record_route(request, engine);
             let known = &request.blocks[..self.known_blocks[request.number]];
             let block_tokens = self.scenario.block_tokens() as u32;
             let least = least_match_of_beginning(known.len() as u32 * block_tokens, block_tokens);
             let expected = first.cached.all + assignment.plan.pulled_tokens();
-            if known.len() < request.blocks.len() && expected < least {
+            if is_indexed && known.len() < request.blocks.len() && expected < least {
                 memory.record_missed(known);
             }
         }
@@ -346,19 +357,23 @@ impl<'a> ScheduledRouter<'a> {
         if telemetry == Telemetry::None {
             return;
         }
-        for (metrics, engine) in readings.metrics.iter().zip(0..) {
+        let ranks = self.scenario.conditions.ranks_per_address;
+        for (of_address, first) in readings.metrics.chunks(ranks).zip((0..).step_by(ranks)) {
+            let engines = Vec::from_iter((first..).take(of_address.len()).map(EngineId));
             // A decode engine counts what it gets from a prefill engine as pulled, so a node ignores its counter.
-            let role = self.scenario.fleet[engine as usize].role;
+            let role = self.scenario.fleet[first as usize].role;
             let counts_pulls = self.scenario.has_host_tiers() && role != Role::Decode;
+            let each = || of_address.iter();
+            let usage = each().map(|rank| rank.usage).sum::<f64>() / of_address.len() as f64;
             let reading = EngineReading::default()
-                .with_pulled_tokens(counts_pulls.then_some(metrics.pulls.tokens))
-                .with_running(metrics.running as u32)
-                .with_waiting(metrics.waiting as u32)
-                .with_kv_usage(
-                    (telemetry == Telemetry::RequestsAndMemory).then_some(metrics.usage),
-                );
+                .with_pulled_tokens(
+                    counts_pulls.then(|| each().map(|rank| rank.pulls.tokens).sum()),
+                )
+                .with_running(each().map(|rank| rank.running as u32).sum())
+                .with_waiting(each().map(|rank| rank.waiting as u32).sum())
+                .with_kv_usage((telemetry == Telemetry::RequestsAndMemory).then_some(usage));
             for scheduler in &mut self.schedulers {
-                scheduler.record_reading(now, &[EngineId(engine)], reading);
+                scheduler.record_reading(now, &engines, reading);
             }
         }
     }

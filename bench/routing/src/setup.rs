@@ -138,6 +138,16 @@ impl Peer {
         Self::Lmetric,
     ];
 
+    /// The peers that work without KV events.
+    pub const WITHOUT_EVENTS: [Self; 6] = [
+        Self::RoundRobin,
+        Self::LeastRequests,
+        Self::Dynamo,
+        Self::Llmd,
+        Self::LlmdSticky,
+        Self::Sglang,
+    ];
+
     /// Returns its name in tables.
     #[must_use]
     pub fn name(self) -> &'static str {

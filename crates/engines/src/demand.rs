@@ -85,8 +85,8 @@ impl Truncation {
     pub(crate) fn at(self, kind: EngineKind) -> Self {
         match kind {
             EngineKind::Vllm => self,
-            EngineKind::Sglang => Self::Never,
             // Another engine is not known to cut prompts.
+            EngineKind::Sglang | EngineKind::Other => Self::Never,
             _ => Self::Never,
         }
     }
@@ -193,6 +193,7 @@ impl Demand {
             }
             EngineKind::Sglang => self.body_priority.unwrap_or(0),
             // The order of another engine is unknown.
+            EngineKind::Other => 0,
             _ => 0,
         }
     }

@@ -7,15 +7,17 @@ use bytes::Bytes;
 use http::StatusCode;
 use kvindex_core::EngineKind;
 use kvindex_core::engine::UnsupportedEngine;
-use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_NAME_BYTES};
+use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_DP_RANKS, MAX_NAME_BYTES};
 use kvindex_scheduler::Role;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
-use crate::client::{EngineCall, EngineError};
+use crate::client::{EngineAddress, EngineCall, EngineError};
 use crate::event_sources::{self, EventSource, PublisherConfig};
+use crate::load::PageLoad;
 use crate::metrics::{CacheConfig, EngineMetrics};
 use crate::models::ServedModels;
 use crate::reader::MeteredCalls;
@@ -34,12 +36,15 @@ const MODELS_PATH: &str = "/v1/models";
 /// An engine's own account of itself. A value is `None` if the engine does not tell it.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct EngineDescription {
-    /// The engine's software.
+    /// The engine's software; `None` if it answers as neither vLLM nor SGLang.
     pub kind: Option<EngineKind>,
     /// The engine's release, such as `0.35.0`.
     pub version: Option<String>,
     /// The model's names and adapters.
     pub models: ModelList,
+    /// The data-parallel ranks that requests to this address can reach, in ascending order, whether or not they publish
+    /// events. vLLM without events tells them only in its metrics.
+    pub ranks: Option<Vec<u32>>,
     /// The publisher of each data-parallel rank behind this address, by rank. Empty if KV events are off.
     pub events: Option<Vec<EventSource>>,
     /// Number of machines that the engine runs on. Only SGLang tells it.
@@ -72,6 +77,21 @@ impl EngineDescription {
             .unwrap_or_default()
             .check_version(self.version.as_deref())
     }
+
+    /// Returns the publishers that listen on the host of `engine`. The others are on further machines of the engine, or
+    /// connect to a subscriber.
+    pub fn local_publishers<'a>(
+        &'a self,
+        engine: &'a EngineAddress,
+    ) -> impl Iterator<Item = &'a EventSource> {
+        let sources = self.events.as_deref().unwrap_or_default();
+        let machines = self.machines.unwrap_or(1).max(1) as usize;
+        let on_first_machine = sources.iter().take(sources.len().div_ceil(machines));
+        on_first_machine.filter(|source| {
+            let socket = source.publisher.as_ref();
+            socket.is_some_and(|socket| socket.endpoint(engine).is_some())
+        })
+    }
 }
 
 /// An engine's response to `GET /v1/models`.
@@ -81,6 +101,7 @@ pub struct ModelList {
     served: ServedModels,
     /// Whether the cards have the field `parent`, which is null for the base model.
     marks_adapters: bool,
+    /// The software that the first card names as its owner, if it names any.
     owner: Option<EngineKind>,
     /// The folder or repository of the base model. SGLang has the model's name there.
     root: Option<String>,
@@ -134,7 +155,7 @@ impl ModelList {
                 ..ServedModels::default()
             },
             marks_adapters: cards.iter().any(|card| card.has_parent.is_some()),
-            owner: owner.and_then(|name| name.parse().ok()),
+            owner: owner.map(kind_of_owner),
             root: root
                 .filter(|path| path.len() <= MAX_PATH_BYTES)
                 .map(str::to_owned),
@@ -155,6 +176,15 @@ impl ModelList {
         } else {
             Ok(list)
         }
+    }
+}
+
+/// Reads a card's `owned_by`. vLLM's Rust frontend writes `vllm-frontend-rs` there, and llama.cpp `llamacpp`.
+fn kind_of_owner(owner: &str) -> EngineKind {
+    match owner {
+        "sglang" => EngineKind::Sglang,
+        _ if owner.starts_with("vllm") => EngineKind::Vllm,
+        _ => EngineKind::Other,
     }
 }
 
@@ -244,7 +274,7 @@ impl Questions {
     pub(crate) async fn all(&self) -> Result<EngineDescription, DescribeError> {
         let models = self.models().await?;
         let mut description = EngineDescription {
-            kind: models.owner,
+            kind: models.owner.filter(|owner| *owner != EngineKind::Other),
             models,
             ..Default::default()
         };
@@ -257,6 +287,9 @@ impl Questions {
         if let Some(sources) = &mut description.events {
             let engine = &self.0.engine;
             event_sources::use_engine_host(sources, &engine.address, &engine.owner).await?;
+        }
+        if let Some(sources @ [_, ..]) = description.events.as_deref() {
+            description.ranks = Some(sources.iter().map(|source| source.rank).collect());
         }
         description.version.take_if(|version| !is_name(version));
         description
@@ -279,7 +312,9 @@ impl Questions {
             .json::<BTreeMap<u32, PublisherConfig>>("/kv_event_sources")
             .await?;
         description.events = publishers.and_then(event_sources::of_vllm);
-        if description.version.is_some() || description.events.is_some() {
+        // Other servers have `/version` too.
+        let has_vllm_version = description.version.is_some() && description.models.owner.is_none();
+        if has_vllm_version || description.events.is_some() {
             description.kind = Some(EngineKind::Vllm);
         }
         if description.kind.is_some() {
@@ -287,7 +322,9 @@ impl Questions {
         }
         match self.0.wanted_metrics().await {
             Ok((StatusCode::OK, lines)) => description.read_metrics(&lines),
-            Ok((StatusCode::NOT_FOUND, _)) => description.has_metrics = Some(false),
+            Ok((status, _)) if EngineMetrics::are_off(status) => {
+                description.has_metrics = Some(false)
+            }
             Ok((status, _)) if !is_passing_failure(status) => {}
             _ => description.transfer.gap = Some(ReportGap::Metrics),
         }
@@ -336,6 +373,8 @@ struct ServerInfo {
     /// Missing in older releases.
     kv_events: Option<EventSummary>,
     dp_size: Option<u32>,
+    /// Newer releases count the ranks of DP attention here, and leave `dp_size` at 1.
+    attn_dp_size: Option<u32>,
     nnodes: Option<u32>,
     page_size: Option<u32>,
     max_total_num_tokens: Option<u64>,
@@ -369,8 +408,9 @@ impl EngineDescription {
         let summary = info.kv_events.as_ref();
         let ranks = summary
             .and_then(|summary| summary.dp_size)
-            .or(info.dp_size)
+            .or(info.dp_size.max(info.attn_dp_size))
             .unwrap_or(1);
+        self.ranks = checked_ranks(0..ranks);
         self.kind = Some(EngineKind::Sglang);
         self.events = event_sources::of_sglang(info.kv_events_config.as_deref(), summary, ranks);
         self.block_size = summary
@@ -420,11 +460,25 @@ impl EngineDescription {
         let load = EngineMetrics::parse(page);
         let cache = CacheConfig::parse(page);
         self.has_metrics = Some(load.waiting.is_some() || load.running.is_some());
+        self.ranks = ranks_in_metrics(&load.load);
         self.block_size = cache.block_size;
         self.cache_tokens = cache.tokens;
         self.caches_prefixes = cache.caches_prefixes;
         self.transfer.read_metrics(page);
     }
+}
+
+/// Returns the ranks in the labels of vLLM's gauges. One server has consecutive ranks, so other numbers tell nothing.
+fn ranks_in_metrics(load: &PageLoad) -> Option<Vec<u32>> {
+    let labels = load.ranks().iter().map(|load| load.rank);
+    let labelled = labels.collect::<Option<Vec<u32>>>()?;
+    let range = *labelled.first()?..labelled.last()?.checked_add(1)?;
+    checked_ranks(range).filter(|ranks| *ranks == labelled)
+}
+
+fn checked_ranks(ranks: Range<u32>) -> Option<Vec<u32>> {
+    let is_valid = !ranks.is_empty() && ranks.end <= MAX_DP_RANKS;
+    is_valid.then(|| ranks.collect())
 }
 
 #[cfg(test)]

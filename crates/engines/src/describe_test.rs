@@ -32,7 +32,7 @@ async fn described(routes: Value) -> Result<EngineDescription, DescribeError> {
         .await
 }
 
-/// Returns rank, rank header and both endpoints of each source.
+/// Returns rank and both endpoints of each source.
 fn sources(description: &EngineDescription) -> Vec<String> {
     let engine = EngineAddress::parse("localhost:1").unwrap();
     let line = |source: &EventSource| {
@@ -42,10 +42,7 @@ fn sources(description: &EngineDescription) -> Vec<String> {
                 .and_then(|socket| socket.endpoint(&engine))
                 .unwrap_or("-".into())
         });
-        format!(
-            "{} {} {publisher} {replay}",
-            source.rank, source.rank_header
-        )
+        format!("{} {publisher} {replay}", source.rank)
     };
     description.events.iter().flatten().map(line).collect()
 }
@@ -73,11 +70,11 @@ async fn vllm_is_followed_only_on_its_own_host() {
     }));
     let description = description.await.unwrap();
     let expected = [
-        "8 0 tcp://localhost:5565 tcp://localhost:6598",
-        "9 1 tcp://localhost:40001 -",
-        "10 2 - -",
-        "11 3 - -",
-        "12 4 - -",
+        "8 tcp://localhost:5565 tcp://localhost:6598",
+        "9 tcp://localhost:40001 -",
+        "10 - -",
+        "11 - -",
+        "12 - -",
     ];
     assert_eq!(sources(&description), expected);
     assert_eq!(
@@ -107,11 +104,53 @@ async fn ranks_of_sglang_use_the_next_ports() {
             .await
             .unwrap();
         let expected = [
-            "0 0 tcp://localhost:5557 tcp://localhost:6590",
-            "1 1 tcp://localhost:5558 tcp://localhost:6591",
+            "0 tcp://localhost:5557 tcp://localhost:6590",
+            "1 tcp://localhost:5558 tcp://localhost:6591",
         ];
         assert_eq!(sources(&description), expected, "{path}");
         assert_eq!(description.role, Some(Role::Decode));
+    }
+}
+
+#[tokio::test]
+async fn ranks_are_told_without_events() {
+    let gauges = |ranks: &[u32]| {
+        let lines = |rank| {
+            ["running", "waiting"]
+                .map(|name| format!("vllm:num_requests_{name}{{engine=\"{rank}\"}} 0\n"))
+        };
+        String::from_iter(ranks.iter().flat_map(lines))
+    };
+    for (owner, path, answer, expected) in [
+        ("vllm", "/metrics", json!(gauges(&[0, 1])), Some(vec![0, 1])),
+        ("vllm", "/metrics", json!(gauges(&[2, 3])), Some(vec![2, 3])),
+        ("vllm", "/metrics", json!(gauges(&[0, 4_000_000])), None),
+        (
+            "sglang",
+            "/server_info",
+            json!({"dp_size": 2}),
+            Some(vec![0, 1]),
+        ),
+        (
+            "sglang",
+            "/server_info",
+            json!({"dp_size": 1, "attn_dp_size": 2}),
+            Some(vec![0, 1]),
+        ),
+    ] {
+        let description = described(json!({"/v1/models": models(owner), path: answer})).await;
+        assert_eq!(description.unwrap().ranks, expected, "{answer}");
+    }
+}
+
+#[tokio::test]
+async fn version_alone_does_not_make_a_server_vllm() {
+    for (owner, expected) in [
+        ("llamacpp", None),
+        ("vllm-frontend-rs", Some(EngineKind::Vllm)),
+    ] {
+        let routes = json!({"/v1/models": models(owner), "/version": {"version": "1.0"}});
+        assert_eq!(described(routes).await.unwrap().kind, expected, "{owner}");
     }
 }
 

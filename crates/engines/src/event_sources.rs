@@ -20,9 +20,6 @@ const DEFAULT_ENDPOINT: &str = "tcp://*:5557";
 pub struct EventSource {
     /// The rank's number in its events.
     pub rank: u32,
-    /// Value of `X-data-parallel-rank` that reaches the rank at this address. A front end of vLLM that has only some of
-    /// the ranks counts them from 0.
-    pub rank_header: u32,
     /// The publishing socket; `None` if it does not use TCP.
     pub publisher: Option<EventSocket>,
     /// The replay socket; `None` if there is none, or it does not use TCP.
@@ -85,11 +82,10 @@ pub(crate) struct PublisherConfig {
 }
 
 impl PublisherConfig {
-    fn source(&self, rank: u32, rank_header: u32, port_offset: u32) -> EventSource {
+    fn source(&self, rank: u32, port_offset: u32) -> EventSource {
         let socket = |endpoint| EventSocket::parse(endpoint, port_offset);
         EventSource {
             rank,
-            rank_header,
             publisher: socket(self.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT)),
             replay: self.replay_endpoint.as_deref().and_then(socket),
             // The empty topic receives all events.
@@ -107,8 +103,8 @@ pub(crate) fn of_vllm(mut publishers: BTreeMap<u32, PublisherConfig>) -> Option<
     publishers.retain(|_, config| {
         config.enable_kv_cache_events != Some(false) && config.publisher.as_deref() != Some("null")
     });
-    let source = |(position, (rank, config)): (u32, (&u32, &PublisherConfig))| {
-        let mut source = config.source(*rank, position, 0);
+    let source = |(rank, config): (&u32, &PublisherConfig)| {
+        let mut source = config.source(*rank, 0);
         // vLLM binds only `*` and `::`, and connects to this address.
         source.publisher.take_if(|_| {
             config
@@ -118,7 +114,7 @@ pub(crate) fn of_vllm(mut publishers: BTreeMap<u32, PublisherConfig>) -> Option<
         });
         source
     };
-    let sources = (0..).zip(&publishers).map(source);
+    let sources = publishers.iter().map(source);
     publishers
         .keys()
         .all(|rank| *rank < MAX_DP_RANKS)
@@ -154,7 +150,7 @@ pub(crate) fn of_sglang(
     if config.publisher.as_deref() != Some("zmq") {
         return Some(Vec::new());
     }
-    let sources = (0..ranks).map(|rank| config.source(rank, rank, rank));
+    let sources = (0..ranks).map(|rank| config.source(rank, rank));
     (1..=MAX_DP_RANKS)
         .contains(&ranks)
         .then(|| sources.collect())

@@ -81,10 +81,10 @@ impl EngineFlag {
             Self::Rendering => (Some(Add("--enable-scale-out")), None),
             Self::KvEvents => (Some(Add(VLLM_EVENTS)), Some(Add(SGLANG_EVENTS))),
         };
-        if kind == EngineKind::Sglang {
-            sglang
-        } else {
-            vllm
+        match kind {
+            EngineKind::Vllm => vllm,
+            EngineKind::Sglang => sglang,
+            _ => None,
         }
     }
 
@@ -127,7 +127,10 @@ impl EngineFlag {
     /// Returns whether the engine that has described itself has the flag.
     #[must_use]
     pub fn state(self, told: &EngineDescription) -> FlagState {
-        if self.spelling(told.kind.unwrap_or_default()).is_none() {
+        if self
+            .spelling(told.kind.unwrap_or(EngineKind::Other))
+            .is_none()
+        {
             return FlagState::Present;
         }
         let is_on = match self {
@@ -148,7 +151,7 @@ impl EngineFlag {
     /// Returns true if no engine of this kind tells whether it has the flag. Only responses to prompts show it then.
     #[must_use]
     pub fn is_never_told(self, kind: EngineKind) -> bool {
-        self == Self::CachedTokens && kind != EngineKind::Sglang
+        self == Self::CachedTokens && kind == EngineKind::Vllm
     }
 
     /// Returns the flag without its value, such as `--page-size`; empty if this kind of engine has no such flag.

@@ -3,6 +3,7 @@
 //!
 //! A page is read as it arrives, and only the few lines that kvindex uses are kept.
 
+use http::StatusCode;
 use kvindex_net::{MetricSample, metric_samples};
 use kvindex_scheduler::EngineReading;
 use serde::{Deserialize, Serialize};
@@ -226,6 +227,12 @@ pub struct EngineMetrics {
 impl EngineMetrics {
     /// The path of the page.
     pub const PATH: &str = "/metrics";
+
+    /// Returns true if a response with this status says that the engine has no metrics. llama.cpp answers with 501.
+    #[must_use]
+    pub fn are_off(status: StatusCode) -> bool {
+        matches!(status, StatusCode::NOT_FOUND | StatusCode::NOT_IMPLEMENTED)
+    }
 
     /// Reads the lines that a [`MetricsScanner`] has kept, and skips those that it does not understand. O(bytes).
     pub(crate) fn parse(page: &str) -> Self {

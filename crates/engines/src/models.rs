@@ -98,6 +98,7 @@ impl EngineModel {
             // vLLM may load an adapter when a request first names it.
             EngineKind::Vllm => self.adapter_after_base(name).or(Some(name)),
             // Taking the name for an adapter can only make a match too short.
+            EngineKind::Other => Some(name),
             _ => Some(name),
         };
         adapter.map(str::to_owned)

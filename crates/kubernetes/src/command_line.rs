@@ -3,11 +3,11 @@
 //! They are needed for what an engine cannot tell: where to ask it, which of its ranks run in this pod, and everything
 //! while it loads its model, has no HTTP server, or is too old.
 
+use kvindex_scheduler::Role;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::shell::{self, ShellCommand, UNKNOWN, Variables};
-use super::verdict::Verdict;
 use kvindex_engines::read_vllm_transfer_config;
 use kvindex_engines::workers::{KvIdentity, KvProperty, RankRouting, TransferSettings};
 
@@ -31,6 +31,9 @@ const WEIGHT_FLAGS: [(KvProperty, &[&str]); 4] = [
 ];
 /// Flags whose one value usually comes from a Secret, or from a field of the pod that discovery does not read.
 const OPAQUE_FLAGS: [&str; 3] = ["--api-key", "--hf-token", "--host"];
+/// The default ports of the engines' HTTP servers.
+pub(crate) const VLLM_PORT: u16 = 8000;
+pub(crate) const SGLANG_PORT: u16 = 30_000;
 /// Both engines use it if the flag has no `endpoint`.
 const DEFAULT_ENDPOINT: &str = "tcp://*:5557";
 /// Maximum characters of a value in a message.
@@ -40,20 +43,36 @@ const MAX_SHOWN: usize = 100;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct EngineFlags {
     pub(crate) is_sglang: bool,
+    pub(crate) launch: Launch,
     /// All names of the base model; empty if one of them is unknown.
     pub(crate) names: Vec<String>,
     /// The folder or repository of the model, if the command line shows it.
     pub(crate) model_path: Option<String>,
     pub(crate) http_port: Option<u16>,
+    /// True if the command line may hide the port, so that `http_port` is only the default, or missing.
+    pub(crate) may_hide_port: bool,
     pub(crate) is_https: bool,
     /// The ports of rank 0, or the reason why there are none.
-    pub(crate) events: Result<EventPorts, Verdict>,
+    pub(crate) events: Result<EventPorts, String>,
     pub(crate) ranks: RankLayout,
+    /// The one stage that the engine is set up for: by SGLang's mode, or by the `kv_role` of vLLM's connector.
+    pub(crate) stage: Option<Role>,
     /// vLLM's connectors and weights, which it tells only in its development mode. `None` for SGLang, which always tells
     /// them, and if the engine may get flags that the command line does not show.
     pub(crate) transfer: Option<Box<TransferSettings>>,
     /// Settings that could not be read, one sentence each.
     pub(crate) notes: Vec<String>,
+}
+
+/// The program that a command starts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Launch {
+    /// The OpenAI-compatible server of vLLM or SGLang.
+    Server,
+    /// An engine without that server, such as a worker of Dynamo. Only its events are of use.
+    WithoutHttp,
+    /// A program that has some flags of an engine, such as a script, a benchmark or a router.
+    Unknown,
 }
 
 /// Ports on which an engine publishes and replays its events.
@@ -74,6 +93,8 @@ pub(crate) struct RankLayout {
     pub(crate) first: Option<u32>,
     /// Whether requests reach these ranks through another pod, the leader.
     pub(crate) is_follower: bool,
+    /// Whether the pod's server passes requests to the ranks of all pods.
+    pub(crate) reaches_all: bool,
     /// Host name or IP address at which the pods of the engine meet.
     pub(crate) coordinator: Option<String>,
     pub(crate) routing: RankRouting,
@@ -101,19 +122,29 @@ impl EngineFlags {
         } else {
             Some(Box::new(line.vllm_transfer(&mut variables)))
         };
-        let default_port = if is_sglang { 30_000 } else { 8000 };
+        let default_port = if is_sglang { SGLANG_PORT } else { VLLM_PORT };
+        let launch = line.launch();
         Some(Self {
             is_sglang,
+            launch,
             names: line.names(&mut notes),
             model_path: line.model_path().map(str::to_owned),
-            http_port: if line.has(&["--port"]) {
+            http_port: if launch == Launch::WithoutHttp {
+                None
+            } else if line.has(&["--port"]) {
                 line.number(&["--port"], &mut notes)
             } else {
                 Some(default_port)
             },
+            may_hide_port: match line.value(&["--port"]) {
+                _ if launch == Launch::WithoutHttp => false,
+                Some(port) => port.contains(UNKNOWN),
+                None => launch == Launch::Unknown || line.hidden_flags().is_some(),
+            },
             is_https: line.value(&["--ssl-certfile", "--ssl-keyfile"]).is_some(),
             events: line.events(&mut notes),
             ranks,
+            stage: line.stage(),
             transfer,
             notes,
         })
@@ -174,22 +205,11 @@ impl FlagList {
 
     /// Returns a higher number for a surer sign of an engine; `None` without any.
     fn likelihood(&self) -> Option<u8> {
-        let is_module = |word: &str| {
-            [
-                "vllm.entrypoints.",
-                "sglang.launch_server",
-                "dynamo.vllm",
-                "dynamo.sglang",
-            ]
-            .iter()
-            .any(|module| word.starts_with(module))
-        };
-        let starts_server = |pair: &[String]| is_serve_command(pair) || is_module(&pair[1]);
         if self.0.iter().any(|word| word.starts_with("--help")) {
             None
         } else if self.0.iter().any(|word| word.starts_with(EVENTS_FLAG)) {
             Some(3)
-        } else if self.0.windows(2).any(starts_server) {
+        } else if self.launch() != Launch::Unknown {
             Some(2)
         } else {
             self.has(&[
@@ -199,6 +219,27 @@ impl FlagList {
                 "--headless",
             ])
             .then_some(1)
+        }
+    }
+
+    fn launch(&self) -> Launch {
+        let is_server_module = |word: &str| {
+            let is_of_vllm = word.starts_with("vllm.entrypoints.") && word.contains("api_server");
+            is_of_vllm || word == "sglang.launch_server"
+        };
+        let starts_server = |pair: &[String]| is_serve_command(pair) || is_server_module(&pair[1]);
+        let has_server = self.0.windows(2).any(starts_server);
+        let has_other_front = self.has(&[
+            "dynamo.vllm",
+            "dynamo.sglang",
+            "vllm.entrypoints.grpc_server",
+        ]);
+        if has_other_front || has_server && self.has(&["--grpc", "--grpc-mode"]) {
+            Launch::WithoutHttp
+        } else if has_server {
+            Launch::Server
+        } else {
+            Launch::Unknown
         }
     }
 
@@ -335,6 +376,17 @@ impl FlagList {
         names.into_iter().map(str::to_owned).collect()
     }
 
+    fn stage(&self) -> Option<Role> {
+        let config = self.value(&[TRANSFER_FLAG]).unwrap_or_default();
+        let config: Value = serde_json::from_str(config).unwrap_or_default();
+        let mode = self.value(&["--disaggregation-mode"]);
+        match mode.or(config["kv_role"].as_str())? {
+            "prefill" | "kv_producer" => Some(Role::Prefill),
+            "decode" | "kv_consumer" => Some(Role::Decode),
+            _ => None,
+        }
+    }
+
     fn model_path(&self) -> Option<&str> {
         // After the entry point of vLLM's image, an absolute path is the model. Otherwise it is a program.
         let first_word = self.0.first().filter(|word| word.starts_with('/'));
@@ -358,20 +410,17 @@ impl FlagList {
             .map(|pair| pair[1].as_str())
     }
 
-    fn events(&self, notes: &mut Vec<String>) -> Result<EventPorts, Verdict> {
+    fn events(&self, notes: &mut Vec<String>) -> Result<EventPorts, String> {
         let is_sglang = self.is_sglang();
-        let refused = |reason: String| Verdict::Refused { reason };
         let config = self.events_config()?;
         let publisher = config.publisher.as_deref();
         if is_sglang && publisher != Some("zmq") || publisher == Some("null") {
-            return Err(refused(format!(
-                "{EVENTS_FLAG} needs \"publisher\": \"zmq\""
-            )));
+            return Err(format!("{EVENTS_FLAG} needs \"publisher\": \"zmq\""));
         }
         if !is_sglang && config.enable_kv_cache_events != Some(true) {
-            return Err(refused(format!(
+            return Err(format!(
                 "{EVENTS_FLAG} needs \"enable_kv_cache_events\": true"
-            )));
+            ));
         }
         // docs/engine-settings.md lists which endpoints an engine binds.
         let endpoint = config.endpoint.as_deref().unwrap_or(DEFAULT_ENDPOINT);
@@ -382,11 +431,7 @@ impl FlagList {
             matches!(host, Some("*" | "[::]")) || is_sglang && host == Some("0.0.0.0");
         let Some(publish) = port_of(endpoint).filter(|_| config.bind.unwrap_or(is_wildcard)) else {
             let expected = "a fixed port that the engine binds, such as tcp://*:5557";
-            return Err(refused(unreadable(
-                "the events' endpoint",
-                endpoint,
-                expected,
-            )));
+            return Err(unreadable("the events' endpoint", endpoint, expected));
         };
         let replay = config.replay_endpoint.as_deref();
         if let Some(endpoint) = replay.filter(|endpoint| port_of(endpoint).is_none()) {
@@ -399,14 +444,11 @@ impl FlagList {
     }
 
     /// Reads `--kv-events-config JSON` and vLLM's `--kv-events-config.FIELD VALUE`.
-    fn events_config(&self) -> Result<EventsConfig, Verdict> {
+    fn events_config(&self) -> Result<EventsConfig, String> {
         let json = self.value(&[EVENTS_FLAG]);
-        let invalid = || Verdict::Refused {
-            reason: unreadable(
-                EVENTS_FLAG,
-                json.unwrap_or("…"),
-                "a valid JSON object; check its quotes",
-            ),
+        let invalid = || {
+            let expected = "a valid JSON object; check its quotes";
+            unreadable(EVENTS_FLAG, json.unwrap_or("…"), expected)
         };
         let mut fields: Map<String, Value> =
             serde_json::from_str(json.unwrap_or("{}")).map_err(|_| invalid())?;
@@ -427,10 +469,8 @@ impl FlagList {
             let cause = self
                 .hidden_flags()
                 .or(unknown.map(|word| unreadable("an argument", word, "")));
-            let cause = cause.unwrap_or_else(|| "enable KV events".into());
-            return Err(Verdict::NoPort {
-                reason: format!("the command line has no {EVENTS_FLAG}; {cause}"),
-            });
+            let cause = cause.map_or_else(String::new, |cause| format!("; {cause}"));
+            return Err(format!("the command line has no {EVENTS_FLAG}{cause}"));
         }
         serde_json::from_value(fields.into()).map_err(|_| invalid())
     }
@@ -465,9 +505,13 @@ impl FlagList {
         let has_rust_server = variables
             .get("VLLM_USE_RUST_FRONTEND")
             .is_some_and(|value| value == "1");
-        let routing = if self.has(&["--data-parallel-multi-port-external-lb", "-dpm"]) {
+        let has_port_per_rank = self.has(&["--data-parallel-multi-port-external-lb", "-dpm"]);
+        // A start rank implies hybrid load balancing.
+        let is_hybrid = first.is_some() || self.has(&["--data-parallel-hybrid-lb", "-dph"]);
+        let reaches_all = !(is_follower || is_external || is_hybrid || has_port_per_rank);
+        let routing = if has_port_per_rank {
             RankRouting::PortPerRank
-        } else if is_follower || has_rust_server {
+        } else if is_follower || has_rust_server || reaches_all && local == Some(0) {
             RankRouting::GlobalHeader
         } else {
             RankRouting::LocalHeader
@@ -482,6 +526,7 @@ impl FlagList {
             local: shared.filter(|count| *count == 0).or(local).or(shared),
             first: first.or(first_by_node).or(share.map(|(first, _)| first)),
             is_follower,
+            reaches_all,
             coordinator: self
                 .host(&["--data-parallel-address", "-dpa"])
                 .or(self.host(&["--master-addr"])),
@@ -508,6 +553,7 @@ impl FlagList {
             local: share.map(|(_, count)| count),
             first: node.and(share).map(|(first, _)| first),
             is_follower: node.is_some_and(|node| node > 0),
+            reaches_all: node == Some(0),
             coordinator: self.host(&["--dist-init-addr", "--nccl-init-addr"]),
             routing: RankRouting::GlobalHeader,
         }
@@ -527,7 +573,11 @@ impl FlagList {
 
 /// Returns whether two words are `vllm serve` or `sglang serve`.
 fn is_serve_command(pair: &[String]) -> bool {
-    matches!(pair[0].rsplit('/').next(), Some("vllm" | "sglang")) && pair[1] == "serve"
+    let program = pair[0].rsplit('/').next();
+    matches!(
+        program,
+        Some("vllm" | "vllm.entrypoints.cli.main" | "sglang")
+    ) && pair[1] == "serve"
 }
 
 /// Returns the first rank and the number of ranks that publish on `node`, if `total` ranks are spread evenly over

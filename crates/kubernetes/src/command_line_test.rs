@@ -125,62 +125,44 @@ fn missing_events_have_the_true_reason() {
     let with = |fields: &str| {
         format!(r#"--kv-events-config "{{\"enable_kv_cache_events\":true,{fields}}}""#)
     };
-    for (flags, verdict, reason) in [
-        (String::new(), "no_port", "enable KV events"),
-        (
-            "--config /etc/vllm.yaml".into(),
-            "no_port",
-            "the file /etc/vllm.yaml",
-        ),
-        (
-            "--enforce-eager $MORE".into(),
-            "no_port",
-            "an argument is $MORE",
-        ),
-        ("$MORE".into(), "no_port", "an argument is $MORE"),
+    for (flags, reason) in [
+        (String::new(), "has no --kv-events-config"),
+        ("--config /etc/vllm.yaml".into(), "the file /etc/vllm.yaml"),
+        ("--enforce-eager $MORE".into(), "an argument is $MORE"),
+        ("$MORE".into(), "an argument is $MORE"),
         (
             "--kv-events-config $SECRET".into(),
-            "refused",
             "is $SECRET: the script computes it, or a variable",
         ),
         (
             "--kv-events-config {\"a\":1}".into(),
-            "refused",
             "is {a:1}, must be a valid JSON object",
         ),
         (
             "--kv-events-config {}".into(),
-            "refused",
             "needs \"enable_kv_cache_events\": true",
         ),
         (
             with(r#"\"publisher\":\"null\""#),
-            "refused",
             "needs \"publisher\": \"zmq\"",
         ),
         (
             with(r#"\"endpoint\":\"tcp://picker:5557\""#),
-            "refused",
             "is tcp://picker:5557, must be a fixed port",
         ),
         (
             with(r#"\"endpoint\":\"tcp://*:0\""#),
-            "refused",
             "is tcp://*:0, must be a fixed port",
         ),
         (
             with(r#"\"endpoint\":\"tcp://*:$P\""#),
-            "refused",
             "is tcp://*:$P: the script computes it",
         ),
     ] {
         let found = script(&format!("P=$(free port); vllm serve m {flags}"))
             .events
             .unwrap_err();
-        assert!(
-            found.name() == verdict && found.reason().contains(reason),
-            "{flags}: {found:?}"
-        );
+        assert!(found.contains(reason), "{flags}: {found:?}");
     }
 }
 

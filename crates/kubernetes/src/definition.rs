@@ -4,16 +4,17 @@
 use kvindex_scheduler::Role;
 use std::collections::BTreeMap;
 
-use kvindex_core::EngineKind;
 use kvindex_core::command::GapPolicy;
 use kvindex_core::worker::PodRef;
+use kvindex_core::{DpRank, EngineKind};
 
-use super::engine_pod::{EnginePod, host};
+use super::engine_pod::{EnginePod, host, no_engine};
 use super::facts::{EngineFacts, KnownFacts};
 use super::leaders::Leaders;
 use super::objects::Pod;
-use super::roles::{self, Prefills};
-use super::streams::{PodRanks, RankPorts, ranks_of};
+use super::proxies::Proxies;
+use super::ranks::{PodRanks, RankPorts, ranks_of};
+use super::roles::{self, Stages};
 use super::transfer;
 use super::verdict::{PodReport, Verdict};
 use kvindex_engines::workers::{
@@ -33,8 +34,10 @@ pub struct FoundEngine {
     pub ready: bool,
     /// If two engines claim one endpoint, the greater value wins.
     pub(super) recency: Recency,
-    /// Endpoint of the pod's first rank, before [`Self::start_at_rank`].
-    pub(super) base: Endpoint,
+    /// Whether requests reach the pod's ranks through another pod.
+    pub(super) is_follower: bool,
+    /// Endpoint of the pod's first rank, before [`Self::start_at_rank`]; `None` without events.
+    pub(super) base: Option<Endpoint>,
     /// False if the pod's ranks are only assumed to start at 0.
     pub(super) is_first_rank_known: bool,
 }
@@ -48,7 +51,7 @@ pub(super) struct Recency {
 }
 
 impl FoundEngine {
-    /// Returns the number of data-parallel ranks in the pod.
+    /// Returns the number of data-parallel ranks that publish in the pod.
     pub(super) fn ranks(&self) -> u32 {
         u32::try_from(self.definition.streams.len()).unwrap_or(u32::MAX)
     }
@@ -57,8 +60,8 @@ impl FoundEngine {
     pub(super) fn deployment(&self) -> impl Ord + use<'_> {
         let spec = &self.definition.spec;
         let port = match &self.base {
-            Endpoint::Tcp { port, .. } => *port,
-            Endpoint::Bind { .. } | Endpoint::Local(_) => 0,
+            Some(Endpoint::Tcp { port, .. }) => *port,
+            _ => 0,
         };
         (
             spec.pod.as_ref().map(|pod| &pod.namespace),
@@ -74,6 +77,8 @@ impl FoundEngine {
         if first == 0 {
             return;
         }
+        // Only the server of rank 0 reaches the ranks of other pods.
+        self.definition.unseen_ranks.clear();
         let shifted = |endpoint: &str| {
             Some(
                 Endpoint::parse(endpoint)
@@ -98,7 +103,8 @@ impl FoundEngine {
 /// What discovery knows besides the pod itself.
 pub(super) struct PodContext<'a> {
     pub(super) leaders: Leaders<'a>,
-    pub(super) prefills: Prefills<'a>,
+    pub(super) stages: Stages<'a>,
+    pub(super) proxies: Proxies<'a>,
     pub(super) facts: &'a KnownFacts,
     pub(super) gap_policy: GapPolicy,
 }
@@ -115,11 +121,20 @@ pub(super) fn engine_of<'a>(
     context: &PodContext<'a>,
     report: &mut PodReport,
 ) -> Result<FoundEngine, Verdict> {
-    let facts = context.facts_of(pod).filter(|_| !pod.is_follower());
+    let facts = context.facts_of(pod).cloned().unwrap_or_default();
+    let facts = if pod.is_follower() {
+        EngineFacts::default()
+    } else {
+        facts
+    };
+    if !pod.is_engine(&facts) {
+        return Err(no_engine(pod.pod, pod.config));
+    }
     let PodRanks {
-        ranks,
+        all: ranks,
+        streams,
         is_first_known,
-    } = ranks_of(pod, facts)?;
+    } = ranks_of(pod, &facts)?;
     let container = pod.container;
     let (Some(run), Some(worker_id)) = (&container.run, pod.worker_id()) else {
         let why = if container.waiting_reason.is_empty() {
@@ -144,7 +159,11 @@ pub(super) fn engine_of<'a>(
             .into_iter()
             .flat_map(|flags| flags.notes.iter().cloned()),
     );
-    if ranks.iter().any(|ports| ports.replay.is_none()) {
+    let streams = streams.unwrap_or_else(|reason| {
+        report.notes.push(format!("without KV events: {reason}"));
+        Vec::new()
+    });
+    if streams.iter().any(|ports| ports.replay.is_none()) {
         let name = &pod.config.ports.replay;
         report.notes.push(format!(
             "no replay_endpoint, and no port is named {name}: lost event batches cannot be replayed"
@@ -156,13 +175,20 @@ pub(super) fn engine_of<'a>(
         worker_id,
         address: server.and_then(|server| server.http_address()),
         service: report.services.first().cloned(),
-        streams: ranks.iter().map(|ports| stream(&host(ip), ports)).collect(),
+        streams: streams
+            .iter()
+            .map(|ports| stream(&host(ip), ports))
+            .collect(),
         ..describe(pod, &described, context, &mut report.notes)?
     };
     transfer::state_labels(pod, &described, &mut raw, &mut report.notes);
     let mut definition = raw
         .check(context.gap_policy)
         .map_err(|error| refusal(&error, pod))?;
+    definition.set_ranks(ranks.into_iter().map(DpRank));
+    if definition.is_part_of_pair() {
+        definition.pd_proxy = context.proxies.of(described.pod, pod.config).cloned();
+    }
     // A follower gets its requests through its leader, and often has no probe of its own.
     definition.pod_terminating = pod.pod.is_terminating() || described.pod.is_terminating();
     definition.pod_unready = !described.pod.ready || definition.pod_terminating;
@@ -172,16 +198,8 @@ pub(super) fn engine_of<'a>(
         );
     }
     definition.transfer.from_pod = transfer::of_command_line(&described, &definition);
-    report.role = definition.spec.role.clone().unwrap_or_default();
-    report.streams = definition
-        .streams
-        .iter()
-        .map(|stream| stream.endpoint.clone())
-        .collect();
-    let port = ranks
-        .first()
-        .and_then(|ports| ports.publish.try_into().ok())
-        .unwrap_or(0);
+    let first_stream = definition.streams.first();
+    let base = first_stream.and_then(|stream| Endpoint::parse(&stream.endpoint).ok());
     Ok(FoundEngine {
         definition,
         ready: pod.pod.ready && !pod.pod.is_terminating(),
@@ -190,11 +208,10 @@ pub(super) fn engine_of<'a>(
             pod_created: pod.pod.created,
             pod_uid: pod.pod.uid.clone(),
         },
-        base: Endpoint::Tcp {
-            host: host(ip),
-            port,
-        },
-        is_first_rank_known: is_first_known,
+        is_follower: pod.is_follower(),
+        // Only event ports can show another first rank.
+        is_first_rank_known: is_first_known || base.is_none(),
+        base,
     })
 }
 
@@ -236,11 +253,12 @@ fn describe(
         .or(pod.flags())
         .map(|flags| flags.names.clone())
         .unwrap_or_default();
-    let labelled_model = label(&keys.model).filter(|model| !model.is_empty());
-    let Some(model) = labelled_model
-        .or(facts.model.as_deref())
-        .or(base_names.first().map(String::as_str))
-    else {
+    let served_name = facts
+        .model
+        .as_deref()
+        .or(base_names.first().map(String::as_str));
+    let names_other_model = |label: &&str| !label.is_empty() && !is_label_form(label, served_name);
+    let Some(model) = label(&keys.model).filter(names_other_model).or(served_name) else {
         let reason = format!(
             "there is no label or annotation {} with the model's name, and neither the engine nor its flags give one",
             keys.model
@@ -257,12 +275,16 @@ fn describe(
     };
     let engine = engine.map_err(|text| Verdict::Refused {
         reason: format!(
-            "{}={text}: unsupported engine, must be vllm or sglang",
+            "{}={text}: unsupported engine, must be vllm, sglang or other",
             keys.engine
         ),
     })?;
-    let by_platform = roles::of_platforms(label, server, &context.prefills);
-    let role_label = label(&keys.role).or(by_platform).or(facts.role.as_deref());
+    let by_platform = roles::of_platforms(label, server, &context.stages);
+    let by_flags = roles::of_flags(server, &context.stages).map(Role::name);
+    let role_label = label(&keys.role)
+        .or(by_platform)
+        .or(facts.role.as_deref())
+        .or(by_flags);
     let role = if let Some(role) = Role::parse(role_label) {
         role.name().to_owned()
     } else {
@@ -290,6 +312,13 @@ fn describe(
             .map_or(RankRouting::LocalHeader, |layout| layout.routing),
         ..RawWorker::default()
     })
+}
+
+/// Returns true if a label is the model's name in the characters that labels allow. InferNex writes `qwen-qwen3-8b` for
+/// `Qwen/Qwen3-8B`.
+fn is_label_form(label: &str, name: Option<&str>) -> bool {
+    let letters = |text: &str| text.to_lowercase().replace(['/', '.', '_'], "-");
+    name.is_some_and(|name| letters(name) == letters(label))
 }
 
 fn stream(host: &str, ports: &RankPorts) -> RawStream {

@@ -133,14 +133,18 @@ impl DpRanks {
             let is_due = engine.ready
                 && state.next_search <= now
                 && now.duration_since(state.ready_since) < GIVE_UP_AFTER;
-            if is_due && !is_open && !has_events(engine) {
+            if let Some(base) = &engine.base
+                && is_due
+                && !is_open
+                && !has_events(engine)
+            {
                 let max_ranks = engine.ranks().saturating_mul(MAX_PODS).min(MAX_DP_RANKS);
-                due.push((deployment.min(max_ranks), worker, engine));
+                due.push((deployment.min(max_ranks), worker, engine, base));
             }
         }
         // Small deployments first, so that a large one with events off does not delay them.
         due.sort_by_key(|(ranks, ..)| *ranks);
-        for (ranks, worker, engine) in due
+        for (ranks, worker, engine, base) in due
             .into_iter()
             .take(MAX_CONCURRENT_SEARCHES.saturating_sub(self.searches.len()))
         {
@@ -150,8 +154,7 @@ impl DpRanks {
             // Prevents a second search while this one runs.
             state.next_search = now + GIVE_UP_AFTER;
             let is_free = |rank: &u32| {
-                let owner = engine
-                    .base
+                let owner = base
                     .for_rank(*rank)
                     .map(|endpoint| owners.get(endpoint.to_string().as_str()));
                 owner.is_ok_and(|owner| owner.is_none_or(|owner| *owner == worker))
@@ -159,7 +162,7 @@ impl DpRanks {
             // If the first rank is known, `base` is its endpoint, and only the state of this port is needed.
             let is_known = engine.is_first_rank_known;
             let search = RankSearch {
-                base: engine.base.clone(),
+                base: base.clone(),
                 first: if is_known { 0 } else { state.first },
                 ranks: engine.ranks(),
                 candidates: (0..ranks)

@@ -5,11 +5,15 @@
 
 use std::net::IpAddr;
 
+use kvindex_core::EngineKind;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::command_line::{EngineFlags, RankLayout};
+use super::command_line::{EngineFlags, Launch, RankLayout, SGLANG_PORT, VLLM_PORT};
+use super::facts::EngineFacts;
 use super::objects::{Container, ContainerRun, ObjectName, Pod, Port};
-use super::roles::LLM_D_LABEL;
+use super::programs::OtherProgram;
+use super::proxies;
+use super::roles::{self, LLM_D_LABEL};
 use super::verdict::Verdict;
 use crate::config::{DiscoveryConfig, PortRef};
 
@@ -19,8 +23,10 @@ const MAX_POD_NAME: usize = 170;
 const CLOCK_MARGIN_SECONDS: i64 = 5;
 /// Port of the routing sidecar in decode pods of llm-d and KServe.
 const SIDECAR_PORT: u16 = 8000;
+/// The label with which KubeRay marks its pods as `head` or `worker`.
+const RAY_LABEL: &str = "ray.io/node-type";
 
-/// A pod that has not ended, with the container that runs an engine.
+/// A pod that has not ended, with the container that runs an engine, or may run one.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EnginePod<'a> {
     pub(super) pod: &'a Pod,
@@ -62,33 +68,47 @@ impl<'a> EnginePod<'a> {
                 reason: format!("the pod's phase is {}", pod.phase),
             });
         }
-        if let Some((container, port)) = declared_publisher(pod, config)? {
-            return Ok(Self {
-                pod,
-                container,
-                declared_port: Some(port),
-                config,
+        if let Some(verdict) = proxies::verdict(pod, config) {
+            return Err(verdict);
+        }
+        if is_ray_worker(pod) {
+            return Err(Verdict::Part {
+                reason: format!("the pod runs {}", OtherProgram::RayWorker),
             });
         }
-        let first = |is_engine: &dyn Fn(&Container) -> bool| {
-            pod.containers.iter().find(|found| is_engine(found))
-        };
-        let container = first(&|container| {
-            container
-                .flags
-                .as_ref()
-                .is_some_and(|flags| flags.events.is_ok())
-        })
-        .or_else(|| first(&|container| container.flags.is_some()))
-        // Other pods are not asked: a broad selector matches other applications, which must not get the API key.
-        .or_else(|| first(&|container| container.has_engine_image));
-        let container = container.ok_or_else(|| no_port(pod, config))?;
-        Ok(Self {
+        let with = |container, declared_port| Self {
             pod,
             container,
-            declared_port: None,
+            declared_port,
             config,
-        })
+        };
+        // The operator's label counts more than a guess by a program's name.
+        let has_engine_label = pod.label(&config.labels.engine).is_some();
+        if let Some((container, port)) = declared_publisher(pod, config)?
+            && (container.other_program.is_none() || starts_engine(container) || has_engine_label)
+        {
+            return Ok(with(container, Some(port)));
+        }
+        // Other pods are not asked: a broad selector matches other applications, which must not get the API key.
+        let unknown = || {
+            pod.containers
+                .iter()
+                .filter(|container| container.other_program.is_none())
+        };
+        let container = (pod
+            .containers
+            .iter()
+            .find(|container| starts_engine(container)))
+        .or_else(|| unknown().find(|container| container.image.is_some()))
+        .or_else(|| unknown().chain(&pod.containers).find(|_| has_engine_label));
+        Ok(with(container.ok_or_else(|| no_engine(pod, config))?, None))
+    }
+
+    /// Returns true if the pod, its labels or the answer of its server show an engine.
+    pub(super) fn is_engine(&self, facts: &EngineFacts) -> bool {
+        let labelled = self.label(&self.config.labels.engine).map(roles::engine);
+        let is_stated = self.declared_port.is_some() || labelled == Some(Ok(EngineKind::Other));
+        is_stated || starts_engine(self.container) || facts.show_engine()
     }
 
     pub(super) fn flags(&self) -> Option<&'a EngineFlags> {
@@ -106,28 +126,11 @@ impl<'a> EnginePod<'a> {
 
     /// Returns the value of a label, or else of an annotation with this key.
     pub(super) fn label(&self, key: &str) -> Option<&'a str> {
-        self.pod
-            .labels
-            .get(key)
-            .or_else(|| self.pod.annotations.get(key))
-            .map(String::as_str)
+        self.pod.label(key)
     }
 
-    /// Returns the pod's first usable address of the preferred family, or else its first usable address.
     pub(super) fn ip(&self) -> Option<IpAddr> {
-        let usable = |address: &&IpAddr| {
-            let link_local = match address {
-                IpAddr::V4(v4) => v4.is_link_local(),
-                IpAddr::V6(v6) => v6.is_unicast_link_local(),
-            };
-            !address.is_unspecified() && !link_local
-        };
-        let mut addresses = self.pod.addresses.iter().filter(usable);
-        let first = addresses.clone().next();
-        addresses
-            .find(|address| self.config.family.contains(address))
-            .or(first)
-            .copied()
+        usable_ip(self.pod, self.config)
     }
 
     /// Returns the address at which the pod serves requests: `host:port` or `https://host:port`.
@@ -157,10 +160,7 @@ impl<'a> EnginePod<'a> {
             return Some(named);
         }
         let Some(flags) = self.flags() else {
-            let [only] = container.ports.as_slice() else {
-                return None;
-            };
-            return self.declared_port.is_none().then_some(only.number);
+            return self.guessed_port();
         };
         let mut others = pod
             .containers
@@ -169,10 +169,33 @@ impl<'a> EnginePod<'a> {
             .flat_map(|other| &other.ports);
         let has_sidecar =
             pod.labels.contains_key(LLM_D_LABEL) && others.any(|port| port.number == SIDECAR_PORT);
-        if has_sidecar {
-            Some(SIDECAR_PORT)
-        } else {
-            flags.http_port
+        let event_port = flags.events.as_ref().ok().map(|events| events.publish);
+        let is_for_events =
+            |port: &Port| [event_port, self.declared_port].contains(&Some(port.number));
+        match container.ports.as_slice() {
+            _ if has_sidecar => Some(SIDECAR_PORT),
+            [only] if flags.may_hide_port && !is_for_events(only) => Some(only.number),
+            _ => flags.http_port,
+        }
+    }
+
+    /// Returns the port at which to ask a container whose command line shows no engine.
+    fn guessed_port(&self) -> Option<u16> {
+        if self.declared_port.is_some() {
+            return None;
+        }
+        let default = match self.container.image {
+            Some(EngineKind::Sglang) => SGLANG_PORT,
+            _ => VLLM_PORT,
+        };
+        match self.container.ports.as_slice() {
+            // The workers of a LeaderWorkerSet rarely have a server.
+            [] => (self.pod.group_index().unwrap_or(0) == 0).then_some(default),
+            [only] => Some(only.number),
+            ports => ports
+                .iter()
+                .any(|port| port.number == default)
+                .then_some(default),
         }
     }
 
@@ -205,6 +228,43 @@ impl<'a> EnginePod<'a> {
     }
 }
 
+/// Returns the pod's first usable address of the preferred family, or else its first usable address.
+pub(super) fn usable_ip(pod: &Pod, config: &DiscoveryConfig) -> Option<IpAddr> {
+    let usable = |address: &&IpAddr| {
+        let link_local = match address {
+            IpAddr::V4(v4) => v4.is_link_local(),
+            IpAddr::V6(v6) => v6.is_unicast_link_local(),
+        };
+        !address.is_unspecified() && !link_local
+    };
+    let mut addresses = pod.addresses.iter().filter(usable);
+    let first = addresses.clone().next();
+    addresses
+        .find(|address| config.family.contains(address))
+        .or(first)
+        .copied()
+}
+
+/// Returns true if the command line starts an engine that serves requests or publishes events.
+fn starts_engine(container: &Container) -> bool {
+    container
+        .flags
+        .as_ref()
+        .is_some_and(|flags| match flags.launch {
+            Launch::Server => true,
+            Launch::WithoutHttp | Launch::Unknown => flags.events.is_ok(),
+        })
+}
+
+/// One script may serve the leader and the workers of a LeaderWorkerSet, so `vllm serve` in it proves nothing.
+fn is_ray_worker(pod: &Pod) -> bool {
+    let joins_ray = |container: &Container| {
+        let is_worker = pod.group_index() > Some(0) || !starts_engine(container);
+        is_worker && container.other_program == Some(OtherProgram::RayWorker)
+    };
+    pod.label(RAY_LABEL) == Some("worker") || pod.containers.iter().any(joins_ray)
+}
+
 /// Returns the container with the event port that the settings name, and this port.
 fn declared_publisher<'a>(
     pod: &'a Pod,
@@ -228,15 +288,33 @@ fn declared_publisher<'a>(
                  container, so that its restarts are detected",
                 containers.len()
             );
-            Err(Verdict::NoPort { reason })
+            Err(Verdict::NoEngine { reason })
         }
     }
 }
 
-/// Returns the verdict on a pod without an event port and without an engine's command line.
-pub(super) fn no_port(pod: &Pod, config: &DiscoveryConfig) -> Verdict {
+/// Returns the verdict on a pod in which nothing shows an engine.
+pub(super) fn no_engine(pod: &Pod, config: &DiscoveryConfig) -> Verdict {
+    if let Some(program) = pod
+        .containers
+        .iter()
+        .find_map(|container| container.other_program)
+    {
+        return Verdict::NoEngine {
+            reason: format!("the pod runs {program}"),
+        };
+    }
+    let mut all_flags = pod
+        .containers
+        .iter()
+        .filter_map(|container| container.flags.as_ref());
+    if all_flags.any(|flags| flags.launch == Launch::WithoutHttp) {
+        return Verdict::NoEngine {
+            reason: "the engine has neither an OpenAI-compatible server nor KV events".into(),
+        };
+    }
     if pod.group_index().is_some_and(|index| index > 0) {
-        return Verdict::NoRanks {
+        return Verdict::Part {
             reason: "the pod is a worker of a LeaderWorkerSet, and starts no engine".into(),
         };
     }
@@ -252,11 +330,11 @@ pub(super) fn no_port(pod: &Pod, config: &DiscoveryConfig) -> Verdict {
         declared.join(", ")
     };
     let reason = format!(
-        "no container's command line shows an engine (it may be in a script file), and no port is named {} \
-         ({declared}); set discovery.port",
-        config.ports.publish
+        "no container's command line starts the server of vLLM or SGLang, and no port is named {} ({declared}); if the \
+         pod is an engine, give it the label {}=vllm, sglang or other",
+        config.ports.publish, config.labels.engine
     );
-    Verdict::NoPort { reason }
+    Verdict::NoEngine { reason }
 }
 
 fn port_text(port: &Port) -> String {

@@ -11,7 +11,8 @@ use super::engine_pod::EnginePod;
 use super::facts::KnownFacts;
 use super::leaders::Leaders;
 use super::objects::{KubeObjects, ObjectName, Pod};
-use super::roles::Prefills;
+use super::proxies::Proxies;
+use super::roles::Stages;
 use super::verdict::{PodReport, Selection, ServiceReport, Verdict};
 use crate::config::DiscoveryConfig;
 use kvindex_engines::workers::{RawWorker, WorkerDefinition};
@@ -47,7 +48,10 @@ pub fn evaluate(
     let found = || engine_pods.iter().flatten().copied();
     let context = PodContext {
         leaders: Leaders::new(found()),
-        prefills: Prefills::new(found().filter(|found| !found.pod.is_terminating())),
+        stages: Stages::new(&Vec::from_iter(
+            found().filter(|found| !found.pod.is_terminating()),
+        )),
+        proxies: Proxies::new(objects.pods.iter().map(AsRef::as_ref), config),
         facts,
         gap_policy,
     };
@@ -82,10 +86,14 @@ pub fn evaluate(
         evaluated.push(EvaluatedPod { report, engine });
     }
     resolve_endpoint_conflicts(&mut evaluated);
+    divide_ranks(&mut evaluated);
     let selection = selection(objects, config, &evaluated);
     let mut pods = Vec::with_capacity(evaluated.len());
     let mut engines = BTreeMap::new();
-    for EvaluatedPod { report, engine } in evaluated {
+    for EvaluatedPod { mut report, engine } in evaluated {
+        if let Some(engine) = &engine {
+            report.describe(&engine.definition);
+        }
         pods.push(report);
         engines.extend(engine.map(|engine| (engine.definition.spec.id.clone(), engine)));
     }
@@ -103,6 +111,58 @@ pub fn evaluate(
 struct EvaluatedPod {
     report: PodReport,
     engine: Option<FoundEngine>,
+}
+
+impl EvaluatedPod {
+    fn make_part(&mut self, reason: String) {
+        self.engine = None;
+        self.report.verdict = Verdict::Part { reason };
+    }
+}
+
+/// Gives each rank of an engine on several pods to one worker: that of its own pod if it publishes events there, and
+/// otherwise that of the leader.
+fn divide_ranks(evaluated: &mut [EvaluatedPod]) {
+    let mut followers = BTreeMap::<String, Vec<WorkerDefinition>>::new();
+    for pod in evaluated.iter_mut() {
+        let Some(engine) = pod.engine.as_ref().filter(|engine| engine.is_follower) else {
+            continue;
+        };
+        let worker = &engine.definition;
+        if let Some(address) = &worker.spec.address {
+            followers
+                .entry(address.clone())
+                .or_default()
+                .push(worker.clone());
+        }
+        if worker.lacks_events() {
+            pod.make_part(
+                "the pod runs ranks without KV events, which belong to its leader's worker".into(),
+            );
+        }
+    }
+    for pod in evaluated {
+        let Some(engine) = pod.engine.as_mut().filter(|engine| !engine.is_follower) else {
+            continue;
+        };
+        let worker = &mut engine.definition;
+        let of_leader = worker
+            .spec
+            .address
+            .as_ref()
+            .and_then(|address| followers.get(address));
+        let mut ranks = worker.ranks();
+        for follower in of_leader.into_iter().flatten() {
+            ranks.extend(follower.ranks());
+            for stream in &follower.streams {
+                ranks.remove(&stream.dp_rank);
+            }
+        }
+        worker.set_ranks(ranks);
+        if worker.ranks().is_empty() {
+            pod.make_part("the pod runs only the HTTP server".into());
+        }
+    }
 }
 
 /// Returns the selected Services that route to each pod, by pod UID.
@@ -158,11 +218,11 @@ fn candidate(pod: &EnginePod<'_>, report: &mut PodReport) -> Option<WorkerDefini
     let address = pod.http_address().filter(|_| !pod.is_follower())?;
     if matches!(
         report.verdict,
-        Verdict::NoPort { .. } | Verdict::Refused { .. }
+        Verdict::NoEngine { .. } | Verdict::Refused { .. }
     ) {
-        report
-            .notes
-            .push(format!("a node also asks the engine at {address}"));
+        report.notes.push(format!(
+            "a node also asks {address} whether it is an engine"
+        ));
     }
     let worker_id = pod.worker_id()?;
     let tenant = pod.config.tenant.clone();
@@ -203,10 +263,10 @@ fn resolve_endpoint_conflicts(evaluated: &mut [EvaluatedPod]) {
     let mut owners: BTreeMap<String, (usize, Recency)> = BTreeMap::new();
     for (number, pod) in evaluated.iter().enumerate() {
         let Some(engine) = &pod.engine else { continue };
-        for stream in &engine.definition.streams {
-            match owners.get(&stream.endpoint) {
+        for endpoint in claims_of(engine) {
+            match owners.get(endpoint) {
                 Some((_, recency)) if *recency >= engine.recency => {}
-                _ => drop(owners.insert(stream.endpoint.clone(), (number, engine.recency.clone()))),
+                _ => drop(owners.insert(endpoint.clone(), (number, engine.recency.clone()))),
             }
         }
     }
@@ -214,12 +274,7 @@ fn resolve_endpoint_conflicts(evaluated: &mut [EvaluatedPod]) {
         let Some(engine) = evaluated.get(number).and_then(|pod| pod.engine.as_ref()) else {
             continue;
         };
-        let mut endpoints = engine
-            .definition
-            .streams
-            .iter()
-            .map(|stream| &stream.endpoint);
-        let lost = endpoints.find_map(|endpoint| {
+        let lost = claims_of(engine).into_iter().find_map(|endpoint| {
             let (owner, _) = owners.get(endpoint).filter(|(owner, _)| *owner != number)?;
             Some((endpoint.clone(), *owner))
         });
@@ -236,6 +291,19 @@ fn resolve_endpoint_conflicts(evaluated: &mut [EvaluatedPod]) {
             };
         }
     }
+}
+
+/// Returns the event endpoints of an engine, or its own address if it has none.
+fn claims_of(engine: &FoundEngine) -> Vec<&String> {
+    let worker = &engine.definition;
+    if worker.lacks_events() && !engine.is_follower {
+        return worker.spec.address.iter().collect();
+    }
+    worker
+        .streams
+        .iter()
+        .map(|stream| &stream.endpoint)
+        .collect()
 }
 
 fn selection(

@@ -3,10 +3,13 @@
 use std::sync::Arc;
 
 use super::*;
+use crate::command_line::EngineFlags;
 use crate::config::PortRef;
 use crate::facts::EngineFacts;
 use crate::objects::{Container, ContainerRun, KubeService, Port, Slice};
-use crate::streams::RankPorts;
+use crate::programs::OtherProgram;
+use crate::ranks::RankPorts;
+use crate::shell::Variables;
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_net::IpFamily;
 
@@ -60,7 +63,8 @@ pub(crate) fn pod(called: &str, address: &str) -> Pod {
                 id: "containerd://1".into(),
             }),
             waiting_reason: String::new(),
-            has_engine_image: false,
+            image: None,
+            other_program: None,
             flags: None,
         }],
     }
@@ -257,13 +261,13 @@ fn excluded_pods_have_a_reason() {
         (
             "a proxy",
             |p, _| drop(p.containers[0].ports.remove(1)),
-            "no_port",
+            "no_engine",
             "no port is named zmq-pub (http 8000",
         ),
         (
             "no ports",
             |p, _| p.containers[0].ports.clear(),
-            "no_port",
+            "no_engine",
             "none declared",
         ),
         (
@@ -358,6 +362,29 @@ fn missing_ports_and_unknown_roles_are_noted() {
     });
     assert_eq!((report.is_engine(), report.role.as_str()), (true, "router"));
     assert!(report.notes[0].contains("unknown role"), "{report:?}");
+}
+
+#[test]
+fn label_and_declared_port_count_where_the_command_line_does_not_tell() {
+    for (script, expected) in [
+        ("llama-server --model m.gguf", 8080),
+        ("bash /start_with_lmcache.sh", 8080),
+        ("vllm serve m --config c.yaml", 8080),
+        ("vllm serve m --port $PORT", 8080),
+        ("vllm serve m --port 9000", 9000),
+        ("vllm serve m", 8000),
+    ] {
+        let arguments = || ["sh", "-c", script].map(str::to_owned).into();
+        let mut pod = pod("p", "10.0.0.1");
+        pod.labels
+            .insert("openfuyao.com/engine".into(), "other".into());
+        let container = &mut pod.containers[0];
+        container.ports = vec![port("", 8080)];
+        container.flags = EngineFlags::parse(arguments(), Variables::default(), None);
+        container.other_program = OtherProgram::find(arguments(), Variables::default());
+        let address = only(&found(vec![pod])).spec.address.clone();
+        assert_eq!(address, Some(format!("10.0.0.1:{expected}")), "{script}");
+    }
 }
 
 #[test]
@@ -594,7 +621,7 @@ fn registered_worker_stands_in_for_the_answer_of_its_engine() {
     let mut pod = pod("p", "10.0.0.1");
     pod.labels.remove("openfuyao.com/model");
     pod.containers[0].ports.truncate(1);
-    pod.containers[0].has_engine_image = true;
+    pod.containers[0].image = Some(kvindex_core::EngineKind::Vllm);
     let with = |facts: KnownFacts| {
         evaluate(
             &seen(vec![pod.clone()]),
@@ -611,15 +638,14 @@ fn registered_worker_stands_in_for_the_answer_of_its_engine() {
         version: Some("0.5.23".into()),
         model: Some("told".into()),
         role: Some("prefill".into()),
-        ranks: Some(
-            [2, 3]
-                .map(|rank| RankPorts {
-                    rank,
-                    publish: 7000 * rank,
-                    replay: Some(rank),
-                })
-                .into(),
-        ),
+        ranks: Some(vec![2, 3]),
+        publishers: [2, 3]
+            .map(|rank| RankPorts {
+                rank,
+                publish: 7000 * rank,
+                replay: Some(rank),
+            })
+            .into(),
     };
     let told = with([(id.clone(), answer.clone())].into());
     assert_eq!(EngineFacts::of_worker(only(&told)), Some(answer));
@@ -633,7 +659,7 @@ fn registered_worker_stands_in_for_the_answer_of_its_engine() {
 #[test]
 fn pod_whose_engine_tells_an_old_sglang_is_refused() {
     let mut pod = pod("p", "10.0.0.1");
-    pod.containers[0].has_engine_image = true;
+    pod.containers[0].image = Some(kvindex_core::EngineKind::Vllm);
     let with = |facts: KnownFacts| {
         evaluate(
             &seen(vec![pod.clone()]),

@@ -1,4 +1,4 @@
-//! What the engines in pods have told the node's poller: model, version and event ports.
+//! What the engines in pods have told the node's poller: model, version, ranks and event ports.
 //!
 //! An answer stays valid until the next one, however many calls fail. Until a node has heard an engine, the answer that
 //! its registered worker contains counts. So no worker falls back to its command line and loses its blocks.
@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use kvindex_core::EngineKind;
 use kvindex_engines::{EngineAddress, EngineDescription, EventSocket};
 
-use super::streams::RankPorts;
+use super::ranks::RankPorts;
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_net::Endpoint;
 
@@ -22,8 +22,10 @@ pub struct EngineFacts {
     pub(crate) version: Option<String>,
     pub(crate) model: Option<String>,
     pub(crate) role: Option<String>,
+    /// The ranks that requests to the engine's address reach.
+    pub(crate) ranks: Option<Vec<u32>>,
     /// The ranks that publish on the engine's host, or on all addresses of theirs.
-    pub(crate) ranks: Option<Vec<RankPorts>>,
+    pub(crate) publishers: Vec<RankPorts>,
 }
 
 impl EngineFacts {
@@ -35,35 +37,39 @@ impl EngineFacts {
                 .filter(|socket| socket.endpoint(engine).is_some())
                 .map(|socket| socket.port.into())
         };
-        let machines = description.machines.unwrap_or(1).max(1) as usize;
-        let ranks = description.events.as_ref().map(|sources| {
-            let local = sources.iter().take(sources.len().div_ceil(machines));
-            let ports = local.filter_map(|source| {
-                Some(RankPorts {
-                    rank: source.rank,
-                    publish: port(&source.publisher)?,
-                    replay: port(&source.replay),
-                })
-            });
-            ports.collect()
+        let publishers = description.local_publishers(engine).filter_map(|source| {
+            Some(RankPorts {
+                rank: source.rank,
+                publish: port(&source.publisher)?,
+                replay: port(&source.replay),
+            })
         });
         Self {
             kind: description.kind,
             version: description.version.clone(),
             model: description.models.first_name().map(str::to_owned),
             role: description.role.map(|role| role.name().to_owned()),
-            ranks,
+            ranks: description.ranks.clone(),
+            publishers: publishers.collect(),
         }
     }
 
-    /// Returns the answer from which a discovered worker was defined. Only an answer gives it a version.
-    pub fn of_worker(WorkerDefinition { spec, streams, .. }: &WorkerDefinition) -> Option<Self> {
-        let version = spec.engine_version.clone()?;
+    /// Returns true if the server has the routes of vLLM or SGLang. A router may list their models, but has no version.
+    pub(crate) fn show_engine(&self) -> bool {
+        self.kind.is_some() && self.version.is_some()
+    }
+
+    /// Returns the answer from which a discovered worker was defined. Only an answer gives vLLM or SGLang a version.
+    pub fn of_worker(worker: &WorkerDefinition) -> Option<Self> {
+        let spec = &worker.spec;
+        if spec.engine_version.is_none() && spec.engine != EngineKind::Other {
+            return None;
+        }
         let port = |endpoint: &str| match Endpoint::parse(endpoint) {
             Ok(Endpoint::Tcp { port, .. }) => Some(port.into()),
             _ => None,
         };
-        let ranks = streams.iter().map(|stream| {
+        let publishers = worker.streams.iter().filter_map(|stream| {
             let replay = stream.replay_endpoint.as_deref().and_then(port);
             Some(RankPorts {
                 rank: stream.dp_rank.0,
@@ -73,10 +79,11 @@ impl EngineFacts {
         });
         Some(Self {
             kind: Some(spec.engine),
-            version: Some(version),
+            version: spec.engine_version.clone(),
             model: Some(spec.model.clone()),
             role: spec.role.clone(),
-            ranks: ranks.collect(),
+            ranks: Some(worker.ranks().into_iter().map(|rank| rank.0).collect()),
+            publishers: publishers.collect(),
         })
     }
 }

@@ -15,10 +15,11 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use crate::proxies::{self, PROXY_ROLE};
 use crate::roles::LLM_D_LABEL;
 
 /// Labels of llm-d and InferNex. They count only where a pod's worker has no role or group, or it has no worker.
-const ROLE_LABELS: [&str; 2] = [LLM_D_LABEL, "openfuyao.com/pdRole"];
+const ROLE_LABELS: [&str; 2] = [LLM_D_LABEL, proxies::ROLE_LABEL];
 const GROUP_LABEL: &str = "openfuyao.com/pdGroupID";
 /// Annotations with the pool's target ports that a pod serves, with commas: llm-d's, and the Gateway API's. The first
 /// that a pod has counts. Without one, a pod serves all ports.
@@ -44,6 +45,8 @@ pub struct PoolPod {
     pub role: Option<Role>,
     /// The prefill-decode group in its labels.
     pub group: Option<String>,
+    /// Whether the pod is no engine, but the proxy that calls the pairs of its group.
+    pub is_proxy: bool,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -249,6 +252,7 @@ fn ready_pod(pod: &Pod, ports: &[u16]) -> Option<PoolPod> {
         ports: ports.iter().copied().filter(is_active).collect(),
         role,
         group: label(GROUP_LABEL),
+        is_proxy: label(proxies::ROLE_LABEL).as_deref() == Some(PROXY_ROLE),
     })
 }
 

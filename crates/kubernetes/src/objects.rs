@@ -4,8 +4,11 @@
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use kvindex_core::EngineKind;
+
 use super::command_line::EngineFlags;
 use super::config::PortRef;
+use super::programs::OtherProgram;
 
 /// Namespace and name of an object.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -53,6 +56,12 @@ impl Pod {
         self.deleted_by.is_some()
     }
 
+    /// Returns the value of a label, or else of an annotation with this key.
+    pub(crate) fn label(&self, key: &str) -> Option<&str> {
+        let value = self.labels.get(key).or_else(|| self.annotations.get(key));
+        value.map(String::as_str)
+    }
+
     /// Returns the pod's index in its group of a LeaderWorkerSet. The leader has 0.
     pub(crate) fn group_index(&self) -> Option<u32> {
         self.labels
@@ -68,8 +77,10 @@ pub(crate) struct Container {
     pub(crate) name: String,
     /// Declared TCP ports.
     pub(crate) ports: Vec<Port>,
-    /// Whether the image's name is that of an engine.
-    pub(crate) has_engine_image: bool,
+    /// The engine that the image's name shows.
+    pub(crate) image: Option<EngineKind>,
+    /// A program on the command line that is no engine.
+    pub(crate) other_program: Option<OtherProgram>,
     /// `None` if the command line shows no engine.
     pub(crate) flags: Option<EngineFlags>,
     /// The current run; `None` if the container is not running.

@@ -21,10 +21,11 @@ const FREE_LABELS: [&str; 3] = [
 pub(super) fn of_platforms<'a>(
     label: impl Fn(&str) -> Option<&'a str>,
     server: &EnginePod<'_>,
-    prefills: &Prefills<'_>,
+    stages: &Stages<'_>,
 ) -> Option<&'a str> {
-    let counts =
-        |value: &&str| Role::of_label(Some(value)) != Role::Decode || prefills.has_one_for(server);
+    let counts = |value: &&str| {
+        Role::of_label(Some(value)) != Role::Decode || stages.llm_d_prefills.has_one_for(server)
+    };
     let is_one_stage =
         |value: &&str| matches!(Role::of_label(Some(value)), Role::Prefill | Role::Decode);
     let mut free = FREE_LABELS.into_iter().filter_map(&label);
@@ -32,23 +33,56 @@ pub(super) fn of_platforms<'a>(
     llm_d.or_else(|| free.find(is_one_stage))
 }
 
-/// Namespace and model of the pods that llm-d labels as prefill pods. A model is `None` if its name is unknown.
-#[derive(Debug)]
-pub(super) struct Prefills<'a>(BTreeMap<&'a str, BTreeSet<Option<&'a str>>>);
+/// Returns the role by a pod's command line. A connector of vLLM may also be a producer or a consumer for a store, so
+/// its role counts only if another pod has the other one.
+pub(super) fn of_flags(pod: &EnginePod<'_>, stages: &Stages<'_>) -> Option<Role> {
+    let flags = pod.flags()?;
+    let is_paired = stages.producers.has_one_for(pod) && stages.consumers.has_one_for(pod);
+    flags.stage.filter(|_| flags.is_sglang || is_paired)
+}
 
-impl<'a> Prefills<'a> {
-    pub(super) fn new(pods: impl Iterator<Item = EnginePod<'a>>) -> Self {
+/// The models that have pods for one stage only.
+#[derive(Debug)]
+pub(super) struct Stages<'a> {
+    llm_d_prefills: PodModels<'a>,
+    producers: PodModels<'a>,
+    consumers: PodModels<'a>,
+}
+
+impl<'a> Stages<'a> {
+    pub(super) fn new(pods: &[EnginePod<'a>]) -> Self {
+        let with_stage = |role| {
+            PodModels::new(pods, |pod| {
+                pod.flags().and_then(|flags| flags.stage) == Some(role)
+            })
+        };
+        Self {
+            llm_d_prefills: PodModels::new(pods, |pod| {
+                Role::of_label(pod.label(LLM_D_LABEL)) == Role::Prefill
+            }),
+            producers: with_stage(Role::Prefill),
+            consumers: with_stage(Role::Decode),
+        }
+    }
+}
+
+/// Namespace and model of some pods. A model is `None` if its name is unknown.
+#[derive(Debug)]
+struct PodModels<'a>(BTreeMap<&'a str, BTreeSet<Option<&'a str>>>);
+
+impl<'a> PodModels<'a> {
+    fn new(pods: &[EnginePod<'a>], counts: impl Fn(&EnginePod<'a>) -> bool) -> Self {
         let mut models: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        for pod in pods.filter(|pod| Role::of_label(pod.label(LLM_D_LABEL)) == Role::Prefill) {
+        for pod in pods.iter().filter(|pod| counts(pod)) {
             models
                 .entry(pod.pod.name.namespace.as_str())
                 .or_default()
-                .insert(model_by_flags(&pod));
+                .insert(model_by_flags(pod));
         }
         Self(models)
     }
 
-    /// Returns whether the pod's namespace has a prefill pod that may serve the same model.
+    /// Returns whether the pod's namespace has one of these pods that may serve the same model.
     fn has_one_for(&self, pod: &EnginePod<'_>) -> bool {
         let Some(models) = self.0.get(pod.pod.name.namespace.as_str()) else {
             return false;

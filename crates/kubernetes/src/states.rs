@@ -24,8 +24,8 @@ pub enum EngineState {
     Emitting,
     /// The pod is ready, but no events have arrived.
     Silent,
-    /// A decode engine without events, as expected: its prefix cache is off.
-    SilentDecode,
+    /// No events are expected: the engine has no stream, or is a decode engine, whose prefix cache is usually off.
+    WithoutEvents,
     /// A decode engine that reports blocks: its prefix cache is on, so answers will list it.
     EmittingDecode,
 }
@@ -108,7 +108,9 @@ fn state_with_events(engine: &FoundEngine) -> EngineState {
 /// `ready` is the time for which the engine's pod has been ready.
 fn state_without_events(engine: &FoundEngine, ready: Option<Duration>) -> EngineState {
     match ready {
-        Some(_) if decodes(engine) => EngineState::SilentDecode,
+        Some(_) if decodes(engine) || engine.definition.lacks_events() => {
+            EngineState::WithoutEvents
+        }
         Some(ready) if ready >= SILENT_AFTER => EngineState::Silent,
         _ => EngineState::Loading,
     }
@@ -117,7 +119,7 @@ fn state_without_events(engine: &FoundEngine, ready: Option<Duration>) -> Engine
 fn log_state(worker: &WorkerId, state: EngineState, port: Option<PortState>) {
     let name = state.name();
     match state {
-        EngineState::Loading | EngineState::Emitting | EngineState::SilentDecode => {
+        EngineState::Loading | EngineState::Emitting | EngineState::WithoutEvents => {
             tracing::info!(%worker, state = name, "engine state changed");
         }
         EngineState::Silent => tracing::warn!(
@@ -207,11 +209,11 @@ mod tests {
 
     #[test]
     fn silent_decode_engine_has_its_own_state() {
-        use EngineState::{EmittingDecode, SilentDecode};
+        use EngineState::{EmittingDecode, WithoutEvents};
         let steps = [(0, true, false), (600, true, false), (601, true, true)];
         assert_eq!(
             states("decode", &steps),
-            [SilentDecode, SilentDecode, EmittingDecode]
+            [WithoutEvents, WithoutEvents, EmittingDecode]
         );
     }
 

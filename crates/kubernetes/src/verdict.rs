@@ -1,5 +1,6 @@
 //! Verdicts on pods: whether each one is an engine, and if not, why. Reasons are available as text and as fields.
 
+use kvindex_engines::workers::WorkerDefinition;
 use serde::Serialize;
 
 use super::objects::Pod;
@@ -20,7 +21,9 @@ pub struct PodReport {
     pub role: String,
     /// Whether the pod is ready.
     pub ready: bool,
-    /// Event endpoints, one for each data-parallel rank.
+    /// The data-parallel ranks of the pod's worker.
+    pub ranks: Vec<u32>,
+    /// Event endpoints of the ranks that publish.
     pub streams: Vec<String>,
     /// Unusual settings that do not prevent discovery.
     pub notes: Vec<String>,
@@ -46,14 +49,19 @@ pub enum Verdict {
         /// Selector terms that the pod fails.
         failed: Vec<String>,
     },
-    /// The pod is selected but has no event port: it is a proxy, or its port has another name.
-    NoPort {
-        /// Declared ports, and the setting to change.
+    /// The pod is selected, but nothing shows that it runs an engine.
+    NoEngine {
+        /// What the pod runs, or the setting to change.
         reason: String,
     },
-    /// The pod is a part of an engine that has no cache of its own. That is no error.
-    NoRanks {
+    /// The pod is a part of another pod's engine, and needs no worker of its own. That is no error.
+    Part {
         /// The part that the pod runs.
+        reason: String,
+    },
+    /// The pod is the proxy that calls the pairs of a prefill-decode group.
+    Proxy {
+        /// The group.
         reason: String,
     },
     /// The pod is selected but not running yet.
@@ -82,9 +90,21 @@ impl PodReport {
             services: Vec::new(),
             role: String::new(),
             ready: pod.ready,
+            ranks: Vec::new(),
             streams: Vec::new(),
             notes: Vec::new(),
         }
+    }
+
+    /// Adds the facts of the pod's worker.
+    pub(super) fn describe(&mut self, worker: &WorkerDefinition) {
+        self.role = worker.spec.role.clone().unwrap_or_default();
+        self.ranks = worker.ranks().into_iter().map(|rank| rank.0).collect();
+        self.streams = worker
+            .streams
+            .iter()
+            .map(|stream| stream.endpoint.clone())
+            .collect();
     }
 
     /// Returns whether a selector matches the pod.
@@ -118,8 +138,9 @@ impl Verdict {
         match self {
             Self::Engine { worker } => worker.clone(),
             Self::NotSelected { failed } => failed.join("; "),
-            Self::NoPort { reason }
-            | Self::NoRanks { reason }
+            Self::NoEngine { reason }
+            | Self::Part { reason }
+            | Self::Proxy { reason }
             | Self::NotYet { reason }
             | Self::Gone { reason }
             | Self::Refused { reason } => reason.clone(),

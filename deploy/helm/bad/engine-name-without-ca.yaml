@@ -1,2 +1,2 @@
 # refused with: picker.engineServerName needs picker.engineCASecretName
-picker: {engineServerName: vllm.models.svc}
+picker: {enabled: true, inferencePool: {name: llama}, engineServerName: vllm.models.svc}

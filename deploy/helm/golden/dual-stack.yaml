@@ -44,7 +44,7 @@ spec:
         - {port: peers, protocol: TCP}
         # For commands that are run in a pod and name another node.
         - {port: http, protocol: TCP}
-    # Engines: events, replay and tokenizer.
+    # Engines: events, replay and their API.
     - to:
         - podSelector: {}
         - ipBlock: {cidr: "fd00:10::/64"}
@@ -123,7 +123,7 @@ data:
     size = 3
     
     [discovery]
-    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker)"
+    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker,kvindex-router)"
     source = "kubernetes"
     
     [server]
@@ -278,11 +278,11 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: 45
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
         seccompProfile:
           type: RuntimeDefault
       
@@ -354,10 +354,11 @@ spec:
                 seconds: 5
           securityContext:
             allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            privileged: false
             capabilities:
-              drop: ["ALL"]
+              drop:
+              - ALL
+            privileged: false
+            readOnlyRootFilesystem: true
           resources:
             limits:
               memory: 4Gi

@@ -27,7 +27,7 @@ spec:
     - ports:
         - {port: 53, protocol: UDP}
         - {port: 53, protocol: TCP}
-    # Engines: events, replay and tokenizer.
+    # Engines: events, replay and their API.
     - to:
         - podSelector: {}
       ports:
@@ -73,7 +73,7 @@ data:
     # Written by the Helm chart from its values.
     
     [discovery]
-    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker)"
+    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker,kvindex-router)"
     source = "kubernetes"
     
     [server]
@@ -218,11 +218,11 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: 45
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
         seccompProfile:
           type: RuntimeDefault
       
@@ -265,10 +265,11 @@ spec:
                 seconds: 5
           securityContext:
             allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            privileged: false
             capabilities:
-              drop: ["ALL"]
+              drop:
+              - ALL
+            privileged: false
+            readOnlyRootFilesystem: true
           resources:
             limits:
               memory: 512Mi

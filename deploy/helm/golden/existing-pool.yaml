@@ -48,7 +48,7 @@ spec:
         - {port: peers, protocol: TCP}
         # For commands that are run in a pod and name another node.
         - {port: http, protocol: TCP}
-    # Engines: events, replay and tokenizer.
+    # Engines: events, replay and their API.
     - to:
         - podSelector: {}
       ports:
@@ -58,6 +58,7 @@ spec:
         - {port: 30000, endPort: 30000, protocol: TCP}
         - {port: 8998, endPort: 8998, protocol: TCP}
         - {port: 9003, endPort: 9003, protocol: TCP}
+        - {protocol: TCP}
     # The API server, which no pod selector matches.
     - ports:
         - {port: 443, protocol: TCP}
@@ -96,7 +97,7 @@ spec:
               app.kubernetes.io/name: kvindex
       ports:
         - {port: 9590, protocol: TCP}
-    # Engines: tokenizer and metrics. The chart knows their ports only if it creates the pool.
+    # Engines: tokenizer and metrics.
     - to:
         - podSelector: {}
       ports:
@@ -129,7 +130,7 @@ spec:
       app.kubernetes.io/instance: kvindex
 ---
 # Source: kvindex/templates/poddisruptionbudget.yaml
-# Only one picker at a time, because a gateway cannot route without one.
+# Only one picker at a time, because no request is served without one.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -193,7 +194,7 @@ data:
     size = 3
     
     [discovery]
-    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker)"
+    pod_selector = "app.kubernetes.io/name notin (kvindex,kvindex-picker,kvindex-router)"
     source = "kubernetes"
     
     [server]
@@ -343,7 +344,7 @@ spec:
       targetPort: peers
 ---
 # Source: kvindex/templates/services.yaml
-# Resolves to all ready nodes. Pickers connect to each, and fail over without waiting for Kubernetes.
+# Resolves to all ready nodes. Routers and pickers connect to each, and fail over without waiting for Kubernetes.
 apiVersion: v1
 kind: Service
 metadata:
@@ -388,9 +389,9 @@ spec:
         app.kubernetes.io/name: kvindex-picker
     spec:
       serviceAccountName: kvindex-picker
-      enableServiceLinks: false
       terminationGracePeriodSeconds: 600
-      securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
+      enableServiceLinks: false
+      securityContext: {"fsGroup":65532,"fsGroupChangePolicy":"OnRootMismatch","runAsGroup":65532,"runAsNonRoot":true,"runAsUser":65532,"seccompProfile":{"type":"RuntimeDefault"}}
       affinity:
         podAntiAffinity:
           preferredDuringSchedulingIgnoredDuringExecution:
@@ -431,7 +432,7 @@ spec:
           livenessProbe: {grpc: {port: 9003, service: liveness}, timeoutSeconds: 5}
           readinessProbe: {grpc: {port: 9003, service: readiness}, periodSeconds: 2}
           resources: {"limits":{"memory":"2Gi"},"requests":{"cpu":"500m","memory":"512Mi"}}
-          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
+          securityContext: {"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"privileged":false,"readOnlyRootFilesystem":true}
 
 ---
 # Source: kvindex/templates/statefulset.yaml
@@ -477,11 +478,11 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: 45
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
         seccompProfile:
           type: RuntimeDefault
       
@@ -553,10 +554,11 @@ spec:
                 seconds: 5
           securityContext:
             allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            privileged: false
             capabilities:
-              drop: ["ALL"]
+              drop:
+              - ALL
+            privileged: false
+            readOnlyRootFilesystem: true
           resources:
             limits:
               memory: 4Gi

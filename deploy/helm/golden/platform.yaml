@@ -30,6 +30,12 @@ spec:
         - podSelector: {}
       ports:
         - {port: http, protocol: TCP}
+    - from:
+        - namespaceSelector:
+            matchLabels:
+              kubernetes.io/metadata.name: monitoring
+      ports:
+        - {port: http, protocol: TCP}
   egress:
     # DNS at any address, because node-local DNS caches are not pods.
     - ports:
@@ -44,7 +50,7 @@ spec:
         - {port: peers, protocol: TCP}
         # For commands that are run in a pod and name another node.
         - {port: http, protocol: TCP}
-    # Engines: events, replay and tokenizer.
+    # Engines: events, replay and their API.
     - to:
         - namespaceSelector: {}
         - ipBlock: {cidr: "192.0.2.0/24"}
@@ -335,11 +341,11 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: 65
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
         seccompProfile:
           type: RuntimeDefault
       
@@ -415,10 +421,11 @@ spec:
                 seconds: 5
           securityContext:
             allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            privileged: false
             capabilities:
-              drop: ["ALL"]
+              drop:
+              - ALL
+            privileged: false
+            readOnlyRootFilesystem: true
           resources:
             limits:
               memory: 4Gi

@@ -44,7 +44,7 @@ spec:
         - {port: peers, protocol: TCP}
         # For commands that are run in a pod and name another node.
         - {port: http, protocol: TCP}
-    # Engines: events, replay and tokenizer.
+    # Engines: events, replay and their API.
     - to:
         - podSelector: {}
       ports:
@@ -266,11 +266,11 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: 45
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
         seccompProfile:
           type: RuntimeDefault
       
@@ -342,10 +342,11 @@ spec:
                 seconds: 5
           securityContext:
             allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            privileged: false
             capabilities:
-              drop: ["ALL"]
+              drop:
+              - ALL
+            privileged: false
+            readOnlyRootFilesystem: true
           resources:
             limits:
               memory: 4Gi

@@ -1,6 +1,6 @@
 apiVersion: v2
 name: kvindex
-description: An index of the KV caches of a fleet of LLM inference engines
+description: Cache-aware routing for LLM inference engines, as a router, an endpoint picker or an index
 type: application
 version: 0.1.0
 appVersion: "0.1.0"

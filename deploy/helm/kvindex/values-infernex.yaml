@@ -1,18 +1,18 @@
-# Replaces InferNex's cache-indexer, with its keys and the name of its Service.
-app:
-  serviceDiscovery:
-    labelSelector: openfuyao.com/engine=vllm
-    refreshInterval: 10
+# For InferNex's chart with its defaults, aggregated or disaggregated: see docs/how-to/replace-infernex.md.
+# The nodes get the name and the calls of InferNex's cache-indexer.
 service:
   name: cache-indexer-service
   port: 8080
 config:
+  discovery:
+    # The engines, and the proxy of each prefill-decode group.
+    pod_selector: openfuyao.com/pdRole
   compat:
     dialects: [infernex]
 # For l3_hit_ratio, describe the Mooncake store. `kvindex pool check` corrects these values: see docs/pools.md.
 # pools:
 #   - id: mooncake
-#     model: Qwen3-8B
+#     model: Qwen/Qwen3-8B
 #     masters: [http://mooncake-master-service:9003]
 #     block_size: 128
 #     keys: {form: vllm-ascend, model: Qwen3-8B, tp: 1}

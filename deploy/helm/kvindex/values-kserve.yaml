@@ -10,5 +10,5 @@
 # events only if it connects to the engines.
 config:
   discovery:
-    pod_selector: app.kubernetes.io/part-of=llminferenceservice,kserve.io/component=workload
+    pod_selector: app.kubernetes.io/part-of=llminferenceservice
     labels: role=llm-d.ai/role

@@ -29,4 +29,6 @@ monitoring:
   dashboard: {enabled: true}
 networkPolicy:
   engineCIDRs: [192.0.2.0/24]
+  monitoring:
+    - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
 podAntiAffinity: hard

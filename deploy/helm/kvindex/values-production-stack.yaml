@@ -5,6 +5,7 @@
 #     extraArgs:
 #       - --kv-events-config
 #       - '{"enable_kv_cache_events":true,"publisher":"zmq","endpoint":"tcp://*:5557","replay_endpoint":"tcp://*:6590"}'
+# With raySpec, the pods lack this label: select them by servingEngineSpec.labels.
 config:
   discovery:
     pod_selector: app.kubernetes.io/component=serving-engine

@@ -11,6 +11,33 @@ image:
   pullPolicy: IfNotPresent
 imagePullSecrets: []
 
+# Labels of all objects and pods.
+commonLabels: {}
+
+# The router, an OpenAI-compatible endpoint in front of the engines: see README.md.
+router:
+  enabled: false
+  # A single router has its node inside, and the chart creates no other pod. Several routers share the nodes below.
+  replicaCount: 1
+  service:
+    type: ClusterIP
+    port: 8080
+    annotations: {}
+  enginePorts: []           # HTTP ports of the engines and their proxies, for the NetworkPolicies; default: any
+  drainSeconds: 600         # maximum time for open responses when a router stops
+  tlsSecretName: ""         # tls.crt and tls.key for clients; default: no TLS
+  # These mean the same as for the picker.
+  engineCASecretName: ""
+  engineServerName: ""
+  tokenSecretName: ""
+  clientCertSecretName: ""
+  pulls: true
+  extraArgs: []             # flags of `kvindex router`
+  # With a node inside, the index may take about 0.7 GiB of this limit (docs/sizing.md).
+  resources:
+    requests: {cpu: 250m, memory: 512Mi}
+    limits: {memory: 2Gi}
+
 # Keys of InferNex's cache-indexer chart, for existing values files.
 app:
   serviceDiscovery:
@@ -30,13 +57,13 @@ config:
   server:
     log_format: json
   discovery:
-    source: kubernetes      # without pod_selector: every pod of the namespace that publishes KV events
+    source: kubernetes      # without pod_selector: every pod of the namespace that runs an engine
 
 # Static workers, written as [[workers]]: engines outside the cluster, or all engines if config.discovery.source is "off".
 staticWorkers: []
 
 engines:
-  # For engines with --api-key: a Secret whose key `key` has it. Nodes reload it; pickers read it at their start.
+  # For engines with --api-key: a Secret whose key `key` has it. Nodes reload it; routers and pickers read it at their start.
   keySecretName: ""
 
 # Mooncake stores that engines share, written as [[pools]]: see docs/pools.md and values-infernex.yaml.
@@ -122,15 +149,18 @@ podDisruptionBudget:
 
 networkPolicy:
   enabled: true
-  # Allowed clients: a list of NetworkPolicyPeer. Default: every pod of the namespace.
+  # Allowed clients of the nodes and of a router with a ClusterIP: a list of NetworkPolicyPeer.
+  # Default: every pod of the namespace.
   clients:
     - podSelector: {}
   # The gateways' pods, which may call the pickers. Default: every pod of the namespace.
+  # The namespaces of picker.gateways are added.
   gateways:
     - podSelector: {}
-  # Additional peers that may scrape /metrics. Only these can reach the pickers' admin port.
+  # The peers that may scrape /metrics; needed for a ServiceMonitor. Only these can reach the admin ports.
   monitoring: []
-  # Publishing and replay ports of engines. Data-parallel rank n uses the first port plus n.
+  # The ports of engines that nodes may call, in addition to those of the router and of the picker's pool.
+  # Data-parallel rank n publishes and replays at the first port plus n.
   enginePorts:
     - {from: 5557, to: 5620}
     - {from: 6557, to: 6620}
@@ -147,7 +177,7 @@ networkPolicy:
   extraIngress: []
   extraEgress: []
 
-# Traces of nodes and pickers.
+# Traces of nodes, routers and pickers.
 tracing:
   endpoint: ""    # a collector for OTLP over gRPC, such as http://otel-collector:4317
   share: 0.01     # of the requests without a trace context
@@ -177,13 +207,31 @@ resources:
   limits:
     memory: 4Gi
 
-# These six values apply to nodes and to pickers.
+# For all pods and containers. To let the platform choose the ids, as OpenShift does, set the three to null.
+podSecurityContext:
+  runAsNonRoot: true
+  runAsUser: 65532
+  runAsGroup: 65532
+  fsGroup: 65532
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile:
+    type: RuntimeDefault
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  privileged: false
+  capabilities:
+    drop: ["ALL"]
+
+# These six values apply to all pods.
 podAntiAffinity: soft       # soft, hard or none: run the replicas on different machines
 topologySpread: true        # spread the replicas over zones, if there are several
 priorityClassName: ""
 nodeSelector: {}
 tolerations: []
 affinity: {}                # merged with podAntiAffinity
+
+# These five apply to nodes and routers.
 podAnnotations: {}
 podLabels: {}
 extraEnv: []

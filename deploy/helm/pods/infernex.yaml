@@ -2,7 +2,7 @@
 kind: Pod
 metadata:
   name: engine
-  labels: {inference-backend: "true", openfuyao.com/engine: vllm, openfuyao.com/model: Qwen3-8B}
+  labels: {openfuyao.com/pdRole: aggregate, openfuyao.com/engine: vllm, openfuyao.com/model: Qwen3-8B}
 spec:
   containers:
     - name: engine

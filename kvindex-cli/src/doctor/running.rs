@@ -286,7 +286,7 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
             TrustState::Pending => Finding::warning(
                 "streams",
                 what,
-                "start the engine with KV events enabled, and let the node connect to it (NetworkPolicy, firewall)",
+                "start the engine with KV events enabled, and let the node connect to it (NetworkPolicy, firewall, a container's port mapping)",
             ),
             TrustState::Suspect | TrustState::Rebuilding | TrustState::Unspecified => {
                 Finding::warning("streams", what, "check that the engine runs, or unregister it; its matches may be wrong until it is live again")

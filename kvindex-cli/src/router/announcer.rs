@@ -55,7 +55,9 @@ impl EngineSetup {
     /// Returns a text such as `Qwen/Qwen3-8B on vllm 0.35.0, without KV events`.
     fn summary(&self) -> String {
         let mut summary = printable::name(&self.model).into_owned();
-        if let Some(version) = &self.version {
+        if self.engine == v1::EngineKind::Other {
+            summary += " on an OpenAI-compatible server";
+        } else if let Some(version) = &self.version {
             summary += &format!(" on {} {}", self.engine.name(), printable::name(version));
         }
         if !self.has_events {

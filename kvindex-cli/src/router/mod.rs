@@ -273,11 +273,10 @@ struct SimulatedEngineArgs {
         default_value = "http://127.0.0.1:9590"
     )]
     index: String,
-    /// Worker id
-    #[arg(long, required_unless_present = "kv_events_config")]
+    /// Worker id. Without it, the engine does not register, as in a pod that discovery finds
+    #[arg(long)]
     id: Option<String>,
-    /// Do not register, and publish at the `endpoint` and `replay_endpoint` of this JSON object, like vLLM; for pods
-    /// that discovery finds
+    /// Publish at the `endpoint` and `replay_endpoint` of this JSON object, like vLLM; for an engine without --id
     #[arg(long, value_name = "JSON", value_parser = parse_event_endpoints,
         conflicts_with_all = ["id", "role", "group", "ranks"])]
     kv_events_config: Option<EventEndpoints>,

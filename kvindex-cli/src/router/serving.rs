@@ -38,8 +38,8 @@ pub(super) struct RouterServeArgs {
     /// Address for health checks, and the router's own metrics and page [default: none]
     #[arg(long, value_name = "ADDR")]
     admin_listen: Option<SocketAddr>,
-    /// Proxy for requests to a prefill-decode group; it gets the chosen pair in headers. Without it the router calls
-    /// both engines itself
+    /// InferNex's proxy, for prefill-decode groups in which discovery has found none; it gets the chosen pair in
+    /// headers. Without a proxy the router calls both engines itself
     #[arg(long, value_name = "HOST:PORT", value_parser = HostPort::parse)]
     proxy: Option<HostPort>,
     /// Maximum time until an engine's first token, or its whole answer if that is not streamed; after it, the request
@@ -144,7 +144,11 @@ struct Ports {
 
 impl Ports {
     async fn bind(args: &RouterServeArgs) -> anyhow::Result<Self> {
-        let clients = TcpListener::bind(&args.listen).await.map_err(|error| {
+        let clients = match args.listen.parse() {
+            Ok(address) => kvindex_net::listen(address),
+            Err(_) => TcpListener::bind(&args.listen).await,
+        };
+        let clients = clients.map_err(|error| {
             let listen = &args.listen;
             if error.kind() == ErrorKind::InvalidInput {
                 let expected = "must be HOST:PORT, such as 127.0.0.1:8080 or 0.0.0.0:8080";

@@ -5,7 +5,7 @@
 //! x-openfuyao-decode-pod-address-port: HOST:PORT
 //! ```
 //!
-//! Source: the headers that InferNex's hermes-router sets for that proxy.
+//! Source: `component/proxy-server` in lsjfy-open-com/infernex-agent, commit fe833171.
 
 use kvindex_scheduler::Plan;
 

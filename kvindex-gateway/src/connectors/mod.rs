@@ -37,8 +37,8 @@ pub(crate) use offloading::{MAX_PULL_WAIT, may_repeat_pull};
 pub(crate) enum Dispatch {
     /// One request to the engine that responds. A client's request without JSON has no body here.
     Single(Option<RequestBody>),
-    /// One request to the proxy, which calls the pair.
-    ToProxy(HeadedRequest),
+    /// One request to the proxy at this `host:port`, which calls the pair.
+    ToProxy(String, HeadedRequest),
     /// The prefill request, and after its response the decode request.
     InSequence(PairBodies, Handover),
     /// Both requests together, because each engine waits for the other.
@@ -95,7 +95,7 @@ impl Dispatch {
     /// Returns how many copies of the client's body exist at once while it is sent.
     pub(crate) fn copies(&self) -> usize {
         match self {
-            Self::Single(body) | Self::ToProxy(HeadedRequest { body, .. }) => {
+            Self::Single(body) | Self::ToProxy(_, HeadedRequest { body, .. }) => {
                 usize::from(body.as_ref().is_some_and(RequestBody::is_changed))
             }
             Self::InSequence(..) => 1,
@@ -111,9 +111,9 @@ pub(crate) fn for_router(
     api: Option<Api>,
     body: Option<RequestBody>,
 ) -> Dispatch {
-    if !caller.is_direct(plan) {
+    if let Some(proxy) = caller.proxy(plan) {
         let headers = infernex::headers(plan);
-        return Dispatch::ToProxy(HeadedRequest { headers, body });
+        return Dispatch::ToProxy(proxy.to_owned(), HeadedRequest { headers, body });
     }
     match (api, body) {
         (Some(api), Some(body)) if plan.is_pair() => for_pair(plan, api, body),
@@ -121,8 +121,8 @@ pub(crate) fn for_router(
     }
 }
 
-/// Returns the request that a gateway sends to the engine that responds. The picker cannot see whether that has a
-/// sidecar, or whose, so the request suits each.
+/// Returns the request that a gateway sends to the group's proxy, or else to the engine that responds. The picker cannot
+/// see whether that has a sidecar, or whose, so the request suits each.
 pub(crate) fn for_gateway(
     plan: &Plan<RouteTarget>,
     api: Option<Api>,

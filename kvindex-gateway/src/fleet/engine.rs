@@ -33,6 +33,8 @@ pub struct Engine {
     /// Whether the worker's definition has a role. A pod's label counts only otherwise.
     has_defined_role: bool,
     pub(crate) group: Option<Arc<str>>,
+    /// The `host:port` of the proxy that calls the pairs of its group.
+    pub(crate) proxy: Option<String>,
     pub(crate) transfer: EngineTransfer,
     /// The data-parallel ranks behind the address. Empty if the index knows none yet.
     pub(crate) ranks: Vec<EngineRank>,
@@ -54,7 +56,7 @@ pub struct Engine {
 /// A data-parallel rank.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct EngineRank {
-    /// The rank's stream in the index.
+    /// The rank's worker.
     pub(crate) worker: String,
     pub(crate) dp_rank: u32,
     /// The value of the rank header that reaches it.
@@ -81,6 +83,7 @@ impl Engine {
             v1::EngineKind::Unspecified => EngineKind::default(),
             v1::EngineKind::Vllm => EngineKind::Vllm,
             v1::EngineKind::Sglang => EngineKind::Sglang,
+            v1::EngineKind::Other => EngineKind::Other,
         };
         let names = |served: &v1::Served| ServedModels {
             names: served.names.clone(),
@@ -107,6 +110,7 @@ impl Engine {
             role: Role::of_label(worker.role.as_deref()),
             has_defined_role: worker.role.is_some(),
             group: worker.pd_group.as_deref().map(Arc::from),
+            proxy: worker.pd_proxy.clone(),
             transfer: EngineTransfer::of_worker(worker),
             ranks: Vec::new(),
             block_size: worker.served.as_ref().map_or(0, |served| served.block_size),
@@ -198,19 +202,21 @@ impl Engine {
     }
 }
 
-/// Returns the addresses of a worker: one for each stream, or its own if it has no stream.
+/// Returns the addresses of a worker: one for each rank, or its own if no rank is known.
 pub(super) fn addresses_of(
     worker: &v1::Worker,
-) -> impl Iterator<Item = (&String, Option<&v1::WorkerStream>)> {
-    let streams = worker
-        .streams
-        .iter()
-        .map(Some)
-        .chain(worker.streams.is_empty().then_some(None));
-    streams.filter_map(|stream| {
-        let own = stream.and_then(|stream| stream.address.as_ref());
-        Some((own.or(worker.address.as_ref())?, stream))
+) -> impl Iterator<Item = (&String, Option<&v1::WorkerRank>)> {
+    let whole = worker.ranks.is_empty().then_some(None);
+    let ranks = worker.ranks.iter().map(Some).chain(whole);
+    ranks.filter_map(|rank| {
+        let own = rank.and_then(|rank| rank.address.as_ref());
+        Some((own.or(worker.address.as_ref())?, rank))
     })
+}
+
+fn accepts_reports(worker: &v1::Worker, dp_rank: u32) -> bool {
+    let mut streams = worker.streams.iter();
+    streams.any(|stream| stream.dp_rank == dp_rank && stream.accepts_reports)
 }
 
 /// Returns an engine for each usable address and model of the workers.
@@ -221,7 +227,7 @@ pub(super) fn of_workers<'a>(
     let mut engines = Vec::new();
     let mut positions = HashMap::new();
     for worker in workers {
-        for (registered, stream) in addresses_of(worker) {
+        for (registered, rank) in addresses_of(worker) {
             let Some(address) = table.get(registered) else {
                 continue;
             };
@@ -233,12 +239,13 @@ pub(super) fn of_workers<'a>(
             }
             let engine: &mut Engine = &mut engines[position];
             // The leader of a multi-pod engine has the first rank, and is the pod that a pool selects.
-            if stream.is_some_and(|stream| {
+            let is_first = |rank: &v1::WorkerRank| {
                 engine
                     .ranks
                     .iter()
-                    .all(|rank| stream.dp_rank < rank.dp_rank)
-            }) {
+                    .all(|known| rank.dp_rank < known.dp_rank)
+            };
+            if rank.is_some_and(is_first) {
                 let ranks = std::mem::take(&mut engine.ranks);
                 let is_drained = engine.is_drained;
                 *engine = Engine {
@@ -250,12 +257,12 @@ pub(super) fn of_workers<'a>(
             engine.page_address = Some(registered.clone());
             // The engine may give a request to any of its ranks.
             engine.is_drained |= worker.drained;
-            engine.ranks.extend(stream.map(|stream| EngineRank {
+            engine.ranks.extend(rank.map(|rank| EngineRank {
                 worker: worker.worker_id.clone(),
-                dp_rank: stream.dp_rank,
-                header: stream.rank_header.unwrap_or(stream.dp_rank),
-                accepts_reports: stream.accepts_reports,
-                peer: peer_of_rank(worker, stream.dp_rank),
+                dp_rank: rank.dp_rank,
+                header: rank.rank_header.unwrap_or(rank.dp_rank),
+                accepts_reports: accepts_reports(worker, rank.dp_rank),
+                peer: peer_of_rank(worker, rank.dp_rank),
             }));
         }
     }
@@ -272,7 +279,8 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> {
     }
     let find = |key: &String| by_address_or_pod.get(key.as_str());
     let mut engines = Vec::new();
-    for pod in pods {
+    let proxies = proxies_of(pods);
+    for pod in pods.iter().filter(|pod| !pod.is_proxy) {
         let addresses = Vec::from_iter(
             pod.ports
                 .iter()
@@ -312,10 +320,23 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> {
             if engine.group.is_none() {
                 engine.group = pod.group.as_deref().map(Arc::from);
             }
+            // A gateway sends requests only to pods of its pool.
+            engine.proxy = proxies.get(&pod.group).cloned();
             engines.push(engine);
         }
     }
     engines
+}
+
+/// Returns the address of each group's proxy. Of several, every replica takes the same one.
+fn proxies_of(pods: &[PoolPod]) -> HashMap<&Option<String>, String> {
+    let mut proxies = Vec::from_iter(pods.iter().filter(|pod| pod.is_proxy));
+    proxies.sort_by_key(|pod| pod.ip);
+    let addresses = proxies.into_iter().filter_map(|pod| {
+        let address = SocketAddr::new(pod.ip, *pod.ports.first()?);
+        Some((&pod.group, address.to_string()))
+    });
+    addresses.collect()
 }
 
 #[cfg(test)]
@@ -323,9 +344,9 @@ mod tests {
     use super::super::address::AddressForm;
     use super::*;
 
-    /// Returns a worker of the pod `id`. A stream is a rank, and its own port if it has one.
-    fn worker(id: &str, address: &str, streams: &[(u32, Option<u16>)]) -> v1::Worker {
-        let stream = |(dp_rank, port): &(u32, Option<u16>)| v1::WorkerStream {
+    /// Returns a worker of the pod `id`. A rank is its number, and its own port if it has one.
+    fn worker(id: &str, address: &str, ranks: &[(u32, Option<u16>)]) -> v1::Worker {
+        let rank = |(dp_rank, port): &(u32, Option<u16>)| v1::WorkerRank {
             dp_rank: *dp_rank,
             address: port.map(|port| format!("10.0.0.1:{port}")),
             ..Default::default()
@@ -337,7 +358,7 @@ mod tests {
         };
         worker.pod.get_or_insert_default().uid = id.into();
         v1::Worker {
-            streams: streams.iter().map(stream).collect(),
+            ranks: ranks.iter().map(rank).collect(),
             ..worker
         }
     }
@@ -362,6 +383,7 @@ mod tests {
                     ports: ports.into(),
                     role: None,
                     group: None,
+                    is_proxy: false,
                 }],
                 &engines,
             );
@@ -390,6 +412,7 @@ mod tests {
             ports: vec![1],
             role: Some(Role::Decode),
             group: Some("of pod".into()),
+            is_proxy: false,
         }];
         let defined = v1::Worker {
             role: Some("aggregate".into()),
@@ -426,6 +449,7 @@ mod tests {
             ports: vec![1],
             role: None,
             group: None,
+            is_proxy: false,
         }];
         assert!(!of_pods(&pods, &registered)[0].is_withdrawn());
     }

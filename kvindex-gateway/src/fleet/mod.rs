@@ -25,6 +25,7 @@ use kvindex_core::hash::{HashScheme, ItemForm};
 use kvindex_engines::{BlockHashing, EngineCall, EngineClient, EngineReader, ServedModels};
 use kvindex_kubernetes::PoolPod;
 use kvindex_net::ServerTrust;
+use kvindex_scheduler::Role;
 use parking_lot::RwLock;
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -79,6 +80,8 @@ struct FleetState {
     addresses: Arc<AddressTable>,
     /// `None` if every worker with an address is an engine.
     pods: Option<Vec<PoolPod>>,
+    /// The proxy of the prefill and decode engines whose workers name none.
+    default_proxy: Option<String>,
     own_lists: OwnLists,
     snapshot: Arc<FleetSnapshot>,
 }
@@ -241,6 +244,11 @@ impl Fleet {
         }
     }
 
+    /// Sets the proxy of the groups for which discovery has found none. Call it before the first refresh.
+    pub(crate) fn set_default_proxy(&self, address: Option<String>) {
+        self.state.write().default_proxy = address;
+    }
+
     /// Limits the engines to the endpoints of these pods.
     pub(crate) fn set_pods(&self, pods: Vec<PoolPod>) {
         let mut state = self.state.write();
@@ -318,6 +326,11 @@ impl FleetState {
                 engine.cache_tokens = before.cache_tokens;
             }
             self.own_lists.complete(engine);
+            if !matches!(engine.role, Role::Prefill | Role::Decode) {
+                engine.proxy = None;
+            } else if engine.proxy.is_none() {
+                engine.proxy.clone_from(&self.default_proxy);
+            }
             if engine.generation > before.generation {
                 scheduler.record_restart(before);
             }

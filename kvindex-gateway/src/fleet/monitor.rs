@@ -91,7 +91,9 @@ impl Fleet {
         let asked = engine.next_reading().await;
         let time_limit = engine.state.health.lock().scrape_timeout(Instant::now());
         let scrape = match self.reader.metrics(asked, time_limit).await {
-            Ok((status, mut metrics)) if !status.is_server_error() => {
+            Ok((status, mut metrics))
+                if !status.is_server_error() || EngineMetrics::are_off(status) =>
+            {
                 if let Some(previous) = engine.state.health.lock().metrics() {
                     metrics.correct_lazy_gauges(previous);
                 }

@@ -2,6 +2,7 @@
 //!
 //! The lock of the breakers is taken before any lock of a [`LiveState`], never after one.
 
+use kvindex_core::EngineKind;
 use kvindex_resilience::{
     Action, Breakers, Condition, EngineKey, GroupId, Observation, Probe, Rules,
 };
@@ -124,7 +125,14 @@ impl Supervisor {
         let members = self.state.lock().members.clone();
         let mut activities = Vec::new();
         for (key, engine) in members {
-            activities.push((key, engine.state.take_activity()));
+            let mut activity = engine.state.take_activity();
+            let may_prefill = activity.open.iter().any(|attempt| !attempt.has_output);
+            if may_prefill && engine.model.kind == EngineKind::Other {
+                // Such a server often runs on a CPU, and no metrics tell its slow prefill from a hang. While it computes
+                // one prompt, its other answers may pause too.
+                activity.open.clear();
+            }
+            activities.push((key, activity));
         }
         let observations = Vec::from_iter(activities.iter().map(|(key, activity)| {
             let since_start = |time: Instant| time.saturating_duration_since(self.started);

@@ -32,6 +32,8 @@ const TEST_SERVED: &str = "x-conformance-test-served-endpoint";
 pub(super) struct OpenPick {
     /// The picked engine, then its fallbacks.
     destinations: Vec<Arc<Engine>>,
+    /// The proxy that gets the request in place of the picked pair.
+    proxy: Option<String>,
     /// What the breakers have allowed as fallbacks.
     retry_targets: Option<RetryTargets>,
     pub(super) flight: InFlight,
@@ -57,7 +59,7 @@ impl Picker {
         let sent = &exchange.request;
         let pipeline = &self.pipeline;
         let head = RequestHead {
-            pair_caller: PairCaller::Sidecar,
+            pair_caller: PairCaller::ProxyOrSidecar,
             method: sent.header(":method"),
             path: sent.header(":path"),
             headers: &headers_to_read(sent),
@@ -102,23 +104,26 @@ impl Picker {
         let explanation = if explains { pick.headers() } else { Vec::new() };
         pipeline.status.record_pick(pick);
         let body = flight.body_for(&request, &matched, &route);
-        let addresses = Vec::from_iter(
-            destinations
-                .iter()
-                .map(|engine| engine.address.authority.as_str()),
-        );
+        let proxy = request.pair_caller.proxy(&route.plan).map(str::to_owned);
+        let engines = destinations
+            .iter()
+            .map(|engine| engine.address.authority.as_str());
+        let addresses = proxy
+            .clone()
+            .unwrap_or_else(|| Vec::from_iter(engines).join(","));
         let HeadedRequest { mut headers, body } = for_gateway(&route.plan, request.api.ok(), body);
         let id = record.id();
         if sent.header(REQUEST_ID) != Some(id.as_str()) {
             headers.push((REQUEST_ID, id));
         }
         exchange.forward(
-            &addresses.join(","),
+            &addresses,
             headers,
             body.and_then(|body| body.changed_text()),
         );
         Ok(OpenPick {
             destinations,
+            proxy,
             retry_targets,
             flight,
             explanation,
@@ -197,6 +202,10 @@ impl Picker {
 
     fn compare_with_pick(&self, pick: &mut OpenPick, served: &str) {
         let status = &self.pipeline.status;
+        if pick.proxy.as_deref() == Some(served) {
+            status.count_served(ServedBy::Pick);
+            return;
+        }
         let is_served = |engine: &Arc<Engine>| engine.address.authority == served;
         match pick.destinations.iter().position(is_served) {
             Some(0) => {

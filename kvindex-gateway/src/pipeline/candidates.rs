@@ -125,7 +125,7 @@ impl EligibleEngines {
             #[deny(clippy::wildcard_enum_match_arm)]
             let has_role = match engine.role {
                 Role::Encode => false,
-                Role::Prefill => request.can_be_split(engine.model.kind),
+                Role::Prefill => request.can_be_split(engine),
                 Role::Aggregate | Role::Decode => true,
                 _ => false,
             };
@@ -227,6 +227,7 @@ impl EligibleEngines {
     /// adapter would load it, and one that is too small would refuse.
     pub(super) fn for_rendering(&self, request: &ClientRequest, length: PromptLength) -> Self {
         let mut renderers = self.clone();
+        renderers.prefer(|engine| engine.model.kind != EngineKind::Other);
         renderers.prefer(|engine| {
             let indexed = &engine.model.indexed;
             indexed.is_none() || *indexed == self.selection.model
@@ -310,10 +311,12 @@ impl EligibleEngines {
         self.engines().any(|engine| engine.role == Role::Prefill)
     }
 
-    /// Returns the software of the first engine. One model rarely has engines of both kinds.
+    /// Returns the software of the first vLLM or SGLang among the engines. One model rarely has both.
     pub(super) fn kind(&self) -> EngineKind {
-        let first = self.engines().next();
-        first.map_or_else(EngineKind::default, |engine| engine.model.kind)
+        let mut kinds = self.engines().map(|engine| engine.model.kind);
+        kinds
+            .find(|kind| *kind != EngineKind::Other)
+            .unwrap_or(EngineKind::Other)
     }
 
     /// Returns the engines' ranks.

@@ -2,6 +2,7 @@
 
 use bytes::Bytes;
 use kvindex_client::v1;
+use kvindex_core::EngineKind;
 use kvindex_engines::{
     Api, BeginningSource, BlockHashing, PartialPrompt, PromptRequest, large_work,
 };
@@ -207,7 +208,7 @@ impl Pipeline {
         // Only the engine that serves the request can put a stored response in front of its input.
         prepared.outcome = if request.names_stored_response() {
             Outcome::Blind(BlindReason::StoredPrompt)
-        } else if prepared.query.is_none() {
+        } else if prepared.query.is_none() || engines.kind() == EngineKind::Other {
             Outcome::Blind(BlindReason::NotIndexed)
         } else if let Some(known) = self.known_media(request, engines, &prepared, &prompt) {
             counted = known.counted_part();

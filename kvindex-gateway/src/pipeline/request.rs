@@ -21,6 +21,7 @@ use super::stored_responses::named_response;
 use super::transfers::{PairCaller, suits_pull};
 use super::waking::wait_until_awake;
 use crate::access_log::RequestRecord;
+use crate::fleet::Engine;
 use crate::fleet::ResponseForm;
 use crate::refusal::{Refusal, RefusalReason};
 
@@ -292,9 +293,14 @@ impl ClientRequest {
         self.response_form
     }
 
-    /// Returns true if a prefill engine of this kind may compute the prompt for a decode engine.
+    /// Returns true if this prefill engine may compute the prompt for a decode engine.
     #[deny(clippy::wildcard_enum_match_arm)]
-    pub(super) fn can_be_split(&self, kind: EngineKind) -> bool {
+    pub(super) fn can_be_split(&self, engine: &Engine) -> bool {
+        if self.pair_caller.proxy_of(engine).is_some() {
+            // InferNex's proxy has no other routes.
+            return matches!(self.api, Ok(Api::Chat | Api::Completions));
+        }
+        let kind = engine.model.kind;
         let has_transfer_for_each_sequence = match kind {
             // It returns the transfer of one sequence, and applies it to all. The blocks of the others stay pinned.
             // It cuts a prompt to fit its answer, so a prefill engine, which answers one token, computes another prompt.
@@ -304,9 +310,9 @@ impl ClientRequest {
             // It derives a `bootstrap_room` for each prompt, and its decode engines cannot compute one.
             EngineKind::Sglang => true,
             // Without knowing the transfers of an engine, it is safe not to split.
+            EngineKind::Other => false,
             _ => false,
         };
-        let is_left_to_proxy = self.pair_caller == PairCaller::Proxy;
-        self.api.is_ok() && (is_left_to_proxy || has_transfer_for_each_sequence)
+        self.api.is_ok() && has_transfer_for_each_sequence
     }
 }

@@ -235,9 +235,12 @@ impl Routing<'_> {
     }
 
     fn local_request(&self) -> Request {
-        // SGLang's decode engines cannot compute a prompt.
-        let is_sglang = |engine: &Arc<Engine>| engine.model.kind == EngineKind::Sglang;
-        let has_sglang = self.engines.engines().any(is_sglang);
+        // SGLang's decode engines cannot compute a prompt. Those behind a proxy may be reachable only through it.
+        let needs_pair = |engine: &Arc<Engine>| {
+            engine.model.kind == EngineKind::Sglang || engine.proxy.is_some()
+        };
+        let always_split =
+            self.pipeline.options.always_split || self.engines.engines().any(needs_pair);
         let fallbacks = if self.options.has_fallbacks {
             MAX_FALLBACKS
         } else {
@@ -248,7 +251,7 @@ impl Routing<'_> {
             .with_max_output_tokens(self.request.demand.max_output_tokens)
             .with_precedence(self.precedence())
             .with_streamed(self.request.shows_tokens())
-            .with_always_split(self.pipeline.options.always_split || has_sglang)
+            .with_always_split(always_split)
             .with_fallbacks(fallbacks)
             .with_policy(self.pipeline.options.policy)
     }

@@ -4,6 +4,8 @@ use kvindex_engines::{Api, Demand, RequestBody};
 use kvindex_scheduler::Plan;
 
 use super::candidates::EligibleEngines;
+use super::route::RouteTarget;
+use crate::fleet::Engine;
 
 /// Fields that make a pull seem to fail, each with the JSON text of its harmless value. With the first two, an engine may
 /// cut off the beginning that the index has matched. The next two are the images of vLLM's generate call, which change
@@ -19,30 +21,52 @@ const MISLEADING_FIELDS: [(&str, &str); 5] = [
 /// The component that sends the two requests of a pair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum PairCaller {
+    /// The proxy of the pair's group, or the router if the group has none.
+    ProxyOrRouter,
+    /// The router, because the proxy has failed this request.
     Router,
-    /// The router's proxy, which may be the only way to the decode engines.
-    Proxy,
-    /// The decode engine's sidecar, to which a gateway sends the picker's request.
-    Sidecar,
+    /// The proxy of the pair's group, or else the decode engine's sidecar. A gateway sends the picker's request there.
+    ProxyOrSidecar,
 }
 
 impl PairCaller {
+    /// Returns the `host:port` of the proxy that calls the pairs of this engine.
+    pub(super) fn proxy_of(self, engine: &Engine) -> Option<&str> {
+        match self {
+            Self::ProxyOrRouter | Self::ProxyOrSidecar => engine.proxy.as_deref(),
+            Self::Router => None,
+        }
+    }
+
+    /// Returns the `host:port` of the proxy that gets the request in place of the plan's engines.
+    pub(crate) fn proxy(self, plan: &Plan<RouteTarget>) -> Option<&str> {
+        self.proxy_of(&plan.decoder()?.engine)
+    }
+
     /// Returns true if each engine of the plan gets its request from the router or the gateway. Otherwise the engines
     /// choose their ranks, and a failure may be that of either.
-    pub(crate) fn is_direct<E>(self, plan: &Plan<E>) -> bool {
-        self == Self::Router || !plan.is_pair()
+    pub(crate) fn is_direct(self, plan: &Plan<RouteTarget>) -> bool {
+        !plan.is_pair() || self != Self::ProxyOrSidecar && self.proxy(plan).is_none()
     }
 
     /// Returns true if any pull that a node may plan among these engines would be carried out safely.
     pub(super) fn can_pull(self, engines: &EligibleEngines) -> bool {
+        let has_pairs = engines.has_prefill_engine();
+        // A proxy has no header for a pull.
+        if has_pairs
+            && engines
+                .engines()
+                .any(|engine| self.proxy_of(engine).is_some())
+        {
+            return false;
+        }
         let has_ranks = || engines.engines().any(|engine| engine.has_ranks());
         match self {
-            Self::Router => true,
-            Self::Proxy => !engines.has_prefill_engine(),
+            Self::ProxyOrRouter | Self::Router => true,
             // The sidecar's headers cannot name a rank.
-            Self::Sidecar if engines.has_prefill_engine() && has_ranks() => false,
+            Self::ProxyOrSidecar if has_pairs && has_ranks() => false,
             // A gateway may repeat the request at an engine that the picker has not named.
-            Self::Sidecar => engines.selection.has_equal_peers,
+            Self::ProxyOrSidecar => engines.selection.has_equal_peers,
         }
     }
 }

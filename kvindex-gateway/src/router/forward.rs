@@ -4,6 +4,7 @@
 //! works, and until then the request can still go to another engine.
 
 use axum::body::{Body, BodyDataStream, Bytes};
+use axum::http::StatusCode;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
@@ -69,6 +70,8 @@ pub(super) enum AttemptError {
     Broken(String),
     /// The operator's time limit has passed.
     TimedOut(String),
+    /// The proxy is down, or has refused the request. No engine is to blame.
+    NotProxied(Response),
     /// No engine is to blame, and no other one would do better.
     Final(Response),
 }
@@ -81,7 +84,7 @@ impl AttemptError {
             Self::Fault(fault, _) => Some(failure_of(*fault)),
             Self::Broken(_) => Some(Failure::Broken),
             Self::TimedOut(_) => Some(Failure::TimedOut),
-            Self::Final(_) => None,
+            Self::NotProxied(_) | Self::Final(_) => None,
         }
     }
 }
@@ -92,7 +95,7 @@ impl fmt::Display for AttemptError {
             Self::Unreachable(text) | Self::Broken(text) | Self::TimedOut(text) => {
                 f.write_str(text)
             }
-            Self::Fault(_, response) | Self::Final(response) => {
+            Self::Fault(_, response) | Self::NotProxied(response) | Self::Final(response) => {
                 write!(f, "error with status {}", response.status())
             }
         }
@@ -102,7 +105,9 @@ impl fmt::Display for AttemptError {
 impl IntoResponse for AttemptError {
     fn into_response(self) -> Response {
         match self {
-            Self::Fault(_, response) | Self::Final(response) => response,
+            Self::Fault(_, response) | Self::NotProxied(response) | Self::Final(response) => {
+                response
+            }
             other => Refusal::new(RefusalReason::EngineFailed, other.to_string()).into_response(),
         }
     }
@@ -136,7 +141,9 @@ impl Attempt<'_> {
                 self.send(self.route.plan.responder(), call, self.response_form)
                     .await
             }
-            Dispatch::ToProxy(request) => Box::pin(self.call_proxy(call, request, writing)).await,
+            Dispatch::ToProxy(proxy, request) => {
+                Box::pin(self.call_proxy(proxy, call, request, writing)).await
+            }
             Dispatch::InSequence(bodies, handover) => {
                 Box::pin(self.call_in_sequence(flight, call, bodies, handover, writing)).await
             }
@@ -148,6 +155,7 @@ impl Attempt<'_> {
 
     async fn call_proxy(
         &self,
+        authority: String,
         call: EngineCall,
         request: HeadedRequest,
         writing: Writing,
@@ -156,17 +164,22 @@ impl Attempt<'_> {
         for (name, value) in request.headers {
             insert(&mut call.headers, name, &value);
         }
-        let proxy = self.router.options.proxy.as_ref();
         let proxy = EngineAddress {
-            authority: proxy
-                .expect("only a router with a proxy leaves a pair to it")
-                .to_string(),
+            authority,
             is_https: false,
         };
-        // No retry: another pair would use the same proxy, and the error does not tell which engine failed.
-        self.exchange(&proxy, call, self.response_form)
-            .await
-            .map_err(|failure| AttemptError::Final(failure.into_response()))
+        match self.exchange(&proxy, call, self.response_form).await {
+            // InferNex's proxy refuses an engine that it has not discovered yet, which takes it 10 s by default.
+            Ok(response) if response.status() == StatusCode::BAD_REQUEST => {
+                Err(AttemptError::NotProxied(response))
+            }
+            Ok(response) => Ok(response),
+            Err(failure @ AttemptError::Unreachable(_)) => {
+                Err(AttemptError::NotProxied(failure.into_response()))
+            }
+            // No retry: the error does not tell which engine has failed.
+            Err(failure) => Err(AttemptError::Final(failure.into_response())),
+        }
     }
 
     /// Returns the time for which an engine may stay without output. A pull that fails must not use that up.

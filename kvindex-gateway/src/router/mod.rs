@@ -57,8 +57,8 @@ pub struct RouterOptions {
     pub gateway: GatewayOptions,
     /// TLS of the clients' connections.
     pub tls: ServingTls,
-    /// Proxy that calls the pair of a prefill-decode group; it gets the pair in headers. `None`: the
-    /// router calls both engines.
+    /// Proxy that calls the pairs of the groups for which discovery has found none; it gets the pair in headers. `None`:
+    /// the router calls both engines of such a pair.
     pub proxy: Option<HostPort>,
     /// Maximum time until a response's first token; without streaming that is the whole response. After it,
     /// the request fails without a retry. `None`: no limit while the engine works.
@@ -118,10 +118,11 @@ struct Downstream<'a> {
 impl Router {
     /// Creates a router on the index of `client`.
     #[must_use]
-    pub fn new(client: Client, mut options: RouterOptions) -> Arc<Self> {
-        // The decode engines may be reachable only through the proxy.
-        options.gateway.always_split |= options.proxy.is_some();
+    pub fn new(client: Client, options: RouterOptions) -> Arc<Self> {
         let pipeline = Pipeline::new("router", client, &options.gateway, AddressForm::HostPort);
+        pipeline
+            .fleet
+            .set_default_proxy(options.proxy.as_ref().map(HostPort::to_string));
         Arc::new(Self {
             models: ModelCatalog::new(Arc::clone(&pipeline.fleet)),
             pipeline,
@@ -165,7 +166,7 @@ impl Router {
     ) -> anyhow::Result<()> {
         let mut tasks = self.follow_engines().await;
         let tls = self.options.tls.start(&mut tasks)?;
-        let readiness = Readiness::new(Arc::clone(self.fleet()), &self.options);
+        let readiness = Readiness::new(Arc::clone(self.fleet()));
         let shutdown = async {
             shutdown.await;
             readiness.stop();
@@ -239,11 +240,7 @@ impl Router {
         paths::settle_content_type(parts.uri.path(), &mut headers);
         insert(&mut headers, REQUEST_ID, &downstream.record.id());
         let head = RequestHead {
-            pair_caller: if self.options.proxy.is_some() {
-                PairCaller::Proxy
-            } else {
-                PairCaller::Router
-            },
+            pair_caller: PairCaller::ProxyOrRouter,
             method: Some(parts.method.as_str()),
             path: Some(parts.uri.path()),
             headers: &headers,

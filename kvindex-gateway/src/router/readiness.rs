@@ -10,15 +10,12 @@ use kvindex_scheduler::Role;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use super::RouterOptions;
 use crate::fleet::{Condition, Engine, Fleet};
 
 /// Decides whether a router is ready.
 #[derive(Debug)]
 pub(super) struct Readiness {
     fleet: Arc<Fleet>,
-    /// Whether a proxy may reach engines to which the router cannot connect.
-    has_proxy: bool,
     is_stopping: AtomicBool,
 }
 
@@ -47,10 +44,9 @@ impl NotReady {
 }
 
 impl Readiness {
-    pub(super) fn new(fleet: Arc<Fleet>, options: &RouterOptions) -> Arc<Self> {
+    pub(super) fn new(fleet: Arc<Fleet>) -> Arc<Self> {
         Arc::new(Self {
             fleet,
-            has_proxy: options.proxy.is_some(),
             is_stopping: AtomicBool::new(false),
         })
     }
@@ -86,19 +82,20 @@ impl Readiness {
         if fleet.engines().next().is_none() {
             return Err(NotReady::NoEngines);
         }
-        if !fleet.engines().any(|engine| self.is_usable(engine)) {
+        if !fleet.engines().any(|engine| Self::is_usable(engine)) {
             return Err(NotReady::NoUsableEngine);
         }
         Ok(())
     }
 
-    fn is_usable(&self, engine: &Engine) -> bool {
+    fn is_usable(engine: &Engine) -> bool {
         if engine.is_withdrawn() || !matches!(engine.role, Role::Aggregate | Role::Decode) {
             return false;
         }
         match engine.state.condition() {
             Condition::Asleep => false,
-            Condition::Unreachable => self.has_proxy,
+            // A proxy may reach engines to which the router cannot connect.
+            Condition::Unreachable => engine.proxy.is_some(),
             Condition::Ready | Condition::OnTrial | Condition::Avoided | Condition::Out { .. } => {
                 true
             }

@@ -14,9 +14,10 @@ use super::{Downstream, KeptRequest, Router};
 use crate::access_log::{RequestEnd, RequestRecord};
 use crate::budget::Lease;
 use crate::connectors::for_router;
-use crate::fleet::Attempts;
+use crate::fleet::{Attempts, Condition};
 use crate::pipeline::{
-    EligibleEngines, InFlight, MAX_SILENCE, Reservations, Retry, Route, RouteOptions,
+    EligibleEngines, InFlight, MAX_SILENCE, PairCaller, Reservations, Retry, Route, RouteOptions,
+    RouteTarget,
 };
 use crate::refusal::Refusal;
 use crate::status::{PickRecord, ServedBy};
@@ -65,6 +66,15 @@ impl Router {
                     served_by = ServedBy::Fallback;
                     continue;
                 }
+                AttemptEnd::Failed(AttemptError::NotProxied(response)) => {
+                    let Some(reserved) = self.route_without_proxy(&mut kept).await else {
+                        downstream.record.end(RequestEnd::EngineFailed);
+                        return Ok(response);
+                    };
+                    next = reserved;
+                    served_by = ServedBy::Fallback;
+                    continue;
+                }
                 AttemptEnd::Failed(error) => (error.failure(), error),
                 AttemptEnd::FailedWithPull(error) => {
                     if let Some(kept) = &mut kept {
@@ -101,6 +111,21 @@ impl Router {
             route,
             reservations,
         })
+    }
+
+    /// Chooses engines that the router calls itself. No engine has failed the request, so this costs no budget. Returns
+    /// `None` if only the proxy can reach them.
+    async fn route_without_proxy(&self, kept: &mut Option<KeptRequest>) -> Option<ReservedRoute> {
+        let kept = kept.as_mut()?;
+        kept.request.pair_caller = PairCaller::Router;
+        let reserved = Box::pin(self.route(kept, None)).await.ok()?;
+        let is_unreachable =
+            |target: &RouteTarget| target.engine.state.condition() == Condition::Unreachable;
+        if reserved.route.plan.engines().any(is_unreachable) {
+            reserved.reservations.cancel();
+            return None;
+        }
+        Some(reserved)
     }
 
     /// Chooses the engines of a retry, and pays for it. Returns `None` if the request gets no retry.
@@ -207,7 +232,9 @@ impl Router {
         lease: &Lease,
     ) -> AttemptEnd {
         // Another pair would use the same proxy.
-        let may_leave = !route.plan.is_pair() || self.options.proxy.is_none();
+        let may_leave = kept
+            .as_ref()
+            .is_some_and(|kept| kept.request.pair_caller.is_direct(&route.plan));
         let (writing, written) = oneshot::channel::<()>();
         let running = pin!(send(Arc::new(writing)));
         let leaving = async {

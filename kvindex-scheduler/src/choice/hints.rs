@@ -92,11 +92,9 @@ impl Chooser<'_> {
             // The part that another engine has is in common use, so this one has probably kept it too.
             let shared = longest.min(end);
             let expected = shared + (SENT_SHARE * f64::from(end - shared)) as u32;
-            if expected > priced.cached.all {
-                priced.hinted = Some(reason);
-                priced.cached = priced.cached.map(|tokens| tokens.max(expected));
-                priced.assumed = priced.cached;
-            }
+            priced.hinted = Some(reason);
+            priced.cached = priced.cached.map(|tokens| tokens.max(expected));
+            priced.assumed = priced.cached;
             return;
         }
         if unknown == 0 || priced.cached.all < least_match(longest) {

@@ -236,17 +236,24 @@ impl Chooser<'_> {
         } else {
             Role::Aggregate
         };
-        let recent_prompts = &self.situation.ledger.engine(engine).recent_prompts;
+        let load = self.situation.ledger.engine(engine);
+        let recent_prompts = &load.recent_prompts;
         let indexed = offer.matches.of(engine);
-        let cached = recent_prompts.extend_match(&request.prefix, *arrived, indexed);
+        let mut cached = recent_prompts.extend_match(&request.prefix, *arrived, indexed);
+        let in_flight = InFlight {
+            from: indexed,
+            to: cached.map(|tokens| tokens.min(request.tokens)),
+        };
+        // A decode engine often has no prefix cache. It would skip the prefill engine for ever longer prompts.
+        if offer.unseen_caches.contains(engine) && role != Role::Decode {
+            let sent = recent_prompts.unseen_match(&request.prefix, load.cache_tokens);
+            cached = cached.map(|tokens| tokens.max(sent));
+        }
         let cached = cached.map(|tokens| tokens.min(request.tokens));
         PricedEngine {
             engine,
             role,
-            in_flight: InFlight {
-                from: indexed,
-                to: cached,
-            },
+            in_flight,
             cached,
             assumed: cached,
             hinted: None,

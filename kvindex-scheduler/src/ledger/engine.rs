@@ -117,6 +117,8 @@ pub(super) struct RankReading {
     pub(super) surplus: f64,
     /// Whether discounted reservations are too few to explain the surplus.
     pub(super) has_other_clients: bool,
+    /// Whether the reading is the mean of several ranks. One may be full while the others idle, so it shows no limit.
+    pub(super) is_mean: bool,
 }
 
 /// What the estimate and the queue read.
@@ -308,9 +310,12 @@ impl Engine {
             self.measured.shared_until = now + READING_MEMORY;
         }
         self.measured.had_other_clients = rank.has_other_clients;
-        self.correct_memory(reading);
+        if !rank.is_mean {
+            self.correct_memory(reading);
+            self.places
+                .record(reading.running, self.bottleneck(reading));
+        }
         let bottleneck = self.bottleneck(reading);
-        self.places.record(reading.running, bottleneck);
         // If the index is late, the engine seems busy without a pause, and its speed would be that of the arrivals.
         let may_have_paused =
             reading.waiting == 0 && self.prefills.awaiting_index() > OVERLAPPING_PROMPTS;

@@ -294,6 +294,11 @@ impl Ledger {
         self.flights.insert(id, flight);
     }
 
+    /// Remembers a reserved prompt beyond its request, because the index cannot see the engine's cache.
+    pub(crate) fn keep_prompt(&mut self, id: RequestId, engine: EngineId) {
+        self.engine_mut(engine).recent_prompts.keep(id);
+    }
+
     /// Reserves the engines that a caller has named, unless the metrics of one have made such claims incredible.
     pub(crate) fn announce(
         &mut self,

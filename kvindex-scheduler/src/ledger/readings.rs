@@ -101,6 +101,7 @@ impl Ledger {
             },
             surplus: f64::from(surplus) / f64::from(rank_count),
             has_other_clients: surplus > discounted,
+            is_mean: rank_count > 1,
         };
         for rank in ranks {
             self.engine_mut(rank).record_reading(now, part);

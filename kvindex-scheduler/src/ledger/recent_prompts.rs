@@ -1,4 +1,7 @@
 //! The prompts that an engine is about to cache, or has cached since a request was matched.
+//!
+//! The index never shows the prompts of an unseen cache. They stay here, so that requests about one document find each
+//! other without events.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -25,6 +28,8 @@ struct RecentPrompt {
     visible_tokens: u32,
     /// A match from this time on tells whether the engine has the prompt.
     indexed_at: Duration,
+    /// Whether it went to an unseen cache.
+    is_kept: bool,
 }
 
 impl RecentPrompts {
@@ -46,6 +51,25 @@ impl RecentPrompts {
         cached.map(|tokens| tokens.max(common))
     }
 
+    /// Returns the match of an unseen cache: with its last prompts, as far as they fit into `cache_tokens`.
+    pub(crate) fn unseen_match(&self, prefix: &Prefix, cache_tokens: Option<u64>) -> u32 {
+        let mut room = cache_tokens.unwrap_or(u64::MAX);
+        let prompts = self.0.iter().map(|prompt| &prompt.prefix);
+        let fitting = prompts.take_while(|other| {
+            let has_room = room > 0;
+            room = room.saturating_sub(other.tokens().into());
+            has_room
+        });
+        prefix.longest_common(fitting.filter(|other| other.scope == prefix.scope), 0)
+    }
+
+    /// Keeps a prompt until newer ones take its place.
+    pub(super) fn keep(&mut self, id: RequestId) {
+        if let Some(prompt) = self.0.iter_mut().find(|prompt| prompt.id == id) {
+            prompt.is_kept = true;
+        }
+    }
+
     pub(super) fn add(&mut self, id: RequestId, request: &Request) {
         if request.prefix.is_empty() {
             return;
@@ -55,6 +79,7 @@ impl RecentPrompts {
             prefix: request.prefix.clone(),
             visible_tokens: request.prefix.whole_blocks(request.known_tokens),
             indexed_at: Duration::MAX,
+            is_kept: false,
         });
         self.0.truncate(COMPARED_PROMPTS);
     }
@@ -85,6 +110,7 @@ impl RecentPrompts {
 
     /// Removes the prompts that every match since `oldest_match` has seen in the index.
     pub(super) fn forget_indexed(&mut self, oldest_match: Duration) {
-        self.0.retain(|prompt| prompt.indexed_at > oldest_match);
+        self.0
+            .retain(|prompt| prompt.is_kept || prompt.indexed_at > oldest_match);
     }
 }

@@ -408,6 +408,9 @@ impl Scheduler {
             placement,
             Origin::Scheduled { arrived, charge },
         );
+        if offer.unseen_caches.contains(placement.first()) {
+            self.ledger.keep_prompt(id, placement.first());
+        }
         self.pulls
             .begin(Observer::new(now, &self.ledger, &self.estimator), id);
         Decision::Assigned(choice.assignment)

@@ -1,8 +1,8 @@
 //! Turns of which the index knows only the beginning.
 
-use kvindex_scheduler::{Cached, EngineId, EngineSet, Hint, Prefix, Reason, Request};
+use kvindex_scheduler::{Cached, EngineId, EngineSet, Hint, Offer, Prefix, Reason, Request, Role};
 
-use crate::rig::{BLOCK_TOKENS, Prompt, Rig, SECOND, cached, only};
+use crate::rig::{BLOCK_TOKENS, Prompt, Rig, SECOND, cached, in_groups, only};
 
 /// The tokens that the index has answered for.
 const KNOWN: u32 = 40_000;
@@ -83,6 +83,44 @@ fn new_question_about_a_document_is_work_at_the_engine_of_the_last_one() {
     let question = turn(43_000, 0).with_hint(Hint::SentOnly(EngineId(0), KNOWN));
     let assignment = after_turn(42_000, 0).assign(question, &cached(&[KNOWN, 0]));
     assert_eq!(assignment.plan.first().cached.all, KNOWN);
+}
+
+#[test]
+fn unseen_cache_has_its_last_documents_as_far_as_they_fit() {
+    let unseen =
+        |offer: Offer| offer.with_unseen_caches([0, 1].map(EngineId).into_iter().collect());
+    let question = |document, number| {
+        Prompt::new(document, 8000)
+            .followed_by(number, 100)
+            .request()
+    };
+    let mut rig = Rig::new(2);
+    rig.scheduler.set_cache_tokens(EngineId(1), Some(16_000));
+    for document in 1..=3 {
+        rig.serve(question(document, 10 + document), &unseen(only(1)));
+    }
+    rig.pass(60 * SECOND);
+    let mut expected = |document| {
+        let assignment = rig.assign(question(document, 20 + document), &unseen(cached(&[0, 0])));
+        let target = assignment.plan.first();
+        (target.engine.0, target.cached.all > 7800)
+    };
+    assert!(!expected(1).1, "two later documents have filled the cache");
+    assert_eq!(expected(3), (1, true));
+}
+
+#[test]
+fn conversation_that_grows_slowly_returns_to_the_prefill_engine_without_events() {
+    let offer = in_groups(&[(Role::Prefill, "g", 0), (Role::Decode, "g", 0)])
+        .with_unseen_caches([0, 1].map(EngineId).into_iter().collect());
+    let mut rig = Rig::new(2);
+    let mut prompt = Prompt::new(1, 100);
+    while prompt.tokens < 4000 {
+        let engine = rig.serve(prompt.request().with_known_tokens(0), &offer);
+        assert!(engine == 0 || prompt.tokens < 2500, "{}", prompt.tokens);
+        rig.pass(5 * SECOND);
+        prompt = prompt.continued(100);
+    }
 }
 
 #[test]

@@ -391,6 +391,10 @@ impl Api {
                 .map_err(|error| {
                     ApiError::for_field(ApiErrorKind::Precondition, error.field, error.message)
                 })?;
+            definition = self
+                .node
+                .endpoint_users()
+                .without_shared_streams(definition);
         }
         let guard = caller.lock_registration(&definition.spec.tenant).await;
         self.check_registration(caller, &definition)?;

@@ -3,6 +3,7 @@
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
+use kvindex_core::EngineKind;
 use kvindex_core::WorkerId;
 use kvindex_core::query::Tokens;
 use kvindex_engines::{
@@ -33,7 +34,7 @@ const MAX_TIMED_MEDIA: usize = 16;
 const MAX_LISTED_MODELS: usize = 10;
 
 /// The error if there is no engine to ask.
-const NO_ADDRESS: &str = "no worker of this model has an HTTP address";
+const NO_ADDRESS: &str = "no worker of this model is a vLLM or an SGLang with an HTTP address";
 
 /// The render route's hashes do not have the prefix that vLLM adds to them with this flag.
 const ADAPTER_WITH_MEDIA: &str = "if the engine runs with --enable-tower-connector-lora, a match of an adapter ends at the first image";
@@ -180,8 +181,10 @@ impl Api {
                     kind: worker.spec.engine,
                     served: None,
                 };
+                let renders = worker.spec.engine != EngineKind::Other;
                 let target = worker
                     .engine_address()
+                    .filter(|_| renders)
                     .map(|address| (address, self.engines.headers_for(worker)));
                 engines.push(RenderingEngine {
                     worker: worker.spec.id.clone(),

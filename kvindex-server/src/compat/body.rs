@@ -1,4 +1,4 @@
-//! Parses the typed bodies of Mooncake's and Dynamo's APIs from JSON or MessagePack.
+//! Parses the typed bodies of Mooncake's, Dynamo's and kv-conductor's APIs from JSON or MessagePack.
 
 use axum::http::StatusCode;
 use kvindex_core::limits::MAX_PROMPT_TOKENS;
@@ -51,15 +51,14 @@ impl<'de, T: Deserialize<'de>> Deserialize<'de> for WithUnknown<T> {
 }
 
 impl DialectBody<'_> {
-    /// Parses a body of Mooncake's API. Only the conductor refuses unknown fields.
+    /// Parses a body in JSON or MessagePack. Only Mooncake refuses unknown fields.
     pub(super) fn parse<T: DeserializeOwned>(self) -> Result<T, Refusal> {
-        if !self.wire.is_conductor() {
-            return self.parse_json();
-        }
         self.check_limits()?;
         match self.decode() {
-            Ok(WithUnknown(body, None)) => Ok(body),
-            Ok(WithUnknown(_, Some(name))) => Err(Refusal::unknown_field(&name)),
+            Ok(WithUnknown(_, Some(name))) if self.wire.is_mooncake() => {
+                Err(Refusal::unknown_field(&name))
+            }
+            Ok(WithUnknown(body, _)) => Ok(body),
             Err(message) => Err(self.explain(&message, Self::error_path::<T>)),
         }
     }
@@ -73,7 +72,7 @@ impl DialectBody<'_> {
     }
 
     fn check_limits(self) -> Result<(), Refusal> {
-        if self.wire != WireFormat::MsgPack {
+        if !self.wire.is_msgpack() {
             check_json(self.bytes, self.limits)?;
         }
         if self.bytes.len() > MAX_STRING_BYTES {
@@ -84,7 +83,7 @@ impl DialectBody<'_> {
     }
 
     fn decode<T: DeserializeOwned>(self) -> Result<T, String> {
-        if self.wire != WireFormat::MsgPack {
+        if !self.wire.is_msgpack() {
             return self.decode_json();
         }
         self.check_object()?;
@@ -106,7 +105,7 @@ impl DialectBody<'_> {
 
     /// serde accepts an array as the values of a struct's fields, so this is checked first.
     fn check_object(self) -> Result<(), &'static str> {
-        let is_object = if self.wire == WireFormat::MsgPack {
+        let is_object = if self.wire.is_msgpack() {
             let marker = self.bytes.first().copied().map(Marker::from_u8);
             matches!(
                 marker,
@@ -126,7 +125,7 @@ impl DialectBody<'_> {
 
     /// Parses the body as a `T` again, and returns where that fails. Tracking the path would slow down the first pass.
     fn error_path<T: DeserializeOwned>(self) -> Path {
-        if self.wire == WireFormat::MsgPack {
+        if self.wire.is_msgpack() {
             track_error::<T>(&mut self.msgpack())
         } else {
             self.json_error_path::<T>()
@@ -140,7 +139,7 @@ impl DialectBody<'_> {
     /// Returns the refusal for a body whose parsing has failed with `message`.
     fn explain(self, message: &str, error_path: fn(Self) -> Path) -> Refusal {
         let malformed = |message: &str| {
-            let is_msgpack = self.wire == WireFormat::MsgPack;
+            let is_msgpack = self.wire.is_msgpack();
             let (reason, name) = if is_msgpack {
                 ("invalid_msgpack", "MessagePack")
             } else {
@@ -320,7 +319,12 @@ mod tests {
 
     #[test]
     fn bytes_after_a_msgpack_map_are_refused() {
-        assert_eq!(parse(WireFormat::MsgPack, b"\x81\xa1a\x07").unwrap().a, 7);
+        assert_eq!(
+            parse(WireFormat::MooncakeMsgPack, b"\x81\xa1a\x07")
+                .unwrap()
+                .a,
+            7
+        );
         // A complete value, the beginning of one, and an invalid byte.
         for behind in [
             &b"\x80"[..],
@@ -330,12 +334,15 @@ mod tests {
             b"\x81\xa1",
             b"\xc1",
         ] {
-            let refusal =
-                parse(WireFormat::MsgPack, &[b"\x81\xa1a\x07", behind].concat()).unwrap_err();
+            let refusal = parse(
+                WireFormat::MooncakeMsgPack,
+                &[b"\x81\xa1a\x07", behind].concat(),
+            )
+            .unwrap_err();
             assert_eq!(refusal.reason, "invalid_msgpack", "{behind:?}");
         }
         assert!(
-            parse(WireFormat::MsgPack, b"\x82\xa1a\x07").is_err(),
+            parse(WireFormat::MooncakeMsgPack, b"\x82\xa1a\x07").is_err(),
             "an entry is missing"
         );
     }
@@ -346,8 +353,8 @@ mod tests {
         let json = body.to_string().into_bytes();
         let msgpack = rmp_serde::to_vec(&body).unwrap();
         for (wire, bytes) in [
-            (WireFormat::Conductor, json),
-            (WireFormat::MsgPack, msgpack),
+            (WireFormat::Mooncake, json),
+            (WireFormat::MooncakeMsgPack, msgpack),
         ] {
             assert!(
                 parse(wire, &bytes)
@@ -369,7 +376,7 @@ mod tests {
             assert!(
                 format!(
                     "{:?}",
-                    parse(WireFormat::Conductor, body.as_bytes()).unwrap_err()
+                    parse(WireFormat::Mooncake, body.as_bytes()).unwrap_err()
                 )
                 .len()
                     < 5000

@@ -212,9 +212,7 @@ impl DynamoQuery {
         let locals = block_hashes
             .ok_or_else(|| Refusal::missing("block_hashes"))?
             .list("block_hashes", body.limits)?;
-        let sequence_hashes = chain(&locals).ok_or_else(|| {
-            Refusal::of_field("block_hashes", "invalid_type", "must be 64-bit integers")
-        })?;
+        let sequence_hashes = chain(&locals)?;
         Ok(Self {
             prompt: v1::Prompt {
                 model,
@@ -249,15 +247,17 @@ impl DynamoQuery {
     }
 }
 
-/// Returns the sequence hashes for local hashes; `None` if one is no integer.
-fn chain(locals: &[Number]) -> Option<Vec<u64>> {
+/// Returns the sequence hashes for the local hashes in the field `block_hashes`.
+pub(super) fn chain(locals: &[Number]) -> Result<Vec<u64>, Refusal> {
     let mut parent = None;
     let chained = locals.iter().map(|local| {
         let local = local.as_u64().or(local.as_i64().map(i64::cast_unsigned))?;
         parent = Some(SequenceHash::chain(parent, LocalBlockHash(local)));
         parent.map(|hash| hash.0)
     });
-    chained.collect()
+    let hashes: Option<Vec<u64>> = chained.collect();
+    hashes
+        .ok_or_else(|| Refusal::of_field("block_hashes", "invalid_type", "must be 64-bit integers"))
 }
 
 fn no_indexer(model: &str, group: &str) -> Refusal {

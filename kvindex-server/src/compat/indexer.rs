@@ -1,5 +1,5 @@
-//! Handles the paths that Mooncake's and Dynamo's APIs share. The body shows which one a request belongs to: Dynamo's
-//! field for the model is `model_name`, Mooncake's is `model` or `modelname`.
+//! Handles the paths that Mooncake's, Dynamo's and kv-conductor's APIs share. The first two may be served together:
+//! Dynamo's field for the model is `model_name`, and Mooncake's is `model` or `modelname`.
 
 use axum::Router;
 use axum::extract::rejection::QueryRejection;
@@ -15,7 +15,8 @@ use std::sync::Arc;
 
 use super::body::DialectBody;
 use super::dynamo;
-use super::mooncake::{self, conductor, listing, rank, rfc};
+use super::kv_conductor;
+use super::mooncake::{self, answer, listing, rank};
 use super::refusal::Refusal;
 use super::wire::{QueryBy, WireFormat};
 use crate::api::{Api, RequestContext, read_query_body, read_small_body};
@@ -46,7 +47,7 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
                 handle_registration(ctx, request, RankChange::Unregister)
             }),
         );
-    if api.dialects().served.mooncake.is_some() {
+    if api.dialects().served.mooncake {
         routes = routes
             .route("/services", get(services))
             .route("/global_view", get(global_view));
@@ -56,17 +57,22 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
             .route("/workers", get(workers))
             .route("/health", get(health));
     }
+    if api.dialects().served.kv_conductor {
+        routes = routes
+            .route("/workers", get(kv_conductor_workers))
+            .route("/health", get(async || "OK"));
+    }
     routes.with_state(Arc::clone(api))
 }
 
 async fn services(ctx: RequestContext, headers: HeaderMap) -> Response {
     let wire = WireFormat::of(&ctx.api, &headers);
-    list_response(wire, listing::services(&ctx, wire.mooncake_json()).await)
+    list_response(wire, listing::services(&ctx).await)
 }
 
 async fn global_view(ctx: RequestContext, headers: HeaderMap) -> Response {
     let wire = WireFormat::of(&ctx.api, &headers);
-    list_response(wire, listing::global_view(&ctx, wire.mooncake_json()).await)
+    list_response(wire, listing::global_view(&ctx).await)
 }
 
 async fn workers(
@@ -84,6 +90,10 @@ async fn workers(
     list_response(WireFormat::Dynamo, workers)
 }
 
+async fn kv_conductor_workers(ctx: RequestContext) -> Response {
+    list_response(WireFormat::KvConductor, kv_conductor::workers(&ctx).await)
+}
+
 fn list_response(wire: WireFormat, list: Result<impl Serialize, Refusal>) -> Response {
     match list {
         Ok(list) => wire.answer(StatusCode::OK, HeaderMap::new(), &list),
@@ -93,18 +103,24 @@ fn list_response(wire: WireFormat, list: Result<impl Serialize, Refusal>) -> Res
 
 async fn health() {}
 
-/// A query in either API.
+/// A query in one of the APIs.
 #[derive(Debug)]
 pub(super) enum DialectQuery {
     Mooncake(mooncake::MooncakeQuery),
     Dynamo(dynamo::DynamoQuery),
+    KvConductor(kv_conductor::KvConductorQuery),
 }
 
 impl DialectQuery {
     pub(super) fn read(body: DialectBody<'_>, by: QueryBy) -> Result<Self, Refusal> {
         match body.wire {
             WireFormat::Dynamo => dynamo::DynamoQuery::read(body, by).map(Self::Dynamo),
-            _ => mooncake::MooncakeQuery::read(body, by).map(Self::Mooncake),
+            WireFormat::Mooncake | WireFormat::MooncakeMsgPack => {
+                mooncake::MooncakeQuery::read(body, by).map(Self::Mooncake)
+            }
+            WireFormat::KvConductor | WireFormat::KvConductorMsgPack => {
+                kv_conductor::KvConductorQuery::read(body, by).map(Self::KvConductor)
+            }
         }
     }
 
@@ -113,6 +129,7 @@ impl DialectQuery {
         match self {
             Self::Mooncake(query) => query.prompt,
             Self::Dynamo(query) => query.prompt,
+            Self::KvConductor(query) => query.prompt,
         }
     }
 
@@ -121,11 +138,11 @@ impl DialectQuery {
             Self::Mooncake(query) => {
                 let result = query.run(ctx).await?;
                 let headers = result.found.headers();
-                if wire == WireFormat::Rfc {
-                    wire.answer(StatusCode::OK, headers, &rfc::answer(result))
-                } else {
-                    wire.answer(StatusCode::OK, headers, &conductor::answer(result))
-                }
+                wire.answer(StatusCode::OK, headers, &answer::of(result))
+            }
+            Self::KvConductor(query) => {
+                let (found, answer) = query.run(ctx).await?;
+                wire.answer(StatusCode::OK, found.headers(), &answer)
             }
             Self::Dynamo(query) => {
                 let (found, answer) = query.run(ctx).await?;
@@ -234,15 +251,23 @@ async fn change_rank(
             dynamo::unregister(ctx, body.parse_json()?).await?;
             wire.answer(StatusCode::OK, headers, &json!({"status": "ok"}))
         }
+        (WireFormat::KvConductor | WireFormat::KvConductorMsgPack, RankChange::Register) => {
+            kv_conductor::register(ctx, body.parse_json()?).await?;
+            wire.answer(StatusCode::CREATED, headers, &json!({"status": "ok"}))
+        }
+        (WireFormat::KvConductor | WireFormat::KvConductorMsgPack, RankChange::Unregister) => {
+            kv_conductor::unregister(ctx, body.parse_json()?).await?;
+            wire.answer(StatusCode::OK, headers, &json!({"status": "ok"}))
+        }
         (_, RankChange::Register) => wire.answer(
             StatusCode::OK,
             headers,
-            &rank::register(ctx, body.parse()?, wire).await?,
+            &rank::register(ctx, body.parse()?).await?,
         ),
         (_, RankChange::Unregister) => wire.answer(
             StatusCode::OK,
             headers,
-            &rank::unregister(ctx, body.parse()?, wire).await?,
+            &rank::unregister(ctx, body.parse()?).await?,
         ),
     })
 }

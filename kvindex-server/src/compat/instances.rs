@@ -29,12 +29,22 @@ pub(super) struct RankRegistration<'a> {
     pub(super) block_size: Option<u32>,
     pub(super) lora: &'a str,
     pub(super) hash_profile: Option<v1::HashProfile>,
+    /// Whether it replaces a different registration of the same rank.
+    pub(super) replace: bool,
 }
 
 /// Returns the id of a rank's worker. It begins with the tenant, which callers restricted to tenants must use as a
 /// prefix.
 pub(super) fn worker_id(tenant: &str, instance: &str, rank: u32) -> String {
     format!("{tenant}/{instance}/{rank}")
+}
+
+/// Returns the name of a worker's instance. A worker that was registered natively has its id as the name.
+pub(super) fn instance_name(worker: &v1::Worker) -> &str {
+    worker
+        .labels
+        .get(INSTANCE_LABEL)
+        .unwrap_or(&worker.worker_id)
 }
 
 /// Returns the rank from a worker's id.
@@ -45,7 +55,7 @@ pub(super) fn parse_rank(worker_id: &str) -> Option<u32> {
 /// Returns the engine for a registration's `type`.
 pub(super) fn engine_of(kind: &str) -> Result<v1::EngineKind, Refusal> {
     match kind.to_ascii_lowercase().parse() {
-        Ok(v1::EngineKind::Unspecified) | Err(_) => Err(Refusal::of_field(
+        Ok(v1::EngineKind::Unspecified | v1::EngineKind::Other) | Err(_) => Err(Refusal::of_field(
             "type",
             "unsupported",
             format!("is {kind:?}, must be vLLM or SGLang"),
@@ -80,6 +90,7 @@ impl RankRegistration<'_> {
                 topic: String::new(),
             }],
             hash_profile: self.hash_profile,
+            replace: self.replace,
             ..v1::RegisterRequest::default()
         }
     }

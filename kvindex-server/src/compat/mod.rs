@@ -11,6 +11,7 @@ mod fold;
 mod indexer;
 mod infernex;
 mod instances;
+mod kv_conductor;
 mod mooncake;
 mod named;
 mod native_query;
@@ -30,9 +31,10 @@ pub(crate) use wire::{QueryBy, WireFormat};
 
 /// Returns the calls of all enabled dialects.
 pub(crate) fn calls(config: &DialectsConfig) -> Vec<DialectCall> {
-    let served: [(bool, &[DialectCall]); 4] = [
+    let served: [(bool, &[DialectCall]); 5] = [
         (config.served.infernex, &infernex::ROUTES),
-        (config.served.mooncake.is_some(), &mooncake::ROUTES),
+        (config.served.kv_conductor, &kv_conductor::ROUTES),
+        (config.served.mooncake, &mooncake::ROUTES),
         (config.served.dynamo, &dynamo::ROUTES),
         (config.served.sglang, &sglang::ROUTES),
     ];
@@ -47,7 +49,7 @@ pub(crate) fn calls(config: &DialectsConfig) -> Vec<DialectCall> {
 pub(crate) fn router(api: &Arc<Api>) -> Router {
     let config = api.dialects();
     let mut routes = Router::new();
-    if config.served.mooncake.is_some() || config.served.dynamo {
+    if config.served.mooncake || config.served.dynamo || config.served.kv_conductor {
         routes = routes.merge(indexer::router(api));
     }
     if config.served.sglang {

@@ -1,5 +1,5 @@
-//! Message formats of Mooncake's and Dynamo's APIs. The format of a call follows from its content type, the name of its
-//! model field and, if these are ambiguous, the configuration.
+//! Message formats of the three APIs that share their paths: Mooncake's, Dynamo's and kv-conductor's. The format of a call
+//! follows from the configuration, its content type, and the name of its model field.
 
 use axum::Json;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 
 use super::refusal::Refusal;
 use crate::api::{Api, CallName};
-use crate::config::{Dialects, MooncakeJson};
+use crate::config::Dialects;
 
 const MSGPACK: &str = "application/msgpack";
 
@@ -25,17 +25,19 @@ pub(crate) enum QueryBy {
 /// Message format of a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum WireFormat {
-    /// JSON as in Mooncake's documents.
-    Rfc,
     /// JSON of Mooncake's conductor.
-    Conductor,
+    Mooncake,
     /// MessagePack of Mooncake's conductor.
-    MsgPack,
+    MooncakeMsgPack,
+    /// JSON of kv-conductor.
+    KvConductor,
+    /// MessagePack of kv-conductor.
+    KvConductorMsgPack,
     /// JSON of Dynamo's indexer.
     Dynamo,
 }
 
-/// An error in the conductor's format. Mooncake's documents and Dynamo only have the first field.
+/// An error in Mooncake's format. The others have only the first field.
 #[derive(Debug, Serialize)]
 struct DialectErrorBody {
     error: String,
@@ -52,17 +54,20 @@ fn is_msgpack(headers: &HeaderMap) -> bool {
     let media_type = headers
         .get(header::CONTENT_TYPE)
         .or_else(|| headers.get(header::ACCEPT));
-    media_type.is_some_and(|value| value.as_bytes().starts_with(MSGPACK.as_bytes()))
+    let text = media_type.map(HeaderValue::as_bytes).unwrap_or_default();
+    text.starts_with(MSGPACK.as_bytes()) || text.starts_with(b"application/x-msgpack")
 }
 
 impl WireFormat {
     /// Returns the format that follows from the request's headers.
     pub(super) fn of(api: &Api, headers: &HeaderMap) -> Self {
-        match api.dialects().served.mooncake {
-            None => Self::Dynamo,
-            Some(_) if is_msgpack(headers) => Self::MsgPack,
-            Some(MooncakeJson::Rfc) => Self::Rfc,
-            Some(MooncakeJson::Conductor) => Self::Conductor,
+        let served = api.dialects().served;
+        match is_msgpack(headers) {
+            true if served.mooncake => Self::MooncakeMsgPack,
+            false if served.mooncake => Self::Mooncake,
+            true if served.kv_conductor => Self::KvConductorMsgPack,
+            false if served.kv_conductor => Self::KvConductor,
+            _ => Self::Dynamo,
         }
     }
 
@@ -72,7 +77,7 @@ impl WireFormat {
         struct DynamoMarker {
             model_name: Option<IgnoredAny>,
         }
-        let is_ambiguous = served.dynamo && matches!(self, Self::Rfc | Self::Conductor);
+        let is_ambiguous = served.dynamo && self == Self::Mooncake;
         let has_marker =
             || serde_json::from_slice(body).is_ok_and(|it: DynamoMarker| it.model_name.is_some());
         // serde would copy a body that is one string into its error.
@@ -84,20 +89,15 @@ impl WireFormat {
         }
     }
 
-    pub(super) fn is_conductor(self) -> bool {
-        matches!(self, Self::Conductor | Self::MsgPack)
+    pub(super) fn is_mooncake(self) -> bool {
+        matches!(self, Self::Mooncake | Self::MooncakeMsgPack)
     }
 
-    /// Returns Mooncake's JSON format for lists.
-    pub(super) fn mooncake_json(self) -> MooncakeJson {
-        if self == Self::Rfc {
-            MooncakeJson::Rfc
-        } else {
-            MooncakeJson::Conductor
-        }
+    pub(super) fn is_msgpack(self) -> bool {
+        matches!(self, Self::MooncakeMsgPack | Self::KvConductorMsgPack)
     }
 
-    /// Checks the content type. Only the conductor's format restricts it, and accepts that of forms as well, which
+    /// Checks the content type. Only Mooncake's format restricts it, and accepts that of forms as well, which
     /// `curl -d` sends.
     pub(super) fn check_content_type(self, headers: &HeaderMap) -> Result<(), Refusal> {
         let value = headers
@@ -109,7 +109,7 @@ impl WireFormat {
             MSGPACK.as_bytes(),
             b"application/x-www-form-urlencoded",
         ];
-        if self != Self::Conductor
+        if self != Self::Mooncake
             || value.is_empty()
             || known.iter().any(|known| value.starts_with(known))
         {
@@ -130,7 +130,7 @@ impl WireFormat {
         headers: HeaderMap,
         body: &impl Serialize,
     ) -> Response {
-        if self != Self::MsgPack {
+        if !self.is_msgpack() {
             return (status, headers, Json(body)).into_response();
         }
         match rmp_serde::to_vec_named(body) {
@@ -152,7 +152,7 @@ impl WireFormat {
             index,
             headers,
         } = refusal;
-        let is_conductor = self.is_conductor();
+        let is_mooncake = self.is_mooncake();
         // Dynamo's web framework returns 422 for invalid fields and 400 for malformed bodies.
         let is_field = matches!(
             reason,
@@ -166,9 +166,9 @@ impl WireFormat {
         };
         let body = DialectErrorBody {
             error: message,
-            reason: Some(reason).filter(|_| is_conductor),
-            field: field.filter(|_| is_conductor),
-            index: index.filter(|_| is_conductor),
+            reason: Some(reason).filter(|_| is_mooncake),
+            field: field.filter(|_| is_mooncake),
+            index: index.filter(|_| is_mooncake),
         };
         self.answer(
             status,

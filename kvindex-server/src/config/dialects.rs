@@ -12,8 +12,8 @@ section! {
     /// Configuration of the APIs of other indexers.
     #[derive(Debug, Clone, PartialEq, Eq)]
     pub struct DialectsConfig {
-        /// APIs of other indexers to serve, separated by commas: dynamo, infernex, sglang (needs model and block_size),
-        /// and mooncake (JSON as in its documents) or mooncake_conductor (JSON of its C++ conductor).
+        /// APIs of other indexers to serve, separated by commas: dynamo, infernex, kv_conductor, mooncake and sglang (needs
+        /// model and block_size).
         pub served: Dialects = "compat.dialects", "", DialectList;
         /// What InferNex's l3_hit_ratio counts: pool (the prefix in the whole pool) or segment (only in the pod's own
         /// part of it, as in InferNex).
@@ -41,20 +41,13 @@ pub enum L3Source {
     Segment,
 }
 
-/// The two JSON formats of Mooncake's API. Requests do not tell which one the client expects.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MooncakeJson {
-    /// As in the published documents: by tenant, with token counts for each medium.
-    Rfc,
-    /// As in the conductor's C++ program: cumulative counts.
-    Conductor,
-}
-
 /// The APIs that are served.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Dialects {
-    /// Mooncake's indexer. Both formats include the conductor's MessagePack.
-    pub mooncake: Option<MooncakeJson>,
+    /// Mooncake's conductor.
+    pub mooncake: bool,
+    /// MindIE Motor's kv-conductor.
+    pub kv_conductor: bool,
     /// Dynamo's standalone indexer.
     pub dynamo: bool,
     /// SGLang's KV indexer.
@@ -79,19 +72,19 @@ impl ValueSyntax<Dialects> for DialectList {
                 "dynamo" => served.dynamo = true,
                 "infernex" => served.infernex = true,
                 "sglang" => served.sglang = true,
-                "mooncake" | "mooncake_conductor" if served.mooncake.is_some() => {
-                    return Err(
-                        "mooncake and mooncake_conductor have the same paths; keep one".into(),
-                    );
-                }
-                "mooncake" => served.mooncake = Some(MooncakeJson::Rfc),
-                "mooncake_conductor" => served.mooncake = Some(MooncakeJson::Conductor),
+                "kv_conductor" => served.kv_conductor = true,
+                "mooncake" => served.mooncake = true,
                 _ => {
                     return Err(format!(
-                        "{name} must be one of dynamo, infernex, sglang, mooncake, mooncake_conductor"
+                        "{name} must be one of dynamo, infernex, kv_conductor, mooncake, sglang"
                     ));
                 }
             }
+        }
+        if served.kv_conductor && (served.mooncake || served.dynamo) {
+            return Err(
+                "kv_conductor has the same paths as mooncake and dynamo; keep one side".into(),
+            );
         }
         Ok(served)
     }
@@ -100,14 +93,9 @@ impl ValueSyntax<Dialects> for DialectList {
         let names = [
             served.dynamo.then_some("dynamo"),
             served.infernex.then_some("infernex"),
+            served.kv_conductor.then_some("kv_conductor"),
+            served.mooncake.then_some("mooncake"),
             served.sglang.then_some("sglang"),
-            served.mooncake.map(|json| {
-                if json == MooncakeJson::Rfc {
-                    "mooncake"
-                } else {
-                    "mooncake_conductor"
-                }
-            }),
         ];
         Vec::from_iter(names.into_iter().flatten()).join(",")
     }
@@ -140,7 +128,7 @@ mod tests {
                 "dialects = ['dynamo', 'sglang']\nmodel = 'm'",
                 "compat.block_size",
             ),
-            ("dialects = 'mooncake, mooncake_conductor'", "keep one"),
+            ("dialects = 'mooncake, kv_conductor'", "keep one"),
             ("dialects = 'llmd'", "llmd must be one of dynamo, "),
         ] {
             let refused = Config::from_toml(&format!("[compat]\n{text}"))

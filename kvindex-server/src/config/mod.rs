@@ -32,7 +32,7 @@ use kvindex_engines::EngineAddress;
 
 pub use cluster::{ClusterConfig, DEFAULT_SHARDS};
 pub use descriptors::DescriptorBudget;
-pub use dialects::{Dialects, DialectsConfig, L3Source, MooncakeJson};
+pub use dialects::{Dialects, DialectsConfig, L3Source};
 use forms::{FilePath, Listen, ModelAddresses, Optional, Time};
 pub use forms::{parse_duration, parse_size};
 pub use ingest::IngestConfig;

@@ -5,11 +5,12 @@
 //! only with a restart, so they are asked after a sign of one, and otherwise rarely. The candidates of discovery are
 //! asked in the same way.
 
+use arc_swap::ArcSwap;
 use futures_util::StreamExt;
 use futures_util::future::{AbortHandle, abortable};
 use futures_util::stream::FuturesUnordered;
-use kvindex_core::WorkerId;
 use kvindex_core::replication::Role;
+use kvindex_core::{EngineKind, WorkerId};
 use kvindex_engines::{DESCRIBE_TIMEOUT, DescribeError, EngineAddress, ServedModels};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use super::turns::{CallQueue, CallTurn};
 use super::{Engines, problems, remedy};
 use crate::cluster::Cluster;
 use crate::node::{ConfirmedTransfer, EngineProblem, EngineReport, Node, PageKey};
-use kvindex_engines::workers::WorkerDefinition;
+use kvindex_engines::workers::{EndpointUsers, WorkerDefinition};
 
 /// Mean time between two requests for an engine's names. Below the time for which an idle connection is reused.
 const NAMES_INTERVAL: Duration = Duration::from_secs(3);
@@ -40,6 +41,8 @@ pub(crate) struct Poller {
     engines: Arc<Engines>,
     node: Arc<Node>,
     cluster: Arc<Cluster>,
+    /// As of the last change of the workers.
+    endpoint_users: ArcSwap<EndpointUsers>,
 }
 
 /// A worker whose engine is polled, and the handle that ends this.
@@ -51,6 +54,7 @@ impl Poller {
             engines,
             node,
             cluster,
+            endpoint_users: ArcSwap::default(),
         }
     }
 
@@ -59,6 +63,8 @@ impl Poller {
         let mut polled = Polled::new();
         let mut polls = FuturesUnordered::new();
         loop {
+            self.endpoint_users
+                .store(Arc::new(self.node.endpoint_users()));
             self.stop_outdated(&mut polled);
             {
                 let mut start = |worker: &WorkerDefinition| {
@@ -174,6 +180,10 @@ impl Poller {
         }
     }
 
+    fn without_shared_streams(&self, worker: WorkerDefinition) -> WorkerDefinition {
+        self.endpoint_users.load().without_shared_streams(worker)
+    }
+
     /// Replaces a definition, unless it has been changed or removed meanwhile. Only the leader of the
     /// worker's shard does so, but every node returns the limit that the new definition exceeds.
     async fn update(
@@ -265,9 +275,10 @@ impl WorkerPoll<'_> {
     }
 
     fn needs_description(&self, models: &ServedModels) -> bool {
-        let is_settled = !self.is_unsettled
-            && !self.worker.lacks_events()
-            && self.poller.node.is_connected(&self.worker);
+        let may_gain_events =
+            self.worker.lacks_events() && self.worker.spec.engine != EngineKind::Other;
+        let is_settled =
+            !self.is_unsettled && !may_gain_events && self.poller.node.is_connected(&self.worker);
         let interval = if is_settled {
             DESCRIBE_INTERVAL
         } else {
@@ -275,7 +286,11 @@ impl WorkerPoll<'_> {
         };
         let is_outdated =
             |at: Instant| at.elapsed() >= interval || self.may_have_restarted_since(at);
+        // Another engine may have come or gone that tells the same event endpoint.
+        let has_other_streams =
+            self.poller.without_shared_streams(self.worker.clone()) != self.worker;
         self.described_at.is_none_or(is_outdated)
+            || has_other_streams
             || self
                 .report
                 .models
@@ -328,7 +343,9 @@ impl WorkerPoll<'_> {
         } else {
             problems::Connected::NotAllStreams
         };
-        let current = match worker.completed(&told) {
+        let completed = worker.completed(&told);
+        let current = match completed.map(|completed| self.poller.without_shared_streams(completed))
+        {
             Ok(completed) if completed == *worker => {
                 // vLLM may tell the size of its host tier only after its first request.
                 let lacks_size = worker.pull_key().is_ok() && worker.host_tier_tokens().is_none();

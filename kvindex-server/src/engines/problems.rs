@@ -27,9 +27,11 @@ pub(super) fn find(
     problems.extend(differences(worker, told));
     problems.extend(silent_bootstrap(worker, told));
     let sources = told.events.as_deref().unwrap_or_default();
-    if worker.lacks_events() {
+    problems.extend(shared_endpoint(worker));
+    if !worker.unseen_ranks.is_empty() && !is_decode(worker, told) {
         problems.extend(unfollowed_events(worker, told));
-    } else if !worker.streams.is_empty() && !sources.is_empty() {
+    }
+    if !worker.streams.is_empty() && !sources.is_empty() {
         problems.extend(replay_problem(worker, sources));
         problems.extend(stream_problem(worker, sources, connected));
     }
@@ -73,7 +75,7 @@ fn is_decode(worker: &WorkerDefinition, told: &EngineDescription) -> bool {
 
 fn missing_flags(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<EngineProblem> {
     let kind = told.kind.unwrap_or_default();
-    let pushes_events = worker.streams.is_empty() && !worker.lacks_events();
+    let pushes_events = worker.ranks().is_empty();
     let has_written_streams =
         !worker.streams.is_empty() && !worker.from_engine.contains(&EngineField::Streams);
     let mut problems = Vec::new();
@@ -102,9 +104,35 @@ fn missing_flags(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<Eng
     problems
 }
 
+/// Returns the problem of an engine that tells the event endpoint of another one.
+fn shared_endpoint(worker: &WorkerDefinition) -> Option<EngineProblem> {
+    let endpoint = &worker.withheld_streams().next()?.endpoint;
+    let message = format!(
+        "another engine has the event endpoint {endpoint} too, so kvindex does not follow it for this one. An engine in \
+         a container tells its inner port, and the machine may map that to another one"
+    );
+    let remedy = "give each engine's port on the machine: `kvindex register HOST:PORT --replace --endpoint \
+                  tcp://HOST:5558 --replay-endpoint tcp://HOST:6591`, or the same fields under [[workers]] in the file \
+                  of --config";
+    Some(EngineProblem::warning(message, remedy))
+}
+
 /// Returns the problem of an engine that may publish events, but at no endpoint that the node knows or may follow.
 fn unfollowed_events(worker: &WorkerDefinition, told: &EngineDescription) -> Option<EngineProblem> {
     let address = worker.engine_address()?;
+    let kind = told.kind?;
+    let gain = EngineFlag::KvEvents.gain();
+    if worker.spec.pod.is_some() {
+        // Events that are off are a missing flag, and the ranks in other pods may have workers of their own.
+        let is_off = UnusableEvents::of(told, &address) == Some(UnusableEvents::Off);
+        let message = "discovery has found no port at which the pod publishes KV events; `kvindex discover --explain` \
+                       tells why";
+        let remedy = format!(
+            "start the engine {}. {gain}",
+            EngineFlag::KvEvents.advice(kind)
+        );
+        return (worker.lacks_events() && !is_off).then(|| EngineProblem::warning(message, remedy));
+    }
     // The texts name no address, so that the workers with the same problem can be listed together.
     let give_endpoints = "`kvindex register HOST:PORT --replace --endpoint tcp://HOST:5557 --replay-endpoint tcp://HOST:6590`, \
                           or the same fields in the configuration file";
@@ -112,14 +140,16 @@ fn unfollowed_events(worker: &WorkerDefinition, told: &EngineDescription) -> Opt
         // This is a missing flag.
         UnusableEvents::Off => return None,
         UnusableEvents::NotTold => (
-            "the engine does not tell where it publishes KV events; vLLM does since 0.31".to_owned(),
+            "the engine does not tell where it publishes KV events; vLLM does since 0.31"
+                .to_owned(),
             format!(
                 "start the engine {}, and give its ports with {give_endpoints}",
-                EngineFlag::KvEvents.advice(told.kind.unwrap_or_default())
+                EngineFlag::KvEvents.advice(kind)
             ),
         ),
         UnusableEvents::SeveralMachines => (
-            "the engine's ranks publish KV events on several machines, whose addresses it does not tell".to_owned(),
+            "some ranks publish KV events on other machines, whose addresses it does not tell"
+                .to_owned(),
             "list the ranks as the worker's `streams` in the configuration file".to_owned(),
         ),
         UnusableEvents::OtherHost(rank) => (
@@ -132,7 +162,6 @@ fn unfollowed_events(worker: &WorkerDefinition, told: &EngineDescription) -> Opt
             ),
         ),
     };
-    let gain = EngineFlag::KvEvents.gain();
     Some(EngineProblem::warning(message, format!("{remedy}. {gain}")))
 }
 
@@ -204,11 +233,11 @@ fn stream_problem(
             .find(|stream| stream.dp_rank.0 == source.rank)
     };
     // In Kubernetes, the other ranks belong to the workers of other pods.
-    if worker.spec.pod.is_none() && sources.len() > worker.streams.len() {
+    let ranks = worker.ranks().len();
+    if worker.spec.pod.is_none() && sources.len() > ranks {
         let message = format!(
-            "the engine has {} ranks, but the worker has {}",
-            sources.len(),
-            worker.streams.len()
+            "the engine has {} ranks, but the worker has {ranks}",
+            sources.len()
         );
         return Some(EngineProblem::warning(message, REGISTER_AGAIN));
     }

@@ -11,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::NodeId;
 use kvindex_engines::workers::WorkerDefinition;
-use kvindex_engines::{EngineAddress, MetricsError, PageLoad};
+use kvindex_engines::{EngineAddress, EngineMetrics, MetricsError, PageLoad};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -122,11 +122,12 @@ impl MetricsReader {
             let Some(address) = &spec.address else {
                 return;
             };
-            if worker.streams.is_empty() {
+            let ranks = worker.ranks();
+            if ranks.is_empty() {
                 pushing.push((PageKey::new(spec, address.clone()), spec.id.clone()));
             }
-            for stream in &worker.streams {
-                let own_port = worker.rank_address(stream.dp_rank);
+            for rank in ranks {
+                let own_port = worker.rank_address(rank);
                 let page = PageKey::new(spec, own_port.unwrap_or_else(|| address.clone()));
                 add_ranks(&mut sources, page, &spec.id, 1);
             }
@@ -240,7 +241,9 @@ impl MetricsReader {
         };
         let asked = self.engines.asked(&worker, &address, turn);
         match self.engines.reader.metrics(asked, PAGE_TIMEOUT).await {
-            Ok((StatusCode::OK | StatusCode::NOT_FOUND, mut metrics)) => {
+            Ok((status, mut metrics))
+                if status == StatusCode::OK || EngineMetrics::are_off(status) =>
+            {
                 metrics.load.limit_to(source.ranks);
                 let previous = self.node.readings().get(page);
                 if let Some(previous) = previous.as_deref().and_then(PageReading::metrics) {
@@ -301,8 +304,8 @@ impl MetricsReader {
 
 /// Returns the pages of a worker: that at its address, and one for each rank with a port of its own.
 pub(crate) fn pages_of(worker: &WorkerDefinition) -> impl Iterator<Item = PageKey> {
-    let streams = worker.streams.iter();
-    let of_ranks = streams.filter_map(|stream| worker.rank_address(stream.dp_rank));
+    let ranks = worker.ranks().into_iter();
+    let of_ranks = ranks.filter_map(|rank| worker.rank_address(rank));
     let addresses = worker.spec.address.clone().into_iter().chain(of_ranks);
     addresses.map(|address| PageKey::new(&worker.spec, address))
 }

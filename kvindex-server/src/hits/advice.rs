@@ -397,8 +397,8 @@ fn remedy_without_match(reason: &str) -> &'static str {
     };
     match known {
         Some(BlindReason::NotIndexed) => {
-            "The index has no KV events from these engines, so kvindex cannot tell why they miss. `kvindex doctor` \
-             prints the engine command that publishes them."
+            "The index has no KV events from these engines, so kvindex cannot tell why they miss. For vLLM and \
+             SGLang, `kvindex doctor` prints the engine command that publishes them."
         }
         Some(BlindReason::NoRenderRoute) => {
             "The engines do not give the token ids of this API. Start vLLM with --enable-scale-out."

@@ -27,6 +27,7 @@ mod transfers;
 mod trust;
 
 use arc_swap::ArcSwap;
+use kvindex_engines::workers::EndpointUsers;
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -395,9 +396,16 @@ impl Node {
             .map(|known| known.definition.spec.tenant.clone())
     }
 
-    /// Returns the number of ranks with an endpoint that a tenant's workers have. O(1).
+    /// Returns the number of ranks that a tenant's workers are defined with. O(1).
     pub(crate) fn tenant_rank_count(&self, tenant: &str) -> usize {
-        self.registry.read().stream_totals.of_tenant(tenant).streams
+        self.registry.read().stream_totals.ranks_of_tenant(tenant)
+    }
+
+    /// Returns the registered workers by their event endpoints. O(ranks).
+    pub(crate) fn endpoint_users(&self) -> EndpointUsers {
+        let mut users = EndpointUsers::default();
+        self.for_each_worker(|worker| users.add(worker));
+        users
     }
 
     /// Returns the number of registered workers of a tenant.

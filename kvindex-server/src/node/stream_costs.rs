@@ -59,6 +59,8 @@ pub(super) struct StreamTotals {
     pub(super) all: StreamCost,
     /// Only tenants with a stream.
     by_tenant: HashMap<String, StreamCost>,
+    /// The ranks with or without a stream. Only tenants with a rank.
+    ranks_by_tenant: HashMap<String, usize>,
 }
 
 impl StreamTotals {
@@ -66,11 +68,16 @@ impl StreamTotals {
         self.by_tenant.get(tenant).copied().unwrap_or_default()
     }
 
+    pub(super) fn ranks_of_tenant(&self, tenant: &str) -> usize {
+        self.ranks_by_tenant.get(tenant).copied().unwrap_or(0)
+    }
+
     pub(super) fn add(&mut self, worker: &WorkerDefinition) {
         let cost = StreamCost::of_worker(worker);
         let tenant = &worker.spec.tenant;
         self.all = self.all.plus(cost);
         self.set_tenant(tenant, self.of_tenant(tenant).plus(cost));
+        self.set_ranks(tenant, self.ranks_of_tenant(tenant) + worker.ranks().len());
     }
 
     pub(super) fn remove(&mut self, worker: &WorkerDefinition) {
@@ -78,6 +85,16 @@ impl StreamTotals {
         let tenant = &worker.spec.tenant;
         self.all = self.all.beyond(cost);
         self.set_tenant(tenant, self.of_tenant(tenant).beyond(cost));
+        let ranks = self.ranks_of_tenant(tenant);
+        self.set_ranks(tenant, ranks.saturating_sub(worker.ranks().len()));
+    }
+
+    fn set_ranks(&mut self, tenant: &str, ranks: usize) {
+        if ranks == 0 {
+            self.ranks_by_tenant.remove(tenant);
+        } else {
+            self.ranks_by_tenant.insert(tenant.to_owned(), ranks);
+        }
     }
 
     fn set_tenant(&mut self, tenant: &str, cost: StreamCost) {

@@ -1,5 +1,6 @@
 //! Checks that the engines of static workers tell what the configuration omits, and speak ZeroMQ at their endpoints.
 
+use kvindex_core::EngineKind;
 use kvindex_engines::workers::WorkerDefinition;
 use std::io;
 use std::time::Duration;
@@ -51,7 +52,7 @@ pub(super) async fn check(config: &Config, findings: &mut Vec<Finding>) {
 
 async fn check_streams(worker: &WorkerDefinition, findings: &mut Vec<Finding>) {
     let id = &worker.spec.id;
-    if worker.lacks_events() {
+    if worker.lacks_events() && worker.spec.engine != EngineKind::Other {
         let what = format!("worker {id}: the engine has no KV events that a node can follow");
         let next =
             "the engine still gets requests; while a node runs, `kvindex doctor` names the cause";

@@ -59,8 +59,8 @@ fn check_selection(survey: &Survey, findings: &mut Vec<Finding>) {
         .as_deref()
         .is_some_and(|terms| terms.split(',').all(|term| term.contains('!')));
     let is_expected = |verdict: &Verdict| match verdict {
-        Verdict::NoRanks { .. } => true,
-        Verdict::NoPort { .. } => is_broad,
+        Verdict::Part { .. } | Verdict::Proxy { .. } => true,
+        Verdict::NoEngine { .. } => is_broad,
         _ => false,
     };
     let others = survey

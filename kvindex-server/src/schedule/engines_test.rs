@@ -6,7 +6,7 @@ use kvindex_core::ids::Generation;
 use kvindex_core::{
     BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, Query, StreamId, WorkerId,
 };
-use kvindex_engines::workers::{EngineField, RawWorker};
+use kvindex_engines::workers::RawWorker;
 use kvindex_proto::v1;
 use kvindex_scheduler::{Cached, RequestId, Scheduler};
 use parking_lot::Mutex;
@@ -162,27 +162,13 @@ async fn first_match_counts_before_the_fleet_is_read_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_an_engine_without_events_beside_others_has_an_unseen_cache() {
+async fn cache_of_an_engine_is_unseen_until_its_first_events() {
     let rig = EnginesRig::new();
-    let raw = RawWorker {
-        worker_id: name(ENGINES),
-        model: "m".into(),
-        ..RawWorker::default()
-    };
-    let mut definition = raw.check(GapPolicy::Purge).unwrap();
-    definition.from_engine.insert(EngineField::Streams);
-    let change = WorkerChange::Register {
-        definition: Box::new(definition),
-        origin: WorkerOrigin::Registered,
-        if_different: IfDifferent::Replace,
-    };
-    let entry = AppliedEntry::at(ENGINES as u64 + 1);
-    rig.engines.node.apply_change(change, entry);
     let unseen = || rig.prepare(CandidateSource::Workers).offer.unseen_caches;
-    assert!(unseen().is_empty());
+    assert_eq!(unseen().iter().count(), ENGINES);
     rig.store_prompt(7, 1);
-    let expected = rig.fleet().engines()[ENGINES].id;
-    assert_eq!(Vec::from_iter(unseen().iter()), [expected]);
+    assert_eq!(unseen().iter().count(), ENGINES - 1);
+    assert!(!unseen().contains(rig.fleet().engines()[7].id));
 }
 
 #[tokio::test(start_paused = true)]

@@ -34,10 +34,8 @@ pub(crate) struct ModelFleet {
     pub(super) withdrawn: EngineSet,
     /// The engines that a caller gets only by naming them.
     pub(super) unusable: EngineSet,
-    /// The engines that have sent events.
+    /// The engines that have sent events. The caches of all others are unseen.
     pub(super) indexed: EngineSet,
-    /// The engines from which none are expected.
-    pub(super) without_events: EngineSet,
     pub(super) suspect: EngineSet,
     pub(super) peers: FleetPeers,
     pub(super) trust_counts: TrustCounts,
@@ -165,8 +163,6 @@ impl ModelFleet {
             self.trust_counts[stream.state as usize] += 1;
             if stream.state != TrustState::Pending {
                 self.indexed.insert(engine.id);
-            } else if engine.lacks_events {
-                self.without_events.insert(engine.id);
             }
             if stream.state == TrustState::Suspect {
                 self.suspect.insert(engine.id);

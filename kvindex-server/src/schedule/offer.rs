@@ -75,12 +75,7 @@ pub(super) fn prepare(
     };
     let request = request(engines, fleet, &terms, &answer);
     let matches = answer.matches.as_ref().map(PromptMatches::for_scheduler);
-    // If the index has not answered at all, the request's `known_tokens` say so for every engine.
-    let mut unseen_caches = EngineSet::default();
-    if answer.known_tokens > 0 {
-        unseen_caches.clone_from(&fleet.without_events);
-        unseen_caches.extend(chosen.set.others.iter().map(|other| other.id));
-    }
+    let unseen_caches = candidates.engines().difference(&fleet.indexed);
     let response = v1::ScheduleResponse {
         blind: answer.blind.unwrap_or_default().into(),
         reservation: Some(submission.reservation),

@@ -22,8 +22,6 @@ pub(crate) struct FleetEngine {
     pub(crate) address: Option<String>,
     /// Whether the worker is drained, or its pod is not ready.
     pub(crate) is_withdrawn: bool,
-    /// Whether its engine has told no events that a node can follow.
-    pub(super) lacks_events: bool,
     /// `None` if the worker's definition has none.
     pub(super) role: Option<Role>,
     pub(super) group: Option<Arc<str>>,
@@ -101,7 +99,6 @@ impl Roster {
                     stream,
                     address: own_address.or_else(|| spec.address.clone()),
                     is_withdrawn: worker.drained || worker.definition.pod_unready,
-                    lacks_events: worker.definition.lacks_events(),
                     role: spec.role.as_deref().map(|role| Role::of_label(Some(role))),
                     group: spec.pd_group.as_deref().map(Arc::from),
                     registration: worker.registration,
@@ -212,7 +209,7 @@ impl Roster {
 /// Returns the ranks that a worker is defined with or has pushed events for; at least one.
 fn ranks_of(node: &Node, worker: &RegisteredWorker) -> BTreeSet<DpRank> {
     let definition = &worker.definition;
-    let mut ranks = BTreeSet::from_iter(definition.streams.iter().map(|source| source.dp_rank));
+    let mut ranks = definition.ranks();
     if let Some(indexed) = node.index().worker_streams(&definition.spec.id) {
         ranks.extend(indexed.streams.iter().map(|(dp_rank, ..)| *dp_rank));
     }

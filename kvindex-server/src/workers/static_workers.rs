@@ -230,9 +230,16 @@ impl StaticWorkers {
         }
         self.log_new_reasons(&silent);
         self.silent = silent;
+        let mut users = self.node.endpoint_users();
+        for worker in &register {
+            users.add(worker);
+        }
+        let register = register
+            .into_iter()
+            .map(|worker| users.without_shared_streams(worker));
         let changes = Changeset {
             unregister: Vec::new(),
-            register,
+            register: register.collect(),
             origin: WorkerOrigin::Static,
         };
         failed.extend(self.reconciler.apply(changes).await.failed);

@@ -198,7 +198,7 @@ pub(crate) fn http() -> Vec<Vec<u8>> {
 
 /// Returns Mooncake's and Dynamo's queries, by tokens and by hashes, in each encoding.
 pub(crate) fn dialects() -> Vec<Vec<u8>> {
-    const RFC: u8 = 0;
+    const KV_CONDUCTOR: u8 = 0;
     const PACKED: u8 = 1;
     const CONDUCTOR: u8 = 2;
     const DYNAMO: u8 = 3;
@@ -210,8 +210,8 @@ pub(crate) fn dialects() -> Vec<Vec<u8>> {
     };
     let ids = || Value::from_iter(0..40);
     let hashes = || json!([1, u64::MAX, 3]);
-    let rfc = json!({"model": "m", "block_size": 4, "tenant_id": "t", "instance_id": null, "cache_salt": "s",
-        "hash_profile": {"strategy": "vllm_v1", "inner": {"a": [1]}}, "unknown": [[{}], 1.5, "x"]});
+    let motor =
+        json!({"model": "m", "block_size": 4, "tenant_id": "t", "unknown": [[{}], 1.5, "x"]});
     let conductor = json!({"model": "m", "block_size": 4, "tenant_id": "t", "instance_id": "i", "lora_name": "l"});
     let dynamo =
         json!({"model_name": "m", "routing_group": "t", "lora_name": "l", "unknown": {"a": null}});
@@ -220,8 +220,11 @@ pub(crate) fn dialects() -> Vec<Vec<u8>> {
     let packed =
         |kind: u8, body: Value| [vec![kind], rmp_serde::to_vec_named(&body).unwrap()].concat();
     vec![
-        json(RFC, with(&rfc, "token_ids", ids())),
-        json(RFC | BY_HASH, with(&rfc, "seq_hashes", hashes())),
+        packed(KV_CONDUCTOR, with(&motor, "token_ids", ids())),
+        packed(
+            KV_CONDUCTOR | BY_HASH,
+            with(&motor, "block_hashes", hashes()),
+        ),
         json(CONDUCTOR, with(&conductor, "token_ids", ids())),
         packed(PACKED, with(&conductor, "token_ids", ids())),
         packed(PACKED | BY_HASH, with(&conductor, "block_hash", hashes())),

@@ -156,11 +156,8 @@ async fn server_with_some_of_the_ranks_gets_its_own_rank_headers() {
         Json(json!({"2": {"endpoint": "tcp://*:2"}, "3": {"endpoint": "tcp://*:3"}})),
     );
     server.register_as(by_address(&engine)).await;
-    let streams = listed(&mut server).await.streams;
-    let headers: Vec<_> = streams
-        .iter()
-        .map(|stream| (stream.dp_rank, stream.rank_header))
-        .collect();
+    let ranks = listed(&mut server).await.ranks;
+    let headers = Vec::from_iter(ranks.iter().map(|rank| (rank.dp_rank, rank.rank_header)));
     assert_eq!(headers, [(2, Some(0)), (3, Some(1))]);
 }
 
@@ -196,7 +193,7 @@ async fn written_streams_get_the_rank_header_and_told_fields_outlast_a_silent_en
             outcome
         );
         assert_eq!(summary(&server.running), "mine 0.34.0 :7");
-        assert_eq!(listed(&mut server).await.streams[0].rank_header, Some(0));
+        assert_eq!(listed(&mut server).await.ranks[0].rank_header, Some(0));
         engine.answer("/v1/models", NO_ROUTE);
     }
 }
@@ -237,6 +234,85 @@ async fn engine_without_usable_events_is_registered_with_a_warning() {
         assert!(!problems.contains("private"), "{problems}");
         assert!(worker.problems.iter().all(|problem| !problem.alarm));
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engine_without_events_has_all_its_ranks() {
+    let engine = start_engine();
+    engine.answer(SOURCES, "{}");
+    let gauges = |rank| {
+        ["running", "waiting"]
+            .map(|name| format!("vllm:num_requests_{name}{{engine=\"{rank}\"}} 0\n"))
+    };
+    engine.answer("/metrics", [gauges(2), gauges(3)].concat().concat());
+    let mut server = TestNode::start().await;
+    server.register_as(by_address(&engine)).await;
+    let worker = listed(&mut server).await;
+    let headers = Vec::from_iter(
+        worker
+            .ranks
+            .iter()
+            .map(|rank| (rank.dp_rank, rank.rank_header)),
+    );
+    assert_eq!(headers, [(2, Some(0)), (3, Some(1))]);
+    assert!(worker.streams.is_empty());
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn endpoint_that_two_engines_tell_is_followed_only_where_it_is_stated() {
+    let [first, second] = [start_engine(), start_engine()];
+    let mut server = TestNode::start().await;
+    let followed = |server: &TestNode, engine: &ScriptedEngine| {
+        let id = engine.address().to_string();
+        let mut workers = server.running.node().registered_workers().into_iter();
+        let worker = workers.find(|worker| worker.definition.spec.id.as_str() == id);
+        let streams = worker.unwrap().definition.streams;
+        Vec::from_iter(streams.into_iter().map(|stream| stream.endpoint))
+    };
+    let stating = |engine: &ScriptedEngine, port: u16| v1::RegisterRequest {
+        streams: vec![v1::StreamSource {
+            endpoint: format!("tcp://127.0.0.1:{port}"),
+            ..Default::default()
+        }],
+        replace: true,
+        ..by_address(engine)
+    };
+    server.register_as(by_address(&first)).await;
+    assert_eq!(followed(&server, &first), ["tcp://127.0.0.1:1"]);
+
+    server.register_as(by_address(&second)).await;
+    assert!(followed(&server, &second).is_empty());
+    wait::until("the first engine loses the stream too", async || {
+        followed(&server, &first).is_empty()
+    })
+    .await;
+    wait::until("the problem explains it", async || {
+        let problems = format!("{:?}", listed(&mut server).await.problems);
+        wait::satisfies(problems, |problems| problems.contains("container"))
+    })
+    .await;
+
+    server.ingest.register(stating(&second, 2)).await.unwrap();
+    assert_eq!(followed(&server, &second), ["tcp://127.0.0.1:2"]);
+    server.ingest.register(stating(&first, 1)).await.unwrap();
+    assert_eq!(followed(&server, &first), ["tcp://127.0.0.1:1"]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn server_of_another_kind_gets_no_advice_about_flags_and_no_render_call() {
+    let engine = ScriptedEngine::without_routes();
+    let models = json!({"data": [{"id": "llama", "owned_by": "llamacpp"}]});
+    engine.answer("/v1/models", Json(models));
+    let mut server = TestNode::start().await;
+    server.register_as(by_address(&engine)).await;
+    let id = engine.address().to_string();
+    wait_for_report(&server, &id, |report| report.is_described).await;
+    let worker = listed(&mut server).await;
+    assert_eq!(worker.engine(), v1::EngineKind::Other);
+    assert_eq!(worker.ranks.len(), 1);
+    let problems = format!("{:?}", worker.problems);
+    assert!(!problems.contains("--"), "{problems}");
+    assert!(!format!("{:?}", engine.requests()).contains("render"));
 }
 
 #[tokio::test(flavor = "multi_thread")]

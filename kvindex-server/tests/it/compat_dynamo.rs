@@ -331,8 +331,8 @@ async fn name_of_the_model_field_selects_dynamo_or_mooncake() {
     let (_, answer) = server.post("/query", &question).await;
     assert_eq!(
         (
-            &answer["default"]["7"]["GPU"],
-            &answer["default"]["a"]["GPU"]
+            &answer["instances"]["7"]["gpu"],
+            &answer["instances"]["a"]["gpu"]
         ),
         (&json!(4), &json!(0))
     );
@@ -410,7 +410,7 @@ async fn dialect_calls_require_rights_and_a_permitted_tenant() {
     // Without a tenant in the request, the caller's only tenant is used; other tenants are rejected.
     assert_eq!(
         post("reader", "/query", mooncakes.clone()).await,
-        (200, json!({}))
+        (200, json!({"instances": {}}))
     );
     let mut other = mooncakes;
     other["tenant_id"] = "b".into();

@@ -1,6 +1,6 @@
 //! A server with other indexers' APIs enabled, and helpers for their responses.
 
-use kvindex_server::config::{Config, MooncakeJson};
+use kvindex_server::config::Config;
 use kvindex_testkit::http::Response;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::{TestNode, config};
@@ -9,9 +9,10 @@ use serde_json::Value;
 /// The APIs that a server has beside its own.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Dialects {
-    Mooncake(MooncakeJson),
+    Mooncake,
+    KvConductor,
     Dynamo,
-    /// Dynamo's API, and Mooncake's in the format of its documents.
+    /// Dynamo's API, and Mooncake's.
     Both,
 }
 
@@ -23,10 +24,11 @@ pub(crate) async fn server_with(dialects: Dialects, change: impl FnOnce(&mut Con
     let config = config(|config| {
         let served = &mut config.dialects.served;
         match dialects {
-            Dialects::Mooncake(format) => served.mooncake = Some(format),
+            Dialects::Mooncake => served.mooncake = true,
+            Dialects::KvConductor => served.kv_conductor = true,
             Dialects::Dynamo => served.dynamo = true,
             Dialects::Both => {
-                served.mooncake = Some(MooncakeJson::Rfc);
+                served.mooncake = true;
                 served.dynamo = true;
             }
         }

@@ -65,24 +65,20 @@ async fn workers(server: &mut TestNode, count: usize) -> BTreeMap<String, v1::Wo
 
 /// Returns each rank as `RANK EVENTS ADDRESS HEADER`, with hosts by their last number.
 fn routes(worker: &v1::Worker) -> Vec<String> {
-    let route = |stream: &v1::WorkerStream| {
-        let address = stream
-            .address
-            .as_deref()
-            .or(worker.address.as_deref())
-            .unwrap_or("-");
-        let header = stream.rank_header.unwrap_or(stream.dp_rank);
-        format!(
-            "{} {} {address} {header}",
-            stream.dp_rank,
-            stream.endpoint()
-        )
+    let route = |rank: &v1::WorkerRank| {
+        let address = rank.address.as_deref().or(worker.address.as_deref());
+        let header = rank.rank_header.unwrap_or(rank.dp_rank);
+        let mut streams = worker.streams.iter();
+        let stream = streams.find(|stream| stream.dp_rank == rank.dp_rank);
+        let events = stream.map_or("-", v1::WorkerStream::endpoint);
+        let text = format!(
+            "{} {events} {} {header}",
+            rank.dp_rank,
+            address.unwrap_or("-")
+        );
+        text.replace("tcp://", "").replace("127.0.1.", "")
     };
-    worker
-        .streams
-        .iter()
-        .map(|stream| route(stream).replace("tcp://", "").replace("127.0.1.", ""))
-        .collect()
+    worker.ranks.iter().map(route).collect()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -109,6 +105,7 @@ async fn every_rank_has_the_address_and_the_header_that_reach_it() {
         ),
         ("rust", rust),
         ("shifted", shifted),
+        ("no-events", pod(6, "vllm serve m -dp 4 -dpl 2 -dpr 2 -dph")),
     ];
     let (_kube, mut server) = start(&pods).await;
     let workers = workers(&mut server, pods.len()).await;
@@ -128,6 +125,10 @@ async fn every_rank_has_the_address_and_the_header_that_reach_it() {
     assert_eq!(
         routes(&workers["shifted"]),
         ["2 5:5557 5:8000 0", "3 5:5558 5:8000 1"]
+    );
+    assert_eq!(
+        routes(&workers["no-events"]),
+        ["2 - 6:8000 0", "3 - 6:8000 1"]
     );
     server.stop().await;
 }
@@ -188,7 +189,7 @@ async fn followers_are_reached_through_their_own_leaders() {
     };
     assert_eq!(
         ["server", "shard", "ray"].map(|pod| report(pod).verdict.name()),
-        ["no_ranks"; 3]
+        ["part"; 3]
     );
     assert!(
         report("orphan-1")
@@ -301,7 +302,8 @@ async fn engine_tells_what_its_command_line_hides_and_failed_calls_change_nothin
             worker.address()
         )
     };
-    assert_eq!(routes(&worker), [0, 1].map(route));
+    let elsewhere = format!("4 - {} 2", worker.address());
+    assert_eq!(routes(&worker), [route(0), route(1), elsewhere]);
 
     let registered = discovered(&server.running);
     for path in ["/v1/models", "/version", "/kv_event_sources", OTHER_PATHS] {

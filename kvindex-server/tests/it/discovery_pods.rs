@@ -234,7 +234,7 @@ async fn pod_selector_finds_engines_behind_a_proxy_service() {
         .wait_for_metric(&condition("finds_no_engine"), 0)
         .await;
     server
-        .wait_for_metric(r#"kvindex_discovery_pods{verdict="no_port"}"#, 1)
+        .wait_for_metric(r#"kvindex_discovery_pods{verdict="no_engine"}"#, 1)
         .await;
     server.stop().await;
 }

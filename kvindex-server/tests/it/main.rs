@@ -35,6 +35,7 @@ mod cluster_restart;
 mod cluster_tls;
 mod compat_dynamo;
 mod compat_infernex;
+mod compat_kv_conductor;
 mod compat_mooncake;
 mod compat_rig;
 mod compat_sglang;

@@ -63,3 +63,12 @@ def rendered(example):
 def node_config(example):
     """Returns the nodes' configuration file in one of the `examples`."""
     return objects(rendered(example))["ConfigMap", "kvindex"]["data"]["kvindex.toml"]
+
+
+def node_pod(example):
+    """Returns the spec of the pod that runs a node in one of the `examples`: its own, or the router's."""
+    found = objects(rendered(example))
+    workload = (
+        found.get(("StatefulSet", "kvindex")) or found["Deployment", "kvindex-router"]
+    )
+    return workload["spec"]["template"]["spec"]

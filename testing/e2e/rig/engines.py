@@ -34,7 +34,9 @@ class Engine:
     model_files = tools.MODEL_FILES
     template_flags = ("--chat-template", HERE / "chat_template.jinja")
 
-    def __init__(self, *flags, host="127.0.0.1", ranks=1, events=None, env=None):
+    def __init__(
+        self, *flags, host="127.0.0.1", ranks=1, has_events=True, events=None, env=None
+    ):
         self.host = host
         self.port = next(ports)
         self.address = f"{self.host}:{self.port}"
@@ -56,7 +58,8 @@ class Engine:
         }
         self.flags = [
             *("--host", self.host, "--port", self.port, *self.template_flags),
-            *("--kv-events-config", json.dumps(events), *flags),
+            *(("--kv-events-config", json.dumps(events)) if has_events else ()),
+            *flags,
         ]
         self.owner = processes.scopes[-1]
         self.env = {
@@ -112,6 +115,7 @@ class Vllm(Engine):
     kind = "vllm"
     tool = tools.VLLM
     token_counters = "vllm:prefix_cache_hits_total", "vllm:prefix_cache_queries_total"
+    fault_flags = "--middleware", "no_model.faults.Faults"
 
     def __init__(self, *flags, connector=None, env=None, **options):
         self.connector = connector
@@ -156,8 +160,7 @@ class Vllm(Engine):
                 "--enable-auto-tool-choice",
                 "--tool-call-parser",
                 "hermes",
-                "--middleware",
-                "no_model.faults.Faults",
+                *self.fault_flags,
             ),
             # The first flag adds `cached_tokens` to responses, the second the `/render` routes.
             *("--enable-prompt-tokens-details", "--enable-scale-out"),
@@ -233,6 +236,15 @@ class VisionVllm(Vllm):
 
     model_files = tools.VISION_MODEL_FILES
     template_flags = ()
+
+
+class RustVllm(Vllm):
+    """vLLM with its HTTP server in Rust, which takes no middleware."""
+
+    fault_flags = ()
+
+    def __init__(self):
+        super().__init__(env={"VLLM_USE_RUST_FRONTEND": 1})
 
 
 class Sglang(Engine):

@@ -256,6 +256,11 @@ KUBERNETES = Tool(
     ),
     needs_root=True,
 )
+LLAMA_CPP = Tool(
+    "llama.cpp",
+    conda=("llama.cpp=9222=cpu*", "python=3.12"),
+    wheels=("gguf==0.17.1",),
+)
 # Compilers for macOS. The version of Rust is `rust-version` of Cargo.toml.
 MACOS = Tool(
     "macos",

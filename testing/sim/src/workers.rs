@@ -56,6 +56,8 @@ fn without_streams(spec: WorkerSpec) -> WorkerDefinition {
         by_tenant: false,
         pod_unready: false,
         pod_terminating: false,
+        pd_proxy: None,
+        unseen_ranks: Vec::new(),
         transfer: TransferFacts::default(),
         rank_routing: RankRouting::default(),
     }

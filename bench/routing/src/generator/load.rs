@@ -12,6 +12,8 @@ const MAX_PROMPT_TOKENS: u64 = 100_000;
 const MAX_KEPT_ANSWER_TOKENS: u64 = 1000;
 /// No answer of a trace is made longer than this many tokens.
 const MAX_ANSWER_TOKENS: u64 = 32_000;
+/// The shortest system prompt of [`SystemPrompts::OneShared`].
+const MIN_SHARED_TOKENS: f64 = 3000.0;
 /// Standard deviations of the logarithms of lengths.
 const DOCUMENT_SIGMA: f64 = 0.5;
 const QUESTION_SIGMA: f64 = 0.9;
@@ -61,6 +63,16 @@ impl Kind {
             Self::Groups => "groups",
         }
     }
+}
+
+/// The system prompts of a generated load. Loads of documents have none.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum SystemPrompts {
+    /// Their number and length follow from the seed.
+    Drawn,
+    /// All conversations begin with the same one, of at least [`MIN_SHARED_TOKENS`].
+    OneShared,
+    None,
 }
 
 /// What starts a session.
@@ -170,8 +182,13 @@ impl Load {
     }
 
     /// Returns about `count` generated requests.
-    pub(super) fn generate(kind: Kind, count: usize, dice: &mut Dice) -> Self {
-        let shape = Shape::draw(kind, dice);
+    pub(super) fn generate(
+        kind: Kind,
+        prompts: SystemPrompts,
+        count: usize,
+        dice: &mut Dice,
+    ) -> Self {
+        let shape = Shape::draw(kind, dice).with_system_prompts(prompts);
         let mut load = Self::empty(kind.pacing(), shape.block_tokens, shape.describe());
         load.turns = shape.turns;
         load.pauses_s = shape.pause_s * (shape.turns - 1.0);
@@ -319,6 +336,21 @@ impl Shape {
                 answer: dice.scale(500.0..4000.0),
                 group: dice.one_of(&[4, 8, 16]),
                 ..usual
+            },
+        }
+    }
+
+    fn with_system_prompts(self, prompts: SystemPrompts) -> Self {
+        match (self.prefix_role, prompts) {
+            (PrefixRole::Document, _) | (_, SystemPrompts::Drawn) => self,
+            (PrefixRole::SystemPrompt, SystemPrompts::OneShared) => Self {
+                prefixes: 1,
+                prefix: self.prefix.max(MIN_SHARED_TOKENS),
+                ..self
+            },
+            (PrefixRole::SystemPrompt, SystemPrompts::None) => Self {
+                prefix: 0.0,
+                ..self
             },
         }
     }

@@ -22,7 +22,7 @@ use crate::traffic::{MAX_PAUSE_S, Start, Traffic};
 use clients::ClientMix;
 use dice::Dice;
 use fleet::{Fleet, MAX_STEPS_PER_TOKEN, MIN_PLACES};
-use load::{Kind, Load, Pacing, Session};
+use load::{Kind, Load, Pacing, Session, SystemPrompts};
 use variation::Variation;
 
 /// The seeds on which the policy may be tuned.
@@ -61,6 +61,7 @@ pub struct Generator<'a> {
     engines: Option<usize>,
     max_requests: usize,
     variation: Option<Variation>,
+    system_prompts: SystemPrompts,
 }
 
 /// A scenario without its level.
@@ -95,6 +96,7 @@ impl<'a> Generator<'a> {
             engines: None,
             max_requests: MAX_REQUESTS,
             variation: None,
+            system_prompts: SystemPrompts::Drawn,
         }
     }
 
@@ -124,6 +126,13 @@ impl<'a> Generator<'a> {
         }
     }
 
+    pub(crate) fn with_system_prompts(self, system_prompts: SystemPrompts) -> Self {
+        Self {
+            system_prompts,
+            ..self
+        }
+    }
+
     /// Returns `None` if the seed needs a trace and there is none.
     pub(crate) fn draw(&self, seed: u64) -> Option<Draft> {
         let dice = &mut Dice::new(seed);
@@ -136,7 +145,12 @@ impl<'a> Generator<'a> {
         let (kind, mut load) = if let Some(kind) = generated {
             (
                 kind.name(),
-                Load::generate(kind, count(kind.pacing()), &mut dice.fork()),
+                Load::generate(
+                    kind,
+                    self.system_prompts,
+                    count(kind.pacing()),
+                    &mut dice.fork(),
+                ),
             )
         } else {
             let trace = &self.traces[slot.checked_rem(self.traces.len())?];

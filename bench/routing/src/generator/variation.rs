@@ -3,7 +3,7 @@
 use super::dice::Dice;
 use super::load::Load;
 use crate::client::{Delivery, Lookup};
-use crate::scenario::{Conditions, EngineChange, FleetChange, Scenario, Telemetry};
+use crate::scenario::{Conditions, EngineChange, FleetChange, Publishers, Scenario, Telemetry};
 use crate::trace::{Request, block_count};
 
 /// A difference from the scenario of a seed.
@@ -115,7 +115,7 @@ const SMALLER_CACHE: Change = Change::Conditions(|conditions| conditions.told_ca
 const SLOW_REPORTS: Change = Change::Conditions(|conditions| conditions.report_s = 0.2);
 const SLOW_TOKENIZER: Change = Change::Conditions(|conditions| conditions.hop_token_s = 10e-6);
 const LATE_EVENTS: Change = Change::Conditions(|conditions| conditions.event_lag_s = 1.0);
-const NO_EVENTS: Change = Change::Conditions(|conditions| conditions.event_lag_s = f64::INFINITY);
+const NO_EVENTS: Change = Change::Conditions(|conditions| conditions.publishers = Publishers::None);
 
 fn cut_prompt(request: &mut Request, tokens: u64, block_tokens: u64) {
     request.tokens = request.tokens.min(tokens);

@@ -3,6 +3,7 @@
 pub mod cells;
 pub mod faults;
 pub mod joining;
+pub mod no_events;
 pub mod no_node;
 pub mod pulls;
 pub mod saturation;

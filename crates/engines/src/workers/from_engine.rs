@@ -3,9 +3,10 @@
 //! A definition with an address, and without an id or a model, leaves its empty fields to the engine. It remembers which
 //! fields these are, so that they follow the engine when it restarts with other settings.
 //!
-//! An engine whose events cannot be followed still serves requests, so its worker has no streams until that changes.
+//! A rank whose events cannot be followed still serves requests, so it has no stream until that changes.
 
-use crate::{EngineAddress, EngineDescription, EventSource, TransferReport};
+use crate::{EngineAddress, EngineDescription, EventSocket, EventSource, TransferReport};
+use kvindex_core::{DpRank, EngineKind};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -24,27 +25,40 @@ pub enum EngineField {
     Engine,
     EngineVersion,
     Role,
+    /// The ranks, and their streams.
     Streams,
 }
 
-/// Why kvindex cannot follow the KV events of an engine from its own account.
+/// Why kvindex cannot follow the KV events of some ranks of an engine from its own account.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum UnusableEvents {
     /// The engine publishes none.
     Off,
     /// The engine does not tell whether and where it publishes, as vLLM before 0.31.
     NotTold,
-    /// The ranks run on several machines, whose addresses the engine does not tell.
+    /// Some ranks run on other machines, whose addresses the engine does not tell.
     SeveralMachines,
     /// This rank does not publish on a TCP port of the engine's host.
     OtherHost(u32),
 }
 
 impl UnusableEvents {
-    /// Returns why the events of the engine at this address cannot be followed; `None` if they can.
+    /// Returns why the events of the engine at this address cannot be followed; `None` if those of all ranks can.
     #[must_use]
     pub fn of(told: &EngineDescription, engine: &EngineAddress) -> Option<Self> {
-        told_streams(told, engine).err()
+        let sources = match told.events.as_deref() {
+            None => return Some(Self::NotTold),
+            Some([]) => return Some(Self::Off),
+            Some(sources) => sources,
+        };
+        let local = BTreeSet::from_iter(told.local_publishers(engine).map(|source| source.rank));
+        let unusable = sources
+            .iter()
+            .find(|source| !local.contains(&source.rank))?;
+        if told.machines > Some(1) && !local.is_empty() {
+            return Some(Self::SeveralMachines);
+        }
+        Some(Self::OtherHost(unusable.rank))
     }
 }
 
@@ -82,16 +96,12 @@ impl WorkerDefinition {
         })
     }
 
-    /// Returns true if the worker cannot be registered before its engine has told its model or its streams.
+    /// Returns true if the worker cannot be registered before its engine has told its model or its ranks.
     #[must_use]
     pub fn needs_engine(&self) -> bool {
-        self.spec.model.is_empty() || self.lacks_events()
-    }
-
-    /// Returns true if the streams are left to the engine, and it has told none that can be followed.
-    #[must_use]
-    pub fn lacks_events(&self) -> bool {
-        self.from_engine.contains(&EngineField::Streams) && self.streams.is_empty()
+        let lacks_ranks =
+            self.from_engine.contains(&EngineField::Streams) && self.ranks().is_empty();
+        self.spec.model.is_empty() || lacks_ranks
     }
 
     /// Returns the definition with what its engine has told for the `registered` worker, if that has the same address.
@@ -110,7 +120,10 @@ impl WorkerDefinition {
                         .clone_from(&registered.spec.engine_version);
                 }
                 EngineField::Role => kept.spec.role.clone_from(&registered.spec.role),
-                EngineField::Streams => kept.streams.clone_from(&registered.streams),
+                EngineField::Streams => {
+                    kept.streams.clone_from(&registered.streams);
+                    kept.unseen_ranks.clone_from(&registered.unseen_ranks);
+                }
             }
         }
         kept.rank_routing = registered.rank_routing;
@@ -122,8 +135,8 @@ impl WorkerDefinition {
     /// # Errors
     /// Returns an error if `told` raises the number of ranks to more than 64.
     pub fn check_told_ranks(&self, told: &Self) -> Result<(), FieldError> {
-        let before = self.streams.len();
-        let after = told.streams.len();
+        let before = self.ranks().len();
+        let after = told.ranks().len();
         if after <= before.max(MAX_SELF_RAISED_RANKS) {
             return Ok(());
         }
@@ -147,39 +160,65 @@ impl WorkerDefinition {
         let Some(engine) = self.engine_address() else {
             return Ok(completed);
         };
-        let spec = &mut completed.spec;
         for field in &self.from_engine {
+            let spec = &mut completed.spec;
             match field {
                 EngineField::Model => {
                     spec.model = told.models.first_name().unwrap_or_default().into();
                 }
-                EngineField::Engine => spec.engine = told.kind.unwrap_or_default(),
+                EngineField::Engine => spec.engine = told.kind.unwrap_or(self.kind_if_untold()),
                 EngineField::EngineVersion => spec.engine_version.clone_from(&told.version),
                 EngineField::Role => spec.role = told.role.map(|role| role.name().to_owned()),
-                EngineField::Streams => match told_streams(told, &engine) {
-                    Ok(streams) => completed.streams = sources::from_streams(&streams)?,
-                    // One response in another format must not cost a worker its streams and blocks.
-                    Err(UnusableEvents::NotTold) => {}
-                    Err(_) => completed.streams.clear(),
-                },
+                EngineField::Streams => completed.take_ranks(told, &engine)?,
             }
         }
         // Also for written streams, because no field sets the header. Discovery has its own rules.
-        let sources = told.events.as_deref().unwrap_or_default();
-        let ranks = completed.streams.iter().map(|stream| stream.dp_rank.0);
-        if self.spec.pod.is_none() && sources.iter().map(|source| source.rank).eq(ranks) {
-            let is_local = sources
-                .iter()
-                .any(|source| source.rank_header != source.rank);
-            completed.rank_routing = if is_local {
-                RankRouting::LocalHeader
-            } else {
+        if self.spec.pod.is_none()
+            && let Some(ranks) = &told.ranks
+            && ranks.iter().copied().map(DpRank).eq(completed.ranks())
+        {
+            // A server that has only some of the engine's ranks counts them from 0.
+            completed.rank_routing = if ranks.first() == Some(&0) {
                 RankRouting::GlobalHeader
+            } else {
+                RankRouting::LocalHeader
             };
         }
         completed.take_transfer_report(&told.transfer);
         completed.check_hash_profile()?;
         Ok(completed)
+    }
+
+    /// Returns the kind of an engine that answers as neither vLLM nor SGLang. One with KV events is probably vLLM behind
+    /// a proxy.
+    fn kind_if_untold(&self) -> EngineKind {
+        if self.streams.is_empty() {
+            EngineKind::Other
+        } else {
+            EngineKind::Vllm
+        }
+    }
+
+    fn take_ranks(
+        &mut self,
+        told: &EngineDescription,
+        engine: &EngineAddress,
+    ) -> Result<(), FieldError> {
+        // One response in another format, or one failed scrape, must not cost a worker its streams or its ranks.
+        let has_publishers = !self.streams.is_empty() || self.withheld_streams().next().is_some();
+        if told.events.is_none() && has_publishers {
+            return Ok(());
+        }
+        let ranks = match &told.ranks {
+            Some(ranks) => ranks.iter().copied().map(DpRank).collect(),
+            None if told.has_metrics.is_none() && !self.needs_engine() => self.ranks(),
+            None => BTreeSet::from([DpRank(0)]),
+        };
+        let publishers = told.local_publishers(engine);
+        let streams = Vec::from_iter(publishers.map(|source| told_stream(source, engine)));
+        self.streams = sources::from_streams(&streams)?;
+        self.set_ranks(ranks);
+        Ok(())
     }
 
     fn take_transfer_report(&mut self, report: &TransferReport) {
@@ -192,35 +231,12 @@ impl WorkerDefinition {
     }
 }
 
-fn told_streams(
-    told: &EngineDescription,
-    engine: &EngineAddress,
-) -> Result<Vec<RawStream>, UnusableEvents> {
-    match told.events.as_deref() {
-        None => Err(UnusableEvents::NotTold),
-        Some([]) => Err(UnusableEvents::Off),
-        Some([_, _, ..]) if told.machines.is_some_and(|machines| machines > 1) => {
-            Err(UnusableEvents::SeveralMachines)
-        }
-        Some(ranks) => ranks.iter().map(|rank| told_stream(rank, engine)).collect(),
-    }
-}
-
-fn told_stream(source: &EventSource, engine: &EngineAddress) -> Result<RawStream, UnusableEvents> {
-    let rank = source.rank;
-    let endpoint = source
-        .publisher
-        .as_ref()
-        .and_then(|socket| socket.endpoint(engine))
-        .ok_or(UnusableEvents::OtherHost(rank))?;
-    let replay = source
-        .replay
-        .as_ref()
-        .and_then(|socket| socket.endpoint(engine));
-    Ok(RawStream {
-        dp_rank: rank,
-        endpoint,
-        replay_endpoint: replay.unwrap_or_default(),
+fn told_stream(source: &EventSource, engine: &EngineAddress) -> RawStream {
+    let endpoint = |socket: &Option<EventSocket>| socket.as_ref()?.endpoint(engine);
+    RawStream {
+        dp_rank: source.rank,
+        endpoint: endpoint(&source.publisher).unwrap_or_default(),
+        replay_endpoint: endpoint(&source.replay).unwrap_or_default(),
         topic: source.topic.clone(),
-    })
+    }
 }

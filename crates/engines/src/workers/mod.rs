@@ -1,5 +1,7 @@
 //! Worker definitions: as written in the configuration file or in a register call, and as checked and kept by the node.
 //! Both sources share one definition and one check.
+//!
+//! A worker has data-parallel ranks, and each rank may have a stream of KV events: see [`WorkerDefinition::ranks`].
 
 mod choice;
 mod connector;
@@ -9,7 +11,8 @@ mod identity;
 mod kv_groups;
 mod pairs;
 mod pull_key;
-mod rank_routing;
+mod ranks;
+mod shared_endpoints;
 mod sources;
 mod transfer;
 
@@ -32,7 +35,8 @@ pub use kv_groups::{RawGroup, RawGroupKind};
 use kvindex_net::{Host, HostPort};
 pub use pairs::{PairCheck, PairFault};
 pub use pull_key::{NoPulls, PullKey};
-pub use rank_routing::RankRouting;
+pub use ranks::{RankRouting, UnseenRank};
+pub use shared_endpoints::EndpointUsers;
 pub use transfer::{
     DEFAULT_BOOTSTRAP_PORT, PeerAddress, RankEngineId, TransferFacts, TransferSettings,
 };
@@ -125,8 +129,11 @@ pub struct WorkerDefinition {
     /// Properties of the worker that the index keeps.
     #[serde(flatten)]
     pub spec: WorkerSpec,
-    /// Event source of each rank; empty if events are pushed.
+    /// The ranks whose events a node subscribes to, by rank.
     pub streams: Vec<StreamSource>,
+    /// The ranks without a stream, by rank. If both lists are empty, events are pushed.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub unseen_ranks: Vec<UnseenRank>,
     /// What to do with the worker's blocks when lost events cannot be recovered.
     pub gap_policy: GapPolicy,
     /// Expected hash settings of the engine, compared with the hashes in its events.
@@ -154,6 +161,9 @@ pub struct WorkerDefinition {
     /// Whether that pod, or the worker's own, is being deleted. It then also counts as not ready.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub pod_terminating: bool,
+    /// The `host:port` of the proxy that calls the pairs of the worker's group. Only discovery sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pd_proxy: Option<String>,
     /// The engine's connectors, its peer tier, and the identity of its weights and its KV format.
     #[serde(default, skip_serializing_if = "TransferFacts::is_empty")]
     pub transfer: TransferFacts,
@@ -225,6 +235,7 @@ impl RawWorker {
         let definition = WorkerDefinition {
             spec,
             streams,
+            unseen_ranks: Vec::new(),
             gap_policy,
             hash_profile,
             https,
@@ -234,6 +245,7 @@ impl RawWorker {
             rank_routing: self.rank_routing,
             pod_unready: false,
             pod_terminating: false,
+            pd_proxy: None,
             transfer,
         };
         if !definition.needs_engine() {
@@ -337,38 +349,6 @@ impl WorkerDefinition {
     /// Returns the host and port at which the worker serves requests, if it has an address.
     pub fn address(&self) -> Option<HostPort> {
         parse_address(self.spec.address.as_deref()?).ok()
-    }
-
-    /// Returns the address of a rank if it differs from the worker's.
-    #[must_use]
-    pub fn rank_address(&self, rank: DpRank) -> Option<String> {
-        let offset = self.local_rank(rank).filter(|offset| *offset > 0)?;
-        let address = self
-            .spec
-            .address
-            .as_deref()
-            .filter(|_| self.rank_routing == RankRouting::PortPerRank)?;
-        let (host, port) = address.rsplit_once(':')?;
-        let port = port
-            .parse::<u16>()
-            .ok()?
-            .checked_add(offset.try_into().ok()?)?;
-        Some(format!("{host}:{port}"))
-    }
-
-    /// Returns the value of `X-data-parallel-rank` for a rank if it differs from the rank's number.
-    #[must_use]
-    pub fn rank_header(&self, rank: DpRank) -> Option<u32> {
-        let header = match self.rank_routing {
-            RankRouting::GlobalHeader => rank.0,
-            RankRouting::LocalHeader => self.local_rank(rank)?,
-            RankRouting::PortPerRank => 0,
-        };
-        (header != rank.0).then_some(header)
-    }
-
-    fn local_rank(&self, rank: DpRank) -> Option<u32> {
-        rank.0.checked_sub(self.streams.first()?.dp_rank.0)
     }
 
     /// Returns the block size in tokens from a registration made for another indexer, see [`BLOCK_SIZE_LABEL`]. An

@@ -5,17 +5,21 @@ use std::collections::BTreeMap;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::api::discovery::v1::EndpointSlice;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
+use kvindex_core::EngineKind;
 use kvindex_engines::workers::KvProperty;
 
 use super::model_files;
 use crate::command_line::EngineFlags;
 use crate::config::LabelKeys;
 use crate::objects::{Container, ContainerRun, KubeService, ObjectName, Pod, Port, Slice};
+use crate::programs::OtherProgram;
 use crate::shell::Variables;
 use crate::transfer;
 
 /// Label with the name of the Service that owns an EndpointSlice.
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
+/// The image whose entry point is `vllm serve`.
+const VLLM_SERVER_IMAGE: &str = "vllm-openai";
 
 pub(super) fn name(metadata: &ObjectMeta) -> ObjectName {
     ObjectName {
@@ -118,11 +122,14 @@ fn containers(
                 .iter()
                 .flatten()
                 .find(|status| status.name == container.name);
+            let (arguments, variables) = command_line(container, pod, annotations);
             Container {
                 name: container.name.clone(),
                 ports: container.ports.iter().flatten().filter_map(port).collect(),
-                has_engine_image: container.image.as_deref().is_some_and(is_engine_image),
-                flags: flags(container, spec, pod, annotations),
+                image: engine_of_image(image_name(container)),
+                other_program: OtherProgram::find(arguments.clone(), variables.clone()),
+                flags: EngineFlags::parse(arguments, variables, pod.group_index())
+                    .map(|flags| with_origin_of_weights(flags, container, spec, pod)),
                 run: status.and_then(current_run),
                 waiting_reason: status.and_then(waiting_reason).unwrap_or_default(),
             }
@@ -130,17 +137,28 @@ fn containers(
         .collect()
 }
 
-fn is_engine_image(image: &str) -> bool {
-    let name = image.rsplit('/').next().unwrap_or_default();
-    (name.contains("vllm") || name.contains("sglang")) && !name.contains("router")
+/// Returns the last part of the image's path, with its tag.
+fn image_name(container: &core::Container) -> &str {
+    let image = container.image.as_deref().unwrap_or_default();
+    image.rsplit('/').next().unwrap_or_default()
 }
 
-fn flags(
+fn engine_of_image(name: &str) -> Option<EngineKind> {
+    if name.contains("router") || name.contains("proxy") {
+        None
+    } else if name.contains("sglang") {
+        Some(EngineKind::Sglang)
+    } else {
+        name.contains("vllm").then_some(EngineKind::Vllm)
+    }
+}
+
+/// Returns a container's command with its arguments, and its variables.
+fn command_line(
     container: &core::Container,
-    spec: &core::PodSpec,
     pod: &Pod,
     annotations: &BTreeMap<String, String>,
-) -> Option<EngineFlags> {
+) -> (Vec<String>, Variables) {
     let mut variables = Variables::default();
     variables.set("HOSTNAME", Some(pod.host_name.clone()));
     for variable in container.env.iter().flatten() {
@@ -153,11 +171,21 @@ fn flags(
         };
         variables.set(&variable.name, value);
     }
-    let arguments = container.command.iter().chain(&container.args).flatten();
-    let arguments = arguments
-        .map(|argument| variables.substitute(argument))
-        .collect();
-    let mut flags = EngineFlags::parse(arguments, variables, pod.group_index())?;
+    let mut arguments = Vec::new();
+    if container.command.is_none() && image_name(container).starts_with(VLLM_SERVER_IMAGE) {
+        arguments.extend(["vllm", "serve"].map(str::to_owned));
+    }
+    let written = container.command.iter().chain(&container.args).flatten();
+    arguments.extend(written.map(|argument| variables.substitute(argument)));
+    (arguments, variables)
+}
+
+fn with_origin_of_weights(
+    mut flags: EngineFlags,
+    container: &core::Container,
+    spec: &core::PodSpec,
+    pod: &Pod,
+) -> EngineFlags {
     if let Some(settings) = &mut flags.transfer {
         if let Some(image) = &container.image {
             settings.identity.set(KvProperty::Image, image);
@@ -170,7 +198,7 @@ fn flags(
             settings.identity.set(KvProperty::ModelFiles, &origin);
         }
     }
-    Some(flags)
+    flags
 }
 
 /// Returns the value of a `fieldRef`; `None` if it is unknown.

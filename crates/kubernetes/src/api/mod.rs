@@ -2,6 +2,8 @@
 
 mod client;
 mod convert;
+#[cfg(test)]
+mod deployments_test;
 mod model_files;
 mod survey;
 mod watch;

@@ -8,6 +8,14 @@ the cluster when it stops, instead of taking its vote with it. */}}
 {{- end -}}
 
 {{- define "kvindex.ownKeys" -}}
+{{- if include "kvindex.isNodeInside" . -}}
+  {{- dict "server.listen" "127.0.0.1:9590" "server.metrics_listen" (printf "[::]:%s" (include "kvindex.innerMetricsPort" .)) | toJson -}}
+{{- else -}}
+  {{- include "kvindex.statefulSetKeys" . -}}
+{{- end -}}
+{{- end -}}
+
+{{- define "kvindex.statefulSetKeys" -}}
 {{- $tls := "/etc/kvindex/tls" -}}
 {{- $keys := dict "server.listen" "[::]:9590" -}}
 {{- if include "kvindex.hasDataDir" . -}}
@@ -82,8 +90,8 @@ the cluster when it stops, instead of taking its vote with it. */}}
 {{- end -}}
 {{- if and (include "kvindex.discovers" .) (not (hasKey $config "discovery.pod_selector")) (not (hasKey $config "discovery.service_selector")) (not .Values.app.serviceDiscovery.labelSelector) -}}
   {{- if regexMatch "^[0-9]+$" (get $config "discovery.port" | toString) }}{{ fail "config.discovery.port needs config.discovery.pod_selector, or every pod would count as an engine" }}{{ end -}}
-  {{- /* All other pods. Only those that publish KV events become workers. */ -}}
-  {{- $config = merge (dict "discovery.pod_selector" (printf "app.kubernetes.io/name notin (%[1]s,%[1]s-picker)" (include "kvindex.name" .))) $config -}}
+  {{- /* All other pods. Only those that run an engine become workers. */ -}}
+  {{- $config = merge (dict "discovery.pod_selector" (printf "app.kubernetes.io/name notin (%[1]s,%[1]s-picker,%[1]s-router)" (include "kvindex.name" .))) $config -}}
 {{- end -}}
 {{- merge (include "kvindex.ownKeys" . | fromJson) (include "kvindex.aliasKeys" . | fromJson) $config | toJson -}}
 {{- end -}}
@@ -160,8 +168,32 @@ the cluster when it stops, instead of taking its vote with it. */}}
 {{- if and $v.engines.keySecretName (hasKey $config "server.engine_key_file") -}}
   {{- fail "engines.keySecretName and config.server.engine_key_file are both set: keep one of them" -}}
 {{- end -}}
-{{- if and $v.picker.engineServerName (not $v.picker.engineCASecretName) -}}
-  {{- fail "picker.engineServerName needs picker.engineCASecretName: without a CA, no certificate is verified" -}}
+{{- if include "kvindex.isNodeInside" . -}}
+  {{- range $key, $value := dict "access.secretName" $v.access.secretName "tls" (or (include "kvindex.publicSecret" .) $v.tls.peer.secretName) "service.alias" $v.service.alias.enabled "service.name" $v.service.name -}}
+    {{- if $value -}}
+      {{- fail (printf "%s is for nodes that other pods call, but a single router has its node inside: leave it out, or set router.replicaCount to 2" $key) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+{{- if and $v.monitoring.serviceMonitor.enabled $v.networkPolicy.enabled (not $v.networkPolicy.monitoring) -}}
+  {{- fail "monitoring.serviceMonitor needs networkPolicy.monitoring, or Prometheus is kept out: set it to Prometheus's pods, such as [{namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}}]" -}}
+{{- end -}}
+{{- range list "app.kubernetes.io/name" "app.kubernetes.io/instance" "app.kubernetes.io/component" "app.kubernetes.io/version" "app.kubernetes.io/managed-by" "helm.sh/chart" -}}
+  {{- if hasKey $v.commonLabels . -}}
+    {{- fail (printf "commonLabels has %s, which the chart sets itself: leave it out" .) -}}
+  {{- end -}}
+{{- end -}}
+{{- range $role := include "kvindex.roles" . | fromJsonArray -}}
+  {{- $own := get $v $role -}}
+  {{- if and $own.engineServerName (not $own.engineCASecretName) -}}
+    {{- fail (printf "%[1]s.engineServerName needs %[1]s.engineCASecretName: without a CA, no certificate is verified" $role) -}}
+  {{- end -}}
+  {{- if and $v.access.secretName (not $own.tokenSecretName) -}}
+    {{- fail (printf "access.secretName needs %s.tokenSecretName: a Secret whose key `token` has the rights `read` and `schedule`" $role) -}}
+  {{- end -}}
+  {{- if and $v.tls.public.clientCASecretName (eq $v.tls.public.clientAuth "require") (not $own.clientCertSecretName) -}}
+    {{- fail (printf "tls.public.clientAuth = require needs %[1]s.clientCertSecretName: the %[1]s is a client of the index" $role) -}}
+  {{- end -}}
 {{- end -}}
 {{- if and $v.tls.certManager.enabled (or $v.tls.public.secretName $v.tls.peer.secretName) -}}
   {{- fail "tls.certManager makes the secrets: leave tls.public.secretName and tls.peer.secretName empty, or set tls.certManager.enabled to false" -}}

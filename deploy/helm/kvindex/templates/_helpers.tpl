@@ -25,11 +25,31 @@ app.kubernetes.io/name: {{ include "kvindex.name" . }}-picker
 app.kubernetes.io/instance: {{ .Release.Name }}
 {{- end -}}
 
+{{- define "kvindex.routerLabels" -}}
+app.kubernetes.io/name: {{ include "kvindex.name" . }}-router
+app.kubernetes.io/instance: {{ .Release.Name }}
+{{- end -}}
+
 {{- define "kvindex.labels" -}}
 helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
 app.kubernetes.io/managed-by: {{ .Release.Service }}
 {{ include "kvindex.selectorLabels" . }}
+{{- with .Values.commonLabels }}
+{{ toYaml . }}
+{{- end }}
+{{- end -}}
+
+{{/* Not empty if the only node runs inside the router. Several routers and the pickers share the nodes of a StatefulSet. */}}
+{{- define "kvindex.isNodeInside" -}}
+{{- if and .Values.router.enabled (eq (int .Values.router.replicaCount) 1) (not .Values.picker.enabled) }}true{{ end -}}
+{{- end -}}
+
+{{/* The roles among "router" and "picker" that the release installs, as JSON. */}}
+{{- define "kvindex.roles" -}}
+{{- $roles := list -}}
+{{- range list "router" "picker" }}{{ if (get $.Values .).enabled }}{{ $roles = append $roles . }}{{ end }}{{ end -}}
+{{- toJson $roles -}}
 {{- end -}}
 
 {{/* Name, namespace and labels of an object. "suffix" is appended to the name. */}}
@@ -40,12 +60,15 @@ labels:
   {{- include "kvindex.labels" .root | nindent 2 }}
 {{- end -}}
 
-{{/* The same for the pickers' objects. */}}
-{{- define "kvindex.pickerMetadata" -}}
-name: {{ include "kvindex.fullname" . }}-picker
-namespace: {{ .Release.Namespace }}
+{{/* The same for the objects of a "role": router or picker. */}}
+{{- define "kvindex.roleMetadata" -}}
+name: {{ include "kvindex.fullname" .root }}-{{ .role }}
+namespace: {{ .root.Release.Namespace }}
 labels:
-  {{- include "kvindex.pickerLabels" . | nindent 2 }}
+  {{- include (printf "kvindex.%sLabels" .role) .root | nindent 2 }}
+  {{- with .root.Values.commonLabels }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
 {{- end -}}
 
 {{- define "kvindex.serviceAccountName" -}}
@@ -110,7 +133,12 @@ labels:
 
 {{/* Name of the port that serves /metrics. */}}
 {{- define "kvindex.metricsPort" -}}
-{{- if .Values.metrics.port }}metrics{{ else }}http{{ end -}}
+{{- if or .Values.metrics.port (include "kvindex.isNodeInside" .) }}metrics{{ else }}http{{ end -}}
+{{- end -}}
+
+{{/* A node inside the router offers nothing but this port to other pods. */}}
+{{- define "kvindex.innerMetricsPort" -}}
+{{- .Values.metrics.port | default 9592 | int -}}
 {{- end -}}
 
 {{/* A value in TOML syntax. Helm may pass integers as floats, which are a different type in TOML. */}}

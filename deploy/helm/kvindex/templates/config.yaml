@@ -1,3 +1,4 @@
+{{- include "kvindex.checkValues" . -}}
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,5 +1,6 @@
 {{- $monitor := .Values.monitoring.serviceMonitor }}
-{{- if $monitor.enabled }}
+{{- $isNodeInside := include "kvindex.isNodeInside" . }}
+{{- if and $monitor.enabled (not $isNodeInside) }}
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
@@ -33,26 +34,38 @@ spec:
         credentials:
           {{- toYaml . | nindent 10 }}
       {{- end }}
-{{- if .Values.picker.enabled }}
+{{- end }}
+{{- range $role := include "kvindex.roles" . | fromJsonArray }}
+{{- if $monitor.enabled }}
 ---
 apiVersion: monitoring.coreos.com/v1
 kind: ServiceMonitor
 metadata:
-  {{- include "kvindex.pickerMetadata" . | nindent 2 }}
+  {{- include "kvindex.roleMetadata" (dict "root" $ "role" $role) | nindent 2 }}
     {{- with $monitor.labels }}
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  # The job gets the Service's name. Alerts tell pickers from nodes by its suffix.
+  # The job gets the Service's name. Alerts tell {{ $role }}s from nodes by its suffix.
   selector:
     matchLabels:
-      {{- include "kvindex.pickerLabels" . | nindent 6 }}
+      {{- include (printf "kvindex.%sLabels" $role) $ | nindent 6 }}
+      {{- if eq $role "router" }}
+      app.kubernetes.io/component: admin
+      {{- end }}
   namespaceSelector:
-    matchNames: [{{ .Release.Namespace | quote }}]
+    matchNames: [{{ $.Release.Namespace | quote }}]
   endpoints:
     - port: http-admin
       path: /metrics
       interval: {{ $monitor.interval }}
+    {{- if $isNodeInside }}
+    - port: metrics
+      path: /metrics
+      interval: {{ $monitor.interval }}
+      relabelings:
+        - {targetLabel: job, replacement: {{ include "kvindex.fullname" $ }}}
+    {{- end }}
 {{- end }}
 {{- end }}
 {{- if .Values.monitoring.prometheusRule.enabled }}

@@ -2,16 +2,10 @@
 {{- $picker := .Values.picker }}
 {{- $pool := $picker.inferencePool }}
 {{- $_ := required "picker.inferencePool.name is required: the InferencePool that this picker serves" $pool.name }}
-{{- $metadata := include "kvindex.pickerMetadata" . | fromYaml }}
+{{- $role := dict "root" . "role" "picker" }}
+{{- $metadata := include "kvindex.roleMetadata" $role | fromYaml }}
 {{- $name := $metadata.name }}
-{{- $labels := $metadata.labels }}
-{{- $tls := include "kvindex.publicSecret" . }}
-{{- if and .Values.access.secretName (not $picker.tokenSecretName) }}
-  {{- fail "access.secretName needs picker.tokenSecretName: a Secret whose key `token` has the rights `read` and `schedule`" }}
-{{- end }}
-{{- if and .Values.tls.public.clientCASecretName (eq .Values.tls.public.clientAuth "require") (not $picker.clientCertSecretName) }}
-  {{- fail "tls.public.clientAuth = require needs picker.clientCertSecretName: the picker is a client of the index" }}
-{{- end }}
+{{- $labels := include "kvindex.pickerLabels" . | fromYaml }}
 apiVersion: v1
 kind: ServiceAccount
 metadata:
@@ -59,20 +53,11 @@ spec:
   template:
     metadata:
       labels:
-        {{- toYaml $labels | nindent 8 }}
+        {{- toYaml $metadata.labels | nindent 8 }}
     spec:
       serviceAccountName: {{ $name }}
-      enableServiceLinks: false
       terminationGracePeriodSeconds: {{ $picker.drainSeconds }}
-      securityContext: {runAsNonRoot: true, runAsUser: 65532, runAsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
-      {{- range $key := list "imagePullSecrets" "priorityClassName" }}
-      {{- with get $.Values $key }}
-      {{ $key }}: {{ toJson . }}
-      {{- end }}
-      {{- end }}
-      {{- /* Only pods of one revision count. Otherwise an update would need a spare machine. */}}
-      {{- $siblings := dict "labelSelector" (dict "matchLabels" $labels) "matchLabelKeys" (list "pod-template-hash") }}
-      {{- include "kvindex.placement" (dict "root" . "siblings" $siblings) | trim | nindent 6 }}
+      {{- include "kvindex.rolePod" $role | nindent 6 }}
       containers:
         - name: picker
           image: {{ include "kvindex.image" . | quote }}
@@ -83,38 +68,7 @@ spec:
             - --inference-pool={{ .Release.Namespace }}/{{ $pool.name }}
             - --listen=[::]:9002
             - --admin-listen=[::]:9003
-            - --output=json
-            - --server=http{{ if $tls }}s{{ end }}://{{ include "kvindex.fullname" . }}-nodes.{{ .Release.Namespace }}.svc:9590
-            {{- if $tls }}
-            - --server-name={{ include "kvindex.serviceName" . }}.{{ .Release.Namespace }}.svc
-            - --ca=/etc/kvindex/ca.crt
-            {{- end }}
-            {{- if $picker.tokenSecretName }}
-            - --token-file=/etc/kvindex/token
-            {{- end }}
-            {{- if $picker.clientCertSecretName }}
-            - --client-cert=/etc/kvindex/client.crt
-            - --client-key=/etc/kvindex/client.key
-            {{- end }}
-            {{- if $picker.tlsSecretName }}
-            - --tls-cert=/etc/kvindex/tls.crt
-            - --tls-key=/etc/kvindex/tls.key
-            {{- end }}
-            {{- if .Values.engines.keySecretName }}
-            - --engine-key-file=/etc/kvindex/engine.key
-            {{- end }}
-            {{- if $picker.engineCASecretName }}
-            - --engine-ca=/etc/kvindex/engine-ca.crt
-            {{- end }}
-            {{- with $picker.engineServerName }}
-            - {{ printf "--engine-server-name=%s" . | quote }}
-            {{- end }}
-            {{- if eq (toString $picker.pulls) "false" }}
-            - --no-pulls
-            {{- end }}
-            {{- range $picker.extraArgs }}
-            - {{ quote . }}
-            {{- end }}
+            {{- include "kvindex.roleArguments" $role | nindent 12 }}
           {{- if .Values.tracing.endpoint }}
           env:
             {{- include "kvindex.tracingEnv" . | nindent 12 }}
@@ -125,38 +79,21 @@ spec:
           livenessProbe: {grpc: {port: 9003, service: liveness}, timeoutSeconds: 5}
           readinessProbe: {grpc: {port: 9003, service: readiness}, periodSeconds: 2}
           resources: {{ toJson $picker.resources }}
-          securityContext: {allowPrivilegeEscalation: false, readOnlyRootFilesystem: true, capabilities: {drop: [ALL]}}
-      {{- if or $tls $picker.tokenSecretName $picker.clientCertSecretName $picker.tlsSecretName .Values.engines.keySecretName $picker.engineCASecretName }}
+          securityContext: {{ toJson .Values.securityContext }}
+      {{- with include "kvindex.roleSecrets" $role }}
           volumeMounts:
             - {name: secrets, mountPath: /etc/kvindex, readOnly: true}
       volumes:
         - name: secrets
           projected:
             sources:
-              {{- with $tls }}
-              - secret: {name: {{ . }}, items: [{key: ca.crt, path: ca.crt}]}
-              {{- end }}
-              {{- with $picker.tokenSecretName }}
-              - secret: {name: {{ . }}, items: [{key: token, path: token}]}
-              {{- end }}
-              {{- with $picker.clientCertSecretName }}
-              - secret: {name: {{ . }}, items: [{key: tls.crt, path: client.crt}, {key: tls.key, path: client.key}]}
-              {{- end }}
-              {{- with $picker.tlsSecretName }}
-              - secret: {name: {{ . }}, items: [{key: tls.crt, path: tls.crt}, {key: tls.key, path: tls.key}]}
-              {{- end }}
-              {{- with .Values.engines.keySecretName }}
-              - secret: {name: {{ . }}, items: [{key: key, path: engine.key}]}
-              {{- end }}
-              {{- with $picker.engineCASecretName }}
-              - secret: {name: {{ . }}, items: [{key: ca.crt, path: engine-ca.crt}]}
-              {{- end }}
+              {{- trim . | nindent 14 }}
       {{- end }}
 {{- with $pool.selector }}
 ---
 apiVersion: inference.networking.k8s.io/v1
 kind: InferencePool
-metadata: {name: {{ $pool.name }}, namespace: {{ $.Release.Namespace }}}
+metadata: {name: {{ $pool.name }}, namespace: {{ $.Release.Namespace }}, labels: {{ toJson $metadata.labels }}}
 spec:
   selector:
     matchLabels:
@@ -173,7 +110,7 @@ spec:
 ---
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
-metadata: {name: {{ $pool.name }}, namespace: {{ $.Release.Namespace }}}
+metadata: {name: {{ $pool.name }}, namespace: {{ $.Release.Namespace }}, labels: {{ toJson $metadata.labels }}}
 spec:
   parentRefs: {{ toJson . }}
   rules:

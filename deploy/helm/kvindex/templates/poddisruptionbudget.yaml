@@ -1,4 +1,4 @@
-{{- if and .Values.podDisruptionBudget.enabled .Values.cluster.enabled (gt (int .Values.replicaCount) 2) }}
+{{- if and .Values.podDisruptionBudget.enabled .Values.cluster.enabled (gt (int .Values.replicaCount) 2) (not (include "kvindex.isNodeInside" .)) }}
 # Only one pod at a time, because two of three nodes are needed to commit changes.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
@@ -12,17 +12,19 @@ spec:
     matchLabels:
       {{- include "kvindex.selectorLabels" . | nindent 6 }}
 {{- end }}
-{{- if and .Values.podDisruptionBudget.enabled .Values.picker.enabled (gt (int .Values.picker.replicaCount) 1) }}
+{{- range $role := include "kvindex.roles" . | fromJsonArray }}
+{{- if and $.Values.podDisruptionBudget.enabled (gt (int (get $.Values $role).replicaCount) 1) }}
 ---
-# Only one picker at a time, because a gateway cannot route without one.
+# Only one {{ $role }} at a time, because no request is served without one.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  {{- include "kvindex.pickerMetadata" . | nindent 2 }}
+  {{- include "kvindex.roleMetadata" (dict "root" $ "role" $role) | nindent 2 }}
 spec:
   maxUnavailable: 1
   unhealthyPodEvictionPolicy: AlwaysAllow
   selector:
     matchLabels:
-      {{- include "kvindex.pickerLabels" . | nindent 6 }}
+      {{- include (printf "kvindex.%sLabels" $role) $ | nindent 6 }}
+{{- end }}
 {{- end }}

@@ -1,3 +1,4 @@
+{{- if not (include "kvindex.isNodeInside" .) -}}
 # For routers and other clients.
 apiVersion: v1
 kind: Service
@@ -47,9 +48,9 @@ spec:
       port: {{ .Values.metrics.port }}
       targetPort: metrics
     {{- end }}
-{{- if .Values.picker.enabled }}
+{{- if or .Values.router.enabled .Values.picker.enabled }}
 ---
-# Resolves to all ready nodes. Pickers connect to each, and fail over without waiting for Kubernetes.
+# Resolves to all ready nodes. Routers and pickers connect to each, and fail over without waiting for Kubernetes.
 apiVersion: v1
 kind: Service
 metadata:
@@ -83,6 +84,7 @@ spec:
     - name: http
       port: {{ .Values.service.alias.port }}
       targetPort: http
+{{- end }}
 {{- end }}
 {{- define "kvindex.families" -}}
 ipFamilyPolicy: {{ .Values.service.ipFamilyPolicy }}

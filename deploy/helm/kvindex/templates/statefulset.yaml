@@ -1,4 +1,4 @@
-{{- include "kvindex.checkValues" . -}}
+{{- if not (include "kvindex.isNodeInside" .) -}}
 {{- $public := include "kvindex.publicSecret" . -}}
 {{- $peer := include "kvindex.peerSecret" . -}}
 {{- $fullname := include "kvindex.fullname" . -}}
@@ -47,13 +47,7 @@ spec:
       {{- end }}
       terminationGracePeriodSeconds: {{ add .Values.preStopSeconds (int (include "kvindex.drainSeconds" .)) .Values.handOverSeconds }}
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
-        fsGroup: 65532
-        fsGroupChangePolicy: OnRootMismatch
-        seccompProfile:
-          type: RuntimeDefault
+        {{- toYaml .Values.podSecurityContext | nindent 8 }}
       {{- $siblings := dict "labelSelector" (dict "matchLabels" (include "kvindex.selectorLabels" . | fromYaml)) }}
       {{- include "kvindex.placement" (dict "root" . "siblings" $siblings) | nindent 6 }}
       containers:
@@ -120,11 +114,7 @@ spec:
               sleep:
                 seconds: {{ .Values.preStopSeconds }}
           securityContext:
-            allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            privileged: false
-            capabilities:
-              drop: ["ALL"]
+            {{- toYaml .Values.securityContext | nindent 12 }}
           resources:
             {{- toYaml .Values.resources | nindent 12 }}
           volumeMounts:
@@ -220,3 +210,4 @@ spec:
           requests:
             storage: {{ .Values.persistence.size }}
   {{- end }}
+{{- end }}

@@ -1,5 +1,6 @@
 //! Converts answers to protocol messages.
 
+use kvindex_core::DpRank;
 use kvindex_core::engine::GroupKind;
 use kvindex_core::hash::ItemForm;
 use kvindex_core::internal::Namespace;
@@ -459,9 +460,15 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         blocks: stream.blocks as u64,
         accepts_reports: stream.accepts_reports,
         hash_check: hash_check(stream.hash_check).into(),
-        address: listed.definition.rank_address(stream.dp_rank),
-        rank_header: listed.definition.rank_header(stream.dp_rank),
     };
+    let mut ranks = listed.definition.ranks();
+    ranks.extend(listed.streams.iter().map(|stream| stream.dp_rank));
+    let rank = |dp_rank: DpRank| v1::WorkerRank {
+        dp_rank: dp_rank.0,
+        address: listed.definition.rank_address(dp_rank),
+        rank_header: listed.definition.rank_header(dp_rank),
+    };
+    let ranks = ranks.into_iter().map(rank).collect();
     let streams = listed.streams.into_iter().map(stream).collect();
     let without_events = listed.definition.lacks_events();
     let WorkerDefinition {
@@ -471,6 +478,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         https,
         pod_unready,
         pod_terminating,
+        pd_proxy,
         ..
     } = listed.definition;
     v1::Worker {
@@ -516,7 +524,9 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         role: spec.role,
         pd_group: spec.pd_group,
         labels: spec.labels,
+        ranks,
         streams,
+        pd_proxy,
         https,
         drained: listed.drained,
         pod_unready,
@@ -658,6 +668,7 @@ fn engine_kind(kind: EngineKind) -> v1::EngineKind {
     match kind {
         EngineKind::Vllm => v1::EngineKind::Vllm,
         EngineKind::Sglang => v1::EngineKind::Sglang,
+        EngineKind::Other => v1::EngineKind::Other,
         _ => v1::EngineKind::Unspecified,
     }
 }

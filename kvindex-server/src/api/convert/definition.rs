@@ -91,6 +91,7 @@ fn engine_kind(number: i32) -> Choice<EngineKind> {
         Ok(v1::EngineKind::Unspecified) => Choice::Unset,
         Ok(v1::EngineKind::Vllm) => Choice::Known(EngineKind::Vllm),
         Ok(v1::EngineKind::Sglang) => Choice::Known(EngineKind::Sglang),
+        Ok(v1::EngineKind::Other) => Choice::Known(EngineKind::Other),
         Err(_) => Choice::Unknown(number.to_string()),
     }
 }

@@ -1,14 +1,12 @@
-//! `/services` and `/global_view`: lists of workers, in both of Mooncake's formats.
+//! `/services` and `/global_view`: lists of workers.
 
 use kvindex_proto::v1;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
 use crate::api::RequestContext;
-use crate::compat::fold::INSTANCE_LABEL;
-use crate::compat::instances::LORA_LABEL;
+use crate::compat::instances::{LORA_LABEL, instance_name};
 use crate::compat::refusal::Refusal;
-use crate::config::MooncakeJson;
 use kvindex_engines::workers::BLOCK_SIZE_LABEL;
 
 /// Answer of `/services`.
@@ -34,24 +32,8 @@ struct ServiceEntry {
     block_size: u32,
     #[serde(rename = "DPRank")]
     dp_rank: u32,
-    #[serde(flatten)]
-    more: FormatFields,
-}
-
-/// Fields that only one of the formats has.
-#[derive(Debug, Serialize)]
-#[serde(untagged)]
-enum FormatFields {
-    Rfc {
-        #[serde(rename = "AdditionalSalt")]
-        additional_salt: &'static str,
-    },
-    Conductor {
-        #[serde(rename = "CacheGroup")]
-        cache_group: Option<u32>,
-        #[serde(rename = "HashProfile")]
-        hash_profile: Option<ListedHashProfile>,
-    },
+    cache_group: Option<u32>,
+    hash_profile: Option<ListedHashProfile>,
 }
 
 /// Hash profile with which an engine was registered.
@@ -63,30 +45,11 @@ struct ListedHashProfile {
     index_projection: &'static str,
 }
 
-/// Answer of `/global_view`. The documented format also contains all engine hashes, which are not disclosed here.
+/// Answer of `/global_view`.
 #[derive(Debug, Serialize)]
-#[serde(untagged)]
-pub(in crate::compat) enum GlobalView {
-    Rfc {
-        context_count: usize,
-        model_contexts: Vec<ModelContext>,
-        hashmap: [(); 0],
-    },
-    Conductor {
-        context_count: usize,
-        contexts: Vec<ConductorContext>,
-    },
-}
-
-/// A model of one instance.
-#[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(in crate::compat) struct ModelContext {
-    model_name: String,
-    lora_name: String,
-    block_size: u32,
-    additional_salt: &'static str,
-    tenant_id: String,
-    instance_id: String,
+pub(in crate::compat) struct GlobalView {
+    context_count: usize,
+    contexts: Vec<ConductorContext>,
 }
 
 /// A model of one tenant, with its instances.
@@ -106,15 +69,6 @@ fn label(worker: &v1::Worker, name: &str) -> String {
     worker.labels.get(name).cloned().unwrap_or_default()
 }
 
-/// Returns the name of a worker's instance. A worker that was registered natively has its id as the name.
-fn instance(worker: &v1::Worker) -> String {
-    worker
-        .labels
-        .get(INSTANCE_LABEL)
-        .unwrap_or(&worker.worker_id)
-        .clone()
-}
-
 /// Returns the registered block size, or 0 if there is none.
 fn block_size(worker: &v1::Worker) -> u32 {
     label(worker, BLOCK_SIZE_LABEL).parse().unwrap_or(0)
@@ -131,10 +85,7 @@ fn profile(worker: &v1::Worker) -> Option<ListedHashProfile> {
 }
 
 /// Lists the ranks of all workers that the caller may see.
-pub(in crate::compat) async fn services(
-    ctx: &RequestContext,
-    form: MooncakeJson,
-) -> Result<ServicesAnswer, Refusal> {
+pub(in crate::compat) async fn services(ctx: &RequestContext) -> Result<ServicesAnswer, Refusal> {
     let workers = ctx.workers(v1::ListWorkersRequest::default()).await?;
     let mut services = Vec::new();
     for worker in &workers {
@@ -150,18 +101,11 @@ pub(in crate::compat) async fn services(
                 model_name: worker.model.clone(),
                 lora_name: label(worker, LORA_LABEL),
                 tenant_id: worker.tenant.clone(),
-                instance_id: instance(worker),
+                instance_id: instance_name(worker).to_owned(),
                 block_size: block_size(worker),
                 dp_rank: stream.dp_rank,
-                more: match form {
-                    MooncakeJson::Rfc => FormatFields::Rfc {
-                        additional_salt: "",
-                    },
-                    MooncakeJson::Conductor => FormatFields::Conductor {
-                        cache_group: None,
-                        hash_profile: profile(worker),
-                    },
-                },
+                cache_group: None,
+                hash_profile: profile(worker),
             });
         }
     }
@@ -172,44 +116,13 @@ pub(in crate::compat) async fn services(
 }
 
 /// Lists the models of all tenants that the caller may see.
-pub(in crate::compat) async fn global_view(
-    ctx: &RequestContext,
-    form: MooncakeJson,
-) -> Result<GlobalView, Refusal> {
+pub(in crate::compat) async fn global_view(ctx: &RequestContext) -> Result<GlobalView, Refusal> {
     let workers = ctx.workers(v1::ListWorkersRequest::default()).await?;
-    Ok(match form {
-        MooncakeJson::Rfc => {
-            let model_contexts = model_contexts(&workers);
-            GlobalView::Rfc {
-                context_count: model_contexts.len(),
-                model_contexts,
-                hashmap: [],
-            }
-        }
-        MooncakeJson::Conductor => {
-            let contexts = contexts(&workers);
-            GlobalView::Conductor {
-                context_count: contexts.len(),
-                contexts,
-            }
-        }
+    let contexts = contexts(&workers);
+    Ok(GlobalView {
+        context_count: contexts.len(),
+        contexts,
     })
-}
-
-fn model_contexts(workers: &[v1::Worker]) -> Vec<ModelContext> {
-    let of = |worker: &v1::Worker| ModelContext {
-        model_name: worker.model.clone(),
-        lora_name: label(worker, LORA_LABEL),
-        block_size: block_size(worker),
-        additional_salt: "",
-        tenant_id: worker.tenant.clone(),
-        instance_id: instance(worker),
-    };
-    // The ranks of one instance give equal entries.
-    let mut contexts: Vec<_> = workers.iter().map(of).collect();
-    contexts.sort();
-    contexts.dedup();
-    contexts
 }
 
 fn contexts(workers: &[v1::Worker]) -> Vec<ConductorContext> {
@@ -233,7 +146,10 @@ fn contexts(workers: &[v1::Worker]) -> Vec<ConductorContext> {
             .iter()
             .map(|stream| stream.blocks)
             .sum::<u64>();
-        let ranks = context.instances.entry(instance(worker)).or_default();
+        let ranks = context
+            .instances
+            .entry(instance_name(worker).to_owned())
+            .or_default();
         ranks.extend(worker.streams.iter().map(|stream| stream.dp_rank));
         ranks.sort_unstable();
     }

@@ -1,10 +1,8 @@
-//! API of Mooncake's indexer, with the JSON format of its documents, and the JSON and MessagePack formats of its
-//! conductor. Sources and deliberate differences: docs/dialects.md.
+//! API of Mooncake's conductor, in JSON and MessagePack. Sources and deliberate differences: docs/dialects.md.
 
-pub(super) mod conductor;
+pub(super) mod answer;
 pub(super) mod listing;
 pub(super) mod rank;
-pub(super) mod rfc;
 
 use kvindex_proto::v1;
 use serde::Deserialize;
@@ -13,11 +11,11 @@ use super::body::{DialectBody, Numbers, in_range, non_empty};
 use super::fold::{Instances, fold, has_other_block_size, instance};
 use super::native_query::QueryResult;
 use super::refusal::Refusal;
-use super::wire::{QueryBy, WireFormat};
+use super::wire::QueryBy;
 use crate::api::{CallKind, CallSpec, DialectCall, RequestContext};
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 
-/// Routes, for all formats.
+/// Routes.
 pub(super) const ROUTES: [DialectCall; 6] = [
     DialectCall::new(
         "POST",
@@ -56,10 +54,9 @@ struct MooncakeQueryBody {
     model: String,
     block_size: u32,
     #[serde(default)]
-    tenant_id: OptionalName,
+    tenant_id: String,
     #[serde(default)]
-    lora_name: OptionalName,
-    lora_id: Option<i64>,
+    lora_name: String,
     cache_salt: Option<String>,
     instance_id: Option<String>,
     token_ids: Option<Numbers<u32>>,
@@ -67,53 +64,24 @@ struct MooncakeQueryBody {
     block_hash: Option<Numbers<u64>>,
 }
 
-/// Empty if the field is missing, `None` if it is null.
-#[derive(Deserialize)]
-#[serde(transparent)]
-struct OptionalName(Option<String>);
-
-impl Default for OptionalName {
-    fn default() -> Self {
-        Self(Some(String::new()))
-    }
-}
-
-impl OptionalName {
-    /// Returns the name in `field`; empty for none. The conductor refuses null.
-    fn get(&self, field: &str, wire: WireFormat) -> Result<&str, Refusal> {
-        let name = self.0.as_deref().or((!wire.is_conductor()).then_some(""));
-        name.ok_or_else(|| {
-            Refusal::of_field(field, "invalid_type", "must be a string; omit it for none")
-        })
-    }
-}
-
 impl MooncakeQueryBody {
-    /// Refuses the fields that this format or this call does not have.
-    fn check_fields(&self, wire: WireFormat, by: QueryBy) -> Result<(), Refusal> {
+    /// Refuses the fields that only the other call has.
+    fn check_fields(&self, by: QueryBy) -> Result<(), Refusal> {
         let by_hashes = by == QueryBy::Hashes;
         let foreign = [
-            ("lora_id", self.lora_id.is_some()),
             ("token_ids", by_hashes && self.token_ids.is_some()),
             ("cache_salt", by_hashes && self.cache_salt.is_some()),
             ("seq_hashes", !by_hashes && self.seq_hashes.is_some()),
             ("block_hash", !by_hashes && self.block_hash.is_some()),
         ];
-        if let Some((name, _)) = foreign
-            .into_iter()
-            .find(|(_, is_set)| *is_set && wire.is_conductor())
-        {
+        if let Some((name, _)) = foreign.into_iter().find(|(_, is_set)| *is_set) {
             return Err(Refusal::unknown_field(name));
-        }
-        if self.lora_id.is_some_and(|id| id >= 0) {
-            let message = "LoRA adapters are identified by name; set lora_name";
-            return Err(Refusal::of_field("lora_id", "unsupported", message));
         }
         Ok(())
     }
 }
 
-/// A query, with the fields that all formats share.
+/// A query.
 #[derive(Debug)]
 pub(super) struct MooncakeQuery {
     pub(super) prompt: v1::Prompt,
@@ -126,15 +94,13 @@ pub(super) struct MooncakeQuery {
 pub(super) struct MooncakeResult {
     pub(super) found: QueryResult,
     pub(super) instances: Instances,
-    /// The only instance to return, if the request names one.
-    pub(super) instance_filter: Option<String>,
 }
 
 impl MooncakeQuery {
     /// Reads a query by token ids or by rolling sequence hashes, which are the same as kvindex's.
     pub(super) fn read(body: DialectBody<'_>, by: QueryBy) -> Result<Self, Refusal> {
         let query: MooncakeQueryBody = body.parse()?;
-        query.check_fields(body.wire, by)?;
+        query.check_fields(by)?;
         let content = if by == QueryBy::Hashes {
             let hashes = query
                 .seq_hashes
@@ -150,11 +116,10 @@ impl MooncakeQuery {
                 .ok_or_else(|| Refusal::missing("token_ids"))?
                 .into_prompt(body.limits)?
         };
-        let lora_name = query.lora_name.get("lora_name", body.wire)?;
         let prompt = v1::Prompt {
             model: non_empty("model", &query.model)?.into(),
-            tenant: query.tenant_id.get("tenant_id", body.wire)?.into(),
-            lora_name: (!lora_name.is_empty()).then(|| lora_name.into()),
+            tenant: query.tenant_id,
+            lora_name: Some(query.lora_name).filter(|name| !name.is_empty()),
             cache_salt: query.cache_salt,
             block_size: in_range("block_size", query.block_size, 1..=MAX_BLOCK_SIZE)?,
             ..content
@@ -178,10 +143,6 @@ impl MooncakeQuery {
                     .is_none_or(|instance_filter| instance_filter == instance(worker))
         });
         let instances = fold(&found.workers);
-        Ok(MooncakeResult {
-            found,
-            instances,
-            instance_filter,
-        })
+        Ok(MooncakeResult { found, instances })
     }
 }

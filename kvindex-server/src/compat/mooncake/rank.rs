@@ -1,17 +1,15 @@
-//! Registers and unregisters ranks. Mooncake's formats differ only in the required fields.
+//! Registers and unregisters ranks.
 
 use axum::http::StatusCode;
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_DP_RANKS};
 use kvindex_proto::v1;
 use serde::{Deserialize, Serialize};
 
-use super::OptionalName;
 use crate::access::Right;
 use crate::api::RequestContext;
 use crate::compat::body::{in_range, non_empty};
 use crate::compat::instances::{RankRegistration, engine_of, worker_id};
 use crate::compat::refusal::Refusal;
-use crate::compat::wire::WireFormat;
 
 #[derive(Deserialize)]
 pub(in crate::compat) struct MooncakeRegisterBody {
@@ -21,12 +19,11 @@ pub(in crate::compat) struct MooncakeRegisterBody {
     endpoint: String,
     replay_endpoint: Option<String>,
     #[serde(default)]
-    tenant_id: OptionalName,
+    tenant_id: String,
     #[serde(default)]
-    lora_name: OptionalName,
+    lora_name: String,
     dp_rank: Option<u32>,
-    block_size: Option<u32>,
-    additionalsalt: Option<String>,
+    block_size: u32,
     cache_group: Option<i64>,
     hash_profile: Option<HashProfileBody>,
 }
@@ -43,7 +40,7 @@ struct HashProfileBody {
 pub(in crate::compat) struct MooncakeUnregisterBody {
     instance_id: String,
     #[serde(default)]
-    tenant_id: OptionalName,
+    tenant_id: String,
     dp_rank: Option<u32>,
 }
 
@@ -65,33 +62,31 @@ pub(in crate::compat) struct UnregisterAnswer {
 pub(in crate::compat) async fn register(
     ctx: &RequestContext,
     body: MooncakeRegisterBody,
-    wire: WireFormat,
 ) -> Result<RegisterAnswer, Refusal> {
-    body.check_fields(wire)?;
+    if body.cache_group.is_some_and(|group| group != 0) {
+        let message = "must be 0 or null: groups are read from the events";
+        return Err(Refusal::of_field("cache_group", "unsupported", message));
+    }
     let engine = engine_of(&body.r#type)?;
     let rank = RankRegistration {
         instance: non_empty("instance_id", &body.instance_id)?,
-        tenant: body.tenant_id.get("tenant_id", wire)?,
+        tenant: &body.tenant_id,
         rank: rank(body.dp_rank)?,
         model: non_empty("modelname", &body.modelname)?,
         engine,
         endpoint: non_empty("endpoint", &body.endpoint)?,
         replay_endpoint: body.replay_endpoint.as_deref().unwrap_or_default(),
-        block_size: body
-            .block_size
-            .map(|size| in_range("block_size", size, 1..=MAX_BLOCK_SIZE))
-            .transpose()?,
-        lora: body.lora_name.get("lora_name", wire)?,
+        block_size: Some(in_range("block_size", body.block_size, 1..=MAX_BLOCK_SIZE)?),
+        lora: &body.lora_name,
         hash_profile: match body.hash_profile.map(hash_profile).transpose()? {
             Some(profile) if engine == v1::EngineKind::Vllm => Some(profile),
             _ => None,
         },
+        replace: false,
     };
-    if wire.is_conductor() {
-        check_endpoint_unused(ctx, &rank)?;
-    }
+    check_endpoint_unused(ctx, &rank)?;
     let instance_id = rank.instance.to_owned();
-    // Registering the same rank again is no error. Another definition is an error in both formats.
+    // Registering the same rank again is no error. Another definition is one.
     ctx.register(rank).await.map_err(|refusal| {
         if refusal.is_conflict() {
             Refusal {
@@ -112,11 +107,10 @@ pub(in crate::compat) async fn register(
 pub(in crate::compat) async fn unregister(
     ctx: &RequestContext,
     body: MooncakeUnregisterBody,
-    wire: WireFormat,
 ) -> Result<UnregisterAnswer, Refusal> {
     let instance = non_empty("instance_id", &body.instance_id)?;
     let rank = rank(body.dp_rank)?;
-    let tenant = ctx.tenant(Right::Admin, body.tenant_id.get("tenant_id", wire)?)?;
+    let tenant = ctx.tenant(Right::Admin, &body.tenant_id)?;
     let name = format!("{instance}|{tenant}|{rank}");
     if !ctx.unregister(&tenant, instance, rank).await? {
         return Err(Refusal::not_found(format!("service not found: {name}")));
@@ -125,30 +119,6 @@ pub(in crate::compat) async fn unregister(
         status: "unregistered successfully",
         removed_instances: vec![name],
     })
-}
-
-impl MooncakeRegisterBody {
-    fn check_fields(&self, wire: WireFormat) -> Result<(), Refusal> {
-        if wire.is_conductor() && self.block_size.is_none() {
-            return Err(Refusal::missing("block_size"));
-        }
-        if wire.is_conductor() && self.additionalsalt.is_some() {
-            return Err(Refusal::unknown_field("additionalsalt"));
-        }
-        if self
-            .additionalsalt
-            .as_ref()
-            .is_some_and(|salt| !salt.is_empty())
-        {
-            let message = "is not supported; register another model name or tenant instead";
-            return Err(Refusal::of_field("additionalsalt", "unsupported", message));
-        }
-        if self.cache_group.is_some_and(|group| group != 0) {
-            let message = "must be 0 or null: groups are read from the events";
-            return Err(Refusal::of_field("cache_group", "unsupported", message));
-        }
-        Ok(())
-    }
 }
 
 fn rank(number: Option<u32>) -> Result<u32, Refusal> {

@@ -291,11 +291,7 @@ async fn tokenize_calls_of_one_tenant_leave_some_for_another() {
     }
     while calls.join_next().await.unwrap().unwrap() != tonic::Code::ResourceExhausted {}
     let of_b = query(channel, "b").tokenize(text()).await.unwrap_err();
-    assert!(
-        of_b.message()
-            .contains("no worker of this model has an HTTP address"),
-        "{of_b}"
-    );
+    assert!(of_b.message().contains("with an HTTP address"), "{of_b}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -1,14 +1,37 @@
-//! The conductor's format in JSON and MessagePack: cumulative counts, and errors with their location.
+//! API of Mooncake's conductor in JSON and MessagePack, based on its source, with blocks from ZeroMQ events.
 
-use kvindex_server::config::MooncakeJson;
+use kvindex_core::SequenceHash;
+use kvindex_core::hash::BlockHasher;
 use kvindex_testkit::engine::{Event, EventSocket};
 use kvindex_testkit_node::TestNode;
 use serde_json::{Value, json};
 
-use super::{query, registered, registration};
-use crate::compat_rig::{Dialects, keys, msgpack, server, wait_for_answer};
+use crate::compat_rig::{Dialects, keys, msgpack, server, server_with, wait_for_answer};
 
 const MSGPACK: &str = "application/msgpack";
+
+fn registration(engine: &EventSocket, instance: &str, rank: u32, block_size: u32) -> Value {
+    json!({"endpoint": engine.endpoint(), "type": "vLLM", "modelname": "llama", "instance_id": instance,
+        "block_size": block_size, "dp_rank": rank})
+}
+
+/// Registers a new rank and waits until the node has subscribed to it.
+async fn registered(server: &TestNode, engine: &EventSocket, body: &Value) {
+    let (status, answer) = server.post("/register", body).await;
+    let instance = &body["instance_id"];
+    assert_eq!(
+        (status, answer),
+        (
+            200,
+            json!({"status": "registered successfully", "instance_id": instance})
+        )
+    );
+    engine.wait_for_subscriber().await;
+}
+
+fn query(tokens: &[u32], block_size: u32) -> Value {
+    json!({"model": "llama", "token_ids": tokens, "block_size": block_size})
+}
 
 /// Returns a registration with the fields that the conductor requires.
 fn conducted(engine: &EventSocket, instance: &str, rank: u32, block_size: u32) -> Value {
@@ -21,7 +44,7 @@ fn conducted(engine: &EventSocket, instance: &str, rank: u32, block_size: u32) -
 /// Starts a server with blocks of 16 tokens, as in the conductor's own test: two on the GPU, one on the CPU, one on
 /// disk.
 async fn conducted_server() -> (TestNode, Vec<EventSocket>, Vec<u32>) {
-    let server = server(Dialects::Mooncake(MooncakeJson::Conductor)).await;
+    let server = server(Dialects::Mooncake).await;
     let engines = vec![EventSocket::start(), EventSocket::start().with_rank(1)];
     for rank in 0..2 {
         let engine = &engines[rank as usize];
@@ -111,7 +134,7 @@ async fn conductor_counts_cumulatively_in_json_and_msgpack() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conductor_accepts_the_proxys_calls_in_msgpack() {
-    let server = server(Dialects::Mooncake(MooncakeJson::Conductor)).await;
+    let server = server(Dialects::Mooncake).await;
     let engine = EventSocket::start();
     let post = async |path: &'static str, body: Value| {
         let reply = server
@@ -201,7 +224,7 @@ async fn conductor_accepts_the_proxys_calls_in_msgpack() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn conductor_rejects_invalid_requests_with_reason_and_field() {
-    let server = server(Dialects::Mooncake(MooncakeJson::Conductor)).await;
+    let server = server(Dialects::Mooncake).await;
     let engine = EventSocket::start();
     let with = |name: &str, value: Value| {
         let mut body = conducted(&engine, "a", 0, 16);
@@ -356,5 +379,91 @@ async fn conductor_rejects_invalid_requests_with_reason_and_field() {
         (reply.status, &answer["field"]),
         (400, &json!("token_ids")),
         "{answer}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn query_by_hash_takes_rolling_hashes() {
+    let (server, _engines, tokens) = conducted_server().await;
+    let mut hasher = BlockHasher::new();
+    let mut parent = None;
+    let mut hashes = Vec::new();
+    for block in tokens.chunks_exact(16) {
+        let hash = SequenceHash::chain(parent, hasher.local(block, &[]));
+        parent = Some(hash);
+        hashes.push(hash.0);
+    }
+    for name in ["seq_hashes", "block_hash"] {
+        let by_hash = json!({"model": "llama", "block_size": 16, name: hashes});
+        wait_for_answer(&server, "/query_by_hash", &by_hash, &conducted_answer()).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_the_same_adapter_and_salt_match() {
+    let server = server(Dialects::Mooncake).await;
+    let engine = EventSocket::start();
+    registered(&server, &engine, &registration(&engine, "a", 0, 2)).await;
+    engine.publish(&[Event::stored(&[1], &[1, 2]).with_adapter("fr")]);
+    let answer = |tokens: u64| {
+        json!({"instances": {"a": {"longest_matched": tokens, "gpu": tokens, "dp": {"0": tokens}, "cpu": tokens,
+            "disk": tokens, "rank_matches": {"0": {"gpu": tokens, "cpu": tokens, "disk": tokens}}}}})
+    };
+    let mut question = query(&[1, 2], 2);
+    question["lora_name"] = "fr".into();
+    wait_for_answer(&server, "/query", &question, &answer(2)).await;
+    question["cache_salt"] = "pepper".into();
+    wait_for_answer(&server, "/query", &question, &answer(0)).await;
+    wait_for_answer(&server, "/query", &query(&[1, 2], 2), &answer(0)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dialects_cannot_unregister_native_workers() {
+    let mut server = server(Dialects::Both).await;
+    // A native worker whose name looks like rank 0 of an instance is not treated as one.
+    server.register("default/7/0").await;
+    let mooncakes = json!({"instance_id": "7", "dp_rank": 0});
+    let (status, answer) = server.post("/unregister", &mooncakes).await;
+    assert_eq!(
+        (status, &answer["error"]),
+        (404, &json!("service not found: 7|default|0"))
+    );
+    let dynamos = json!({"instance_id": 7, "model_name": "llama"});
+    assert_eq!(server.post("/unregister", &dynamos).await.0, 404);
+    let (_, listed) = server.http("GET", "/v1/workers", "").await;
+    assert!(listed.contains("default/7/0"), "{listed}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn dialects_are_off_by_default_and_have_limits() {
+    let off = TestNode::start().await;
+    for path in ["/query", "/query_by_hash", "/register", "/unregister"] {
+        assert_eq!(off.http("POST", path, "{}").await.0, 404, "{path}");
+    }
+    for path in ["/services", "/global_view", "/workers", "/health"] {
+        assert_eq!(off.http("GET", path, "").await.0, 404, "{path}");
+    }
+    let small = server_with(Dialects::Mooncake, |config| {
+        config.limits.body_bytes = 4096;
+        config.limits.prompt_tokens = 8;
+    })
+    .await;
+    let (status, answer) = small.post("/query", &query(&[1; 9], 2)).await;
+    assert_eq!(
+        (
+            status,
+            answer["error"].as_str().unwrap().contains("the limit is 8")
+        ),
+        (413, true),
+        "{answer}"
+    );
+    let (status, answer) = small.post("/query", &query(&[1; 4096], 2)).await;
+    assert_eq!(status, 413, "{answer}");
+    // Each call has its own metric label.
+    let (_, metrics) = small.http("GET", "/metrics", "").await;
+    let line = r#"kvindex_api_calls_total{method="mooncake_query",transport="http",code="resource_exhausted"} 2"#;
+    assert!(
+        metrics.lines().any(|l| l == line),
+        "{line} not in\n{metrics}"
     );
 }

@@ -30,6 +30,10 @@ spec:
         - podSelector: {}
       ports:
         - {port: http, protocol: TCP}
+    - from:
+        - podSelector: {matchLabels: {"app.kubernetes.io/instance":"kvindex","app.kubernetes.io/name":"kvindex-router"}}
+      ports:
+        - {port: http, protocol: TCP}
   egress:
     # DNS at any address, because node-local DNS caches are not pods.
     - ports:
@@ -44,18 +48,60 @@ spec:
         - {port: peers, protocol: TCP}
         # For commands that are run in a pod and name another node.
         - {port: http, protocol: TCP}
-    # Engines: events, replay and tokenizer.
+    # Engines: events, replay and their API.
     - to:
         - podSelector: {}
       ports:
-        - {port: 5557, endPort: 5572, protocol: TCP}
-        - {port: 6557, endPort: 6572, protocol: TCP}
+        - {port: 5557, endPort: 5620, protocol: TCP}
+        - {port: 6557, endPort: 6620, protocol: TCP}
         - {port: 8000, endPort: 8000, protocol: TCP}
+        - {port: 30000, endPort: 30000, protocol: TCP}
         - {port: 8998, endPort: 8998, protocol: TCP}
+        - {port: 9003, endPort: 9003, protocol: TCP}
+        - {port: 8000, protocol: TCP}
     # The API server, which no pod selector matches.
     - ports:
         - {port: 443, protocol: TCP}
         - {port: 6443, protocol: TCP}
+---
+# Source: kvindex/templates/networkpolicy.yaml
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata:
+  name: kvindex-router
+  namespace: ai-inference
+  labels:
+    app.kubernetes.io/name: kvindex-router
+    app.kubernetes.io/instance: kvindex
+spec:
+  podSelector:
+    matchLabels:
+      app.kubernetes.io/name: kvindex-router
+      app.kubernetes.io/instance: kvindex
+  policyTypes: ["Ingress", "Egress"]
+  ingress:
+    - ports:
+        - {port: http, protocol: TCP}
+      from:
+        - podSelector: {}
+  egress:
+    # DNS at any address, because node-local DNS caches are not pods.
+    - ports:
+        - {port: 53, protocol: UDP}
+        - {port: 53, protocol: TCP}
+    # The index. Routers connect to the pods, so this is not service.port.
+    - to:
+        - podSelector:
+            matchLabels:
+              app.kubernetes.io/instance: kvindex
+              app.kubernetes.io/name: kvindex
+      ports:
+        - {port: 9590, protocol: TCP}
+    # Engines and their proxies.
+    - to:
+        - podSelector: {}
+      ports:
+        - {port: 8000, protocol: TCP}
 ---
 # Source: kvindex/templates/poddisruptionbudget.yaml
 # Only one pod at a time, because two of three nodes are needed to commit changes.
@@ -77,6 +123,24 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: kvindex
+      app.kubernetes.io/instance: kvindex
+---
+# Source: kvindex/templates/poddisruptionbudget.yaml
+# Only one router at a time, because no request is served without one.
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata:
+  name: kvindex-router
+  namespace: ai-inference
+  labels:
+    app.kubernetes.io/name: kvindex-router
+    app.kubernetes.io/instance: kvindex
+spec:
+  maxUnavailable: 1
+  unhealthyPodEvictionPolicy: AlwaysAllow
+  selector:
+    matchLabels:
+      app.kubernetes.io/name: kvindex-router
       app.kubernetes.io/instance: kvindex
 
 ---
@@ -116,8 +180,7 @@ data:
     size = 3
     
     [discovery]
-    pod_selector = "openfuyao.com/engine in (vllm,sglang),openfuyao.com/pdRole in (prefill,decode)"
-    replay_port = "zmq-replay"
+    pod_selector = "app=vllm"
     source = "kubernetes"
     
     [server]
@@ -167,6 +230,45 @@ subjects:
     name: kvindex
     namespace: ai-inference
 
+---
+# Source: kvindex/templates/router.yaml
+# For the clients of the engines.
+apiVersion: v1
+kind: Service
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-router
+  name: kvindex-router
+  namespace: ai-inference
+spec:
+  type: ClusterIP
+  ipFamilyPolicy: PreferDualStack
+  selector:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-router
+  ports:
+    - {name: http, port: 8080, targetPort: http}
+---
+# Source: kvindex/templates/router.yaml
+# For Prometheus. A Service of its own, so that a load balancer in front of the router does not publish these ports.
+apiVersion: v1
+kind: Service
+metadata:
+  name: kvindex-admin-router
+  namespace: ai-inference
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-router
+    app.kubernetes.io/component: admin
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-router
+  ports:
+    - {name: http-admin, port: 8081, targetPort: admin}
 ---
 # Source: kvindex/templates/services.yaml
 # For routers and other clients.
@@ -222,6 +324,101 @@ spec:
       port: 9591
       targetPort: peers
 ---
+# Source: kvindex/templates/services.yaml
+# Resolves to all ready nodes. Routers and pickers connect to each, and fail over without waiting for Kubernetes.
+apiVersion: v1
+kind: Service
+metadata:
+  name: kvindex-nodes
+  namespace: ai-inference
+  labels:
+    helm.sh/chart: kvindex-0.1.0
+    app.kubernetes.io/version: "0.1.0"
+    app.kubernetes.io/managed-by: Helm
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+spec:
+  clusterIP: None
+  ipFamilyPolicy: PreferDualStack
+  selector:
+    app.kubernetes.io/name: kvindex
+    app.kubernetes.io/instance: kvindex
+  ports:
+    - name: http
+      port: 9590
+      targetPort: http
+---
+# Source: kvindex/templates/router.yaml
+apiVersion: apps/v1
+kind: Deployment
+metadata:
+  labels:
+    app.kubernetes.io/instance: kvindex
+    app.kubernetes.io/name: kvindex-router
+  name: kvindex-router
+  namespace: ai-inference
+spec:
+  replicas: 2
+  selector:
+    matchLabels:
+      app.kubernetes.io/instance: kvindex
+      app.kubernetes.io/name: kvindex-router
+  template:
+    metadata:
+      labels:
+        app.kubernetes.io/instance: kvindex
+        app.kubernetes.io/name: kvindex-router
+    spec:
+      serviceAccountName: kvindex
+      # Only the discovery of a node inside uses the API server.
+      automountServiceAccountToken: false
+      terminationGracePeriodSeconds: 610
+      enableServiceLinks: false
+      securityContext: {"fsGroup":65532,"fsGroupChangePolicy":"OnRootMismatch","runAsGroup":65532,"runAsNonRoot":true,"runAsUser":65532,"seccompProfile":{"type":"RuntimeDefault"}}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+          - podAffinityTerm:
+              labelSelector:
+                matchLabels:
+                  app.kubernetes.io/instance: kvindex
+                  app.kubernetes.io/name: kvindex-router
+              matchLabelKeys:
+              - pod-template-hash
+              topologyKey: kubernetes.io/hostname
+            weight: 100
+      topologySpreadConstraints:
+        - maxSkew: 1
+          topologyKey: topology.kubernetes.io/zone
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector:
+            matchLabels:
+              app.kubernetes.io/instance: kvindex
+              app.kubernetes.io/name: kvindex-router
+          matchLabelKeys:
+          - pod-template-hash
+      containers:
+        - name: router
+          image: "registry.example/kvindex:0.1.0"
+          imagePullPolicy: IfNotPresent
+          args:
+            - router
+            - --listen=[::]:8080
+            - --admin-listen=[::]:8081
+            - --drain-delay=5s
+            - --drain=600s
+            - --output=json
+            - --server=http://kvindex-nodes.ai-inference.svc:9590
+          ports:
+            - {name: http, containerPort: 8080}
+            - {name: admin, containerPort: 8081}
+          livenessProbe: {httpGet: {path: /healthz, port: admin}, timeoutSeconds: 5, failureThreshold: 6}
+          # A router is ready while it has an engine.
+          readinessProbe: {httpGet: {path: /readyz, port: admin}, periodSeconds: 2, timeoutSeconds: 2}
+          resources: {"limits":{"memory":"2Gi"},"requests":{"cpu":"250m","memory":"512Mi"}}
+          securityContext: {"allowPrivilegeEscalation":false,"capabilities":{"drop":["ALL"]},"privileged":false,"readOnlyRootFilesystem":true}
+
+---
 # Source: kvindex/templates/statefulset.yaml
 apiVersion: apps/v1
 kind: StatefulSet
@@ -265,11 +462,11 @@ spec:
       enableServiceLinks: false
       terminationGracePeriodSeconds: 45
       securityContext:
-        runAsNonRoot: true
-        runAsUser: 65532
-        runAsGroup: 65532
         fsGroup: 65532
         fsGroupChangePolicy: OnRootMismatch
+        runAsGroup: 65532
+        runAsNonRoot: true
+        runAsUser: 65532
         seccompProfile:
           type: RuntimeDefault
       
@@ -341,10 +538,11 @@ spec:
                 seconds: 5
           securityContext:
             allowPrivilegeEscalation: false
-            readOnlyRootFilesystem: true
-            privileged: false
             capabilities:
-              drop: ["ALL"]
+              drop:
+              - ALL
+            privileged: false
+            readOnlyRootFilesystem: true
           resources:
             limits:
               memory: 4Gi

@@ -64,7 +64,7 @@ impl ConductorInstanceMatch {
 }
 
 /// Converts the result of a query into an answer.
-pub(in crate::compat) fn answer(result: MooncakeResult) -> ConductorAnswer {
+pub(in crate::compat) fn of(result: MooncakeResult) -> ConductorAnswer {
     let instances = result
         .instances
         .into_iter()

@@ -1,0 +1,83 @@
+//! Keeps a worker from following the events of another engine on the same machine.
+//!
+//! An engine in a container tells the port that it has inside. For example, two containers on 10.0.0.5 both tell
+//! `tcp://*:5557`, and the machine maps that port to 5557 for one and to 5558 for the other. Nothing shows which is
+//! which, and the wrong stream would give wrong matches. So neither worker gets the stream until its endpoint is stated.
+
+use std::collections::HashMap;
+
+use super::{EngineField, StreamSource, UnseenRank, WorkerDefinition};
+
+/// The engines that tell an event endpoint, or have it in their definition.
+#[derive(Debug, Default)]
+pub struct EndpointUsers(HashMap<String, Vec<EngineAtEndpoint>>);
+
+#[derive(Debug)]
+struct EngineAtEndpoint {
+    worker: kvindex_core::WorkerId,
+    tenant: String,
+    address: String,
+    topic: String,
+}
+
+impl EndpointUsers {
+    /// Adds a worker's streams, withheld or not. O(ranks).
+    pub fn add(&mut self, worker: &WorkerDefinition) {
+        let Some(address) = &worker.spec.address else {
+            return;
+        };
+        for stream in worker.streams.iter().chain(worker.withheld_streams()) {
+            let users = self.0.entry(stream.endpoint.clone()).or_default();
+            users.push(EngineAtEndpoint {
+                worker: worker.spec.id.clone(),
+                tenant: worker.spec.tenant.clone(),
+                address: address.clone(),
+                topic: stream.topic.clone(),
+            });
+        }
+    }
+
+    /// Returns the worker without the told streams that another engine of its tenant uses too, and with those that no
+    /// other engine uses any longer. Stated streams always stay. O(ranks).
+    #[must_use]
+    pub fn without_shared_streams(&self, mut worker: WorkerDefinition) -> WorkerDefinition {
+        if !worker.from_engine.contains(&EngineField::Streams) {
+            return worker;
+        }
+        let mut told = std::mem::take(&mut worker.streams);
+        told.extend(worker.withheld_streams().cloned());
+        told.sort_by_key(|stream| stream.dp_rank);
+        worker.unseen_ranks.retain(|rank| rank.withheld.is_none());
+        for stream in told {
+            if self.is_shared(&worker, &stream) {
+                worker.unseen_ranks.push(UnseenRank {
+                    dp_rank: stream.dp_rank,
+                    withheld: Some(stream),
+                });
+            } else {
+                worker.streams.push(stream);
+            }
+        }
+        worker.unseen_ranks.sort_by_key(|rank| rank.dp_rank);
+        worker
+    }
+
+    fn is_shared(&self, worker: &WorkerDefinition, stream: &StreamSource) -> bool {
+        let spec = &worker.spec;
+        let mut users = self.0.get(&stream.endpoint).into_iter().flatten();
+        users.any(|other| {
+            let is_other_engine =
+                other.worker != spec.id && Some(&other.address) != spec.address.as_ref();
+            // A subscription receives every topic that begins with its own.
+            is_other_engine && other.tenant == spec.tenant && other.topic.starts_with(&stream.topic)
+        })
+    }
+}
+
+impl WorkerDefinition {
+    /// Returns the streams that the engine has told, and that may be those of another engine.
+    pub fn withheld_streams(&self) -> impl Iterator<Item = &StreamSource> {
+        let ranks = self.unseen_ranks.iter();
+        ranks.filter_map(|rank| rank.withheld.as_ref())
+    }
+}

@@ -1,0 +1,85 @@
+//! Finds the proxies of InferNex's prefill-decode groups. Its decode pods have no sidecar: each group has one more pod,
+//! which calls both engines of a pair.
+
+use std::collections::BTreeMap;
+
+use super::engine_pod::{host, usable_ip};
+use super::objects::Pod;
+use super::verdict::Verdict;
+use crate::config::DiscoveryConfig;
+
+/// InferNex's label for a pod's role, and its value for a proxy.
+pub(crate) const ROLE_LABEL: &str = "openfuyao.com/pdRole";
+pub(crate) const PROXY_ROLE: &str = "leader";
+/// The name and the default number of the proxy's port.
+const PORT_NAME: &str = "proxy-port";
+const DEFAULT_PORT: u16 = 8000;
+
+/// The pods that belong together. InferNex's label for the group is optional, so the model's label counts too.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct GroupKey<'a> {
+    namespace: &'a str,
+    model: Option<&'a str>,
+    group: Option<&'a str>,
+}
+
+impl<'a> GroupKey<'a> {
+    fn of(pod: &'a Pod, config: &DiscoveryConfig) -> Self {
+        Self {
+            namespace: &pod.name.namespace,
+            model: pod.label(&config.labels.model),
+            group: pod.label(&config.labels.group),
+        }
+    }
+}
+
+/// The `host:port` of each group's proxy.
+#[derive(Debug)]
+pub(super) struct Proxies<'a>(BTreeMap<GroupKey<'a>, String>);
+
+impl<'a> Proxies<'a> {
+    /// Keeps the oldest ready proxy of each group. A newer one may still be starting, because a proxy has no readiness
+    /// probe.
+    pub(super) fn new(pods: impl Iterator<Item = &'a Pod>, config: &DiscoveryConfig) -> Self {
+        let mut ready =
+            Vec::from_iter(pods.filter(|pod| is_proxy(pod) && pod.ready && !pod.is_terminating()));
+        ready.sort_by_key(|pod| (pod.created, &pod.uid));
+        let mut by_group = BTreeMap::new();
+        for pod in ready {
+            if let Some(ip) = usable_ip(pod, config) {
+                let address = format!("{}:{}", host(ip), port_of(pod));
+                by_group.entry(GroupKey::of(pod, config)).or_insert(address);
+            }
+        }
+        Self(by_group)
+    }
+
+    /// Returns the address of the proxy of an engine's group.
+    pub(super) fn of(&self, pod: &'a Pod, config: &DiscoveryConfig) -> Option<&String> {
+        self.0.get(&GroupKey::of(pod, config))
+    }
+}
+
+/// Returns the verdict on a pod if it is a proxy.
+pub(super) fn verdict(pod: &Pod, config: &DiscoveryConfig) -> Option<Verdict> {
+    if !is_proxy(pod) {
+        return None;
+    }
+    let reason = match pod.label(&config.labels.group) {
+        Some(group) => format!("the pod calls the pairs of the group {group}"),
+        None => "the pod calls the pairs of its model".to_owned(),
+    };
+    Some(Verdict::Proxy { reason })
+}
+
+fn is_proxy(pod: &Pod) -> bool {
+    pod.label(ROLE_LABEL) == Some(PROXY_ROLE)
+}
+
+fn port_of(pod: &Pod) -> u16 {
+    let ports = || pod.containers.iter().flat_map(|container| &container.ports);
+    let port = ports()
+        .find(|port| port.name == PORT_NAME)
+        .or(ports().next());
+    port.map_or(DEFAULT_PORT, |port| port.number)
+}

@@ -1,0 +1,171 @@
+//! Decides which data-parallel ranks a pod has, and on which ports they publish events, if they do.
+//!
+//! For example, an engine has 8 ranks in two pods. With `--data-parallel-size-local 4`, the leader runs the ranks 0 to 3
+//! and may publish for those, but its server reaches all 8. With `--data-parallel-hybrid-lb` as well, it reaches only
+//! its own.
+
+use kvindex_core::limits::MAX_DP_RANKS;
+use kvindex_engines::workers::RankRouting;
+
+use super::command_line::RankLayout;
+use super::engine_pod::EnginePod;
+use super::facts::EngineFacts;
+use super::verdict::Verdict;
+
+/// The event ports of one rank. They are wider than a port, so that the check of the definition sees an overflow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RankPorts {
+    pub(crate) rank: u32,
+    pub(crate) publish: u32,
+    pub(crate) replay: Option<u32>,
+}
+
+impl RankPorts {
+    /// Returns the ports of the rank that is `offset` higher.
+    fn plus(self, offset: u32) -> Self {
+        Self {
+            rank: self.rank.saturating_add(offset),
+            publish: self.publish.saturating_add(offset),
+            replay: self.replay.map(|port| port.saturating_add(offset)),
+        }
+    }
+}
+
+/// The ranks of one pod.
+#[derive(Debug)]
+pub(super) struct PodRanks {
+    /// The ranks that the pod's server reaches. For a follower, those that it runs.
+    pub(super) all: Vec<u32>,
+    /// The ports of the ranks that run in the pod, or the reason why they publish no events.
+    pub(super) streams: Result<Vec<RankPorts>, String>,
+    /// False if the ranks are only assumed to start at 0.
+    pub(super) is_first_known: bool,
+}
+
+/// Returns the ranks of a pod, or the reason why it has none. `facts` is the answer of the pod's own engine.
+pub(super) fn ranks_of(pod: &EnginePod<'_>, facts: &EngineFacts) -> Result<PodRanks, Verdict> {
+    let layout = pod.layout().cloned().unwrap_or_default();
+    if layout.local == Some(0) && layout.is_follower {
+        return Err(Verdict::Part {
+            reason: "the pod runs a shard of another pod's rank".into(),
+        });
+    }
+    let told_first = facts
+        .ranks
+        .as_ref()
+        .and_then(|ranks| ranks.first().copied());
+    let known_first = layout.first.or(told_first);
+    let first = known_first.unwrap_or(0);
+    let count = local_count(pod, &layout, facts)?;
+    let end = first.saturating_add(count).max(layout.total.unwrap_or(0));
+    if end > MAX_DP_RANKS {
+        return Err(Verdict::Refused {
+            reason: format!("the engine has {end} ranks, the limit is {MAX_DP_RANKS}"),
+        });
+    }
+    let all = match (&facts.ranks, layout.total) {
+        // A server with a port for each rank tells only the rank at its first port.
+        (Some(told), _) if layout.routing != RankRouting::PortPerRank => told.clone(),
+        (_, Some(total)) if layout.reaches_all => (0..total).collect(),
+        _ => (first..first + count).collect(),
+    };
+    Ok(PodRanks {
+        all,
+        streams: streams_of(pod, facts, first, count as usize),
+        is_first_known: known_first.is_some(),
+    })
+}
+
+/// Returns the number of ranks that run in the pod.
+fn local_count(
+    pod: &EnginePod<'_>,
+    layout: &RankLayout,
+    facts: &EngineFacts,
+) -> Result<u32, Verdict> {
+    if let Some(local) = layout.local {
+        return Ok(local);
+    }
+    let told = match facts.publishers.len() {
+        0 => facts.ranks.as_ref().map(Vec::len),
+        publishers => Some(publishers),
+    };
+    // Either number may include the ranks of other pods: InferNex's label does, and so does the answer of a leader.
+    let bounds = [labelled_count(pod)?, told.map(|ranks| ranks as u32)];
+    let count = bounds.into_iter().flatten().min().or(layout.total);
+    Ok(count.unwrap_or(1).max(1))
+}
+
+/// Returns the event ports of `count` ranks. The engine's answer counts, unless a named port contradicts it.
+fn streams_of(
+    pod: &EnginePod<'_>,
+    facts: &EngineFacts,
+    first: u32,
+    count: usize,
+) -> Result<Vec<RankPorts>, String> {
+    let fits = |told: &RankPorts| pod.declared_port.is_none_or(|port| is_port_of(port, told));
+    let mut streams = if facts.publishers.first().is_some_and(fits) {
+        facts.publishers.clone()
+    } else {
+        vec![first_rank(pod, first)?]
+    };
+    // A leader also lists the ranks of its followers, and a server with a port for each rank lists only the first.
+    streams.truncate(count);
+    while streams.len() < count {
+        streams.push(streams[streams.len() - 1].plus(1));
+    }
+    Ok(streams)
+}
+
+/// Returns whether a declared port is that of rank 0, or that of the pod's first rank.
+fn is_port_of(declared: u16, first: &RankPorts) -> bool {
+    [first.publish, first.publish.wrapping_sub(first.rank)].contains(&declared.into())
+}
+
+/// Returns the ports of the pod's first rank by its named ports and its command line, or the reason why it has none.
+fn first_rank(pod: &EnginePod<'_>, rank: u32) -> Result<RankPorts, String> {
+    let at_rank = |publish: u16, replay: Option<u16>| {
+        RankPorts {
+            rank: 0,
+            publish: publish.into(),
+            replay: replay.map(u32::from),
+        }
+        .plus(rank)
+    };
+    let events = match pod.flags() {
+        Some(flags) => flags.events.clone(),
+        None => Err(format!(
+            "the engine tells no event port, and no port is named {} (discovery.port)",
+            pod.config.ports.publish
+        )),
+    };
+    let replay =
+        declared_replay_port(pod).or(events.as_ref().ok().and_then(|events| events.replay));
+    match (pod.declared_port, events) {
+        // The script has subtracted the first rank from the ports, so that all pods publish on the declared one.
+        (Some(port), Ok(events))
+            if u32::from(port) == at_rank(events.publish, None).publish && rank > 0 =>
+        {
+            Ok(at_rank(events.publish, events.replay))
+        }
+        (Some(port), _) => Ok(at_rank(port, replay)),
+        (None, Ok(events)) => Ok(at_rank(events.publish, replay)),
+        (None, Err(reason)) => Err(reason),
+    }
+}
+
+fn declared_replay_port(pod: &EnginePod<'_>) -> Option<u16> {
+    pod.container.port(&pod.config.ports.replay)
+}
+
+fn labelled_count(pod: &EnginePod<'_>) -> Result<Option<u32>, Verdict> {
+    let key = &pod.config.labels.dp_size;
+    let Some(text) = pod.label(key) else {
+        return Ok(None);
+    };
+    match text.trim().parse() {
+        Ok(count) if count > 0 => Ok(Some(count)),
+        _ => Err(Verdict::Refused {
+            reason: format!("{key}={text}: must be a number of at least 1"),
+        }),
+    }
+}

@@ -1,0 +1,2 @@
+# refused with: which the chart sets itself
+commonLabels: {app.kubernetes.io/name: mine}

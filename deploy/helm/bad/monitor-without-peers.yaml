@@ -1,0 +1,2 @@
+# refused with: monitoring.serviceMonitor needs networkPolicy.monitoring
+monitoring: {serviceMonitor: {enabled: true}}

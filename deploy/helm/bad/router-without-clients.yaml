@@ -1,0 +1,3 @@
+# refused with: nothing could call the router
+router: {enabled: true}
+networkPolicy: {clients: []}

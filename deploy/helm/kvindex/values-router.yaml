@@ -1,0 +1,6 @@
+# One router with its node inside, in front of the pods that the selector matches.
+router:
+  enabled: true
+config:
+  discovery:
+    pod_selector: app=vllm

@@ -1,0 +1,338 @@
+//! API of kv-conductor, the index that MindIE Motor's scheduler and InferNex's hermes-router call.
+//!
+//! Source: `motor/kv_conductor/src/protocols.rs` in Ascend/MindIE-Motor, commit aefde3e6. docs/dialects.md lists the
+//! deliberate differences.
+
+use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_DP_RANKS};
+use kvindex_proto::v1;
+use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+
+use super::body::{DialectBody, Numbers, in_range, non_empty};
+use super::dynamo::chain;
+use super::fold::{RankMatch, RankMatches, fold, has_other_block_size};
+use super::instances::{RankRegistration, engine_of, instance_name};
+use super::native_query::QueryResult;
+use super::refusal::Refusal;
+use super::wire::QueryBy;
+use crate::access::Right;
+use crate::api::{CallKind, CallSpec, DialectCall, RequestContext};
+
+/// Routes. `/events` is not served: engines that push their events use the native `Publish`.
+pub(super) const ROUTES: [DialectCall; 6] = [
+    call("POST", "/query", "kv_conductor_query", CallKind::Query),
+    call(
+        "POST",
+        "/query_by_hash",
+        "kv_conductor_query_by_hash",
+        CallKind::Query,
+    ),
+    call(
+        "POST",
+        "/register",
+        "kv_conductor_register",
+        CallKind::Change,
+    ),
+    call(
+        "POST",
+        "/unregister",
+        "kv_conductor_unregister",
+        CallKind::Change,
+    ),
+    call("GET", "/workers", "kv_conductor_workers", CallKind::Query),
+    call("GET", "/health", "kv_conductor_health", CallKind::Probe),
+];
+
+const fn call(
+    method: &'static str,
+    path: &'static str,
+    name: &'static str,
+    kind: CallKind,
+) -> DialectCall {
+    DialectCall::new(method, path, CallSpec::new(name, kind))
+}
+
+/// kv-conductor's names for the device's memory.
+const DEVICE_MEDIA: [&str; 5] = ["npu", "gpu", "xpu", "hbm", "device"];
+const POOL_REMEDY: &str = "kvindex does not follow the events of a pool. It asks a Mooncake master itself, if \
+                           [[pools]] in its configuration names one";
+
+#[derive(Deserialize)]
+struct KvConductorQueryBody {
+    model: String,
+    block_size: u32,
+    #[serde(default)]
+    tenant_id: String,
+    token_ids: Option<Numbers<u32>>,
+    block_hashes: Option<Numbers<serde_json::Number>>,
+    cache_identity: Option<IgnoredAny>,
+}
+
+/// A query by token ids or by local block hashes, which are Dynamo's.
+#[derive(Debug)]
+pub(super) struct KvConductorQuery {
+    pub(super) prompt: v1::Prompt,
+}
+
+/// The instances with a match, by tenant and name.
+pub(super) type KvConductorAnswer = BTreeMap<String, BTreeMap<String, InstanceBlocks>>;
+
+/// The match of one instance.
+#[derive(Debug, Serialize)]
+pub(super) struct InstanceBlocks {
+    /// In tokens, at the best rank.
+    longest_matched: u64,
+    /// The ranks with a match. The keys are strings, also in MessagePack.
+    #[serde(rename = "DP")]
+    ranks: BTreeMap<String, RankBlocks>,
+}
+
+/// The match of one rank. The three parts follow each other in the prompt, so a block counts once.
+#[derive(Debug, Serialize)]
+struct RankBlocks {
+    matched_tokens: u64,
+    npu_blocks: u64,
+    cpu_blocks: u64,
+    disk_blocks: u64,
+}
+
+impl RankBlocks {
+    fn of(rank: &RankMatch, block_size: u64) -> Self {
+        Self {
+            matched_tokens: rank.matched,
+            npu_blocks: rank.device / block_size,
+            cpu_blocks: (rank.host - rank.device) / block_size,
+            disk_blocks: (rank.matched - rank.host) / block_size,
+        }
+    }
+}
+
+impl InstanceBlocks {
+    fn of(ranks: &RankMatches, block_size: u64) -> Self {
+        let blocks = ranks
+            .iter()
+            .map(|(number, rank)| (number.to_string(), RankBlocks::of(rank, block_size)));
+        Self {
+            longest_matched: ranks.values().map(|rank| rank.matched).max().unwrap_or(0),
+            ranks: blocks.collect(),
+        }
+    }
+}
+
+impl KvConductorQuery {
+    pub(super) fn read(body: DialectBody<'_>, by: QueryBy) -> Result<Self, Refusal> {
+        let query: KvConductorQueryBody = body.parse()?;
+        if query.cache_identity.is_some() {
+            // Ignoring it would give the matches of the base model to a request with an adapter or a salt.
+            let message = "is not supported; use the client's legacy identity mode";
+            return Err(Refusal::of_field("cache_identity", "unsupported", message));
+        }
+        let content = match by {
+            QueryBy::Tokens => {
+                let ids = query
+                    .token_ids
+                    .ok_or_else(|| Refusal::missing("token_ids"))?;
+                ids.into_prompt(body.limits)?
+            }
+            QueryBy::Hashes => {
+                let hashes = query
+                    .block_hashes
+                    .ok_or_else(|| Refusal::missing("block_hashes"))?;
+                v1::Prompt {
+                    sequence_hashes: chain(&hashes.list("block_hashes", body.limits)?)?,
+                    ..v1::Prompt::default()
+                }
+            }
+        };
+        let prompt = v1::Prompt {
+            model: non_empty("model", &query.model)?.into(),
+            tenant: query.tenant_id,
+            block_size: in_range("block_size", query.block_size, 1..=MAX_BLOCK_SIZE)?,
+            ..content
+        };
+        Ok(Self { prompt })
+    }
+
+    /// Runs the query. Returns the workers on which the answer is based, and the answer.
+    pub(super) async fn run(
+        self,
+        ctx: &RequestContext,
+    ) -> Result<(QueryResult, KvConductorAnswer), Refusal> {
+        let model = self.prompt.model.clone();
+        let block_size = self.prompt.block_size;
+        let found = ctx.query(self.prompt).await?;
+        // Every worker of the model is listed, with a match or without.
+        if found.workers.is_empty() {
+            let tenant = &found.tenant;
+            return Err(Refusal::not_found(format!(
+                "no indexer for model={model} tenant={tenant}"
+            )));
+        }
+        let mut matching = found.workers.clone();
+        matching.retain(|worker| {
+            worker.matched_tokens > 0 && !has_other_block_size(worker, block_size)
+        });
+        let instances = fold(&matching)
+            .into_iter()
+            .map(|(name, ranks)| (name, InstanceBlocks::of(&ranks, block_size.into())));
+        let answer = [(found.tenant.clone(), instances.collect())].into();
+        Ok((found, answer))
+    }
+}
+
+#[derive(Deserialize)]
+pub(super) struct KvConductorRegisterBody {
+    instance_id: String,
+    r#type: String,
+    modelname: String,
+    block_size: u32,
+    dp_rank: u32,
+    #[serde(default)]
+    medium_endpoints: BTreeMap<String, String>,
+    endpoint: Option<String>,
+    replay_endpoint: Option<String>,
+    #[serde(default)]
+    tenant_id: String,
+}
+
+impl KvConductorRegisterBody {
+    /// Returns the one endpoint at which the rank publishes the events of all its media.
+    fn device_endpoint(&self) -> Result<&str, Refusal> {
+        let unsupported = |field, message: &str| Refusal::of_field(field, "unsupported", message);
+        // Motor's client writes an empty text for a medium without an endpoint.
+        let media = || {
+            self.medium_endpoints
+                .iter()
+                .filter(|(_, endpoint)| !endpoint.is_empty())
+        };
+        let device =
+            media().find(|(medium, _)| DEVICE_MEDIA.contains(&medium.to_lowercase().as_str()));
+        let Some((_, endpoint)) = device else {
+            return Err(if media().next().is_some() {
+                unsupported(
+                    "medium_endpoints",
+                    &format!("has no npu, so it registers a pool; {POOL_REMEDY}"),
+                )
+            } else if self.endpoint.is_some() {
+                let remedy = "For an engine, set medium_endpoints.npu";
+                unsupported(
+                    "endpoint",
+                    &format!("registers a pool; {POOL_REMEDY}. {remedy}"),
+                )
+            } else {
+                unsupported(
+                    "medium_endpoints",
+                    "needs the engine's ZeroMQ endpoint as npu; /events is not served",
+                )
+            });
+        };
+        match media().find(|(_, other)| *other != endpoint) {
+            None => Ok(endpoint),
+            Some((medium, _)) => Err(unsupported(
+                "medium_endpoints",
+                &format!(
+                    "{medium} differs from npu, and kvindex follows one stream for each rank; leave it out"
+                ),
+            )),
+        }
+    }
+}
+
+/// Handles `/register`. As in kv-conductor, a rank that is registered again gets its new endpoint.
+pub(super) async fn register(
+    ctx: &RequestContext,
+    body: KvConductorRegisterBody,
+) -> Result<(), Refusal> {
+    let rank = RankRegistration {
+        endpoint: body.device_endpoint()?,
+        instance: non_empty("instance_id", &body.instance_id)?,
+        tenant: &body.tenant_id,
+        rank: in_range("dp_rank", body.dp_rank, 0..=MAX_DP_RANKS - 1)?,
+        model: non_empty("modelname", &body.modelname)?,
+        engine: engine_of(&body.r#type)?,
+        replay_endpoint: body.replay_endpoint.as_deref().unwrap_or_default(),
+        block_size: Some(in_range("block_size", body.block_size, 1..=MAX_BLOCK_SIZE)?),
+        replace: true,
+        ..RankRegistration::default()
+    };
+    ctx.register(rank).await.map(drop)
+}
+
+#[derive(Deserialize)]
+pub(super) struct KvConductorUnregisterBody {
+    instance_id: String,
+    dp_rank: u32,
+    #[serde(default)]
+    tenant_id: String,
+}
+
+/// Handles `/unregister`.
+pub(super) async fn unregister(
+    ctx: &RequestContext,
+    body: KvConductorUnregisterBody,
+) -> Result<(), Refusal> {
+    let instance = non_empty("instance_id", &body.instance_id)?;
+    let tenant = ctx.tenant(Right::Admin, &body.tenant_id)?;
+    if ctx.unregister(&tenant, instance, body.dp_rank).await? {
+        Ok(())
+    } else {
+        Err(Refusal::not_found(format!("instance {instance} not found")))
+    }
+}
+
+/// Answer of `/workers`. Clients register the ranks again that it lacks.
+#[derive(Debug, Serialize)]
+pub(super) struct InstanceList {
+    workers: Vec<InstanceSummary>,
+}
+
+#[derive(Debug, Serialize)]
+struct InstanceSummary {
+    instance_id: String,
+    model_name: String,
+    tenant_id: String,
+    /// By rank.
+    endpoints: BTreeMap<u32, RankEndpoints>,
+}
+
+#[derive(Debug, Serialize)]
+struct RankEndpoints {
+    medium_endpoints: BTreeMap<&'static str, String>,
+    engine_type: &'static str,
+    dp_rank: u32,
+    replay_endpoint: Option<String>,
+}
+
+/// Lists the instances that the caller may see, with their ranks that publish events.
+pub(super) async fn workers(ctx: &RequestContext) -> Result<InstanceList, Refusal> {
+    let workers = ctx.workers(v1::ListWorkersRequest::default()).await?;
+    let mut instances = BTreeMap::new();
+    for worker in workers.iter().filter(|worker| !worker.streams.is_empty()) {
+        let name = instance_name(worker);
+        let instance = instances
+            .entry((&worker.tenant, name))
+            .or_insert_with(|| InstanceSummary {
+                instance_id: name.to_owned(),
+                model_name: worker.model.clone(),
+                tenant_id: worker.tenant.clone(),
+                endpoints: BTreeMap::new(),
+            });
+        for stream in &worker.streams {
+            let endpoints = RankEndpoints {
+                medium_endpoints: stream
+                    .endpoint
+                    .iter()
+                    .map(|endpoint| ("npu", endpoint.clone()))
+                    .collect(),
+                engine_type: worker.engine().name(),
+                dp_rank: stream.dp_rank,
+                replay_endpoint: stream.replay_endpoint.clone(),
+            };
+            instance.endpoints.insert(stream.dp_rank, endpoints);
+        }
+    }
+    Ok(InstanceList {
+        workers: instances.into_values().collect(),
+    })
+}
