@@ -323,7 +323,7 @@ impl Questions {
         match self.0.wanted_metrics().await {
             Ok((StatusCode::OK, lines)) => description.read_metrics(&lines),
             Ok((status, _)) if EngineMetrics::are_off(status) => {
-                description.has_metrics = Some(false)
+                description.has_metrics = Some(false);
             }
             Ok((status, _)) if !is_passing_failure(status) => {}
             _ => description.transfer.gap = Some(ReportGap::Metrics),

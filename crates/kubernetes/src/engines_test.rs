@@ -388,6 +388,29 @@ fn label_and_declared_port_count_where_the_command_line_does_not_tell() {
 }
 
 #[test]
+fn first_rank_of_the_flags_outranks_the_numbers_in_metrics() {
+    let script = "vllm serve m -dp 4 -dpl 2 -dpr 2 -dph";
+    let arguments = ["sh", "-c", script].map(str::to_owned).into();
+    let mut pod = pod("p", "10.0.0.1");
+    pod.containers[0].flags = EngineFlags::parse(arguments, Variables::default(), None);
+    let id = only(&found(vec![pod.clone()])).spec.id.to_string();
+    for told in [[0, 1], [2, 3]] {
+        let answer = EngineFacts {
+            ranks: Some(told.into()),
+            ..EngineFacts::default()
+        };
+        let facts = [(id.clone(), answer)].into();
+        let found = evaluate(
+            &seen(vec![pod.clone()]),
+            &facts,
+            &settings(),
+            GapPolicy::Purge,
+        );
+        assert_eq!(found.pods[0].ranks, [2, 3], "{told:?}");
+    }
+}
+
+#[test]
 fn model_name_can_come_from_an_annotation() {
     let mut pod = pod("p", "10.0.0.1");
     pod.labels.remove("openfuyao.com/model");

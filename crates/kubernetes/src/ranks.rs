@@ -63,9 +63,11 @@ pub(super) fn ranks_of(pod: &EnginePod<'_>, facts: &EngineFacts) -> Result<PodRa
             reason: format!("the engine has {end} ranks, the limit is {MAX_DP_RANKS}"),
         });
     }
+    // A server's metrics may count its ranks from 0, and one with a port for each rank tells only the first.
+    let flags_know_better =
+        layout.first.is_some() && !layout.reaches_all || layout.routing == RankRouting::PortPerRank;
     let all = match (&facts.ranks, layout.total) {
-        // A server with a port for each rank tells only the rank at its first port.
-        (Some(told), _) if layout.routing != RankRouting::PortPerRank => told.clone(),
+        (Some(told), _) if !flags_know_better => told.clone(),
         (_, Some(total)) if layout.reaches_all => (0..total).collect(),
         _ => (first..first + count).collect(),
     };

@@ -119,7 +119,7 @@ data:
     
     [discovery]
     labels = "role=llm-d.ai/role"
-    pod_selector = "app.kubernetes.io/part-of=llminferenceservice,kserve.io/component=workload"
+    pod_selector = "app.kubernetes.io/part-of=llminferenceservice"
     source = "kubernetes"
     
     [server]

@@ -79,6 +79,7 @@ class EngineKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ENGINE_KIND_UNSPECIFIED: _ClassVar[EngineKind]
     ENGINE_KIND_VLLM: _ClassVar[EngineKind]
     ENGINE_KIND_SGLANG: _ClassVar[EngineKind]
+    ENGINE_KIND_OTHER: _ClassVar[EngineKind]
 
 class GroupKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -245,6 +246,7 @@ REQUEST_API_SGLANG_GENERATE: RequestApi
 ENGINE_KIND_UNSPECIFIED: EngineKind
 ENGINE_KIND_VLLM: EngineKind
 ENGINE_KIND_SGLANG: EngineKind
+ENGINE_KIND_OTHER: EngineKind
 GROUP_KIND_UNSPECIFIED: GroupKind
 GROUP_KIND_FULL_ATTENTION: GroupKind
 GROUP_KIND_SLIDING_WINDOW: GroupKind
@@ -854,7 +856,7 @@ class Pool(_message.Message):
     def __init__(self, pool_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., state: _Optional[_Union[PoolState, str]] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Worker(_message.Message):
-    __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk", "https", "drained", "served", "problems", "shard", "pod_unready", "without_events", "described", "transfer", "pod_terminating")
+    __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk", "https", "drained", "served", "problems", "shard", "pod_unready", "without_events", "described", "transfer", "pod_terminating", "ranks", "pd_proxy")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -891,6 +893,8 @@ class Worker(_message.Message):
     DESCRIBED_FIELD_NUMBER: _ClassVar[int]
     TRANSFER_FIELD_NUMBER: _ClassVar[int]
     POD_TERMINATING_FIELD_NUMBER: _ClassVar[int]
+    RANKS_FIELD_NUMBER: _ClassVar[int]
+    PD_PROXY_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     model: str
     tenant: str
@@ -920,7 +924,19 @@ class Worker(_message.Message):
     described: bool
     transfer: WorkerTransfer
     pod_terminating: bool
-    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[WorkerStream, _Mapping]]] = ..., hash_profile: _Optional[_Union[HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., https: bool = ..., drained: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[EngineProblem, _Mapping]]] = ..., shard: _Optional[int] = ..., pod_unready: bool = ..., without_events: bool = ..., described: bool = ..., transfer: _Optional[_Union[WorkerTransfer, _Mapping]] = ..., pod_terminating: bool = ...) -> None: ...
+    ranks: _containers.RepeatedCompositeFieldContainer[WorkerRank]
+    pd_proxy: str
+    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[WorkerStream, _Mapping]]] = ..., hash_profile: _Optional[_Union[HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., https: bool = ..., drained: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[EngineProblem, _Mapping]]] = ..., shard: _Optional[int] = ..., pod_unready: bool = ..., without_events: bool = ..., described: bool = ..., transfer: _Optional[_Union[WorkerTransfer, _Mapping]] = ..., pod_terminating: bool = ..., ranks: _Optional[_Iterable[_Union[WorkerRank, _Mapping]]] = ..., pd_proxy: _Optional[str] = ...) -> None: ...
+
+class WorkerRank(_message.Message):
+    __slots__ = ("dp_rank", "address", "rank_header")
+    DP_RANK_FIELD_NUMBER: _ClassVar[int]
+    ADDRESS_FIELD_NUMBER: _ClassVar[int]
+    RANK_HEADER_FIELD_NUMBER: _ClassVar[int]
+    dp_rank: int
+    address: str
+    rank_header: int
+    def __init__(self, dp_rank: _Optional[int] = ..., address: _Optional[str] = ..., rank_header: _Optional[int] = ...) -> None: ...
 
 class WorkerTransfer(_message.Message):
     __slots__ = ("connectors", "bootstrap_port", "engine_ids", "peer_host", "peer_port", "host_tier_tokens", "identity", "pull_key", "no_pulls")
@@ -985,7 +1001,7 @@ class Served(_message.Message):
     def __init__(self, names: _Optional[_Iterable[str]] = ..., adapters: _Optional[_Iterable[str]] = ..., block_size: _Optional[int] = ..., cache_tokens: _Optional[int] = ..., max_model_len: _Optional[int] = ...) -> None: ...
 
 class WorkerStream(_message.Message):
-    __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "trust", "blocks", "hash_check", "accepts_reports", "address", "rank_header")
+    __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "trust", "blocks", "hash_check", "accepts_reports")
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REPLAY_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
@@ -994,8 +1010,6 @@ class WorkerStream(_message.Message):
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     HASH_CHECK_FIELD_NUMBER: _ClassVar[int]
     ACCEPTS_REPORTS_FIELD_NUMBER: _ClassVar[int]
-    ADDRESS_FIELD_NUMBER: _ClassVar[int]
-    RANK_HEADER_FIELD_NUMBER: _ClassVar[int]
     dp_rank: int
     endpoint: str
     replay_endpoint: str
@@ -1004,9 +1018,7 @@ class WorkerStream(_message.Message):
     blocks: int
     hash_check: HashCheck
     accepts_reports: bool
-    address: str
-    rank_header: int
-    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[_Union[HashCheck, str]] = ..., accepts_reports: bool = ..., address: _Optional[str] = ..., rank_header: _Optional[int] = ...) -> None: ...
+    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[_Union[HashCheck, str]] = ..., accepts_reports: bool = ...) -> None: ...
 
 class HotPrefixesRequest(_message.Message):
     __slots__ = ("model", "tenant", "limit", "sequence_hash")
