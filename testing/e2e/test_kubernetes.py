@@ -427,26 +427,29 @@ def test_readmes_command_puts_the_router_in_front_of_pods_without_events(kuberne
         return kubectl("exec", "deployment/kvindex-router", "--", "kvindex", "workers")
 
     until("both pods are workers", lambda: listed().count("no events") == 2, PATIENCE)
-    service = json.loads(kubectl("get", "service/kvindex-router", "--output=json"))[
-        "spec"
-    ]
-    router = f"{service['clusterIP']}:{service['ports'][0]['port']}"
+    # The tests reach pods, but no cluster IP.
+    of_service = "--selector=kubernetes.io/service-name=kvindex-router"
+    (backends,) = json.loads(
+        kubectl("get", "endpointslices", of_service, "--output=json")
+    )["items"]
+    host = backends["endpoints"][0]["addresses"][0]
+    router = f"{host}:{backends['ports'][0]['port']}"
     until(
-        "the Service has the router", lambda: web.call(router, "/v1/models"), PATIENCE
+        "the router knows both pods",
+        lambda: web.metric(f"{host}:8081", "kvindex_router_endpoints") == 2,
     )
 
-    system = {"role": "system", "content": secrets.token_hex(200)}
-    for _ in range(4):
-        messages = [system]
-        previous_tokens = 0
-        for _ in range(4):
-            messages.append({"role": "user", "content": secrets.token_hex(100)})
+    # The conversations take turns, so that the node has heard of each answer before the next question.
+    system = {"role": "system", "content": secrets.token_hex(500)}
+    conversations = [[system] for _ in range(6)]
+    previous_tokens = [0] * len(conversations)
+    for _ in range(3):
+        for number, messages in enumerate(conversations):
+            messages.append({"role": "user", "content": secrets.token_hex(1000)})
             request = {"model": "simulated", "messages": messages, "max_tokens": 1}
-            usage = json.loads(web.call(router, "/v1/chat/completions", request))[
-                "usage"
-            ]
-            assert (
-                usage["prompt_tokens_details"]["cached_tokens"] >= previous_tokens - 32
-            )
-            previous_tokens = usage["prompt_tokens"]
+            answer = web.call(router, "/v1/chat/completions", request)
+            usage = json.loads(answer)["usage"]
+            cached = usage["prompt_tokens_details"]["cached_tokens"]
+            assert cached >= previous_tokens[number] - 32
+            previous_tokens[number] = usage["prompt_tokens"]
             messages.append({"role": "assistant", "content": "Yes."})
