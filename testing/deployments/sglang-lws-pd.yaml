@@ -6,7 +6,7 @@ source:
   path: docs/references/multi_node_deployment/lws_pd/lws_pd_deploy.md
   how: read
 selector: leaderworkerset.sigs.k8s.io/name in (deepseekr10528-prefill-main,deepseekr10528-decode-main)
-trimmed: hash labels; unrelated env
+trimmed: hash labels; unrelated env; the first folder of the model path
 pods:
 - name: deepseekr10528-prefill-main-0
   labels:
@@ -28,7 +28,7 @@ pods:
     - --host
     - 0.0.0.0
     - --model-path
-    - /work/models
+    - /models
     - --disaggregation-ib-device
     - mlx5_bond_0,mlx5_bond_1,mlx5_bond_2,mlx5_bond_3
     - --chunked-prefill-size
@@ -107,7 +107,7 @@ pods:
     - -m
     - sglang.launch_server
     - --model-path
-    - /work/models
+    - /models
     - --disaggregation-ib-device
     - mlx5_bond_0,mlx5_bond_1,mlx5_bond_2,mlx5_bond_3
     - --chunked-prefill-size
@@ -191,7 +191,7 @@ pods:
     - --host
     - 0.0.0.0
     - --model-path
-    - /work/models
+    - /models
     - --chunked-prefill-size
     - '262144'
     - --page-size
@@ -265,7 +265,7 @@ pods:
     - -m
     - sglang.launch_server
     - --model-path
-    - /work/models
+    - /models
     - --chunked-prefill-size
     - '262144'
     - --page-size
