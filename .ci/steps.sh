@@ -36,10 +36,10 @@ build_programs() {
     fi
 }
 
-# Runs pytest on the programs of this build.
+# Runs pytest on the programs of this build. A file that hangs fails after 25 minutes, and pytest prints where it was.
 pytest() {
     build_programs
-    KVINDEX_BIN=target/debug/kvindex testing/e2e/run "$@"
+    KVINDEX_BIN=target/debug/kvindex timeout --foreground --verbose --kill-after=1m 25m testing/e2e/run "$@"
 }
 
 run_e2e_file() {
