@@ -439,17 +439,16 @@ def test_readmes_command_puts_the_router_in_front_of_pods_without_events(kuberne
         lambda: web.metric(f"{host}:8081", "kvindex_router_endpoints") == 2,
     )
 
-    # The conversations take turns, so that the node has heard of each answer before the next question.
     system = {"role": "system", "content": secrets.token_hex(500)}
-    conversations = [[system] for _ in range(6)]
-    previous_tokens = [0] * len(conversations)
-    for _ in range(3):
-        for number, messages in enumerate(conversations):
+    for _ in range(6):
+        messages = [system]
+        previous_tokens = 0
+        for _ in range(3):
             messages.append({"role": "user", "content": secrets.token_hex(1000)})
             request = {"model": "simulated", "messages": messages, "max_tokens": 1}
             answer = web.call(router, "/v1/chat/completions", request)
             usage = json.loads(answer)["usage"]
             cached = usage["prompt_tokens_details"]["cached_tokens"]
-            assert cached >= previous_tokens[number] - 32
-            previous_tokens[number] = usage["prompt_tokens"]
+            assert cached >= previous_tokens - 32
+            previous_tokens = usage["prompt_tokens"]
             messages.append({"role": "assistant", "content": "Yes."})

@@ -530,6 +530,8 @@ def test_pulls_are_shown_with_their_plans_and_a_resting_source(browser, node):
         for medium in "GPU", "CPU":
             stored = ["BlockStored", hashes, None, prompt, BLOCK_SIZE, None, medium]
             events.send(0, stored)
+        # An engine that has sent no event would count as keeping the prompt after its first pull.
+        events.send(1, ["BlockStored", [1], None, [7] * BLOCK_SIZE, BLOCK_SIZE, None])
         addresses = [engine.address for engine in engines]
         peer_tier = {"weights": "v1", "peer_port": 5710, "offload_chunk": 1}
         events.register(node, "llama", addresses, **peer_tier)

@@ -18,9 +18,10 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::assignment::Placement;
+use crate::beginning::least_match_of_beginning;
 use crate::engine_set::{EngineId, EngineSet};
 use crate::reports::Ending;
-use crate::request::{Request, RequestId};
+use crate::request::{Hint, Request, RequestId};
 use crate::work::Work;
 pub(crate) use conversations::Turn;
 use conversations::{CONTEXT_MEMORY, Conversations};
@@ -207,6 +208,32 @@ impl Ledger {
     /// Returns true if a turn's prompt is not computed yet, so that nothing can be a reply to its answer.
     pub(crate) fn is_unanswered(&self, turn: Turn) -> bool {
         self.engine(turn.engine).prefills.contains(turn.request)
+    }
+
+    /// Ends the prefill of the previous turn if `request` repeats that turn and adds to it.
+    ///
+    /// Such a request has the answer, and has overtaken its report. Only a report can end a prefill at an engine in
+    /// `unseen_caches`, so that engine would still look busy with the whole prompt.
+    pub(crate) fn end_answered_turn(
+        &mut self,
+        now: Duration,
+        request: &Request,
+        unseen_caches: &EngineSet,
+    ) {
+        let Some(Hint::SentOnly(engine, sent)) = request.hint else {
+            return;
+        };
+        let Some(turn) = self.last_turn(request) else {
+            return;
+        };
+        let repeats_turn = engine == turn.engine
+            && sent >= least_match_of_beginning(turn.tokens, request.prefix.block_size);
+        let is_next_turn = repeats_turn && request.tokens > turn.tokens;
+        if is_next_turn && unseen_caches.contains(engine) && self.is_unanswered(turn) {
+            // The time includes the answer, so it is no sample of the engine's speed.
+            self.engine_mut(engine).prefills.discard_sample();
+            self.end_prefill(now, turn.request, Duration::MAX);
+        }
     }
 
     /// Returns a turn's part of its engine's context.

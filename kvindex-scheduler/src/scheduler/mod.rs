@@ -225,6 +225,8 @@ impl Scheduler {
         };
         self.other_policies.narrow(&self.ledger, &mut pending)?;
         self.queue.record_arrival(now, pending.request.precedence);
+        self.ledger
+            .end_answered_turn(now, &pending.request, &pending.offer.unseen_caches);
         self.absorb_changes(now);
         let wait_rule = self.queue.wait_rule(now, &pending);
         let choice = Choice::new(

@@ -140,3 +140,28 @@ fn turn_stays_at_an_engine_without_events_although_another_has_its_system_prompt
         }
     }
 }
+
+#[test]
+fn turn_that_overtakes_the_report_of_its_previous_answer_stays_at_its_engine() {
+    let unseen =
+        |offer: Offer| offer.with_unseen_caches([0, 1].map(EngineId).into_iter().collect());
+    for (previous_tokens, new_tokens) in [(700, 500), (3000, 2000), (20_000, 5000)] {
+        for is_streamed in [false, true] {
+            let mut rig = Rig::new(2);
+            let previous = Prompt::new(1, previous_tokens);
+            let blind = |prompt: &Prompt| {
+                Request::unmatched(prompt.tokens)
+                    .with_conversation(Some(1))
+                    .with_streamed(is_streamed)
+            };
+            rig.send(blind(&previous), &unseen(only(1)));
+            let next = blind(&previous.continued(new_tokens))
+                .with_hint(Hint::SentOnly(EngineId(1), previous_tokens));
+            let engine = rig.send(next, &unseen(cached(&[0, 0])));
+            assert_eq!(
+                engine, 1,
+                "{previous_tokens} tokens, streamed: {is_streamed}"
+            );
+        }
+    }
+}
