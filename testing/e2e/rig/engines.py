@@ -282,6 +282,8 @@ class Sglang(Engine):
                 "--dtype",
                 "float32",
             ),
+            # Servers that start together may otherwise choose the same one.
+            *("--nccl-port", next(ports)),
             *("--disable-overlap-schedule", "--sleep-on-idle", "--skip-server-warmup"),
             *(
                 "--context-length",
