@@ -95,6 +95,7 @@ pub mod internal;
 mod limits;
 mod link;
 mod profile_check;
+mod read_tick;
 mod sequencer;
 mod service;
 #[cfg(test)]

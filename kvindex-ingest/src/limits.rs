@@ -49,3 +49,8 @@ pub const DESCRIPTORS_PER_SOCKET: usize = 8;
 
 /// Most connections to an endpoint that kvindex binds. One engine should connect, and may overlap with its successor.
 pub const MAX_PEERS_OF_BOUND_SOCKET: usize = 8;
+
+/// Capacity of the receive queue for each publisher, in messages. It is small so that a burst fits into the byte budget:
+/// 512 MiB hold batches of 50 KB on 1,000 streams. More messages wait in the kernel and in the engine's own queue
+/// (100,000 in vLLM and SGLang).
+pub(crate) const QUEUED_MESSAGES: usize = 8;

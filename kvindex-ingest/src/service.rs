@@ -15,6 +15,7 @@ use crate::config::IngestConfig;
 use crate::error::IngestError;
 use crate::internal::{IngestInternals, StartMode, ingest_on_runtime};
 use crate::link::Environment;
+use crate::read_tick::ReadTick;
 use crate::sink::CommandSink;
 use crate::status::{SharedStatus, StreamStatus, StreamStatuses};
 use crate::stream::{self, Order, Shared, StreamTask};
@@ -154,6 +155,7 @@ impl Ingest {
             counters: Arc::clone(statuses.counters()),
             budget: Budget::new(config.budget, Arc::clone(statuses.counters())),
             clock: statuses.clock,
+            read_tick: ReadTick::default(),
             idle_poll_ms: millis(config.idle_poll),
             replay_timeout_ms: millis(config.replay_timeout),
         };
@@ -253,6 +255,7 @@ impl Ingest {
         let (orders, received) = mpsc::unbounded_channel();
         self.table.by_stream.write().insert(id.clone(), status);
         tasks.insert(id, orders);
+        self.shared.read_tick.set_stream_count(tasks.len());
         self.shared
             .environment
             .spawn(Box::pin(stream::run(stream, received)));
@@ -302,7 +305,11 @@ impl Ingest {
         else {
             return false;
         };
-        self.table.by_stream.write().remove(stream);
+        {
+            let mut statuses = self.table.by_stream.write();
+            statuses.remove(stream);
+            self.shared.read_tick.set_stream_count(statuses.len());
+        }
         confirmed(&orders, Order::Stop).await;
         true
     }

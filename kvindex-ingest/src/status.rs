@@ -326,4 +326,8 @@ impl Clock {
     pub(super) fn now_ms(&self) -> u64 {
         u64::try_from(self.0.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
+
+    pub(super) fn instant_of(&self, time_ms: u64) -> Instant {
+        self.0 + std::time::Duration::from_millis(time_ms)
+    }
 }

@@ -84,12 +84,14 @@ pub(super) fn next_change(
 ) -> impl Future<Output = ()> + Send + use<> {
     let mut changes = raft.server_metrics();
     let mut status = raft.metrics();
-    // openraft returns a receiver that treats the current value as new.
-    drop(changes.borrow_and_update());
+    let before = changes.borrow_and_update().clone();
     async move {
-        if changes.changed().await.is_err() {
-            // The shard has stopped; there will be no more changes.
-            return std::future::pending().await;
+        // A follower's metrics also change with each message from its leader.
+        while !has_other_leader_or_members(&before, &changes.borrow_watched()) {
+            if changes.changed().await.is_err() {
+                // The shard has stopped; there will be no more changes.
+                return std::future::pending().await;
+            }
         }
         // openraft reports a change shortly before its metrics include it.
         while !is_reflected_in(&changes.borrow_watched(), &status.borrow_watched()) {
@@ -98,6 +100,17 @@ pub(super) fn next_change(
             }
         }
     }
+}
+
+fn has_other_leader_or_members(
+    before: &RaftServerMetrics<Raft>,
+    now: &RaftServerMetrics<Raft>,
+) -> bool {
+    before.state != now.state
+        || before.current_leader != now.current_leader
+        || before.vote != now.vote
+        || before.membership_config != now.membership_config
+        || before.committed_membership_config != now.committed_membership_config
 }
 
 fn is_reflected_in(change: &RaftServerMetrics<Raft>, status: &RaftMetrics<Raft>) -> bool {

@@ -150,6 +150,18 @@ async fn watch_reports_only_later_changes() {
     wait::within_timeout("the watch reports the new member", changed).await;
 }
 
+/// Regression test: each message from the leader woke a follower's watchers, which then compared all their streams.
+#[tokio::test]
+async fn watch_reports_neither_heartbeats_nor_entries() {
+    let rig = Rig::found(3, 1).await;
+    rig.propose(ShardId(0), &word("first")).await;
+    rig.until_all_have(0, &["first"]).await;
+    let watches = (1..=3).map(|node| Box::pin(rig.replica(node).watch()));
+    let any_change = futures_util::future::select_all(watches);
+    rig.propose(ShardId(0), &word("second")).await;
+    assert!(timeout(Duration::from_secs(1), any_change).await.is_err());
+}
+
 /// Regression test: if a leader stopped between the two steps of a voter change, the shard stayed in joint consensus
 /// forever.
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! One stream as one task: wait, receive, sequence, propose. Its work does not depend on other streams.
+//! One stream as one task: wait, receive, sequence, propose. It shares only the budget and the read tick with other streams.
 
 mod effects;
 mod probe;
@@ -23,6 +23,7 @@ use crate::budget::{Budget, BudgetShare};
 use crate::counters::IngestCounters;
 use crate::link::{EngineLink, Environment, Payload};
 use crate::profile_check::ProfileCheck;
+use crate::read_tick::{ArrivalRate, ReadTick};
 use crate::sequencer::{Action, Resume, SequencerConfig, SyncPhase};
 use crate::sink::CommandSink;
 use crate::standby::StreamBuffer;
@@ -61,6 +62,7 @@ pub(crate) struct Shared {
     pub(crate) counters: Arc<IngestCounters>,
     pub(crate) budget: Arc<Budget>,
     pub(crate) clock: Clock,
+    pub(crate) read_tick: ReadTick,
     pub(crate) idle_poll_ms: u64,
     pub(crate) replay_timeout_ms: u64,
 }
@@ -79,6 +81,7 @@ pub(crate) struct StreamTask {
     pending_actions: VecDeque<Action<Payload>>,
     batcher: Batcher,
     budget: BudgetShare,
+    arrival_rate: ArrivalRate,
     check: Option<ProfileCheck>,
     replay: Option<RunningReplay>,
     /// Time spent waiting for the engine since the first of several consecutive replays was requested. The stream's own
@@ -124,6 +127,7 @@ impl StreamTask {
             pending_actions: VecDeque::new(),
             batcher: Batcher::default(),
             budget: shared.budget.share(),
+            arrival_rate: ArrivalRate::default(),
             check: source
                 .hash_profile
                 .map(|profile| ProfileCheck::new(profile, release)),

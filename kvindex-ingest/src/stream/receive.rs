@@ -1,7 +1,9 @@
 //! First step of a round: moves connection events and published batches from the link into the backlog.
 
 use std::convert::Infallible;
+use std::time::Duration;
 
+use tokio::time::sleep;
 use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Inbox, MAX_TICK_MS, StreamTask};
@@ -24,6 +26,11 @@ impl StreamTask {
     /// Fills the backlog while the stream waits, with `in_flight` bytes of commands. Otherwise the engine would drop
     /// batches.
     pub(super) async fn keep_receiving(&mut self, in_flight: usize) -> Infallible {
+        // Most waits are short. A batch that is read during one would be proposed by itself, between two ticks.
+        let interval_ms = self.shared.read_tick.interval_ms();
+        if interval_ms > 0 && self.waits_for_read_ticks() && !self.buffer.must_drain() {
+            sleep(Duration::from_millis(interval_ms)).await;
+        }
         loop {
             if !self.buffer.must_drain() {
                 self.wait_for_link(Interest::Live, MAX_TICK_MS).await;
@@ -118,6 +125,7 @@ impl StreamTask {
             self.drained_ms = self.now_ms;
         }
         if received > 0 {
+            self.arrival_rate.record_batches(received, self.now_ms);
             // Some of these may have arrived on a connection that was established meanwhile.
             self.read_events(received);
         }

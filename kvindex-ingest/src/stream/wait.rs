@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::{mpsc, oneshot};
-use tokio::time::sleep;
+use tokio::time::{sleep, sleep_until};
 
 use super::sequence::RunningReplay;
 use super::{Inbox, MIN_TICK_MS, Order, StreamTask};
@@ -61,23 +61,39 @@ impl StreamTask {
             .map_or(u64::MAX, RunningReplay::deadline_ms)
             .min(self.next_tick_ms);
         let since_ms = self.shared.clock.now_ms();
-        self.wait_for_link(Interest::LiveAndReplay, due_ms.saturating_sub(since_ms))
+        let is_link_ready = self
+            .wait_for_link(Interest::LiveAndReplay, due_ms.saturating_sub(since_ms))
             .await;
         if let Some(waited_ms) = &mut self.replays_waited_ms {
             *waited_ms += self.shared.clock.now_ms() - since_ms;
         }
+        if is_link_ready && self.waits_for_read_ticks() {
+            let now_ms = self.shared.clock.now_ms();
+            let tick_ms = self.shared.read_tick.next_ms(now_ms);
+            if tick_ms > now_ms {
+                // With a duration, the streams' timers would be rounded to different milliseconds.
+                sleep_until(self.shared.clock.instant_of(tick_ms)).await;
+            }
+        }
     }
 
-    /// Returns when the link may have a message, when the budget must be enforced, or after `timeout_ms`.
-    pub(super) async fn wait_for_link(&mut self, interest: Interest, timeout_ms: u64) {
+    /// Returns false if the stream has so much to read that it must read at once.
+    pub(super) fn waits_for_read_ticks(&self) -> bool {
+        self.replay.is_none() && !self.arrival_rate.is_high(self.shared.clock.now_ms())
+    }
+
+    /// Returns true when the link may have a message. Returns false when the budget must be enforced, or after
+    /// `timeout_ms`.
+    pub(super) async fn wait_for_link(&mut self, interest: Interest, timeout_ms: u64) -> bool {
         if std::mem::take(&mut self.has_socket_error) {
-            return sleep(Duration::from_millis(MIN_TICK_MS)).await;
+            sleep(Duration::from_millis(MIN_TICK_MS)).await;
+            return false;
         }
         tokio::select! {
             biased;
-            () = poll_fn(|context| self.link.poll_ready(context, interest)) => {}
-            () = self.budget.exceeded() => {}
-            () = sleep(Duration::from_millis(timeout_ms)) => {}
+            () = poll_fn(|context| self.link.poll_ready(context, interest)) => true,
+            () = self.budget.exceeded() => false,
+            () = sleep(Duration::from_millis(timeout_ms)) => false,
         }
     }
 }

@@ -22,14 +22,10 @@ use super::resolver::{ResolvedEndpoint, find_reachable, until_reachable};
 use super::sequence_frame;
 use super::watchdog::{MeteredContext, MeteredSocket};
 use crate::error::catch_panic;
-use crate::limits::MAX_FRAME_BYTES;
+use crate::limits::{MAX_FRAME_BYTES, QUEUED_MESSAGES};
 use crate::link::{EarlierMessages, EngineLink, Interest, LinkEvent, LiveMessage, ReplayMessage};
 use crate::subscription::Subscription;
 
-/// Capacity of the receive queue for each publisher, in messages. It is small so that a burst fits into the byte budget:
-/// 512 MiB hold batches of 50 KB on 1,000 streams. More messages wait in the kernel and in the engine's own queue
-/// (100,000 in vLLM and SGLang).
-const RECEIVE_HIGH_WATER_MARK: i32 = 8;
 /// Shortest pause between attempts to connect, in milliseconds.
 const MIN_RECONNECT_MS: i32 = 100;
 /// Longest pause between attempts to connect, in milliseconds.
@@ -345,7 +341,7 @@ impl Drop for ZeroMqLink {
 
 fn configure(subscription: &zmq::Socket, topic: &str) -> zmq::Result<()> {
     subscription.set_ipv6(true)?;
-    subscription.set_rcvhwm(RECEIVE_HIGH_WATER_MARK)?;
+    subscription.set_rcvhwm(QUEUED_MESSAGES as i32)?;
     subscription.set_maxmsgsize(MAX_FRAME_BYTES)?;
     subscription.set_reconnect_ivl(MIN_RECONNECT_MS)?;
     subscription.set_reconnect_ivl_max(MAX_RECONNECT_MS)?;

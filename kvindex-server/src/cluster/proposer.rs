@@ -220,6 +220,8 @@ impl Proposer {
             deadline: Instant::now() + PROPOSE_TIMEOUT,
             committed,
         });
+        // The other streams of this tick are about to run. Their commands belong in the same entry.
+        tokio::task::yield_now().await;
         let _turn = queue.turn.lock().await;
         loop {
             match result.try_recv() {
