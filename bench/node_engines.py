@@ -86,9 +86,9 @@ HYBRIDS = [
 
 
 class Engine:
-    """One engine's cache, and the events that led to it."""
+    """One engine's cache, and the events that led to it. `tokens` makes its own question end at that position."""
 
-    def __init__(self, model, number, prefixes):
+    def __init__(self, model, number, prefixes, tokens=None):
         self.name = f"engine-{number}"
         self._model = model
         self._events = []
@@ -96,9 +96,13 @@ class Engine:
         self._held = [set() for _ in model.groups]
         is_equal = prefixes == Prefixes.EQUAL
         self._fork = SYSTEM_TOKENS if is_equal else FORKS[number % len(FORKS)]
-        end = self._fork + QUESTION_TOKENS
+        end = (
+            tokens - tokens % FORK_STEP_TOKENS
+            if tokens
+            else self._fork + QUESTION_TOKENS
+        )
         own = random.Random(self.name)
-        self._tokens = SHARED_TEXT[: self._fork] + QUESTION_TOKENS * [10_000 + number]
+        self.tokens = SHARED_TEXT[: self._fork] + (end - self._fork) * [10_000 + number]
         self._hashes = SHARED_HASHES[: self._fork // BLOCK_TOKENS]
         self._hashes += [
             own.getrandbits(64) for _ in range(self._fork, end, BLOCK_TOKENS)
@@ -126,7 +130,7 @@ class Engine:
                     "type": "BlockStored",
                     "block_hashes": [self._hash(end) for end in new],
                     "parent_block_hash": self._hash(start) if start else None,
-                    "token_ids": self._tokens[start : checkpoints[-1]],
+                    "token_ids": self.tokens[start : checkpoints[-1]],
                     "block_size": group.block_tokens,
                     "extra_keys": len(new) * [None],
                     "group_idx": index,

@@ -57,7 +57,8 @@ pub(crate) fn run(args: PoolArgs, format: Output) -> anyhow::Result<ExitCode> {
             .prompt
             .plain_tokens(pool, &client, &args.server)
             .await?;
-        let check = tokio::time::timeout(TIMEOUT, pool::check(pool, &tokens, args.max_keys)).await;
+        let check = pool::check(pool, &loaded.config.discovery, &tokens, args.max_keys);
+        let check = tokio::time::timeout(TIMEOUT, check).await;
         check
             .unwrap_or_else(|_| Err(format!("the master did not answer within {TIMEOUT:?}")))
             .map_err(anyhow::Error::msg)

@@ -11,6 +11,10 @@ pub(crate) struct KvTransferArgs {
     /// they then pull only if they tell what their weights are]
     #[arg(long, value_name = "LABEL")]
     weights: Option<String>,
+    /// Name for the store that the engines share, such as the folder of their file tier; each engine is then matched with
+    /// the blocks that the others have written there [default: none]
+    #[arg(long, value_name = "NAME")]
+    shared_store: Option<String>,
     /// Port of the engines' p2p tier, usually 5710; rank n listens on port + n [default: what the engine tells]
     #[arg(long, value_name = "PORT")]
     peer_port: Option<NonZeroU16>,
@@ -27,6 +31,7 @@ impl KvTransferArgs {
     /// Copies the flags into a registration request.
     pub(crate) fn fill(self, request: &mut v1::RegisterRequest) {
         request.weights = self.weights.unwrap_or_default();
+        request.shared_store = self.shared_store.unwrap_or_default();
         request.peer_port = port_field(self.peer_port);
         request.connector = self.connector.unwrap_or_default().into();
         request.bootstrap_port = port_field(self.bootstrap_port);
@@ -37,6 +42,7 @@ impl KvTransferArgs {
         RawWorker {
             address: Some(address),
             weights: self.weights.clone().unwrap_or_default(),
+            shared_store: self.shared_store.clone().unwrap_or_default(),
             peer_port: port_field(self.peer_port),
             connector: Choice::from(self.connector.unwrap_or_default().name()),
             bootstrap_port: port_field(self.bootstrap_port),

@@ -203,9 +203,10 @@ pub enum Tier {
     Device,
     /// Host memory.
     Host,
-    /// Local disk.
+    /// A local disk whose removals the engine announces.
     Disk,
-    /// Storage shared with other workers.
+    /// A store that drops blocks without an event, such as a folder of files, an object store or a pool. Several workers
+    /// may [share](crate::WorkerSpec::shared_store) it.
     External,
     /// A medium that this version does not know, by its lower-case name.
     #[strum(transparent)]
@@ -225,10 +226,20 @@ impl Tier {
         match name.as_str() {
             "" | "gpu" | "npu" | "hbm" | "device" => Self::Device,
             "cpu" | "cpu_pinned" | "dram" | "host" => Self::Host,
-            "disk" | "storage" | "fs" | "ssd" => Self::Disk,
-            "external" | "obj" => Self::External,
+            "disk" | "ssd" => Self::Disk,
+            "external" | "storage" | "fs" | "obj" => Self::External,
             _ => Self::Other(name.chars().take(MAX_NAME_BYTES / 4).collect()),
         }
+    }
+
+    /// Returns true if an event announces each block that leaves this tier.
+    ///
+    /// Otherwise the index cannot know how long a block stays. A match that needs such blocks has
+    /// [a doubt](crate::Doubt::ExternalStore). An index at its size limit drops them first, and the stream's
+    /// [coverage](crate::Coverage) stays complete.
+    #[must_use]
+    pub fn announces_removals(&self) -> bool {
+        *self != Self::External
     }
 
     /// Returns `device`, `host`, `disk`, `external` or the name of the unknown medium.
@@ -267,6 +278,7 @@ mod tests {
             (Some("CPU_PINNED"), Tier::Host),
             (Some("DISK"), Tier::Disk),
             (Some("EXTERNAL"), Tier::External),
+            (Some("STORAGE"), Tier::External),
             (Some("Tape"), Tier::Other("tape".into())),
         ] {
             assert_eq!(Tier::from_medium(medium), tier, "{medium:?}");

@@ -81,6 +81,12 @@ pub struct WorkerSpec {
     /// Number of blocks that an offload tier stores and loads as one chunk; `None` to learn it from the events.
     #[serde(default)]
     pub offload_chunk: Option<u32>,
+    /// Name of the store behind the worker's [external tier](crate::Tier::External), if other workers use it too.
+    ///
+    /// Workers of one tenant and model that have the same name are matched with each other's blocks on that tier. They
+    /// must have the same weights and KV format. A block stays with its writer, and leaves the index when that restarts.
+    #[serde(default)]
+    pub shared_store: Option<String>,
 }
 
 impl WorkerSpec {
@@ -109,6 +115,7 @@ impl WorkerSpec {
         /// input.
         with_hidden_identity(hidden_identity: HiddenIdentity),
         with_offload_chunk(offload_chunk: Option<u32>),
+        with_shared_store(shared_store: Option<String>),
     }
 }
 
@@ -173,6 +180,7 @@ impl WorkerSpec {
             cleared: ClearPolicy::default(),
             hidden_identity: HiddenIdentity::default(),
             offload_chunk: None,
+            shared_store: None,
         }
     }
 
@@ -192,6 +200,7 @@ impl WorkerSpec {
             ("service", &self.service),
             ("role", &self.role),
             ("pd_group", &self.pd_group),
+            ("shared_store", &self.shared_store),
         ];
         for (field, value) in optional {
             if let Some(value) = value {

@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import os
 import re
 import shlex
 
@@ -271,3 +272,28 @@ def test_router_runs_on_the_documented_ports(arguments, own_network):
     processes.run(KVINDEX, "workers")
     router.terminate()
     assert router.wait(timeout=60) == 0
+
+
+def test_probes_and_metrics_answer_while_the_index_loads(folder):
+    node = Node("--data-dir", folder / "data")
+    for worker in "abcdefgh":
+        node.add_worker(worker, "m", list(range(64)))
+    processes.kill(node.process)
+    # Opening a pipe without a writer takes for ever, so this shard never ends its load.
+    os.mkfifo(folder / "data/snapshots/shard-0.snapshot")
+    node.start(wait=False)
+
+    def readiness():
+        return web.send(node.address, "/readyz").read().decode()
+
+    until(
+        "other shards have loaded",
+        lambda: re.search(r"loading .* [1-9]\d* entries so far", readiness()),
+    )
+    assert web.send(node.address, "/readyz").status == 503
+    assert web.call(node.address, "/healthz") == "ok\n"
+    assert node.metric("index_entries") > 0
+    with pytest.raises(TimeoutError):
+        web.send(node.address, "/v1/workers", timeout=0.5)
+    node.process.terminate()
+    assert node.process.wait(timeout=60) == 0

@@ -12,6 +12,7 @@ import pytest
 
 from rig import KVINDEX, ROOT, chart, processes, tools
 from rig.kubefake import Kubefake
+from rig.node import Node
 from rig.pool import (
     Master,
     StoreClient,
@@ -302,6 +303,38 @@ def test_pool_check_names_the_settings_that_differ(folder):
         (pool_check(2, "--max-keys", 1), "was not searched"),
     ]:
         assert done.returncode == 1 and expected in done.stdout + done.stderr
+
+
+def test_master_is_found_by_the_label_of_infernexs_chart():
+    master = Master()
+    labels = {"openfuyao.com/kvmanager": "mooncake"}
+    http_port = int(master.address.split(":")[1])
+    named = [
+        {"name": "rpc", "containerPort": master.rpc_port},
+        {"name": "http", "containerPort": http_port},
+    ]
+    pod = {
+        "kind": "Pod",
+        "metadata": {"name": "mooncake-master", "labels": labels},
+        "spec": {"containers": [{"name": "mooncake-master", "ports": named}]},
+        "status": {"podIP": "127.0.0.1"},
+    }
+    config = re.sub(r"masters = .*", "", pool_config(master, "m", VLLM))
+    StoreClient(master, "127.0.0.7").store(vllm_keys(vllm_hashes(TOKENS), tp=2))
+    flags = "--discovery-source", "kubernetes", "--discovery-pod-selector", "app=vllm"
+    node = node_with_pools(
+        config, *flags, env={"KUBECONFIG": Kubefake([pod]).kubeconfig}
+    )
+    assert match(node, "m", TOKENS)["pool"]["matched_tokens"] == len(TOKENS)
+
+    node = Node(*flags, config=config, env={"KUBECONFIG": Kubefake([]).kubeconfig})
+    until(
+        "the node names the label",
+        lambda: (
+            "openfuyao.com/kvmanager=mooncake"
+            in node.call("/v1/workers")["pools"][0]["reason"]
+        ),
+    )
 
 
 RECORDING = ROOT / "kvindex-demo/cases/bytes-cbor"

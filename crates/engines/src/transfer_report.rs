@@ -95,11 +95,11 @@ impl TransferReport {
 
     fn read_tier(&mut self, sample: &MetricSample<'_>) {
         self.shows_connector = true;
-        if sample
-            .label("tier")
-            .is_some_and(|tier| tier.ends_with(":p2p"))
-        {
-            self.add_connector(Connector::Offloading);
+        let tier = sample.label("tier").unwrap_or_default();
+        match tier.rsplit_once(':') {
+            Some((_, "p2p")) => self.add_connector(Connector::Offloading),
+            Some((_, "fs" | "obj")) => self.add_connector(Connector::SharedStore),
+            _ => {}
         }
         let size = sample.label("cpu_kv_cache_size_tokens");
         if let Some(tokens) = size.and_then(|text| text.parse::<u64>().ok()) {

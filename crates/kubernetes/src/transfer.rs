@@ -6,13 +6,15 @@ use super::engine_pod::EnginePod;
 use super::objects::Pod;
 
 const WEIGHTS_LABEL: &str = "kvindex.io/weights";
+const SHARED_STORE_LABEL: &str = "kvindex.io/shared-store";
 const PEER_PORT_LABEL: &str = "kvindex.io/peer-port";
 const CONNECTOR_LABEL: &str = "kvindex.io/connector";
 const BOOTSTRAP_PORT_LABEL: &str = "kvindex.io/bootstrap-port";
 
 /// The keys of the labels or annotations about transfers.
-pub(crate) const LABELS: [&str; 4] = [
+pub(crate) const LABELS: [&str; 5] = [
     WEIGHTS_LABEL,
+    SHARED_STORE_LABEL,
     PEER_PORT_LABEL,
     CONNECTOR_LABEL,
     BOOTSTRAP_PORT_LABEL,
@@ -45,6 +47,7 @@ pub(super) fn state_labels(
     worker.peer_port = port(PEER_PORT_LABEL);
     worker.bootstrap_port = port(BOOTSTRAP_PORT_LABEL);
     worker.weights = label(WEIGHTS_LABEL).unwrap_or_default().to_owned();
+    worker.shared_store = label(SHARED_STORE_LABEL).unwrap_or_default().to_owned();
     match Choice::from(label(CONNECTOR_LABEL).unwrap_or_default()) {
         Choice::Unknown(_) => {
             notes.push(format!("{CONNECTOR_LABEL} is no connector, and is ignored"));

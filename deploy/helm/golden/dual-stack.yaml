@@ -363,7 +363,7 @@ spec:
             limits:
               memory: 4Gi
             requests:
-              cpu: 500m
+              cpu: "1"
               memory: 4Gi
           volumeMounts:
             - name: config

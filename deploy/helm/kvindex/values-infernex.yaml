@@ -9,11 +9,11 @@ config:
     pod_selector: openfuyao.com/pdRole
   compat:
     dialects: [infernex]
-# For l3_hit_ratio, describe the Mooncake store. `kvindex pool check` corrects these values: see docs/pools.md.
+# For l3_hit_ratio, describe the Mooncake store; the nodes find its master by its label. `kvindex pool check` corrects
+# these values: see docs/pools.md.
 # pools:
 #   - id: mooncake
 #     model: Qwen/Qwen3-8B
-#     masters: [http://mooncake-master-service:9003]
 #     block_size: 128
 #     keys: {form: vllm-ascend, model: Qwen3-8B, tp: 1}
 #     hash_profile: {algorithm: sha256_cbor, hash_seed: "0"}

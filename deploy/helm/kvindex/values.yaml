@@ -200,9 +200,10 @@ monitoring:
 
 # No CPU limit, because throttling would delay heartbeats. The index may take half of the memory limit above 320 MiB:
 # 1.8 GiB of 4 GiB (docs/sizing.md). A full index can need the whole limit, so change the request and the limit together.
+# By that guide, one core serves 100 busy engines at 60 % load.
 resources:
   requests:
-    cpu: 500m
+    cpu: "1"
     memory: 4Gi
   limits:
     memory: 4Gi

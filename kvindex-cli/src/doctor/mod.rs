@@ -1,10 +1,13 @@
 //! `kvindex doctor`: checks everything that a node depends on, and reports problems with the next step. It leaves
 //! nothing changed.
 
+mod capacity;
 mod pulls;
 mod report;
 mod running;
 mod serving;
+mod stores;
+mod workers;
 
 use anyhow::Context;
 use clap::Args;

@@ -5,6 +5,7 @@ use kvindex_server::preflight::Finding;
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::PULLS_CHECK;
+use super::workers::{first_difference, named};
 
 /// The flag that gives vLLM a host tier of 64 GiB, which its peers can read.
 const PEER_TIER_FLAG: &str = r#"--kv-transfer-config '{"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": {"spec_name": "TieringOffloadingSpec", "cpu_bytes_to_use": 68719476736, "self_describing_kv_events": true, "secondary_tiers": [{"type": "p2p", "host": "ENGINE_IP", "port": 5710}]}}'"#;
@@ -139,32 +140,10 @@ fn of_model(subject: &str, workers: &[&v1::Worker], unconnected: &BTreeSet<&str>
     findings
 }
 
-/// Returns `worker a`, or `worker a and 2 more`.
-fn named(ids: &[&str]) -> String {
-    match ids {
-        [] => String::new(),
-        [only] => format!("worker {only}"),
-        [first, others @ ..] => format!("worker {first} and {} more", others.len()),
-    }
-}
-
 /// Returns the finding for a group whose key differs from that of `reference`.
 fn difference(subject: &str, reference: PeerEngine<'_>, group: &[PeerEngine<'_>]) -> Finding {
-    let ours = &reference.transfer.identity;
-    let theirs = &group[0].transfer.identity;
-    let shown = |value: Option<&String>| match value {
-        Some(value) => format!("{value:?}"),
-        None => "unknown".to_owned(),
-    };
-    let mut properties = ours.keys().chain(theirs.keys());
-    let cause = match properties.find(|name| ours.get(*name) != theirs.get(*name)) {
-        Some(name) => format!(
-            "{name} is {} and {}",
-            shown(ours.get(name)),
-            shown(theirs.get(name))
-        ),
-        None => "their keys differ".to_owned(),
-    };
+    let cause = first_difference(reference.transfer, group[0].transfer);
+    let cause = cause.unwrap_or_else(|| "their keys differ".to_owned());
     let ids: Vec<&str> = group.iter().map(|peer| peer.id).collect();
     let what = format!(
         "{subject}: pulls are off between worker {} and {}: {cause}",

@@ -9,7 +9,7 @@ use kvindex_server::preflight::Finding;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use super::{NODE_CHECK, has_failed, pulls, serving};
+use super::{NODE_CHECK, capacity, has_failed, pulls, serving, stores};
 use crate::connect::{self, ServerArgs};
 use crate::engine_flags;
 use crate::failure::{self, Failure};
@@ -63,6 +63,8 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
         for worker in &listed.workers {
             streams(worker, findings);
         }
+        findings.extend(capacity::check(listed));
+        findings.extend(stores::check(listed));
         pools(listed, findings);
         findings.extend(pulls::check(&client, &listed.workers).await);
     }

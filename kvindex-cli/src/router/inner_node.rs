@@ -52,8 +52,8 @@ impl InnerNodeArgs {
     pub(super) fn check(&self) -> anyhow::Result<()> {
         if self.engines.is_empty() && self.transfer != KvTransferArgs::default() {
             return Err(failure::usage(
-                "--weights, --peer-port, --connector and --bootstrap-port describe the engines on this command line; list \
-                 the engines, or give these flags to `kvindex register`",
+                "--weights, --shared-store, --peer-port, --connector and --bootstrap-port describe the engines on this \
+                 command line; list the engines, or give these flags to `kvindex register`",
             ));
         }
         Ok(())

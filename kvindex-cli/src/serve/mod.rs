@@ -8,12 +8,16 @@ use kvindex_server::config::{Config, ConfigError, Flags, LoadedConfig, MemoryLim
 use kvindex_server::{App, Listeners};
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 use crate::logs::Logs;
 use crate::{failure, output};
 pub(crate) use reload::Reload;
+
+/// Longest wait for the threads of a node that has stopped.
+const THREAD_EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Run a node: index the KV events of engines and answer queries of routers.
 #[derive(Debug, Args)]
@@ -81,10 +85,8 @@ pub(crate) fn run(args: &ServeArgs) -> anyhow::Result<ExitCode> {
     }
     let runtime = runtime(&loaded.config)?;
     let served = runtime.block_on(serve(&source, loaded));
-    if served.is_err() {
-        // After a failure, a thread may never return.
-        runtime.shutdown_background();
-    }
+    // After a failure or an interrupted start, a thread may never return.
+    runtime.shutdown_timeout(THREAD_EXIT_TIMEOUT);
     served.map(|()| ExitCode::SUCCESS)
 }
 
@@ -101,7 +103,11 @@ async fn serve(source: &ConfigSource, loaded: LoadedConfig) -> anyhow::Result<()
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for SIGINT")?;
     let mut terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;
     let hang_up = signal(SignalKind::hangup()).context("cannot wait for SIGHUP")?;
-    let running = App::start(loaded.config, listeners).await?;
+    let running = tokio::select! {
+        running = App::start(loaded.config, listeners) => running?,
+        // A large index loads for minutes. The node has served no call yet, so it has nothing to finish.
+        () = wait(&mut interrupt, &mut terminate) => return Ok(()),
+    };
     // Printed once the node accepts connections, because scripts wait for this line.
     let address = running.local_addr();
     if let Err(error) = output::line(&format!("kvindex listening on {scheme}://{address}")) {

@@ -81,7 +81,9 @@ pub struct WorkerMatch {
 pub struct TierMatch {
     /// Tier that holds the blocks.
     pub tier: Tier,
-    /// Number of matched blocks on this tier. A block with copies on several tiers counts on each.
+    /// Number of matched blocks on this tier. A block with copies on several tiers counts on each. Of the blocks that
+    /// other workers have written to a [shared store](crate::WorkerSpec::shared_store), only those count that make the
+    /// match longer.
     pub blocks: usize,
     /// Length of the longest prefix on this tier and all faster ones together, in blocks.
     pub prefix_blocks: usize,
@@ -168,6 +170,8 @@ pub(super) enum FoundBy {
     Search(u32),
     /// This match of streams with the same layout.
     Layout(u32),
+    /// A shared store, which continues this match of the stream's own tiers.
+    Store(u32),
 }
 
 impl Lengths {

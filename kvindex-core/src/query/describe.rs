@@ -46,6 +46,21 @@ enum TierCounts {
     Listed(Vec<TierMatch>),
 }
 
+impl TierCounts {
+    fn into_list(self) -> Vec<TierMatch> {
+        let tier_match = |(tier, counts): (Tier, Option<(u32, u32)>)| {
+            counts.map(|(blocks, prefix)| TierMatch::new(tier, blocks as usize, prefix as usize))
+        };
+        match self {
+            Self::Standard(tiers) => {
+                let named = STANDARD_TIERS.into_iter().zip(tiers);
+                named.filter_map(tier_match).collect()
+            }
+            Self::Listed(tiers) => tiers,
+        }
+    }
+}
+
 impl Survivor {
     /// Reads a stream whose match has this length. O(segments) if it has several tiers.
     pub(super) fn read(
@@ -56,6 +71,11 @@ impl Survivor {
         stream_number: StreamNumber,
         length: Length,
     ) -> Self {
+        if let FoundBy::Store(number) = length.found_by {
+            let own = measured.before_store[number as usize];
+            let survivor = Self::read(index, model, hashed, measured, stream_number, own);
+            return survivor.continued_in_store(length);
+        }
         let query = hashed.query;
         let id = index.workers.id_of(stream_number);
         let stream = index.workers.stream(stream_number);
@@ -107,9 +127,30 @@ impl Survivor {
                 survivor.check_guessed_chunks(index, hashed, &mut measured.searches.all, stream);
                 scheme
             }
+            FoundBy::Store(_) => unreachable!("the function has returned above"),
         };
         survivor.add_doubts(index, query, stream, scheme);
         survivor
+    }
+
+    /// Adds the blocks up to `length` to the external tier.
+    fn continued_in_store(self, length: Length) -> Self {
+        let blocks = length.blocks as usize;
+        let mut tiers = self.tiers.into_list();
+        let at = tiers.partition_point(|part| part.tier < Tier::External);
+        if tiers.get(at).is_none_or(|part| part.tier != Tier::External) {
+            tiers.insert(at, TierMatch::new(Tier::External, 0, 0));
+        }
+        tiers[at].blocks += blocks - self.blocks;
+        for part in &mut tiers[at..] {
+            part.prefix_blocks = blocks;
+        }
+        Self {
+            block_size: length.tokens / length.blocks,
+            blocks,
+            tiers: TierCounts::Listed(tiers),
+            ..self
+        }
     }
 
     /// Takes over the stream's part of a match. Returns the hash scheme of the matched blocks, if there are any.
@@ -228,21 +269,7 @@ impl Survivor {
     }
 
     pub(super) fn into_match(self) -> WorkerMatch {
-        let tier_match = |(tier, counts): (Tier, Option<(u32, u32)>)| {
-            counts.map(|(blocks, prefix)| TierMatch {
-                tier,
-                blocks: blocks as usize,
-                prefix_blocks: prefix as usize,
-            })
-        };
-        let tiers = match self.tiers {
-            TierCounts::Standard(tiers) => STANDARD_TIERS
-                .into_iter()
-                .zip(tiers)
-                .filter_map(tier_match)
-                .collect(),
-            TierCounts::Listed(tiers) => tiers,
-        };
+        let tiers = self.tiers.into_list();
         let on_device = tiers
             .first()
             .filter(|first| first.tier == Tier::Device)
@@ -293,7 +320,7 @@ pub(super) fn stamp_lengths(
             let stream = index.workers.stream(stream_number);
             let of_stream = || match length.found_by {
                 FoundBy::Layout(number) => by_layout[number as usize].miss_block_size,
-                FoundBy::Search(_) => stream.map_or(0, Stream::block_size),
+                FoundBy::Search(_) | FoundBy::Store(_) => stream.map_or(0, Stream::block_size),
             };
             LengthStamp {
                 stamp: stream.map(|stream| stream.stamp).unwrap_or_default(),

@@ -45,8 +45,8 @@ pub enum Doubt {
     /// The query's hashes cover a different number of tokens than the engine's blocks, so they cannot be found. The
     /// match may be too short. Only for queries by hashes.
     OtherBlockSize,
-    /// The match needs blocks in a shared store, which may evict them without an event from this engine. The match may
-    /// be too long.
+    /// The match needs blocks on the [external tier](crate::Tier::External), which does not announce removals. The match
+    /// may be too long.
     ExternalStore,
 }
 
@@ -88,7 +88,7 @@ impl Doubt {
             }
             Self::OtherBlockSize => "the query's hashes have another block size than the engine's",
             Self::ExternalStore => {
-                "the blocks were written to a shared store, which may have evicted them"
+                "the blocks were written to a store that does not announce removals, so they may be gone"
             }
         }
     }

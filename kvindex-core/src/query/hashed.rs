@@ -50,6 +50,20 @@ impl<'q> HashedQuery<'q> {
         }
     }
 
+    /// Returns another query for the same prompt, which borrows the hashes.
+    pub(super) fn for_query<'a>(&'a self, query: &'a Query<'a>) -> HashedQuery<'a> {
+        let borrowed = |prompt: &'a HashedPrompt<'q>| HashedPrompt {
+            hashing: prompt.hashing,
+            is_own: prompt.is_own,
+            hashes: prompt.hashes.as_deref().map(Cow::Borrowed),
+        };
+        HashedQuery {
+            query,
+            prompt_tokens: self.prompt_tokens,
+            prompts: self.prompts.iter().map(borrowed).collect(),
+        }
+    }
+
     /// Selects the hashing of the namespaces that may hold the prompt in a shard.
     pub(crate) fn select(&mut self, index: &Index) -> Result<(), QueryError> {
         for (_, hashing) in namespaces_of(index, self.query) {

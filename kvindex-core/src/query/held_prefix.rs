@@ -44,7 +44,9 @@ impl FoundPrefixes {
             self.lengths.push((tokens, streams));
             let search = match length.found_by {
                 FoundBy::Search(number) => Some(&measured.searches.all[number as usize]),
-                FoundBy::Layout(_) => searches().max_by_key(|search| search.path.end()),
+                FoundBy::Layout(_) | FoundBy::Store(_) => {
+                    searches().max_by_key(|search| search.path.end())
+                }
             };
             if let Some(search) = search
                 && self.longest.is_none_or(|(longest, _)| longest < tokens)

@@ -26,6 +26,8 @@ pub(super) struct Measured {
     pub(super) lengths: Vec<Length>,
     /// The matches of the streams that the tree cannot measure.
     pub(super) by_layout: Vec<LayoutMatch>,
+    /// The matches that a shared store has made longer, as they were before.
+    pub(super) before_store: Vec<Length>,
     candidates: Vec<Candidates>,
 }
 
@@ -35,6 +37,7 @@ impl Measured {
         self.searches.start(index, hashed);
         self.lengths.clear();
         self.by_layout.clear();
+        self.before_store.clear();
         let mut has_unmeasurable = false;
         let mut with_chunks = OwnerSet::default();
         for (number, search) in (0..).zip(&self.searches.all) {
@@ -79,10 +82,15 @@ impl Measured {
             self.keep_best_search();
         }
         if self.searches.all.len() > 1 || has_unmeasurable {
-            self.lengths.retain(|length| length.tiers.bits != 0);
-            self.lengths
-                .sort_by_key(|length| (length.tokens, length.tiers.index));
+            self.sort_lengths();
         }
+    }
+
+    /// Restores the order of the lengths, and drops those without a stream.
+    pub(super) fn sort_lengths(&mut self) {
+        self.lengths.retain(|length| length.tiers.bits != 0);
+        self.lengths
+            .sort_by_key(|length| (length.tokens, length.tiers.index));
     }
 
     /// Returns those of `streams` whose match is longer than its part on the device, and discards their lengths.
@@ -117,6 +125,7 @@ impl Measured {
         let position = |length: &Length| match length.found_by {
             FoundBy::Search(number) => number as usize,
             FoundBy::Layout(number) => searches + number as usize,
+            FoundBy::Store(_) => unreachable!("stores are added after the measurement"),
         };
         let mut seen = OwnerSet::default();
         let mut best_in = vec![OwnerSet::default(); searches + self.by_layout.len()];

@@ -48,6 +48,7 @@ mod prompt;
 mod search;
 pub(crate) mod select;
 pub(crate) mod steps;
+mod stores;
 
 pub use answer::{Lengths, Matches, StampedLength, TierMatch, WorkerMatch};
 pub use doubt::{Doubt, Doubts};

@@ -8,7 +8,8 @@
 //!    The tree measures plain models, and their tiers add up in `add_up_tiers` (`tree/lengths.rs`). Hybrid models, and
 //!    matches that may need a tier's chunks, are left to `hybrid.rs`, sixteen streams with the same groups at once. The
 //!    same code matches a stream alone if it has a tier with an unknown name. In a query by engine hashes, it does so
-//!    too for a stream of a plain model that has hashes of its own or another block size.
+//!    too for a stream of a plain model that has hashes of its own or another block size. The match
+//!    then continues in the worker's shared store, if it has one (`stores.rs`).
 //! 2. **Select** (`select.rs`): the query's filter as masks, and the best `top_k` streams of all shards so far.
 //! 3. **Describe** (`describe.rs`): tiers, stamp and doubts of those. The rows are built after the last lock is
 //!    released.
@@ -27,6 +28,7 @@ use super::hashed::HashedQuery;
 use super::held_prefix::{FoundPrefixes, HeldPrefix};
 use super::measure::Measured;
 use super::select::{Cutoff, best_streams};
+use super::stores::StoreContents;
 use crate::index::Index;
 use crate::tree::owner_set::StreamNumber;
 
@@ -47,12 +49,18 @@ thread_local! {
 
 impl Scratch {
     /// Takes the three steps in one shard. Returns false if the shard has no worker of the model.
-    fn search(&mut self, index: &Index, hashed: &mut HashedQuery<'_>) -> bool {
+    fn search(
+        &mut self,
+        index: &Index,
+        hashed: &mut HashedQuery<'_>,
+        stores: &StoreContents,
+    ) -> bool {
         let query = hashed.query;
         let Some(model) = index.workers.models().get(query.tenant, query.model) else {
             return false;
         };
         self.measured.measure(index, model, hashed);
+        stores.extend_matches(model, &mut self.measured);
         let top_k = query.top_k.unwrap_or(usize::MAX);
         let Some(last) = top_k.checked_sub(1) else {
             return true;
@@ -101,7 +109,7 @@ impl Scratch {
 
 /// Returns the lengths of all selected streams, and the description of the best ones.
 pub(crate) fn find(
-    shards: impl Iterator<Item: Deref<Target = Index>>,
+    shards: impl Iterator<Item: Deref<Target = Index>> + Clone,
     hashed: &mut HashedQuery<'_>,
 ) -> Matches {
     let query = hashed.query;
@@ -115,8 +123,9 @@ pub(crate) fn find(
             stamps,
             ..Lengths::default()
         };
+        let stores = StoreContents::read(shards.clone(), hashed, &mut scratch.measured);
         for index in shards {
-            if !scratch.search(&index, hashed) {
+            if !scratch.search(&index, hashed, &stores) {
                 continue;
             }
             if let Some(stamps) = &mut lengths.stamps {
@@ -149,14 +158,15 @@ pub(crate) fn find(
 
 /// Returns where the matches of the best streams end, and why.
 pub(crate) fn explain(
-    shards: impl Iterator<Item: Deref<Target = Index>>,
+    shards: impl Iterator<Item: Deref<Target = Index>> + Clone,
     hashed: &mut HashedQuery<'_>,
 ) -> Explanation {
     let mut workers = Vec::new();
     SCRATCH.with_borrow_mut(|scratch| {
         scratch.survivors.clear();
+        let stores = StoreContents::read(shards.clone(), hashed, &mut scratch.measured);
         for index in shards {
-            if scratch.search(&index, hashed) && !scratch.survivors.is_empty() {
+            if scratch.search(&index, hashed, &stores) && !scratch.survivors.is_empty() {
                 let matches = scratch.survivors.drain(..).map(Survivor::into_match);
                 workers.extend(explain_matches(
                     &index,

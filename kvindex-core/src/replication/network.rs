@@ -42,6 +42,16 @@ fn append_timeout(heartbeat: Duration, bytes: usize) -> Duration {
     }
 }
 
+/// Returns the timeout for the part of a snapshot that ends at byte `end` of `total`. The follower installs the snapshot
+/// before it answers the last part. Assumes that it installs at least 1 MB/s, a tenth of what a slow core does.
+fn snapshot_part_timeout(for_sending: Duration, end: u64, total: u64) -> Duration {
+    if end < total {
+        for_sending
+    } else {
+        for_sending + Duration::from_micros(total)
+    }
+}
+
 fn payload_bytes(entry: &LogEntry) -> usize {
     if let EntryPayload::Normal(EncodedCommands(bytes)) = &entry.payload {
         bytes.len().max(1)
@@ -198,6 +208,7 @@ impl PeerLink {
                 total,
                 part,
             };
+            let timeout = snapshot_part_timeout(timeout, end, total);
             match self.call(&request, timeout).await? {
                 Response::SnapshotTaken(None) if end < total => offset = end,
                 Response::SnapshotTaken(Some(vote)) => return Ok(vote.into()),
@@ -329,5 +340,19 @@ impl RaftNetworkV2<Raft> for PeerLink {
         let read = |response| matches!(response, Response::Transferring).then_some(Ok(()));
         self.rpc(&request, RPCTypes::TransferLeader, option.hard_ttl(), read)
             .await
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_last_part_of_a_snapshot_gets_the_time_to_install_it() {
+        let for_sending = Duration::from_secs(30);
+        let total = 2_000_000_000;
+        let timeout = |end| snapshot_part_timeout(for_sending, end, total);
+        assert_eq!(timeout(total - 1), for_sending);
+        assert_eq!(timeout(total), Duration::from_secs(2030));
     }
 }

@@ -8,6 +8,7 @@ use openraft::ChangeMembers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
 use super::cluster_id::ClusterId;
@@ -82,7 +83,7 @@ pub struct Replica {
 
 impl Replica {
     /// Starts all shards from their stored state: imports each snapshot into the state machine, and applies the
-    /// committed entries after it. O(stored data).
+    /// committed entries after it. The shards load concurrently. O(stored data).
     ///
     /// A node without stored state belongs to no cluster until it is [initialized](Self::initialize), or a leader
     /// [adds](Self::add) it.
@@ -130,8 +131,9 @@ impl Replica {
                 transport,
             } = deps.parts;
             let build_lock = Arc::default();
+            let mut all_deps = Vec::new();
             for shard in (0..self.identity.shards).map(ShardId) {
-                let shard_deps = ShardDeps {
+                all_deps.push(ShardDeps {
                     cluster: self.identity.cluster,
                     node: self.identity.node,
                     shard,
@@ -144,20 +146,31 @@ impl Replica {
                     build_lock: Arc::clone(&build_lock),
                     machine: Arc::clone(&machine),
                     transport: Arc::clone(&transport),
-                };
-                // openraft's error does not state whether the log is damaged.
-                let started =
-                    Shard::start(shard_deps)
-                        .await
-                        .map_err(|error| match logs.failure() {
-                            Some(failure) => StartError::of_log(&failure),
-                            None => error,
-                        });
-                let shard = started?;
-                self.lags.0.push(shard.lag_reader());
-                self.shards.push(Arc::new(shard));
+                });
             }
-            Ok(())
+            // Each shard loads in a task of its own, so that a large index uses all cores.
+            let mut starting = JoinSet::new();
+            for deps in all_deps {
+                starting.spawn(async move { (deps.shard, Shard::start(deps).await) });
+            }
+            let results = BTreeMap::from_iter(starting.join_all().await);
+            let mut first_error = None;
+            for result in results.into_values() {
+                match result {
+                    Ok(shard) => {
+                        self.lags.0.push(shard.lag_reader());
+                        self.shards.push(Arc::new(shard));
+                    }
+                    Err(error) => first_error = first_error.or(Some(error)),
+                }
+            }
+            let Some(error) = first_error else {
+                return Ok(());
+            };
+            // openraft's error does not state whether the log is damaged.
+            Err(logs
+                .failure()
+                .map_or(error, |failure| StartError::of_log(&failure)))
         })
     }
 

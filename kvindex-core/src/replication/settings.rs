@@ -38,8 +38,8 @@ pub struct RaftSettings {
     /// Number of entries kept in the log although a snapshot contains them, for followers that are only slightly
     /// behind.
     pub keep_entries: u64,
-    /// Timeout for sending one part of a snapshot. For the last part this includes its installation by the follower. If
-    /// a response is lost without an error, the follower does not catch up until this timeout has passed.
+    /// Timeout for sending one part of a snapshot. The last part gets another second for each MB of the snapshot, for its
+    /// installation. If a response is lost without an error, the follower does not catch up until this timeout has passed.
     pub install_timeout: Duration,
     /// Seed for the random election timeouts: random in production, fixed in a simulation.
     pub seed: u64,
@@ -99,7 +99,7 @@ impl RaftSettings {
         self
     }
 
-    /// Gives a follower this much time to receive one part of a snapshot, and after the last part to install it.
+    /// Gives a follower this much time to receive one part of a snapshot. The time to install it follows from its size.
     /// Default: 30 s.
     #[must_use]
     pub fn with_install_timeout(mut self, timeout: Duration) -> Self {

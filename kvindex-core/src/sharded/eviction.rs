@@ -15,6 +15,8 @@
 //!
 //! The level is 300 entries per stream, and shard 2 is below it. After shard 0 alone has evicted, the division of 900
 //! entries is still the same. So the shards can evict independently, at the same time or in any order.
+//!
+//! Entries on tiers without removals are divided by themselves, and the others only when none of those is left.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -78,10 +80,10 @@ impl IndexInternals<'_> {
         budget
     }
 
-    /// Returns commands that evict the entries in `budget` from the workers selected by `filter`. In each shard, least
-    /// recently stored blocks go first, and no block before those that follow it. Queries do not change the order. The
-    /// commands have the same effect on every index that holds the same blocks of these workers. O(index); changes of
-    /// one shard at a time wait meanwhile.
+    /// Returns commands that evict the entries in `budget` from the workers selected by `filter`. Tiers without removals
+    /// go first. In each shard, least recently stored blocks go first, and no block before those that follow it. Queries
+    /// do not change the order. The commands have the same effect on every index that holds the same blocks of these
+    /// workers. O(index); changes of one shard at a time wait meanwhile.
     #[must_use]
     pub fn plan_eviction(
         self,
@@ -206,14 +208,35 @@ fn kept_by_shard(
     let mut limits = vec![BTreeMap::new(); by_shard.len()];
     for (tenant, evicted) in budget {
         let holdings = holdings_of(by_shard, tenant);
-        let keep = total_entries(&holdings).saturating_sub(*evicted);
-        for (shard, kept) in divide(&holdings, keep).into_iter().enumerate() {
+        for (shard, kept) in kept_after(&holdings, *evicted).into_iter().enumerate() {
             if kept < holdings[shard].entries {
                 limits[shard].insert(tenant.clone(), kept);
             }
         }
     }
     limits
+}
+
+/// Returns how many entries of a tenant each shard keeps if `evicted` of them go.
+fn kept_after(holdings: &[TenantHolding], mut evicted: usize) -> Vec<usize> {
+    let in_order: [fn(&TenantHolding) -> usize; 2] = [
+        |holding| holding.without_removals,
+        |holding| holding.entries - holding.without_removals,
+    ];
+    let mut kept = vec![0; holdings.len()];
+    for entries_of in in_order {
+        let part = Vec::from_iter(holdings.iter().map(|holding| TenantHolding {
+            entries: entries_of(holding),
+            ..*holding
+        }));
+        let held = total_entries(&part);
+        let lost = held.min(evicted);
+        evicted -= lost;
+        for (sum, of_part) in kept.iter_mut().zip(divide(&part, held - lost)) {
+            *sum += of_part;
+        }
+    }
+    kept
 }
 
 /// Returns how many of `keep` entries of a tenant each shard keeps. The module's header has an example.
@@ -333,7 +356,11 @@ mod tests {
 
     #[test]
     fn shards_keep_the_same_number_of_entries_per_stream() {
-        let holding = |streams, entries| TenantHolding { entries, streams };
+        let holding = |streams, entries| TenantHolding {
+            entries,
+            streams,
+            without_removals: 0,
+        };
         let holdings = [
             holding(1, 700),
             holding(0, 0),
@@ -349,7 +376,11 @@ mod tests {
 
     #[test]
     fn division_stays_the_same_after_any_shards_have_evicted() {
-        let holding = |streams, entries| TenantHolding { entries, streams };
+        let holding = |streams, entries| TenantHolding {
+            entries,
+            streams,
+            without_removals: 0,
+        };
         let before = [
             holding(1, 700),
             holding(3, 90),

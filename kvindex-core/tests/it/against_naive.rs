@@ -104,7 +104,30 @@ impl<'a> NaiveWorld<'a> {
             "restored and original index plan different evictions".into()
         })?;
         for command in &commands {
+            let Command::Evict(blocks) = command else {
+                return Err(format!("an eviction has the command {command:?}"));
+            };
+            let coverage =
+                |index: &KvIndex| index.stream(&blocks.stream).map(|stamp| stamp.coverage);
+            let before = coverage(&self.index);
             self.apply(command)?;
+            let after = coverage(&self.index);
+            let id = &blocks.stream;
+            if blocks.tier == Tier::External {
+                hold(after == before, || {
+                    format!("{id} lost external blocks, and is now {after:?}")
+                })?;
+                continue;
+            }
+            hold(after != Some(Coverage::Complete), || {
+                format!("{id} lost blocks, but its coverage is complete")
+            })?;
+            hold(!self.naive.tenant_has_external_blocks(&id.worker), || {
+                format!(
+                    "{id} lost blocks on {}, while external ones are left",
+                    blocks.tier
+                )
+            })?;
         }
         let gone = held - self.naive.entries();
         hold(gone >= entries, || {
@@ -123,13 +146,6 @@ impl<'a> NaiveWorld<'a> {
             let fair = (gives..=most).contains(&gone);
             hold(fair, || {
                 format!("{gone} entries of {name} are gone, expected {gives} to {most}")
-            })?;
-        }
-        for id in commands.iter().filter_map(Command::stream) {
-            let stamp = self.index.stream(id);
-            let sure = stamp.is_some_and(|stamp| stamp.coverage == Coverage::Complete);
-            hold(!sure, || {
-                format!("{id} lost blocks, but its coverage is complete")
             })?;
         }
         self.compare()

@@ -37,4 +37,5 @@ mod rules;
 mod shards;
 mod shares;
 mod size_limit;
+mod stores;
 mod tiers;

@@ -1,4 +1,4 @@
-//! A replica whose snapshot is lost, or cannot be created at the moment.
+//! A replica whose snapshot is lost, slow to load, or cannot be created at the moment.
 
 use futures_util::future::BoxFuture;
 use kvindex_core::internal::replication::log_store::{LogBackend, LogStore, MemoryBackend};
@@ -24,6 +24,14 @@ async fn start(
     log: &Arc<MemoryBackend>,
     snapshots: impl SnapshotStore,
 ) -> Result<Replica, StartError> {
+    start_shards(1, log, snapshots).await
+}
+
+async fn start_shards(
+    shards: u16,
+    log: &Arc<MemoryBackend>,
+    snapshots: impl SnapshotStore,
+) -> Result<Replica, StartError> {
     let deps = ReplicaParts {
         logs: LogStore::start(Arc::clone(log) as _),
         snapshots: Arc::new(snapshots),
@@ -37,7 +45,7 @@ async fn start(
     let identity = NodeIdentity {
         cluster: ClusterId(7),
         node: NodeId(1),
-        shards: 1,
+        shards,
     };
     Replica::start(identity, settings(1), deps).await
 }
@@ -99,4 +107,31 @@ impl SnapshotStore for ExhaustedOnce {
 #[tokio::test(start_paused = true)]
 async fn snapshot_waits_for_a_descriptor() {
     write_snapshot(&Arc::default(), ExhaustedOnce::default()).await;
+}
+
+/// Loads no shard's snapshot until all shards have asked for theirs.
+#[derive(Debug)]
+struct LoadsTogether(tokio::sync::Barrier);
+
+impl SnapshotStore for LoadsTogether {
+    fn create(&self, _: ShardId) -> BoxFuture<'_, io::Result<Arc<dyn SnapshotFile>>> {
+        unreachable!("an empty shard writes no snapshot")
+    }
+
+    fn load(&self, _: ShardId) -> BoxFuture<'_, io::Result<Option<Arc<dyn SnapshotFile>>>> {
+        Box::pin(async move {
+            self.0.wait().await;
+            Ok(None)
+        })
+    }
+}
+
+#[tokio::test]
+async fn shards_load_concurrently() {
+    let shards = 4;
+    let snapshots = LoadsTogether(tokio::sync::Barrier::new(shards.into()));
+    let log = Arc::default();
+    let starting = start_shards(shards, &log, snapshots);
+    let started = wait::within_timeout("all shards load", starting).await;
+    started.unwrap().shutdown().await;
 }

@@ -155,7 +155,8 @@ fn remote_blocks_and_those_of_pool_connectors_are_external() {
         ("CPU", Nil, Tier::Host),
         ("cpu", Nil, Tier::External),
         ("cpu", Text("LOCAL"), Tier::Host),
-        ("STORAGE", Text("LOCAL"), Tier::Disk),
+        ("DISK", Text("LOCAL"), Tier::Disk),
+        ("STORAGE", Text("LOCAL"), Tier::External),
         ("STORAGE", Text("REMOTE"), Tier::External),
     ] {
         let event = stored(&[("locality", locality), ("medium", Text(medium))]);

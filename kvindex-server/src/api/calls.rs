@@ -329,6 +329,7 @@ impl Api {
                 .collect(),
             list_version: Some(list_version),
             awaited_workers: awaited.collect(),
+            max_index_bytes: self.node.index_cap() as u64,
         })
     }
 

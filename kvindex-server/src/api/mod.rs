@@ -97,7 +97,7 @@ impl Api {
         Self {
             node,
             cluster,
-            pools: Pools::start(&config.pools, engines.connections(), tasks),
+            pools: Pools::start(config, engines.connections(), tasks),
             access,
             engines,
             render_services: config.render_services.clone(),

@@ -84,55 +84,51 @@ impl PeerHandler for PeerAcceptor {
     }
 }
 
-/// Starts the cluster part of the node, and the listener for other nodes if one is configured.
-pub(crate) async fn start(
+/// The work of the listener for other nodes. It is bound, but accepts nothing until this is polled.
+pub(crate) type ServePeers = BoxFuture<'static, ()>;
+
+/// Creates the cluster part of the node, and binds the listener for other nodes if one is configured. Pass that to
+/// [`ClusterRuntime::load`].
+pub(crate) fn create(
     config: &Config,
     public: SocketAddr,
     node: &Arc<Node>,
-) -> Result<ClusterRuntime, StartError> {
-    let mut tasks = Tasks::reporting_to(super::log_task_failure);
+) -> Result<(ClusterRuntime, Option<ServePeers>), StartError> {
     let mut peer_tasks = Tasks::reporting_to(super::log_task_failure);
     let (ingest_runtime, ingest) = IngestRuntime::start(config, node)?;
-    let cluster = match config.cluster.listen {
+    let (cluster, serve_peers) = match config.cluster.listen {
         Some(listen) => {
-            start_with_peers(config, listen, public, node, &ingest, &mut peer_tasks).await?
+            let (cluster, serving) =
+                create_with_peers(config, listen, public, node, &ingest, &mut peer_tasks)?;
+            (cluster, Some(serving))
         }
         None => {
             let address = NodeAddress {
                 peer: String::new(),
                 public: public.to_string(),
             };
-            let cluster = Cluster::new(cluster_deps(
-                &config.cluster,
-                address,
-                node,
-                &ingest,
-                Arc::new(NoPeers),
-            )?);
-            cluster.rejoin().await?;
-            cluster
+            let deps = cluster_deps(&config.cluster, address, node, &ingest, Arc::new(NoPeers))?;
+            (Cluster::new(deps), None)
         }
     };
-    for (name, task) in cluster.tasks() {
-        tasks.spawn(name, task);
-    }
-    Ok(ClusterRuntime {
+    let runtime = ClusterRuntime {
         cluster,
         ingest,
         _ingest_runtime: ingest_runtime,
-        tasks,
+        tasks: Tasks::reporting_to(super::log_task_failure),
         peer_tasks,
-    })
+    };
+    Ok((runtime, serve_peers))
 }
 
-async fn start_with_peers(
+fn create_with_peers(
     config: &Config,
     listen: SocketAddr,
     public: SocketAddr,
     node: &Arc<Node>,
     ingest: &Arc<Ingest>,
     tasks: &mut Tasks,
-) -> Result<Arc<Cluster>, StartError> {
+) -> Result<(Arc<Cluster>, ServePeers), StartError> {
     let listener = listeners::bind("cluster.listen", listen)?;
     let local = listener.local_addr().map_err(StartError::Listener)?;
     let tls = peer_tls(config, node, tasks)?;
@@ -161,7 +157,6 @@ async fn start_with_peers(
         ingest,
         transport,
     )?);
-    cluster.rejoin().await?;
     let handler = Arc::new(PeerAcceptor(Arc::clone(&cluster)));
     let serving = serve_peers(
         listener,
@@ -173,9 +168,11 @@ async fn start_with_peers(
         handler,
         tasks.stopping(),
     );
-    tasks.spawn_graceful("peer listener", serving);
-    tracing::info!(peer_address = %local, "listening for peers");
-    Ok(cluster)
+    let serving = async move {
+        tracing::info!(peer_address = %local, "listening for peers");
+        serving.await;
+    };
+    Ok((cluster, serving.boxed()))
 }
 
 /// Returns the index that a stopped node has stored in `server.data_dir`. Contacts no other node and no engine.
@@ -297,6 +294,18 @@ fn cluster_deps(
 }
 
 impl ClusterRuntime {
+    /// Loads the stored index, and then starts to talk to the other nodes. O(stored data).
+    pub(crate) async fn load(&mut self, serve_peers: Option<ServePeers>) -> Result<(), StartError> {
+        self.cluster.rejoin().await?;
+        if let Some(serving) = serve_peers {
+            self.peer_tasks.spawn_graceful("peer listener", serving);
+        }
+        for (name, task) in self.cluster.tasks() {
+            self.tasks.spawn(name, task);
+        }
+        Ok(())
+    }
+
     /// Waits until the node is [ready](Cluster::readiness). Stops it if it fails before.
     pub(crate) async fn until_ready(mut self) -> Result<Self, StopError> {
         let cluster = Arc::clone(&self.cluster);

@@ -1,6 +1,10 @@
 //! A node's listeners for clients: binding, TLS and serving.
 
 use axum::Router;
+use axum::body::Body;
+use axum::http::{Request, Response, StatusCode};
+use axum::response::IntoResponse;
+use futures_util::future::BoxFuture;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -11,8 +15,17 @@ use crate::api::{self, Api};
 use crate::config::{Config, DescriptorBudget, LiveConfig};
 use crate::node::Metrics;
 use kvindex_net::{
-    ConnectionLimiter, PublicTls, Remote, Server, Tasks, Timeouts, TlsError, TlsMode,
+    ConnectionLimiter, PublicTls, Remote, RequestHandler, Server, Tasks, Timeouts, TlsError,
+    TlsMode,
 };
+
+/// The paths that a node answers while it loads its index.
+const PATHS_WHILE_STARTING: [&str; 4] = [
+    "/healthz",
+    "/readyz",
+    "/metrics",
+    "/grpc.health.v1.Health/Check",
+];
 
 /// A node's listeners for clients.
 #[derive(Debug)]
@@ -84,6 +97,8 @@ pub(crate) fn load_tls(
 }
 
 /// Starts a task for each listener. When the tasks stop, open calls have `server.drain` to end.
+///
+/// Only probes and metrics are answered until `true` is sent to the result.
 pub(crate) fn serve(
     live: &LiveConfig,
     listeners: Listeners,
@@ -92,8 +107,13 @@ pub(crate) fn serve(
     dialects: Router,
     metrics: &Metrics,
     tasks: &mut Tasks,
-) {
+) -> watch::Sender<bool> {
     let config = live.get();
+    let calls_may_begin = watch::Sender::new(false);
+    let gated = |routes| StartGate {
+        routes,
+        is_open: calls_may_begin.subscribe(),
+    };
     let budget = DescriptorBudget::of(&config);
     if budget.public_connections < config.net.max_connections {
         tracing::warn!(
@@ -123,7 +143,7 @@ pub(crate) fn serve(
     };
     tasks.spawn_graceful(
         "public listener",
-        serve_and_drain(public, routes, live.clone(), tasks.stopping()),
+        serve_and_drain(public, gated(routes), live.clone(), tasks.stopping()),
     );
     if let Some(listener) = listeners.metrics {
         let limiter = limiter("metrics", budget.side_connections);
@@ -136,17 +156,39 @@ pub(crate) fn serve(
         };
         let served = serve_and_drain(
             server,
-            api::Routes::metrics(api),
+            gated(api::Routes::metrics(api)),
             live.clone(),
             tasks.stopping(),
         );
         tasks.spawn_graceful("metrics listener", served);
     }
+    calls_may_begin
+}
+
+/// Lets calls wait while the node starts, because a part of the index would give wrong answers.
+struct StartGate {
+    routes: api::Routes,
+    is_open: watch::Receiver<bool>,
+}
+
+impl RequestHandler for StartGate {
+    fn handle(&self, request: Request<Body>) -> BoxFuture<'_, Response<Body>> {
+        if *self.is_open.borrow() || PATHS_WHILE_STARTING.contains(&request.uri().path()) {
+            return self.routes.handle(request);
+        }
+        Box::pin(async move {
+            let has_started = self.is_open.clone().wait_for(|open| *open).await.is_ok();
+            if !has_started {
+                return StatusCode::SERVICE_UNAVAILABLE.into_response();
+            }
+            self.routes.handle(request).await
+        })
+    }
 }
 
 async fn serve_and_drain(
     server: Server,
-    routes: api::Routes,
+    routes: StartGate,
     live: LiveConfig,
     mut stopping: watch::Receiver<bool>,
 ) {

@@ -108,7 +108,8 @@ pub struct App;
 
 impl App {
     /// Starts a node on bound listeners; it is serving when this returns. A node without a peer port is also ready
-    /// then. Binds the metrics listener if it is configured but missing in `listeners`.
+    /// then. Until then it answers only probes and metrics, and other calls wait. Binds the metrics listener if it is
+    /// configured but missing in `listeners`.
     ///
     /// # Errors
     /// Returns an error if the stored data cannot be read, an address cannot be bound, or another part cannot start.
@@ -157,9 +158,29 @@ impl App {
             .as_ref()
             .and_then(|listener| listener.local_addr().ok());
         let tls = listeners::load_tls(&config, node.metrics(), &mut tasks)?;
-        let mut member = cluster::start(&config, local_addr, &node).await?;
+        let (mut member, serve_peers) = cluster::create(&config, local_addr, &node)?;
         let cluster = Arc::clone(&member.cluster);
         let live = LiveConfig::new(config.clone());
+        let api = Arc::new(Api::new(
+            &config,
+            Arc::clone(&node),
+            Arc::clone(&cluster),
+            Arc::clone(&access),
+            Arc::clone(&engines),
+            compat::calls(&config.dialects),
+            &mut tasks,
+        ));
+        // Before the load, which can take minutes, so that probes and metrics answer meanwhile.
+        let calls_may_begin = listeners::serve(
+            &live,
+            listeners,
+            tls.as_ref(),
+            &api,
+            compat::router(&api),
+            node.metrics(),
+            &mut tasks,
+        );
+        member.load(serve_peers).await?;
         let mut listed = StaticWorkers::new(
             &node,
             Arc::clone(&cluster),
@@ -217,26 +238,7 @@ impl App {
         tasks.spawn("waiting calls", async move {
             crate::cluster::waiting_calls::run(&watching).await;
         });
-        let calls = compat::calls(&config.dialects);
-        let api = Arc::new(Api::new(
-            &config,
-            Arc::clone(&node),
-            Arc::clone(&cluster),
-            access,
-            engines,
-            calls,
-            &mut tasks,
-        ));
-        let dialects = compat::router(&api);
-        listeners::serve(
-            &live,
-            listeners,
-            tls.as_ref(),
-            &api,
-            dialects,
-            node.metrics(),
-            &mut tasks,
-        );
+        calls_may_begin.send_replace(true);
         discovery::start(&node, cluster, live.subscribe(), &mut tasks);
         tasks.spawn("static workers", listed.run());
         tracing::info!(%local_addr, workers = node.stats().workers, "serving");

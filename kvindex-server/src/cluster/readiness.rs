@@ -31,6 +31,16 @@ pub enum NotReady {
         /// Result of the last attempt to join or to found a cluster.
         obstacle: String,
     },
+    /// The node reads its stored snapshots and logs.
+    #[error(
+        "the node is loading its stored index: {workers} workers and {entries} entries so far; each snapshot is verified first, so wait"
+    )]
+    Loading {
+        /// Workers that are loaded.
+        workers: usize,
+        /// Entries of the index that are loaded.
+        entries: usize,
+    },
     /// The node has not applied everything that was committed before it started.
     #[error(
         "the node is catching up in {shard}; if this does not end, check that a majority of the voters runs and \
@@ -76,9 +86,11 @@ pub enum NotReady {
     Stopping,
 }
 
-/// The part of a node's life that readiness depends on. A node never returns to an earlier phase.
+/// The part of a node's life that readiness depends on. After loading, a node never returns to an earlier phase.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum Phase {
+    /// The node reads its stored data. It is `Starting` before and afterwards.
+    Loading,
     /// The node has not been ready yet.
     Starting {
         /// Result of the last attempt to join; unused once the node is a member.
@@ -100,17 +112,38 @@ pub(super) struct Lifecycle {
     joins: RwLock<()>,
 }
 
+impl Phase {
+    fn initial() -> Self {
+        let obstacle = "it is looking for other nodes".into();
+        Self::Starting { obstacle }
+    }
+}
+
 impl Default for Lifecycle {
     fn default() -> Self {
-        let obstacle = "it is looking for other nodes".into();
         Self {
-            phase: Mutex::new(Phase::Starting { obstacle }),
+            phase: Mutex::new(Phase::initial()),
             joins: RwLock::default(),
         }
     }
 }
 
 impl Lifecycle {
+    /// Shows the node as loading until `load` has ended.
+    pub(super) async fn while_loading<T>(&self, load: impl Future<Output = T>) -> T {
+        self.replace(&Phase::initial(), Phase::Loading);
+        let result = load.await;
+        self.replace(&Phase::Loading, Phase::initial());
+        result
+    }
+
+    fn replace(&self, expected: &Phase, new: Phase) {
+        let mut phase = self.phase.lock();
+        if *phase == *expected {
+            *phase = new;
+        }
+    }
+
     /// Records why the node cannot join. Returns true if the reason is new.
     pub(super) fn set_obstacle(&self, new: &str) -> bool {
         match &mut *self.phase.lock() {
@@ -185,6 +218,10 @@ pub(super) fn check(cluster: &Cluster) -> Result<(), NotReady> {
         Phase::Stopping => Err(NotReady::Stopping),
         Phase::Leaving => Err(NotReady::Leaving),
         Phase::Removed(node) => Err(NotReady::Removed { node }),
+        Phase::Loading => Err(NotReady::Loading {
+            workers: cluster.node.worker_count(),
+            entries: cluster.node.entry_count(),
+        }),
         Phase::Started => check_running(cluster),
         Phase::Starting { obstacle } => {
             check_running(cluster)?;

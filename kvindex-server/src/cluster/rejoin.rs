@@ -69,7 +69,8 @@ pub(super) async fn rejoin_if_known(cluster: &Cluster) -> Result<(), JoinError> 
     }
     let started = {
         let _guard = cluster.join_lock.lock().await;
-        cluster.start_shards(&record).await
+        let load = cluster.start_shards(&record);
+        cluster.lifecycle.while_loading(load).await
     };
     match started {
         Err(error) if error.is_damage() => {

@@ -15,6 +15,31 @@ const PEAK_FACTOR: u64 = 2;
 /// index.
 const PEAK_FACTOR_IN_MEMORY: u64 = 4;
 
+/// Memory to plan for an entry of the index, in bytes; see `docs/sizing.md`.
+const BYTES_PER_ENTRY: u64 = 46;
+
+/// The memory that the sizing guide plans for an index, in bytes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct PlannedMemory {
+    /// For the index itself.
+    pub index_bytes: u64,
+    /// For a node that has a data directory, or no peers.
+    pub limit_bytes: u64,
+}
+
+impl PlannedMemory {
+    /// Returns the memory for an index with this many entries.
+    #[must_use]
+    pub fn for_entries(entries: u64) -> Self {
+        let index_bytes = entries.saturating_mul(BYTES_PER_ENTRY);
+        let peak_bytes = index_bytes.saturating_mul(PEAK_FACTOR);
+        Self {
+            index_bytes,
+            limit_bytes: peak_bytes.saturating_add(BASE_BYTES),
+        }
+    }
+}
+
 /// Divisor of the memory limit that gives the default size of the event backlog.
 const BACKLOG_DIVISOR: u64 = 8;
 

@@ -1,7 +1,7 @@
 //! Pools, defined in the file as `[[pools]]`, and the keys under which engines store blocks there. docs/pools.md
 //! describes the fields.
 
-use kvindex_core::engine::parse_version;
+use kvindex_core::engine::{Release, parse_version};
 use kvindex_core::internal::mirror::HashProfile;
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 use kvindex_core::worker::DEFAULT_TENANT;
@@ -21,8 +21,12 @@ pub(crate) const HASH_PLACEHOLDER: &str = "{hash}";
 /// Limits on the keys of one block, and on the length of a template in bytes.
 const MAX_TEMPLATES: usize = 256;
 const MAX_TEMPLATE_BYTES: usize = 512;
+/// The most layers that a model may have in vLLM's keys. Llama 3.1 405B has 126.
+const MAX_LAYERS: u16 = 160;
+/// The first release of vLLM whose keys name layers.
+const KEYS_WITH_LAYERS: Release = Release::new(0, 36, 0);
 /// Default of a master's `--metrics_port`.
-const MASTER_PORT: u16 = 9003;
+pub(crate) const MASTER_PORT: u16 = 9003;
 
 /// A Mooncake store that the engines of one model share.
 #[derive(Debug, Clone, PartialEq)]
@@ -35,9 +39,12 @@ pub struct PoolConfig {
     pub model: String,
     /// Roles of the workers that load from the pool; empty for all.
     pub(crate) roles: Vec<String>,
+    /// Empty if they are to be found in Kubernetes.
     pub(crate) masters: Vec<HostPort>,
     pub(crate) block_size: usize,
     pub(crate) keys: PoolKeys,
+    /// `engine_version`, if it is given.
+    pub(crate) release: Option<Release>,
     /// `hash_profile` as written.
     pub(crate) hash_settings: RawHashProfile,
     pub(crate) hash_profile: HashProfile,
@@ -53,6 +60,7 @@ pub(super) struct RawPool {
     model: String,
     #[serde(default)]
     roles: Vec<String>,
+    #[serde(default)]
     masters: Vec<String>,
     block_size: u32,
     keys: PoolKeys,
@@ -88,9 +96,9 @@ impl Default for PoolKeys {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize, serde::Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum PoolKeyForm {
-    /// `MooncakeStoreConnector` of vLLM 0.33 to 0.35.
+    /// `MooncakeStoreConnector` of vLLM 0.33 to 0.36.
     Vllm,
-    /// `AscendStoreConnector` as of 2026-08.
+    /// `AscendStoreConnector` of vllm-ascend 0.18.
     VllmAscend,
     /// HiCache of SGLang 0.5.23.
     Sglang,
@@ -98,23 +106,54 @@ pub(crate) enum PoolKeyForm {
     SglangMla,
 }
 
+/// The keys of one block, each with [`HASH_PLACEHOLDER`] for its hash.
+pub(crate) type KeyTemplates = Vec<String>;
+
 impl PoolKeys {
-    /// Returns the keys of a block, with [`HASH_PLACEHOLDER`] for its hash.
-    pub(crate) fn expand(&self) -> Vec<String> {
+    /// Returns the ways in which the keys of a block may be written. The last key tells them apart.
+    ///
+    /// Only vLLM has several. Release 0.36 writes the layers of each pipeline stage, whose number the node does not
+    /// know, and earlier releases write the stage's rank.
+    pub(crate) fn variants(&self, release: Option<Release>) -> Vec<KeyTemplates> {
         let Some(form) = self.form else {
-            return self.templates.clone();
+            return vec![self.templates.clone()];
         };
+        let has_layers = match form {
+            PoolKeyForm::Vllm => release.map(|release| release >= KEYS_WITH_LAYERS),
+            _ => Some(false),
+        };
+        let mut variants = Vec::new();
+        if has_layers != Some(true) {
+            variants.push(self.expand(form, |stage| format!("pp_rank:{stage}")));
+        }
+        if has_layers != Some(false) {
+            for layers in u16::from(self.pp)..=MAX_LAYERS.max(self.pp.into()) {
+                variants.push(self.expand(form, |stage| {
+                    let start = first_layer(layers, self.pp, stage);
+                    let end = first_layer(layers, self.pp, stage + 1);
+                    format!("layers:{start}-{end}")
+                }));
+            }
+        }
+        variants
+    }
+
+    /// Returns the keys of all ranks. `stage_name` gives the part of vLLM's key that names a pipeline stage.
+    fn expand(&self, form: PoolKeyForm, stage_name: impl Fn(u8) -> String) -> KeyTemplates {
         let model = &self.model;
         let hash = HASH_PLACEHOLDER;
         let of_rank = |tp: u8, pp: u8| match (form, self.pp) {
             (PoolKeyForm::Vllm, _) => {
+                let stage = stage_name(pp);
                 vec![format!(
-                    "{model}@tp_rank:{tp}@pcp0@dcp0@pp_rank:{pp}@group:0@{hash}"
+                    "{model}@tp_rank:{tp}@pcp0@dcp0@{stage}@group:0@{hash}"
                 )]
             }
-            (PoolKeyForm::VllmAscend, _) => vec![format!(
-                "{model}@pcp0@dcp0@head_or_tp_rank:{tp}@pp_rank:{pp}@group:0@cache_role:kv@cache_family:default@{hash}"
-            )],
+            (PoolKeyForm::VllmAscend, _) => {
+                vec![format!(
+                    "{model}@pcp0@dcp0@head_or_tp_rank:{tp}@pp_rank:{pp}@{hash}"
+                )]
+            }
             (PoolKeyForm::Sglang, 1) => ["k", "v"]
                 .map(|part| format!("{model}_{hash}_{tp}_{part}"))
                 .into(),
@@ -125,9 +164,8 @@ impl PoolKeys {
             (PoolKeyForm::SglangMla, 1) => vec![format!("{model}_{hash}__k")],
             (PoolKeyForm::SglangMla, _) => vec![format!("{model}_{hash}_{pp}_k")],
         };
-        (0..self.pp)
-            .flat_map(|pp| (0..self.tp).flat_map(move |tp| of_rank(tp, pp)))
-            .collect()
+        let ranks = (0..self.pp).flat_map(|pp| (0..self.tp).map(move |tp| (tp, pp)));
+        ranks.flat_map(|(tp, pp)| of_rank(tp, pp)).collect()
     }
 
     fn check(&self) -> Result<(), String> {
@@ -140,7 +178,10 @@ impl PoolKeys {
         if !has_form && !has_only_templates {
             return Err("must have either form and model, or only templates".into());
         }
-        let templates = self.expand();
+        let templates = match self.form {
+            Some(form) => self.expand(form, |_| format!("layers:{MAX_LAYERS}-{MAX_LAYERS}")),
+            None => self.templates.clone(),
+        };
         if !(1..=MAX_TEMPLATES).contains(&templates.len()) {
             return Err(format!(
                 "defines {} keys per block, must be from 1 to {MAX_TEMPLATES}",
@@ -159,6 +200,16 @@ impl PoolKeys {
             ))
         })
     }
+}
+
+/// Returns the first layer of a pipeline stage, as vLLM divides them by default: the last stage has the smaller share,
+/// and the stages just before it get the remaining layers. For example, 32 layers in 3 stages start at 0, 11 and 22.
+fn first_layer(layers: u16, stages: u8, stage: u8) -> u16 {
+    let share = layers / u16::from(stages);
+    let last = u16::from(stages) - 1;
+    let longer = last - layers % u16::from(stages)..last;
+    let layers_of = |stage: u16| share + u16::from(longer.contains(&stage));
+    (0..u16::from(stage)).map(layers_of).sum()
 }
 
 impl RawPool {
@@ -219,17 +270,11 @@ impl RawPool {
         keys.check()
             .map_err(|message| FieldError::new("keys", message))?;
         let address = |url: &String| HostPort::from_http_url(url, MASTER_PORT).ok();
-        let masters: Vec<HostPort> = self
-            .masters
-            .iter()
-            .map(address)
-            .collect::<Option<_>>()
-            .unwrap_or_default();
-        require(
-            !masters.is_empty(),
-            "masters",
-            "must list addresses such as http://mooncake-master:9003",
-        )?;
+        let masters: Option<Vec<HostPort>> = self.masters.iter().map(address).collect();
+        let masters = masters.ok_or_else(|| {
+            let message = "must list addresses such as http://mooncake-master:9003";
+            FieldError::new("masters", message)
+        })?;
         let release = self.engine_version.as_deref().and_then(parse_version);
         require(
             release.is_some() == self.engine_version.is_some(),
@@ -248,6 +293,7 @@ impl RawPool {
             masters,
             block_size,
             keys,
+            release,
             hash_settings,
             hash_profile,
             timeout,
@@ -278,7 +324,42 @@ impl Section for Vec<PoolConfig> {
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
+    use super::{PoolKeyForm, PoolKeys};
     use crate::config::Config;
+
+    /// The keys follow `PoolKey` in vLLM 0.36 and in vllm-ascend 0.18.0, and vLLM's `get_default_pp_partition`.
+    #[test]
+    fn keys_are_those_of_the_connectors() {
+        let variants = |form, pp| {
+            let keys = PoolKeys {
+                form: Some(form),
+                model: "M".into(),
+                pp,
+                ..PoolKeys::default()
+            };
+            keys.variants(None)
+        };
+        for stages in [
+            &["layers:0-30"][..],
+            &["layers:0-11", "layers:11-22", "layers:22-32"],
+            &[
+                "layers:0-15",
+                "layers:15-30",
+                "layers:30-46",
+                "layers:46-61",
+            ],
+            &["pp_rank:0", "pp_rank:1"],
+        ] {
+            let key = |stage| format!("M@tp_rank:0@pcp0@dcp0@{stage}@group:0@{{hash}}");
+            let keys = Vec::from_iter(stages.iter().map(key));
+            let all = variants(PoolKeyForm::Vllm, stages.len() as u8);
+            assert!(all.contains(&keys), "{stages:?}");
+        }
+        assert_eq!(
+            variants(PoolKeyForm::VllmAscend, 1),
+            [["M@pcp0@dcp0@head_or_tp_rank:0@pp_rank:0@{hash}"]]
+        );
+    }
 
     #[test]
     fn errors_name_the_field_of_the_pool() {

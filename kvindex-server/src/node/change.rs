@@ -426,7 +426,7 @@ impl Node {
     /// registered. Returns its registration number.
     fn register_in_index(&self, definition: &WorkerDefinition, at: AppliedEntry) -> Registration {
         let number = Registration(at.index);
-        let register = Command::Register(Box::new(definition.spec.clone()), number);
+        let register = Command::Register(Box::new(definition.indexed_spec()), number);
         self.apply(&[register], at.version);
         self.index
             .load()

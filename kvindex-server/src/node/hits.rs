@@ -272,7 +272,8 @@ impl NodeHits<'_> {
             let health = self.node.health_lookup()(StreamRef::from(&found));
             let state = health.trust(&found.stream).state;
             (state != TrustState::Rebuilding).then_some(StoredPrefix {
-                tokens: found.matched_tokens,
+                // Without the store, which may have other engines' blocks.
+                tokens: found.local_tokens(),
                 is_live: state == TrustState::Live,
             })
         });

@@ -383,6 +383,10 @@ impl Node {
         self.registry.read().version
     }
 
+    pub(crate) fn worker_count(&self) -> usize {
+        self.registry.read().all().len()
+    }
+
     /// Returns true if the worker is registered.
     pub(crate) fn is_registered(&self, worker: &WorkerId) -> bool {
         self.registry.read().get(worker).is_some()

@@ -88,7 +88,10 @@ fn register_without_positions(node: &Node, worker: &RegisteredWorker) {
         Command::Unregister {
             worker: spec.id.clone(),
         },
-        Command::Register(Box::new(spec.clone()), worker.registration),
+        Command::Register(
+            Box::new(worker.definition.indexed_spec()),
+            worker.registration,
+        ),
     ];
     commands.extend(ranks.into_iter().map(|dp_rank| Command::Gap {
         stream: StreamId {

@@ -6,6 +6,7 @@
 use futures_util::future::BoxFuture;
 use kvindex_core::Query;
 use kvindex_core::internal::mirror::{Digest, HashProfile};
+use kvindex_kubernetes::DiscoveryConfig;
 use kvindex_net::ConnectionBudget;
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -27,7 +28,8 @@ pub struct PoolCheck {
     pub key_count: u64,
     /// Whether all keys were searched. Otherwise only `expected` was looked up.
     pub searched: bool,
-    /// Keys of the prompt's first block according to the settings.
+    /// Keys of the prompt's first block according to the settings. If these allow several variants, and the pool has
+    /// none of them, it is the first.
     pub expected: Vec<String>,
     /// Keys of the prompt's first block in the pool.
     pub found: Vec<String>,
@@ -50,8 +52,8 @@ pub struct PoolDifference {
 ///
 /// # Errors
 /// Returns the address of a master, and why it cannot be used.
-pub async fn check_master(pool: &PoolConfig) -> Result<(), String> {
-    Master::leader(&pool.masters, &ConnectionBudget::default())
+pub async fn check_master(pool: &PoolConfig, discovery: &DiscoveryConfig) -> Result<(), String> {
+    Master::of_pool(pool, discovery, &ConnectionBudget::default())
         .await
         .map(drop)
 }
@@ -63,6 +65,7 @@ pub async fn check_master(pool: &PoolConfig) -> Result<(), String> {
 /// Returns an error if the prompt is shorter than a block, or if no master answers.
 pub fn check<'a>(
     pool: &'a PoolConfig,
+    discovery: &'a DiscoveryConfig,
     tokens: &'a [u32],
     max_keys: u64,
 ) -> BoxFuture<'a, Result<PoolCheck, String>> {
@@ -76,8 +79,10 @@ pub fn check<'a>(
         };
         let digest =
             first_digest(&pool.hash_profile, pool.block_size, tokens).ok_or_else(too_short)?;
-        let expected: Vec<String> = keys_of(&digest, &pool.keys.expand()).collect();
-        let master = Master::leader(&pool.masters, &ConnectionBudget::default()).await?;
+        let master = Master::of_pool(pool, discovery, &ConnectionBudget::default()).await?;
+        let variants = pool.keys.variants(pool.release);
+        let in_use = master.find_variant(&variants, &digest).await?;
+        let expected: Vec<String> = keys_of(&digest, in_use.unwrap_or(&variants[0])).collect();
         let key_count = master.key_count().await?;
         let searched = key_count <= max_keys;
         let (found, differences) = if searched {
@@ -121,7 +126,7 @@ fn search(
     all_keys: &str,
 ) -> Option<(Vec<String>, Vec<PoolDifference>)> {
     let candidates = candidate_hashes(pool, tokens);
-    let configured = BTreeSet::from_iter(pool.keys.expand());
+    let configured = pool.keys.variants(None).swap_remove(0);
     let mut blocks: BTreeMap<(&str, String), BTreeSet<String>> = BTreeMap::new();
     for key in all_keys.lines() {
         if let Some(hash) = key
@@ -137,7 +142,7 @@ fn search(
     }
     let compared = blocks.into_iter().map(|((hash, model), templates)| {
         let (hash_settings, block_size) = &candidates[hash];
-        let keys = if templates == configured {
+        let keys = if produces(&pool.keys, &templates) {
             pool.keys.clone()
         } else {
             describe(&model, &templates)
@@ -207,6 +212,11 @@ fn model_in(template: &str) -> &str {
     &template[..ends.min().unwrap_or(0)]
 }
 
+fn produces(keys: &PoolKeys, templates: &BTreeSet<String>) -> bool {
+    let mut variants = keys.variants(None).into_iter();
+    variants.any(|variant| BTreeSet::from_iter(variant) == *templates)
+}
+
 /// Returns the setting that produces these templates: a known form if there is one.
 fn describe(model: &str, templates: &BTreeSet<String>) -> PoolKeys {
     let forms = [
@@ -231,7 +241,7 @@ fn describe(model: &str, templates: &BTreeSet<String>) -> PoolKeys {
                 templates: Vec::new(),
             })
         })
-        .find(|keys| BTreeSet::from_iter(keys.expand()) == *templates)
+        .find(|keys| produces(keys, templates))
         .unwrap_or_else(|| PoolKeys {
             templates: templates.iter().cloned().collect(),
             ..PoolKeys::default()

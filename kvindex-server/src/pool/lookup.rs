@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 use super::hashes::PromptHashes;
 use super::master::{Master, SegmentHosts};
 use super::{Pool, PoolState, PoolStateKind};
-use crate::config::HASH_PLACEHOLDER;
+use crate::config::{HASH_PLACEHOLDER, KeyTemplates};
 
 /// Time for which the master's answer about a block is reused.
 const MAX_AGE: Duration = Duration::from_secs(1);
@@ -208,6 +208,24 @@ impl Pool {
         }
     }
 
+    /// Returns the keys of a block. If they have several variants, the first prompt that the pool has decides.
+    async fn templates(
+        &self,
+        master: &Master,
+        hashes: &mut PromptHashes,
+    ) -> Result<Option<&KeyTemplates>, String> {
+        if self.templates.get().is_none()
+            && let Some(first_block) = hashes.digests(0..1).await?.first()
+        {
+            let _permit = self.open_lookups.acquire().await;
+            self.keys_sent.inc_by(self.variants.len() as u64);
+            if let Some(found) = master.find_variant(&self.variants, first_block).await? {
+                self.templates.get_or_init(|| found.clone());
+            }
+        }
+        Ok(self.templates.get())
+    }
+
     /// Finds the consecutive blocks at each of the tokens `starts`.
     async fn content(
         &self,
@@ -217,8 +235,12 @@ impl Pool {
     ) -> Result<PoolContent, String> {
         let size = self.config.block_size;
         let mut content = PoolContent::default();
+        let Some(templates) = self.templates(master, hashes).await? else {
+            return Ok(content);
+        };
         let mut scan = PoolScan {
             pool: self,
+            templates,
             master,
             oldest: Instant::now(),
         };
@@ -256,6 +278,7 @@ impl Pool {
 /// The requests of one lookup.
 struct PoolScan<'a> {
     pool: &'a Pool,
+    templates: &'a [String],
     master: &'a Master,
     /// Time of the oldest answer that was used.
     oldest: Instant,
@@ -273,7 +296,7 @@ impl PoolScan<'_> {
         let mut keys = FIRST_STEP_KEYS;
         while first + blocks.len() == end {
             let start = end;
-            end += keys.div_ceil(self.pool.templates.len());
+            end += keys.div_ceil(self.templates.len());
             let digests = hashes.digests(start..end).await?;
             blocks.extend(self.step(&digests).await?);
             keys = (keys * 4).min(MAX_STEP_KEYS);
@@ -305,14 +328,14 @@ impl PoolScan<'_> {
         let _permit = pool.open_lookups.acquire().await;
         let keys: Vec<String> = uncached
             .iter()
-            .flat_map(|digest| keys_of(digest, &pool.templates))
+            .flat_map(|digest| keys_of(digest, self.templates))
             .collect();
         pool.keys_sent.inc_by(keys.len() as u64);
         for (digest, located) in uncached.iter().zip(
             self.master
                 .locate(&keys)
                 .await?
-                .chunks(pool.templates.len()),
+                .chunks(self.templates.len()),
         ) {
             let hosts = located.iter().all(Option::is_some).then(|| {
                 let distinct: BTreeSet<_> = located.iter().flatten().flatten().collect();
@@ -352,7 +375,7 @@ mod tests {
     #[tokio::test]
     async fn lookup_hashes_only_as_far_as_it_gets() {
         let file = "[[pools]]\nid = 'a'\nmodel = 'm'\nmasters = ['http://h']\nblock_size = 16\n\
-                    keys = { form = 'vllm', model = 'M' }\nhash_profile = { algorithm = 'sha256' }\n";
+                    keys = { form = 'vllm-ascend', model = 'M' }\nhash_profile = { algorithm = 'sha256' }\n";
         let config = Config::from_toml(file).unwrap();
         let pool = Pool::new(&config.pools[0], ConnectionBudget::default());
         let master = Master::new(
@@ -362,7 +385,7 @@ mod tests {
         let tokens = Vec::from_iter(0..1_000_000);
         let query = Query::tokens("m", &tokens);
         let prompt = || PromptHashes::new(&pool.config.hash_profile, 16, &query).unwrap();
-        let first_step = FIRST_STEP_KEYS.div_ceil(pool.templates.len());
+        let first_step = FIRST_STEP_KEYS.div_ceil(pool.variants[0].len());
         for (stored, hashed) in [(0, first_step), (first_step + 1, 5 * first_step)] {
             let digests = prompt().digests(0..stored + 1).await.unwrap();
             for (block, digest) in digests.into_iter().enumerate() {

@@ -11,7 +11,11 @@ use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 
+use kvindex_core::internal::mirror::Digest;
+use kvindex_kubernetes::{DiscoveryConfig, mooncake_masters};
 use kvindex_net::{ConnectionBudget, HostPort, HttpClient, HttpClientOptions, metric_value};
+
+use crate::config::{HASH_PLACEHOLDER, KeyTemplates, MASTER_PORT, PoolConfig};
 
 /// Time in which a master must answer a probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -67,11 +71,39 @@ impl Master {
         Self { address, client }
     }
 
-    /// Returns the first of `addresses` that answers as the leader.
-    pub(super) async fn leader(
-        addresses: &[HostPort],
+    /// Returns the leading master of a pool. Looks in Kubernetes if the pool lists no master.
+    pub(super) async fn of_pool(
+        pool: &PoolConfig,
+        discovery: &DiscoveryConfig,
         budget: &ConnectionBudget,
     ) -> Result<Self, String> {
+        if !pool.masters.is_empty() {
+            return Self::leader(&pool.masters, budget).await;
+        }
+        if !discovery.enabled {
+            return Err("the pool lists no masters, and discovery is off; set `masters`".into());
+        }
+        let found = mooncake_masters(discovery, MASTER_PORT).await;
+        let addresses = found.map_err(|cause| format!("the pool lists no masters, and {cause}"))?;
+        Self::leader(&addresses, budget).await
+    }
+
+    /// Returns the one of `variants` under which the master has a block. Looks up one key of each.
+    pub(super) async fn find_variant<'a>(
+        &self,
+        variants: &'a [KeyTemplates],
+        block: &Digest,
+    ) -> Result<Option<&'a KeyTemplates>, String> {
+        let hash = block.to_string();
+        let last_keys = variants.iter().filter_map(|templates| templates.last());
+        let keys = Vec::from_iter(last_keys.map(|key| key.replace(HASH_PLACEHOLDER, &hash)));
+        // The last ones are those of the newest release.
+        let found = self.locate(&keys).await?.iter().rposition(Option::is_some);
+        Ok(found.map(|at| &variants[at]))
+    }
+
+    /// Returns the first of `addresses` that answers as the leader.
+    async fn leader(addresses: &[HostPort], budget: &ConnectionBudget) -> Result<Self, String> {
         let attempts = addresses.iter().map(|address| {
             let master = Self::new(address.clone(), budget.clone());
             async move { master.probe().await.map(|()| master) }

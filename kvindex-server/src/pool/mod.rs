@@ -10,18 +10,19 @@ mod lookup;
 mod master;
 
 use kvindex_core::Query;
+use kvindex_kubernetes::DiscoveryConfig;
 use kvindex_net::{ConnectionBudget, Tasks};
 use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
-use crate::config::PoolConfig;
+use crate::config::{Config, KeyTemplates, PoolConfig};
 pub use check::{PoolCheck, PoolDifference, check, check_master};
 use lookup::BlockCache;
 pub(crate) use lookup::{PoolAnswer, PoolLookup, PoolReach};
@@ -69,18 +70,19 @@ pub(crate) struct Pools(Vec<Arc<Pool>>);
 
 impl Pools {
     /// Starts a task for each pool that probes its masters until the node stops.
-    pub(crate) fn start(
-        configs: &[PoolConfig],
-        budget: &ConnectionBudget,
-        tasks: &mut Tasks,
-    ) -> Self {
-        let pools: Vec<_> = configs
+    pub(crate) fn start(config: &Config, budget: &ConnectionBudget, tasks: &mut Tasks) -> Self {
+        let pools: Vec<_> = config
+            .pools
             .iter()
-            .map(|config| Arc::new(Pool::new(config, budget.clone())))
+            .map(|pool| Arc::new(Pool::new(pool, budget.clone())))
             .collect();
         for pool in &pools {
             let pool = Arc::clone(pool);
-            tasks.spawn("pool probe", async move { pool.follow_leader().await });
+            let discovery = config.discovery.clone();
+            tasks.spawn(
+                "pool probe",
+                async move { pool.follow_leader(&discovery).await },
+            );
         }
         Self(pools)
     }
@@ -142,8 +144,10 @@ impl Pools {
 #[derive(Debug)]
 struct Pool {
     config: PoolConfig,
-    /// The keys of a block.
-    templates: Vec<String>,
+    /// The ways in which the keys of a block may be written.
+    variants: Vec<KeyTemplates>,
+    /// The variant that the engines use, once it is known.
+    templates: OnceLock<KeyTemplates>,
     /// The leading master, or why there is none.
     leader: RwLock<Result<Arc<Master>, String>>,
     has_found_block: AtomicBool,
@@ -157,9 +161,15 @@ struct Pool {
 
 impl Pool {
     fn new(config: &PoolConfig, connections: ConnectionBudget) -> Self {
+        let variants = config.keys.variants(config.release);
+        let templates = match &variants[..] {
+            [only] => OnceLock::from(only.clone()),
+            _ => OnceLock::new(),
+        };
         Self {
             config: config.clone(),
-            templates: config.keys.expand(),
+            variants,
+            templates,
             leader: RwLock::new(Err("no master has answered yet".into())),
             has_found_block: AtomicBool::new(false),
             open_lookups: Semaphore::new(MAX_OPEN_LOOKUPS),
@@ -183,7 +193,7 @@ impl Pool {
     }
 
     /// Keeps `leader` current, so that queries do not wait for a master that is down.
-    async fn follow_leader(&self) {
+    async fn follow_leader(&self, discovery: &DiscoveryConfig) {
         let pool = &self.config.id;
         let mut was_available = None;
         loop {
@@ -195,7 +205,7 @@ impl Pool {
                 self.leader.write().clone_from(&leader);
             }
             if leader.is_err() {
-                leader = Master::leader(&self.config.masters, &self.connections)
+                leader = Master::of_pool(&self.config, discovery, &self.connections)
                     .await
                     .map(Arc::new);
             }

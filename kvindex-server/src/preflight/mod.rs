@@ -28,7 +28,7 @@ pub fn check<'a>(file: Option<&'a Path>, flags: &'a Flags) -> BoxFuture<'a, Vec<
         kubernetes::check(&config.discovery, &mut findings).await;
         engines::check(&config, &mut findings).await;
         for pool in &config.pools {
-            findings.push(match check_master(pool).await {
+            findings.push(match check_master(pool, &config.discovery).await {
                 Ok(()) => Finding::ok("pools", format!("pool {}: the master responds", pool.id)),
                 Err(error) => Finding::failed(
                     "pools",

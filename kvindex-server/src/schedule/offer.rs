@@ -159,7 +159,7 @@ fn look_up(
             .record_answer(tokens as u64, longest, fleet.trust_counts);
     }
 
-    // An engine with a match has sent events, even if the fleet was read before its first one.
+    // A match counts as an event, even if the fleet was read before the engine's first one.
     let has_events =
         |engines: &EngineSet| engines.intersects(&fleet.indexed) || matches.has_any(engines);
     let allowed = chosen.set.candidates.engines().difference(&chosen.excluded);

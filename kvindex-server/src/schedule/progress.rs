@@ -83,11 +83,15 @@ impl FollowedPrompt {
     /// Returns the tokens of the prompt that a stream has on its device.
     pub(super) fn device_tokens(&self, index: &KvIndex, key: &ModelKey, stream: &StreamId) -> u32 {
         let candidates = [stream.worker.as_str()];
+        let device = Tier::Device;
+        let filter = Filter::default()
+            .with_candidates(&candidates)
+            .with_tier(Some(device.name()));
         let query = Query::new(&key.model, Prompt::SequenceHashes(&self.hashes))
             .with_tenant(&key.tenant)
             .with_lora(self.lora.as_deref())
             .with_block_size(Some(self.block_size))
-            .with_filter(Filter::default().with_candidates(&candidates))
+            .with_filter(filter)
             .with_top_k(0);
         let Ok(found) = index.find(&query) else {
             return 0;

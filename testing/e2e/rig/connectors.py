@@ -3,6 +3,7 @@
 Each connector has an address of its own, as a pod has, and listens on vLLM's default port.
 """
 
+import json
 from itertools import count
 
 from rig import tools
@@ -69,3 +70,42 @@ class Mooncake:
             "kv_role": role,
             "kv_connector_extra_config": {"mooncake_protocol": "tcp"},
         }
+
+
+class FileTier:
+    """The `OffloadingConnector` with a host tier of 8,192 tokens, and files in a folder."""
+
+    def __init__(self, folder):
+        self.host = next(hosts)
+        self.env = {}
+        tier = {"type": "fs", "root_dir": str(folder), "enable_kv_events": True}
+        self.config = {
+            "kv_connector": "OffloadingConnector",
+            "kv_role": "kv_both",
+            "kv_connector_extra_config": {
+                "spec_name": "TieringOffloadingSpec",
+                "cpu_bytes_to_use": 2 << 20,
+                "self_describing_kv_events": True,
+                "secondary_tiers": [tier],
+            },
+        }
+
+
+class MooncakeStore:
+    """The `MooncakeStoreConnector`, with a `Master` of rig/pool.py. Needs `tools.MOONCAKE`."""
+
+    def __init__(self, master, folder):
+        self.host = next(hosts)
+        settings = {
+            "metadata_server": "P2PHANDSHAKE",
+            "master_server_address": f"127.0.0.1:{master.rpc_port}",
+            "global_segment_size": 64 << 20,
+            "local_buffer_size": 16 << 20,
+            "protocol": "tcp",
+            "device_name": "",
+        }
+        file = folder / f"mooncake-{self.host}.json"
+        file.write_text(json.dumps(settings))
+        self.env = Mooncake("kv_both").env
+        self.env |= {"MOONCAKE_CONFIG_PATH": file, "NO_MODEL_CUDA_EVENTS": 1}
+        self.config = {"kv_connector": "MooncakeStoreConnector", "kv_role": "kv_both"}

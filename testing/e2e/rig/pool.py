@@ -141,10 +141,10 @@ def vllm_hashes(tokens, block_size=16, seed="vllm-none-hash"):
 
 
 def vllm_keys(hashes, tp=1):
-    """Returns the keys of each block."""
+    """Returns the keys of each block, as vLLM 0.36 writes them. test_stores.py has the real connector."""
     return [
         [
-            f"Llama-3.1-8B@tp_rank:{rank}@pcp0@dcp0@pp_rank:0@group:0@{it}"
+            f"Llama-3.1-8B@tp_rank:{rank}@pcp0@dcp0@layers:0-32@group:0@{it}"
             for rank in range(tp)
         ]
         for it in hashes
@@ -152,9 +152,12 @@ def vllm_keys(hashes, tp=1):
 
 
 def ascend_keys(hashes, tp=1):
-    tail = "pp_rank:0@group:0@cache_role:kv@cache_family:default"
+    """Returns the keys of each block, by `PoolKey` in vllm-ascend 0.18.0."""
     return [
-        [f"Qwen3-8B@pcp0@dcp0@head_or_tp_rank:{rank}@{tail}@{it}" for rank in range(tp)]
+        [
+            f"Qwen3-8B@pcp0@dcp0@head_or_tp_rank:{rank}@pp_rank:0@{it}"
+            for rank in range(tp)
+        ]
         for it in hashes
     ]
 

@@ -38,12 +38,15 @@ class Publisher:
         socket.bind(f"tcp://127.0.0.1:{next(ports)}")
         return socket
 
+    def endpoint(self, engine):
+        return self._events[engine].last_endpoint.decode()
+
     def register(self, node, model, addresses=None, **fields):
         """Registers the engines as `engine-0`, `engine-1` and so on, with these further fields. Returns the ids."""
         ids = [f"engine-{number}" for number in range(self.engines)]
         for engine, worker_id in enumerate(ids):
             stream = {
-                "endpoint": self._events[engine].last_endpoint.decode(),
+                "endpoint": self.endpoint(engine),
                 "replay_endpoint": self._replays[engine].last_endpoint.decode(),
             }
             worker = {"worker_id": worker_id, "model": model, "streams": [stream]}
@@ -72,7 +75,9 @@ class Publisher:
 
     def send(self, engine, event):
         """Sends an engine's next batch, with this event."""
-        payload = msgpack.packb([time.time(), [event]])
+        self.send_payload(engine, msgpack.packb([time.time(), [event]]))
+
+    def send_payload(self, engine, payload):
         payloads = self._payloads[self._replays[engine]]
         seq = len(payloads)
         payloads.append(payload)

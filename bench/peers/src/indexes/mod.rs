@@ -4,6 +4,7 @@ pub(crate) mod block_maps;
 pub(crate) mod dynamo;
 pub(crate) mod kvindex;
 pub(crate) mod smg;
+pub(crate) mod smg_chain;
 
 use clap::ValueEnum;
 
@@ -83,8 +84,10 @@ pub(crate) enum Implementation {
     Radix,
     /// Dynamo's `PositionalIndexer` behind one writer thread.
     Pos,
-    /// Shepherd Model Gateway's `RadixTree`.
+    /// Shepherd Model Gateway's earlier `RadixTree`.
     Smg,
+    /// Shepherd Model Gateway's `ChainIndex`.
+    Chain,
     /// Baseline: a `radix_trie` with one entry per block.
     Trie,
     /// Baseline: a `DashMap` with one entry per block.
@@ -106,7 +109,10 @@ impl Implementation {
     /// Returns true if targets refer to this implementation. The baselines are excluded: they assume that all engines
     /// use the same hashes, which no peer does, and only show the benefit of a more complex index.
     pub(crate) fn is_peer(self) -> bool {
-        matches!(self, Self::Crtc | Self::Radix | Self::Pos | Self::Smg)
+        matches!(
+            self,
+            Self::Crtc | Self::Radix | Self::Pos | Self::Smg | Self::Chain
+        )
     }
 }
 
@@ -168,6 +174,7 @@ pub(crate) fn visit(which: Implementation, visitor: &mut impl Visitor) -> anyhow
         Is::Radix => visitor.visit(which, &dynamo::Radix::default, None),
         Is::Pos => visitor.visit(which, &dynamo::positional, Shared::new()),
         Is::Smg => visitor.visit(which, &smg::Smg::default, None),
+        Is::Chain => visitor.visit(which, &smg_chain::SmgChain::default, Shared::new()),
         Is::Trie => visitor.visit(which, &block_maps::Trie::default, Shared::new()),
         Is::Dashmap => visitor.visit(which, &block_maps::Sharded::default, Shared::new()),
     }

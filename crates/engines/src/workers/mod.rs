@@ -110,6 +110,7 @@ pub struct RawWorker {
     pub peer_host: String,
     pub peer_port: u32,
     pub weights: String,
+    pub shared_store: String,
 }
 
 /// One event stream as written; see `StreamSource` in `ingest.proto`.
@@ -126,7 +127,7 @@ pub struct RawStream {
 /// A checked worker definition.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct WorkerDefinition {
-    /// Properties of the worker that the index keeps.
+    /// Properties of the worker that the index keeps; see [`indexed_spec`](Self::indexed_spec).
     #[serde(flatten)]
     pub spec: WorkerSpec,
     /// The ranks whose events a node subscribes to, by rank.

@@ -124,12 +124,21 @@ pub(super) fn of(worker: &WorkerDefinition) -> Result<PullKey, NoPulls> {
     if !is_reachable(&peer.host, worker) {
         return Err(NoPulls::LocalPeerHost);
     }
+    Ok(PullKey(identity_digest(worker, [])))
+}
+
+/// Returns a digest of a worker's tenant, its model, the known properties of its weights and KV format, and `more`.
+pub(super) fn identity_digest<'a>(
+    worker: &'a WorkerDefinition,
+    more: impl IntoIterator<Item = &'a str>,
+) -> u64 {
     let mut texts = vec![worker.spec.tenant.as_str(), worker.spec.model.as_str()];
-    for (property, value) in facts.properties() {
+    for (property, value) in worker.transfer.properties() {
         texts.extend([property.name(), value]);
     }
+    texts.extend(more);
     let add = |digest: u64, text: &str| xxh3_64_with_seed(text.as_bytes(), digest);
-    Ok(PullKey(texts.into_iter().fold(0, add)))
+    texts.into_iter().fold(0, add)
 }
 
 /// Returns false if another engine that connects to `peer_host` would reach its own machine instead of this worker's.

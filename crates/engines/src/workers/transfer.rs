@@ -5,7 +5,7 @@
 //! the operator, then the engine, then the command line of its pod. The operator states only one property of the
 //! identity, the label of the weights. So a label adds to the other properties, and never hides a difference in them.
 
-use kvindex_core::{DpRank, EngineKind};
+use kvindex_core::{DpRank, EngineKind, WorkerSpec};
 use kvindex_net::Host;
 use kvindex_scheduler::Role;
 use serde::{Deserialize, Serialize};
@@ -39,6 +39,8 @@ pub struct TransferSettings {
     pub host_tier_tokens: Option<u64>,
     /// The weights and the KV format.
     pub identity: KvIdentity,
+    /// The name of the store behind the engine's external tier, if other engines use it too. Only the operator knows it.
+    pub shared_store: Option<String>,
 }
 
 /// The id of one data-parallel rank at Mooncake's bootstrap server.
@@ -86,6 +88,12 @@ impl TransferFacts {
     pub fn properties(&self) -> impl Iterator<Item = (KvProperty, &str)> {
         let all = KvProperty::VARIANTS.iter();
         all.filter_map(|property| Some((*property, self.property(*property)?)))
+    }
+
+    /// Returns the operator's name for the store that the engine shares with others.
+    #[must_use]
+    pub fn shared_store(&self) -> Option<&str> {
+        self.stated.as_ref()?.shared_store.as_deref()
     }
 
     /// Returns the port of the bootstrap server of SGLang or Mooncake.
@@ -155,16 +163,25 @@ pub(super) fn stated_by(worker: &RawWorker) -> Result<Option<Box<TransferSetting
             .map_err(|error| FieldError::new("peer_host", error.to_string()))?;
         stated.peer_host = Some(host.lookup_name());
     }
-    if !worker.weights.is_empty() {
-        if !is_name(&worker.weights) {
-            let limit = kvindex_core::limits::MAX_NAME_BYTES;
-            let message = format!("must have at most {limit} bytes, and no control character");
-            return Err(FieldError::new("weights", message));
-        }
-        stated.identity.set(KvProperty::Weights, &worker.weights);
+    if let Some(label) = optional_name("weights", &worker.weights)? {
+        stated.identity.set(KvProperty::Weights, label);
     }
+    stated.shared_store = optional_name("shared_store", &worker.shared_store)?.map(str::to_owned);
     let is_empty = stated == TransferSettings::default();
     Ok((!is_empty).then(|| Box::new(stated)))
+}
+
+/// Returns `None` for an empty text, which stands for a missing field.
+fn optional_name<'a>(field: &str, text: &'a str) -> Result<Option<&'a str>, FieldError> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    if !is_name(text) {
+        let limit = kvindex_core::limits::MAX_NAME_BYTES;
+        let message = format!("must have at most {limit} bytes, and no control character");
+        return Err(FieldError::new(field, message));
+    }
+    Ok(Some(text))
 }
 
 /// Returns `None` for 0, which stands for a missing field.
@@ -255,6 +272,17 @@ impl WorkerDefinition {
         if registered.spec.address == self.spec.address {
             self.transfer.told.clone_from(&registered.transfer.told);
         }
+    }
+
+    /// Returns the worker as the index gets it.
+    ///
+    /// Its shared store is named by a digest of the operator's name and of all that is known about the weights and the
+    /// KV format. So engines that differ in those are not credited with each other's blocks, for example in a rollout.
+    #[must_use]
+    pub fn indexed_spec(&self) -> WorkerSpec {
+        let digest = |name| format!("{:016x}", pull_key::identity_digest(self, [name]));
+        let shared_store = self.transfer.shared_store().map(digest);
+        self.spec.clone().with_shared_store(shared_store)
     }
 
     /// Returns the key under which this worker's engine may pull from other engines, and they from it.

@@ -9,5 +9,5 @@ mod survey;
 mod watch;
 
 pub use client::{KubeClient, connect};
-pub(crate) use survey::{Labels, list_all, sample_labels};
+pub(crate) use survey::{Labels, list_all, pods_with_label, sample_labels};
 pub use watch::{KubeWatches, watch};

@@ -1,4 +1,4 @@
-//! Lists all objects once, selected or not, for explanations.
+//! Lists objects once, selected or not: for explanations, and to find a pool's master.
 
 use std::collections::BTreeMap;
 use std::fmt::Debug;
@@ -15,7 +15,7 @@ use super::client::{KubeClient, MAX_PAGES, PAGE_SIZE, endless_list, failure};
 use super::convert;
 use crate::condition::DiscoveryFailure;
 use crate::config::DiscoveryConfig;
-use crate::objects::{KubeObjects, unix_seconds};
+use crate::objects::{KubeObjects, Pod, unix_seconds};
 
 /// Labels of one object.
 pub(crate) type Labels = BTreeMap<String, String>;
@@ -69,6 +69,19 @@ pub(crate) async fn sample_labels(
         None => Vec::new(),
     };
     Ok((pods, services))
+}
+
+/// Returns one page of the pods that have a label, which is given as `key=value`.
+pub(crate) async fn pods_with_label(
+    connection: &KubeClient,
+    config: &DiscoveryConfig,
+    label: &str,
+) -> Result<Vec<Pod>, DiscoveryFailure> {
+    let params = ListParams::default().labels(label).limit(PAGE_SIZE);
+    let page = connection.api::<core::Pod>().list(&params).await;
+    let pods = page.map_err(|error| failure("pods", &error))?.items;
+    let convert = |pod| convert::pod(pod, &config.labels);
+    Ok(pods.into_iter().map(convert).collect())
 }
 
 async fn labels_page<K>(

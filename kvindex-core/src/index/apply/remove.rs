@@ -30,6 +30,7 @@ pub(super) fn remove(
 }
 
 /// Removes all copies of these blocks. The stream's coverage is no longer complete, because the engine still has them.
+/// That does not hold for a tier without removals, whose content the index never knew exactly.
 pub(super) fn evict(
     applier: &mut Applier<'_>,
     owner_number: OwnerNumber,
@@ -43,7 +44,14 @@ pub(super) fn evict(
     if evicted > 0 {
         // Holes of removed hashes would keep the index above its limit.
         applier.index.blocks.compact(owner_number);
-        applier.mark_incomplete();
+        if applier
+            .stream()
+            .owner(owner_number)
+            .tier
+            .announces_removals()
+        {
+            applier.mark_incomplete();
+        }
     }
 }
 

@@ -20,6 +20,8 @@ pub type EvictionBudget = BTreeMap<String, usize>;
 pub(crate) struct TenantHolding {
     /// (Block, owner) entries.
     pub(crate) entries: usize,
+    /// Those of them on tiers that announce no removals. They are evicted first.
+    pub(crate) without_removals: usize,
     /// Streams, with or without entries. An eviction does not change this number.
     pub(crate) streams: usize,
 }
@@ -37,6 +39,11 @@ pub(crate) fn holdings(index: &Index, filter: impl Fn(&WorkerId) -> bool) -> Ten
     {
         let holding = tenants.entry(&stream.spec.tenant).or_default();
         holding.entries += index.entries_of(stream);
+        for owner in &stream.owners {
+            if !owner.tier.announces_removals() {
+                holding.without_removals += index.blocks.owner(owner.number).len();
+            }
+        }
         holding.streams += 1;
     }
     tenants
@@ -47,19 +54,34 @@ pub(crate) fn holdings(index: &Index, filter: impl Fn(&WorkerId) -> bool) -> Ten
 }
 
 /// Returns commands that evict at least the entries in `budget`, as far as the selected workers hold that many.
-/// O(index).
+/// Tiers without removals lose all their blocks before any other tier loses one. O(index).
 pub(crate) fn commands(
     index: &Index,
     budget: &EvictionBudget,
     at_ms: u64,
     filter: impl Fn(&WorkerId) -> bool,
 ) -> Vec<Command> {
+    let holdings = holdings(index, &filter);
+    let mut without_removals = EvictionBudget::new();
+    let mut with_removals = EvictionBudget::new();
+    for (tenant, entries) in budget {
+        let holding = holdings.get(tenant).copied().unwrap_or_default();
+        let first = holding.without_removals.min(*entries);
+        without_removals.insert(tenant.clone(), first);
+        with_removals.insert(tenant.clone(), entries - first);
+    }
+    let first = EvictionPlan::new(index, &without_removals, |stream, owner| {
+        filter(&stream.id.worker) && !owner.tier.announces_removals()
+    });
+    let second = EvictionPlan::new(index, &with_removals, |stream, owner| {
+        filter(&stream.id.worker) && owner.tier.announces_removals()
+    });
     let mut commands = Vec::new();
     for OwnerVictims {
         stream,
         owner,
         hashes,
-    } in EvictionPlan::new(index, budget, filter).victims()
+    } in first.victims().chain(second.victims())
     {
         commands.extend(hashes.chunks(BLOCKS_PER_COMMAND).map(|hashes| {
             Command::Evict(EvictedBlocks {

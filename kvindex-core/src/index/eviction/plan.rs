@@ -1,10 +1,10 @@
 //! Selects the blocks to evict. The selection depends only on the index's content, so replicas select the same
 //! blocks. After a snapshot that was built in pieces, ages may differ by the time that it took to build:
 //!
-//! - The caller decides how many entries each tenant loses.
+//! - The caller decides how many entries each tenant loses, and which of its owners lose them.
 //! - Within a tenant, blocks without a known position go first, because only queries by engine hash can find them. The
-//!   others follow in the order of [`eviction_order`]; all owners of the
-//!   tenant lose a block together.
+//!   others follow in the order of [`eviction_order`]; these owners
+//!   lose a block together.
 
 use std::cmp::Reverse;
 use std::ops::Range;
@@ -12,7 +12,6 @@ use std::ops::Range;
 use super::EvictionBudget;
 use crate::containers::{Map, Set};
 use crate::hash::EngineBlockHash;
-use crate::ids::WorkerId;
 use crate::index::Index;
 use crate::index::blocks::Blocks;
 use crate::index::workers::stream::{Owner, Stream};
@@ -81,7 +80,7 @@ impl<'a> EvictionPlan<'a> {
     pub(super) fn new(
         index: &'a Index,
         budget: &EvictionBudget,
-        filter: impl Fn(&WorkerId) -> bool,
+        is_selected: impl Fn(&Stream, &Owner) -> bool,
     ) -> Self {
         let (tenants, left): (Vec<&String>, Vec<usize>) =
             budget.iter().filter(|(_, left)| **left > 0).unzip();
@@ -103,15 +102,14 @@ impl<'a> EvictionPlan<'a> {
                         .flat_map(|it| index.blocks.owner(it.number).namespaces()),
                 );
             }
-            if filter(&stream.id.worker) {
-                let evicted = |owner| EvictedOwner {
-                    stream,
-                    owner,
-                    tenant,
-                    victims: Vec::new(),
-                };
-                owners.extend(stream.owners.iter().map(evicted));
-            }
+            let selected = stream.owners.iter();
+            let selected = selected.filter(|owner| is_selected(stream, owner));
+            owners.extend(selected.map(|owner| EvictedOwner {
+                stream,
+                owner,
+                tenant,
+                victims: Vec::new(),
+            }));
         }
         let namespaces = index.blocks.namespaces().iter();
         let mut namespaces: Vec<_> = namespaces

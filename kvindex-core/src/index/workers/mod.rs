@@ -78,6 +78,7 @@ impl Worker {
             &spec.service,
             &spec.role,
             &spec.pd_group,
+            &spec.shared_store,
         ];
         let pod = spec
             .pod

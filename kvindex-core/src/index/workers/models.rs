@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use super::layout::{Lanes, LayoutWord, LayoutWords};
 use super::stream::{MatchRule, Selection, Stream};
 use crate::containers::Map;
-use crate::heap::{allocated, vec_bytes};
+use crate::heap::{allocated, btree_bytes, vec_bytes};
 use crate::ids::StreamId;
 use crate::tree::owner_set::{OwnerSet, StreamNumber, Word};
 use crate::worker::WorkerSpec;
@@ -49,6 +49,7 @@ pub(crate) struct Model {
     layouts: LayoutWords,
     by_attribute: Map<Attribute<String>, OwnerSet>,
     by_block_size: SmallVec<[(u32, OwnerSet); 1]>,
+    by_store: BTreeMap<String, OwnerSet>,
 }
 
 /// Models by tenant and name.
@@ -121,6 +122,11 @@ impl Model {
         self.by_attribute.get(&attribute)
     }
 
+    /// Returns the shared stores, each with the streams of its workers.
+    pub(crate) fn stores(&self) -> impl Iterator<Item = (&String, &OwnerSet)> {
+        self.by_store.iter()
+    }
+
     /// Returns the streams whose blocks have this many tokens.
     pub(crate) fn with_block_size(&self, tokens: u32) -> Option<&OwnerSet> {
         self.by_block_size
@@ -179,7 +185,11 @@ impl Model {
             };
             names + streams.heap_bytes()
         });
+        let stores = self.stores();
+        let stores = stores.map(|(name, streams)| allocated(name.len()) + streams.heap_bytes());
         vec_bytes::<StreamNumber>(self.ordered.capacity())
+            + btree_bytes::<String, OwnerSet>(self.by_store.len())
+            + stores.sum::<usize>()
             + vec_bytes::<ModelWord>(self.words.capacity())
             + self.layouts.heap_bytes()
             + allocated(self.by_attribute.allocation_size())
@@ -230,6 +240,10 @@ impl Models {
                 .or_default()
                 .insert(streams);
         }
+        if let Some(name) = &spec.shared_store {
+            let members = model.by_store.entry(name.clone()).or_default();
+            members.insert(streams);
+        }
     }
 
     /// Removes a stream that was added with this description. O(streams of its model).
@@ -253,6 +267,14 @@ impl Models {
                 .is_some_and(|streams| streams.remove(stream_number.word()) && streams.is_empty())
             {
                 model.by_attribute.remove(&attribute);
+            }
+        }
+        if let Some(name) = &spec.shared_store
+            && let Some(members) = model.by_store.get_mut(name)
+        {
+            members.remove(stream_number.word());
+            if members.is_empty() {
+                model.by_store.remove(name);
             }
         }
         if model.ordered.is_empty()

@@ -25,7 +25,8 @@ pub enum Coverage {
     #[default]
     Complete,
     /// Blocks were dropped, because batches are missing or by an eviction: results may be too low, never too high. This
-    /// lasts until the engine restarts or clears its cache.
+    /// lasts until the engine restarts or clears its cache. An eviction counts only on a tier that
+    /// [announces removals](Tier::announces_removals).
     Incomplete,
     /// Batches are missing, and older blocks were kept: results may be too low or too high.
     Suspect,

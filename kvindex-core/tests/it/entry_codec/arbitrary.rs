@@ -271,6 +271,7 @@ fn described(name: &str) -> WorkerSpec {
         .with_cleared(ClearPolicy::AllTiers)
         .with_hidden_identity(HiddenIdentity::Unused)
         .with_offload_chunk(Some(4))
+        .with_shared_store(Some("nfs".into()))
 }
 
 /// Returns an ordinary run of `blocks` blocks after block 1.

@@ -43,6 +43,33 @@ impl Served {
             tiers: tiers.collect(),
         }
     }
+
+    /// Returns true if the prefix needs a block of a tier that announces no removals.
+    pub(crate) fn needs_external_tier(&self) -> bool {
+        let local = self.tiers.iter().filter(|part| part.tier < Tier::External);
+        local.map(|part| part.prefix_blocks).max().unwrap_or(0) < self.blocks
+    }
+
+    /// Adds the next blocks for as long as the stream's shared store has them.
+    fn continue_in_store(&mut self, is_in_store: impl Fn(usize) -> bool) {
+        while is_in_store(self.blocks) {
+            if self
+                .tiers
+                .last()
+                .is_none_or(|last| last.tier != Tier::External)
+            {
+                self.tiers.push(ServedByTier {
+                    tier: Tier::External,
+                    blocks: 0,
+                    prefix_blocks: 0,
+                });
+            }
+            self.blocks += 1;
+            let external = self.tiers.last_mut().unwrap();
+            external.blocks += 1;
+            external.prefix_blocks = self.blocks;
+        }
+    }
 }
 
 /// Match of a stream. Several if several namespaces serve equally long prefixes.
@@ -85,6 +112,7 @@ struct StreamView<'a> {
     worker: &'a WorkerId,
     rank: DpRank,
     model: TenantModel<'a>,
+    store: Option<&'a str>,
     size_known: bool,
     tiers: Vec<TierView<'a>>,
 }
@@ -98,10 +126,13 @@ struct TierView<'a> {
 impl<'a> View<'a> {
     pub(crate) fn of(naive: &'a Naive) -> Self {
         let streams = naive.workers.values().flat_map(|worker| {
-            worker
+            // A worker without a stream has an empty one in answers.
+            let empty = worker
                 .streams
-                .iter()
-                .map(move |stream| (&worker.spec, stream))
+                .is_empty()
+                .then_some((&DpRank(0), &naive.empty_stream));
+            let streams = worker.streams.iter().chain(empty);
+            streams.map(move |stream| (&worker.spec, stream))
         });
         let streams = streams.map(|(spec, (rank, stream))| {
             let held = stream.tiers.iter().map(|(tier, held)| {
@@ -122,6 +153,7 @@ impl<'a> View<'a> {
                 worker: &spec.id,
                 rank: *rank,
                 model,
+                store: spec.shared_store.as_deref(),
                 size_known,
                 tiers,
             }
@@ -223,12 +255,23 @@ impl<'a> View<'a> {
             };
             let all: Vec<Served> = spaces.iter().map(one).collect();
             let best = all.iter().map(|served| served.blocks).max().unwrap_or(0);
-            (
-                stream.id(),
-                all.into_iter()
-                    .filter(|served| served.blocks == best)
-                    .collect(),
-            )
+            let is_in_store = |at: usize| {
+                let Some(hash) = chain.get(at) else {
+                    return false;
+                };
+                let holds = |held: &TierView<'_>| {
+                    spaces
+                        .iter()
+                        .any(|space| held.places.contains(&(*space, *hash)))
+                };
+                self.store_of(stream).any(|(_, held)| holds(held))
+            };
+            let mut longest =
+                Vec::from_iter(all.into_iter().filter(|served| served.blocks == best));
+            for served in &mut longest {
+                served.continue_in_store(is_in_store);
+            }
+            (stream.id(), longest)
         };
         self.streams
             .iter()
@@ -237,18 +280,41 @@ impl<'a> View<'a> {
             .collect()
     }
 
-    /// Like [`Self::by_hashes`] for engine hashes. A stream matches nothing until its block size is known.
+    /// Returns each writer of a stream's shared store, with what it has written.
+    fn store_of(
+        &self,
+        reader: &StreamView<'_>,
+    ) -> impl Iterator<Item = (&StreamView<'a>, &TierView<'a>)> {
+        let shares = |writer: &&StreamView<'_>| {
+            reader.store.is_some() && writer.store == reader.store && writer.model == reader.model
+        };
+        let writers = Vec::from_iter(self.streams.iter().filter(shares));
+        writers.into_iter().filter_map(|writer| {
+            let mut tiers = writer.tiers.iter();
+            Some((writer, tiers.find(|held| *held.tier == Tier::External)?))
+        })
+    }
+
+    /// Like [`Self::by_hashes`] for engine hashes. A stream's blocks match nothing until its block size is known. A
+    /// shared store has only the longest prefix that one writer has.
     pub(crate) fn by_names(
         &self,
         model: TenantModel<'_>,
         chain: &[EngineBlockHash],
     ) -> Vec<Answer> {
         let answer = |stream: &StreamView<'_>| {
-            let chain = if stream.size_known { chain } else { &[] };
-            (
-                stream.id(),
-                vec![stream.serves(chain, |held, name| held.names.contains_key(&name))],
-            )
+            let own_chain = if stream.size_known { chain } else { &[] };
+            let mut served = stream.serves(own_chain, |held, name| held.names.contains_key(&name));
+            let writers = self
+                .store_of(stream)
+                .filter(|(writer, _)| writer.size_known);
+            let written = writers.map(|(_, held)| {
+                let is_held = |name: &&EngineBlockHash| held.names.contains_key(name);
+                chain.iter().take_while(is_held).count()
+            });
+            let in_store = written.max().unwrap_or(0);
+            served.continue_in_store(|at| at < in_store);
+            (stream.id(), vec![served])
         };
         self.streams
             .iter()

@@ -122,6 +122,13 @@ fn agree(found: &Matches, expected: &[Answer]) -> Result<(), String> {
             matched.matched_tokens == matched.matched_blocks * BLOCK as usize,
             || "tokens and blocks differ".into(),
         )?;
+        let has_doubt = matched.doubts.contains(Doubt::ExternalStore);
+        hold(has_doubt == answer.needs_external_tier(), || {
+            format!(
+                "{worker}/{rank} serves {answer:?} with the doubts {:?}",
+                matched.doubts
+            )
+        })?;
         let reports = matched.doubts.contains(Doubt::RepeatedReports);
         hold(!reports, || {
             format!("{worker}/{rank} is in report mode, which the model does not support")

@@ -1,7 +1,7 @@
 //! The fleet of a random history: a few workers with their streams, and how each stream hashes its blocks.
 
 use kvindex_core::worker::{CopyPolicy, DEFAULT_TENANT};
-use kvindex_core::{DpRank, EngineBlockHash, EngineKind, StreamId, WorkerSpec};
+use kvindex_core::{DpRank, EngineBlockHash, EngineKind, StreamId, Tier, WorkerSpec};
 use xxhash_rust::xxh3::xxh3_64;
 
 use crate::history::Dice;
@@ -98,8 +98,8 @@ pub(crate) struct Fleet {
     /// Tenants and models that the workers serve, one at a time.
     pub(crate) models: Vec<TenantModel<'static>>,
     pub(crate) max_orphans: usize,
-    /// Whether blocks are offloaded to host memory.
-    pub(crate) tiers: bool,
+    /// The tiers to which blocks are offloaded.
+    pub(crate) tiers: Vec<Tier>,
     pub(super) schemes: bool,
 }
 
@@ -114,6 +114,12 @@ impl Fleet {
             1 => vec![MODELS[0], MODELS[2]],
             _ => MODELS[..1].to_vec(),
         };
+        let tiers = match dice.below(10) {
+            0..=2 => vec![Tier::Host],
+            3 => vec![Tier::External],
+            4 => vec![Tier::Host, Tier::External, Tier::External],
+            _ => Vec::new(),
+        };
         let mut workers: Vec<WorkerSpec> = Vec::new();
         let mut streams = Vec::new();
         for number in 0..count {
@@ -125,6 +131,7 @@ impl Fleet {
                     spec.copies
                 };
                 assign(&mut spec, dice.pick(&models));
+                spec.shared_store = random_store(dice, &tiers);
                 spec.engine = if sglang {
                     EngineKind::Sglang
                 } else {
@@ -161,10 +168,19 @@ impl Fleet {
             apart: dice.chance(50),
             models,
             max_orphans: if dice.chance(10) { 4 } else { 65_536 },
-            tiers: dice.chance(40),
+            tiers,
             schemes: dice.chance(10),
         }
     }
+}
+
+/// Returns the shared store of a worker in a fleet with these offload tiers.
+pub(super) fn random_store(dice: &mut Dice, tiers: &[Tier]) -> Option<String> {
+    if !tiers.contains(&Tier::External) {
+        return None;
+    }
+    let name = dice.pick(&[None, Some("s"), Some("s"), Some("s"), Some("t")]);
+    name.map(str::to_owned)
 }
 
 /// Assigns a worker to a tenant and a model.

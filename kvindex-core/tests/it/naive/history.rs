@@ -13,7 +13,7 @@ use kvindex_core::hash::HashScheme;
 use kvindex_core::ids::Group;
 use kvindex_core::{EngineBlockHash, Tier, WorkerId, WorkerSpec};
 
-use super::fleet::{ADAPTER, Fleet, Naming, assign};
+use super::fleet::{ADAPTER, Fleet, Naming, assign, random_store};
 use crate::history::{Dice, local};
 use crate::rig::BLOCK;
 
@@ -132,6 +132,7 @@ impl FleetGenerator {
             2..=5 => {
                 let mut spec = self.fleet.workers[worker].clone();
                 assign(&mut spec, self.dice.pick(&self.fleet.models));
+                spec.shared_store = random_store(&mut self.dice, &self.fleet.tiers);
                 FleetStep::Register(Box::new(spec))
             }
             6 => FleetStep::Restart {
@@ -275,8 +276,8 @@ impl FleetGenerator {
     }
 
     fn tier(&mut self) -> Tier {
-        if self.fleet.tiers && self.dice.chance(40) {
-            Tier::Host
+        if !self.fleet.tiers.is_empty() && self.dice.chance(50) {
+            self.dice.pick(&self.fleet.tiers)
         } else {
             Tier::Device
         }
@@ -406,8 +407,8 @@ impl FleetGenerator {
         run.local_hashes = Column::new();
         run.parent = None;
         run.block_size = self.dice.pick(&[0, 0, BLOCK]);
-        run.tier = if self.fleet.tiers && self.dice.chance(80) {
-            Tier::Host
+        run.tier = if !self.fleet.tiers.is_empty() && self.dice.chance(80) {
+            self.dice.pick(&self.fleet.tiers)
         } else {
             Tier::Device
         };

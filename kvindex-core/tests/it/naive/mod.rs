@@ -78,6 +78,7 @@ pub(crate) struct Naive {
     max_orphans: usize,
     spaces: Vec<Namespace>,
     workers: BTreeMap<WorkerId, Worker>,
+    empty_stream: Stream,
 }
 
 impl Naive {
@@ -88,6 +89,7 @@ impl Naive {
             max_orphans,
             spaces,
             workers,
+            empty_stream: Stream::default(),
         }
     }
 
@@ -295,6 +297,18 @@ impl Naive {
             .into_iter()
             .map(|(name, (entries, at))| (name, (entries, most(at))))
             .collect()
+    }
+
+    /// Returns true if the tenant of a worker holds a block on a tier that announces no removals.
+    pub(crate) fn tenant_has_external_blocks(&self, worker: &WorkerId) -> bool {
+        let tenant = &self.workers[worker].spec.tenant;
+        let workers = self
+            .workers
+            .values()
+            .filter(|other| other.spec.tenant == *tenant);
+        let streams = workers.flat_map(|worker| worker.streams.values());
+        let mut external = streams.filter_map(|stream| stream.tiers.get(&Tier::External));
+        external.any(|held| !held.names.is_empty())
     }
 
     /// Returns the number of blocks with an unknown parent.

@@ -59,6 +59,7 @@ pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
         peer_host: request.peer_host,
         peer_port: request.peer_port,
         weights: request.weights,
+        shared_store: request.shared_store,
     }
 }
 

@@ -16,6 +16,7 @@ pub(super) fn worker_transfer(listed: &ListedWorker) -> Option<v1::WorkerTransfe
     }
     let mut transfer = v1::WorkerTransfer {
         host_tier_tokens: worker.host_tier_tokens().unwrap_or(0),
+        shared_store: facts.shared_store().unwrap_or_default().to_owned(),
         ..v1::WorkerTransfer::default()
     };
     for connector in connectors {

@@ -744,20 +744,22 @@ class ListWorkersRequest(_message.Message):
     def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., with_engine_states: bool = ...) -> None: ...
 
 class ListWorkersResponse(_message.Message):
-    __slots__ = ("workers", "pools", "list_version", "hashings", "engine_states", "awaited_workers")
+    __slots__ = ("workers", "pools", "list_version", "hashings", "engine_states", "awaited_workers", "max_index_bytes")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     POOLS_FIELD_NUMBER: _ClassVar[int]
     LIST_VERSION_FIELD_NUMBER: _ClassVar[int]
     HASHINGS_FIELD_NUMBER: _ClassVar[int]
     ENGINE_STATES_FIELD_NUMBER: _ClassVar[int]
     AWAITED_WORKERS_FIELD_NUMBER: _ClassVar[int]
+    MAX_INDEX_BYTES_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[Worker]
     pools: _containers.RepeatedCompositeFieldContainer[Pool]
     list_version: ListVersion
     hashings: _containers.RepeatedCompositeFieldContainer[BlockHashing]
     engine_states: _containers.RepeatedCompositeFieldContainer[EngineState]
     awaited_workers: _containers.RepeatedCompositeFieldContainer[AwaitedWorker]
-    def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., list_version: _Optional[_Union[ListVersion, _Mapping]] = ..., hashings: _Optional[_Iterable[_Union[BlockHashing, _Mapping]]] = ..., engine_states: _Optional[_Iterable[_Union[EngineState, _Mapping]]] = ..., awaited_workers: _Optional[_Iterable[_Union[AwaitedWorker, _Mapping]]] = ...) -> None: ...
+    max_index_bytes: int
+    def __init__(self, workers: _Optional[_Iterable[_Union[Worker, _Mapping]]] = ..., pools: _Optional[_Iterable[_Union[Pool, _Mapping]]] = ..., list_version: _Optional[_Union[ListVersion, _Mapping]] = ..., hashings: _Optional[_Iterable[_Union[BlockHashing, _Mapping]]] = ..., engine_states: _Optional[_Iterable[_Union[EngineState, _Mapping]]] = ..., awaited_workers: _Optional[_Iterable[_Union[AwaitedWorker, _Mapping]]] = ..., max_index_bytes: _Optional[int] = ...) -> None: ...
 
 class AwaitedWorker(_message.Message):
     __slots__ = ("worker_id", "reason")
@@ -939,7 +941,7 @@ class WorkerRank(_message.Message):
     def __init__(self, dp_rank: _Optional[int] = ..., address: _Optional[str] = ..., rank_header: _Optional[int] = ...) -> None: ...
 
 class WorkerTransfer(_message.Message):
-    __slots__ = ("connectors", "bootstrap_port", "engine_ids", "peer_host", "peer_port", "host_tier_tokens", "identity", "pull_key", "no_pulls")
+    __slots__ = ("connectors", "bootstrap_port", "engine_ids", "peer_host", "peer_port", "host_tier_tokens", "identity", "pull_key", "no_pulls", "shared_store")
     class EngineIdsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -963,6 +965,7 @@ class WorkerTransfer(_message.Message):
     IDENTITY_FIELD_NUMBER: _ClassVar[int]
     PULL_KEY_FIELD_NUMBER: _ClassVar[int]
     NO_PULLS_FIELD_NUMBER: _ClassVar[int]
+    SHARED_STORE_FIELD_NUMBER: _ClassVar[int]
     connectors: _containers.RepeatedScalarFieldContainer[KvConnector]
     bootstrap_port: int
     engine_ids: _containers.ScalarMap[int, str]
@@ -972,7 +975,8 @@ class WorkerTransfer(_message.Message):
     identity: _containers.ScalarMap[str, str]
     pull_key: str
     no_pulls: EngineProblem
-    def __init__(self, connectors: _Optional[_Iterable[_Union[KvConnector, str]]] = ..., bootstrap_port: _Optional[int] = ..., engine_ids: _Optional[_Mapping[int, str]] = ..., peer_host: _Optional[str] = ..., peer_port: _Optional[int] = ..., host_tier_tokens: _Optional[int] = ..., identity: _Optional[_Mapping[str, str]] = ..., pull_key: _Optional[str] = ..., no_pulls: _Optional[_Union[EngineProblem, _Mapping]] = ...) -> None: ...
+    shared_store: str
+    def __init__(self, connectors: _Optional[_Iterable[_Union[KvConnector, str]]] = ..., bootstrap_port: _Optional[int] = ..., engine_ids: _Optional[_Mapping[int, str]] = ..., peer_host: _Optional[str] = ..., peer_port: _Optional[int] = ..., host_tier_tokens: _Optional[int] = ..., identity: _Optional[_Mapping[str, str]] = ..., pull_key: _Optional[str] = ..., no_pulls: _Optional[_Union[EngineProblem, _Mapping]] = ..., shared_store: _Optional[str] = ...) -> None: ...
 
 class EngineProblem(_message.Message):
     __slots__ = ("message", "remedy", "alarm", "flag")

@@ -13,3 +13,11 @@ if packages := os.environ.get("NO_MODEL_PACKAGES"):
     if nixl.exists():
         ctypes.CDLL(nixl / "libnixl.so")
         ctypes.CDLL(nixl / "plugins/libplugin_UCX.so")
+
+if os.environ.get("NO_MODEL_CUDA_EVENTS"):
+    # The connector to Mooncake's store waits for a CUDA event before it reads a block. A CPU has written it already.
+    from unittest.mock import Mock
+
+    import torch
+
+    torch.cuda.Event = Mock

@@ -1,0 +1,334 @@
+"""Measures what KV events cost at the pace of real engines, beside Dynamo's indexer on the same sockets.
+
+cargo build --release --bin kvindex
+KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/paced_ingest.py
+
+Fails if a node loses a block. `results/paced-ingest.md` explains the tables.
+"""
+
+import argparse
+import json
+import os
+import random
+import statistics
+import sys
+import time
+from collections import deque
+
+import msgpack
+from arena_routers import DYNAMO
+from report import print_results
+
+from rig import processes, web
+from rig.node import Node, start_cluster
+from rig.processes import cpu_seconds, ports, until
+from rig.publisher import BLOCK_SIZE, Publisher
+
+MODEL = "m"
+VLLM_VERSION = "0.35.0"
+# An engine publishes one batch for each step.
+BATCHES_PER_S = 30
+# In each step, this many of an engine's running requests fill a block.
+RUNNING_REQUESTS = 8
+DECODE_BLOCKS = 2
+# About once a second, a step also computes a prompt.
+PREFILL_BLOCKS = 256
+CONVERSATION_BLOCKS = 512
+CACHE_BLOCKS = 1024
+LAYOUTS = {"one node": lambda: [Node()], "three nodes": start_cluster}
+
+dice = random.Random(1)
+TOKENS = [dice.randrange(130_000) for _ in range(4 * CONVERSATION_BLOCKS * BLOCK_SIZE)]
+
+
+class Engine:
+    """Makes the batches of a vLLM whose cache is full: it removes one block of an old conversation for each new one."""
+
+    def __init__(self):
+        self.held_blocks = 0
+        self.changed_blocks = 0
+        # The block hashes of each conversation. The last one gets the prompts.
+        self._running = [[] for _ in range(RUNNING_REQUESTS + 1)]
+        self._finished = deque()
+
+    def step(self):
+        events = []
+        for slot in dice.sample(range(RUNNING_REQUESTS), DECODE_BLOCKS):
+            events += self._extend(slot, 1)
+        if dice.randrange(BATCHES_PER_S) == 0:
+            events += self._extend(RUNNING_REQUESTS, PREFILL_BLOCKS)
+        return msgpack.packb([time.time(), events, 0])
+
+    def prefill(self):
+        events = self._extend(RUNNING_REQUESTS, PREFILL_BLOCKS)
+        return msgpack.packb([time.time(), events, 0])
+
+    def _extend(self, slot, blocks):
+        conversation = self._running[slot]
+        self.held_blocks += blocks
+        events = list(self._evict())
+        parent = conversation[-1] if conversation else None
+        hashes = [dice.getrandbits(63) for _ in range(blocks)]
+        start = dice.randrange(len(TOKENS) - blocks * BLOCK_SIZE)
+        tokens = TOKENS[start : start + blocks * BLOCK_SIZE]
+        tokens[0] = dice.randrange(130_000)
+        events.append(stored(hashes, parent, tokens))
+        self.changed_blocks += len(events) - 1 + blocks
+        conversation += hashes
+        if len(conversation) >= CONVERSATION_BLOCKS:
+            self._finished.append(conversation)
+            self._running[slot] = []
+        return events
+
+    def _evict(self):
+        """vLLM sends one event for each removed block."""
+        while self.held_blocks > CACHE_BLOCKS and self._finished:
+            oldest = self._finished[0]
+            hashes = [oldest.pop()]
+            if not oldest:
+                self._finished.popleft()
+            self.held_blocks -= 1
+            yield {
+                "type": "BlockRemoved",
+                "block_hashes": hashes,
+                "medium": "GPU",
+                "group_idx": 0,
+            }
+
+
+def stored(hashes, parent, tokens):
+    return {
+        "type": "BlockStored",
+        "block_hashes": hashes,
+        "parent_block_hash": parent,
+        "token_ids": tokens,
+        "block_size": BLOCK_SIZE,
+        "lora_id": None,
+        "medium": "GPU",
+        "lora_name": None,
+        "extra_keys": len(hashes) * [None],
+        "group_idx": 0,
+        "kv_cache_spec_kind": "full_attention",
+    }
+
+
+class DynamoIndexer:
+    """Dynamo's standalone indexer, with its default number of threads."""
+
+    def __init__(self, publisher):
+        port = next(ports)
+        self.address = f"127.0.0.1:{port}"
+        command = sys.executable, "-m", "dynamo.indexer", "--port", port
+        env = {"PYTHONPATH": DYNAMO.folder}
+        self.process = processes.start("dynamo", *command, env=env)
+        until("Dynamo serves", self._is_healthy, process=self.process)
+        for engine in range(publisher.engines):
+            worker = {"instance_id": engine + 1, "endpoint": publisher.endpoint(engine)}
+            worker |= {"model_name": MODEL, "block_size": BLOCK_SIZE, "dp_rank": 0}
+            assert web.send(self.address, "/register", worker).status < 300
+
+    def _is_healthy(self):
+        return web.send(self.address, "/health").status == 200
+
+    def matched_tokens(self, tokens):
+        query = {"token_ids": tokens, "model_name": MODEL}
+        answer = json.loads(web.call(self.address, "/query", query))
+        return max(
+            (each["longest_matched"] for each in answer["instances"].values()),
+            default=0,
+        )
+
+
+class Fleet:
+    """Engines that publish at random times."""
+
+    def __init__(self, publisher):
+        self.publisher = publisher
+        self.engines = [Engine() for _ in range(publisher.engines)]
+
+    def fill(self):
+        for _ in range(CACHE_BLOCKS // PREFILL_BLOCKS):
+            for number, engine in enumerate(self.engines):
+                self.publisher.send_payload(number, engine.prefill())
+
+    def prepare(self, seconds):
+        """Returns batches with their times. They are made beforehand, so that sending them takes little CPU time."""
+        batches = []
+        due = 0
+        while (
+            due := due + dice.expovariate(BATCHES_PER_S * len(self.engines))
+        ) < seconds:
+            number = dice.randrange(len(self.engines))
+            batches.append((due, number, self.engines[number].step()))
+        return batches
+
+    def play(self, batches, between=lambda: None):
+        began = time.monotonic()
+        for due, number, payload in batches:
+            if (early := began + due - time.monotonic()) > 0:
+                time.sleep(early)
+                between()
+            self.publisher.send_payload(number, payload)
+
+    def until_indexed(self, nodes):
+        held = sum(engine.held_blocks for engine in self.engines)
+        until(
+            "every node has every block",
+            lambda: all(node.metric("index_entries") == held for node in nodes),
+        )
+
+    def changed_blocks(self):
+        return sum(engine.changed_blocks for engine in self.engines)
+
+
+class VisibilityProbe:
+    """One more engine, which stores a block now and then. Each delay includes a query, and the wait between two."""
+
+    POLL_S = 0.003
+
+    def __init__(self, publisher, nodes):
+        self.delays = []
+        self._publisher = publisher
+        self._nodes = nodes
+        self._sent_at = None
+        self._next_at = 0
+
+    def advance(self):
+        if time.monotonic() < self._next_at:
+            return
+        number = len(self.delays)
+        tokens = BLOCK_SIZE * [number]
+        pause = self.POLL_S
+        if self._sent_at is None:
+            self._publisher.send(0, stored([number + 1], None, tokens))
+            self._sent_at = time.monotonic()
+        elif self._matches(self._nodes[number % len(self._nodes)], tokens):
+            self.delays.append(time.monotonic() - self._sent_at)
+            self._sent_at = None
+            pause = dice.uniform(0, 0.1)
+        self._next_at = time.monotonic() + pause
+
+    def _matches(self, node, tokens):
+        rows = node.match("probe", tokens, skip_hits=True)
+        return any(row["matched_tokens"] for row in rows)
+
+
+def cores_of(servers, work):
+    """Returns the cores that each server uses during `work`, and its seconds."""
+    before = [cpu_seconds(server.process) for server in servers]
+    began = time.monotonic()
+    work()
+    seconds = time.monotonic() - began
+    used = [
+        cpu_seconds(server.process) - start
+        for server, start in zip(servers, before, strict=True)
+    ]
+    return [each / seconds for each in used], seconds
+
+
+def visible_after_ms(fleet, nodes, seconds):
+    """Returns the median and the 95th percentile of the time until a query finds a new block, beside the fleet's load."""
+    with Publisher(1) as publisher:
+        worker = {
+            "worker_id": "probe",
+            "model": "probe",
+            "endpoint": publisher.endpoint(0),
+        }
+        nodes[0].change("/v1/workers", worker)
+        time.sleep(2)
+        probe = VisibilityProbe(publisher, nodes)
+        fleet.play(fleet.prepare(seconds), between=probe.advance)
+    if len(probe.delays) < 20:
+        return None, None
+    twentieths = statistics.quantiles(probe.delays, n=20)
+    return 1000 * twentieths[9], 1000 * twentieths[18]
+
+
+def measure(layout, engines, seconds):
+    print(f"{layout}, {engines} engines", file=sys.stderr)
+    with processes.scope("bench-paced-ingest"), Publisher(engines) as publisher:
+        nodes = LAYOUTS[layout]()
+        dynamo = DynamoIndexer(publisher)
+        for engine in range(engines):
+            worker = {
+                "worker_id": f"engine-{engine}",
+                "endpoint": publisher.endpoint(engine),
+            }
+            nodes[0].change(
+                "/v1/workers", worker | {"model": MODEL, "engine_version": VLLM_VERSION}
+            )
+        # Until all servers have subscribed.
+        time.sleep(3)
+        fleet = Fleet(publisher)
+        fleet.fill()
+        fleet.until_indexed(nodes)
+
+        blocks_before = fleet.changed_blocks()
+        batches = fleet.prepare(seconds)
+        entries_before = log_entries(nodes[0])
+        (*of_nodes, of_dynamo), took = cores_of(
+            [*nodes, dynamo], lambda: fleet.play(batches)
+        )
+        entries = log_entries(nodes[0]) - entries_before
+        blocks = fleet.changed_blocks() - blocks_before
+        fleet.until_indexed(nodes)
+
+        check_indexed_by(dynamo, fleet)
+        processes.kill(dynamo.process)
+        median, slow = visible_after_ms(fleet, nodes, seconds)
+    return {
+        "nodes": layout,
+        "engines": engines,
+        "batches/s": len(batches) / took,
+        "blocks/s": blocks / took,
+        "log entries/s": entries / took,
+        "cores of the busiest node": max(of_nodes),
+        "cores of Dynamo": of_dynamo,
+        "÷ Dynamo": max(of_nodes) / of_dynamo,
+        "visible after, median ms": median,
+        "visible after, p95 ms": slow,
+    }
+
+
+def check_indexed_by(dynamo, fleet):
+    """Fails unless Dynamo follows the engines, because its CPU time would otherwise mean nothing."""
+    tokens = BLOCK_SIZE * [1]
+    fleet.publisher.send_payload(
+        0, msgpack.packb([time.time(), [stored([1], None, tokens)], 0])
+    )
+    until("Dynamo has a new block", lambda: dynamo.matched_tokens(tokens) == BLOCK_SIZE)
+
+
+def log_entries(node):
+    lines = web.call(node.address, "/metrics").splitlines()
+    applied = (line for line in lines if line.startswith("kvindex_shard_applied{"))
+    return sum(float(line.split()[-1]) for line in applied)
+
+
+def main():
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument(
+        "--engines", type=int, nargs="+", default=[8, 64, 256], help="fleet sizes"
+    )
+    parser.add_argument(
+        "--seconds", type=float, default=10, help="length of a measurement"
+    )
+    args = parser.parse_args()
+    DYNAMO.install()
+    processes.isolate_network()
+    rows = [
+        measure(layout, engines, args.seconds)
+        for engines in args.engines
+        for layout in LAYOUTS
+    ]
+    conditions = {
+        "cores": len(os.sched_getaffinity(0)),
+        "seconds": args.seconds,
+        "Dynamo": DYNAMO.wheels[0],
+    }
+    print_results(conditions, {"paced engines": rows})
+
+
+main()

@@ -1,0 +1,47 @@
+//! Finds the masters of the Mooncake store that InferNex's chart installs.
+
+use futures_util::future::BoxFuture;
+use kvindex_net::{Host, HostPort};
+
+use crate::api;
+use crate::config::DiscoveryConfig;
+use crate::engine_pod::usable_ip;
+use crate::objects::Pod;
+
+/// The label of the master's pod.
+const MASTER_LABEL: &str = "openfuyao.com/kvmanager=mooncake";
+/// The name of its HTTP port.
+const PORT_NAME: &str = "http";
+
+/// Returns the HTTP addresses of the masters in discovery's namespace. A pod that names no port has `default_port`.
+///
+/// # Errors
+/// Returns the cause if the pods cannot be listed, or if none of them has an address.
+pub fn mooncake_masters(
+    config: &DiscoveryConfig,
+    default_port: u16,
+) -> BoxFuture<'_, Result<Vec<HostPort>, String>> {
+    Box::pin(async move {
+        let unlisted = |failure: crate::DiscoveryFailure| {
+            format!("pods cannot be listed: {}", failure.message)
+        };
+        let connection = api::connect(config).await.map_err(unlisted)?;
+        let pods = api::pods_with_label(&connection, config, MASTER_LABEL).await;
+        let address = |pod: &Pod| {
+            let mut ports = pod.containers.iter().flat_map(|container| &container.ports);
+            let named = ports.find(|port| port.name == PORT_NAME);
+            Some(HostPort {
+                host: Host::Ip(usable_ip(pod, config)?),
+                port: named.map_or(default_port, |port| port.number),
+            })
+        };
+        let masters = Vec::from_iter(pods.map_err(unlisted)?.iter().filter_map(address));
+        if masters.is_empty() {
+            let namespace = connection.namespace();
+            return Err(format!(
+                "no running pod in namespace {namespace} has the label {MASTER_LABEL}"
+            ));
+        }
+        Ok(masters)
+    })
+}

@@ -1,0 +1,93 @@
+//! Checks that the index can hold the engines' caches once they are full, by the capacities that the engines report.
+
+use kvindex_client::v1;
+use kvindex_server::config::PlannedMemory;
+use kvindex_server::preflight::Finding;
+
+const CHECK: &str = "index size";
+const MIB: u64 = 1 << 20;
+
+/// Returns `None` if no engine with events reports its capacity.
+pub(super) fn check(listed: &v1::ListWorkersResponse) -> Option<Finding> {
+    let entries = listed.workers.iter().filter_map(entries_when_full);
+    let entries = entries.reduce(u64::saturating_add)?;
+    let planned = PlannedMemory::for_entries(entries);
+    let index_mib = planned.index_bytes.div_ceil(MIB);
+    let what =
+        format!("the engines' full caches make {entries} entries, or {index_mib} MiB of index");
+    let cap = listed.max_index_bytes;
+    if cap == 0 || planned.index_bytes <= cap {
+        return Some(Finding::ok(CHECK, what));
+    }
+    let what = format!(
+        "{what}, but the node evicts above {} MiB; matches will then be too short",
+        cap / MIB
+    );
+    let mut next = format!(
+        "give each node a memory limit of {} MiB, or twice that if it has peers and no data directory; if \
+         limits.max_index is set, raise it to {index_mib}MiB",
+        planned.limit_bytes.div_ceil(MIB)
+    );
+    let mut served = listed
+        .workers
+        .iter()
+        .filter_map(|worker| worker.served.as_ref());
+    if served.any(|served| served.block_size == 1) {
+        next.push_str("\nor start SGLang with --page-size 16: pages of one token need 16 times as many entries");
+    }
+    Some(Finding::warning(CHECK, what, next))
+}
+
+/// Returns the blocks that a worker's device and host tiers hold.
+fn entries_when_full(worker: &v1::Worker) -> Option<u64> {
+    let served = worker.served.as_ref()?;
+    let transfer = worker.transfer.as_ref();
+    let host_tokens = transfer.map_or(0, |transfer| transfer.host_tier_tokens);
+    let tokens = served.cache_tokens.saturating_add(host_tokens);
+    let blocks = tokens.checked_div(served.block_size.into())?;
+    let entries = blocks.saturating_mul(worker.streams.len() as u64);
+    (entries > 0).then_some(entries)
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use kvindex_server::preflight::CheckStatus;
+
+    /// Returns the finding for 50 engines with two ranks, each with 4 million tokens on device and host.
+    fn finding(block_size: u32, max_index_bytes: u64) -> Finding {
+        let worker = v1::Worker {
+            served: Some(v1::Served {
+                block_size,
+                cache_tokens: 1_000_000,
+                ..v1::Served::default()
+            }),
+            transfer: Some(v1::WorkerTransfer {
+                host_tier_tokens: 3_000_000,
+                ..v1::WorkerTransfer::default()
+            }),
+            streams: vec![v1::WorkerStream::default(); 2],
+            ..v1::Worker::default()
+        };
+        let listed = v1::ListWorkersResponse {
+            workers: vec![worker; 50],
+            max_index_bytes,
+            ..v1::ListWorkersResponse::default()
+        };
+        check(&listed).unwrap()
+    }
+
+    #[test]
+    fn fleet_that_will_outgrow_the_cap_gets_the_memory_limit_that_it_needs() {
+        assert_eq!(finding(16, 1100 * MIB).verdict, CheckStatus::Ok);
+        let too_small = format!("{:?}", finding(16, 1000 * MIB));
+        assert!(too_small.contains("25000000 entries"), "{too_small}");
+        assert!(
+            too_small.contains("memory limit of 2514 MiB"),
+            "{too_small}"
+        );
+        assert!(!too_small.contains("--page-size"), "{too_small}");
+        assert!(format!("{:?}", finding(1, 1100 * MIB)).contains("--page-size 16"));
+    }
+}
