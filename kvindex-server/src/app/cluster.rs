@@ -294,8 +294,12 @@ fn cluster_deps(
 }
 
 impl ClusterRuntime {
-    /// Loads the stored index, and then starts to talk to the other nodes. O(stored data).
-    pub(crate) async fn load(&mut self, serve_peers: Option<ServePeers>) -> Result<(), StartError> {
+    /// Loads the stored index, and then starts to talk to the other nodes. A node without a peer port waits for no
+    /// other node, so it is ready when this returns. O(stored data).
+    pub(crate) async fn load(
+        mut self,
+        serve_peers: Option<ServePeers>,
+    ) -> Result<Self, StartError> {
         self.cluster.rejoin().await?;
         if let Some(serving) = serve_peers {
             self.peer_tasks.spawn_graceful("peer listener", serving);
@@ -303,11 +307,14 @@ impl ClusterRuntime {
         for (name, task) in self.cluster.tasks() {
             self.tasks.spawn(name, task);
         }
-        Ok(())
+        if self.cluster.settings().is_alone() {
+            return Ok(self.until_ready().await?);
+        }
+        Ok(self)
     }
 
     /// Waits until the node is [ready](Cluster::readiness). Stops it if it fails before.
-    pub(crate) async fn until_ready(mut self) -> Result<Self, StopError> {
+    async fn until_ready(mut self) -> Result<Self, StopError> {
         let cluster = Arc::clone(&self.cluster);
         let failure = tokio::select! {
             () = cluster.until_started() => return Ok(self),

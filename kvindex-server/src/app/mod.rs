@@ -158,7 +158,7 @@ impl App {
             .as_ref()
             .and_then(|listener| listener.local_addr().ok());
         let tls = listeners::load_tls(&config, node.metrics(), &mut tasks)?;
-        let (mut member, serve_peers) = cluster::create(&config, local_addr, &node)?;
+        let (member, serve_peers) = cluster::create(&config, local_addr, &node)?;
         let cluster = Arc::clone(&member.cluster);
         let live = LiveConfig::new(config.clone());
         let api = Arc::new(Api::new(
@@ -180,7 +180,15 @@ impl App {
             node.metrics(),
             &mut tasks,
         );
-        member.load(serve_peers).await?;
+        let member = match member.load(serve_peers).await {
+            Ok(member) => member,
+            Err(error) => {
+                // Free the addresses before returning, so that the caller can bind them again.
+                drop(calls_may_begin);
+                let _ = tasks.stop().await;
+                return Err(error);
+            }
+        };
         let mut listed = StaticWorkers::new(
             &node,
             Arc::clone(&cluster),
@@ -188,8 +196,7 @@ impl App {
             live.subscribe(),
         );
         if cluster.settings().is_alone() {
-            // It waits for no other node, so its first answer can have all stored and listed workers.
-            member = member.until_ready().await?;
+            // It is ready already, so its first answer can have all listed workers.
             listed.apply_once().await;
         }
         unprotected::warn(&config, local_addr, metrics_addr);
