@@ -121,13 +121,18 @@ def test_file_tier_private_shared_and_after_its_files_are_deleted(
         )
         return prompt, answer
 
+    def evict_all(user):
+        # vLLM loads files through its host tier, and misses while pending writes occupy that. So wait for each write.
+        for _ in range(PROMPTS_TO_EVICT):
+            written_by(user, new_prompt())
+
     def record(name, rows):
         add_to_truth_table(record_property, a.engine, name, rows)
         return rows
 
     on_device = a.compare(*written_by(a, new_prompt()))
     evicted = written_by(a, new_prompt())
-    a.evict_all()
+    evict_all(a)
     assert b.match(evicted[0])["matched_tokens"] == 0, "the store has no name yet"
     rows = record("private files", [on_device, a.compare(*evicted)])
     assert rows == [
@@ -145,14 +150,14 @@ def test_file_tier_private_shared_and_after_its_files_are_deleted(
     at_other_engine = b.compare(*written_by(a, new_prompt()))
     # B loads the beginning from A's files, and writes only the rest.
     beginning = written_by(a, new_prompt())[0][:512]
-    continued = written_by(b, new_prompt(beginning))
-    a.evict_all()
-    b.evict_all()
+    continued = written_by(b, new_prompt(beginning), CACHED - len(beginning))
+    evict_all(a)
+    evict_all(b)
     rows = record("shared files", [at_other_engine, a.compare(*continued)])
     assert rows == [Row(CACHED, CACHED, has_doubt=True)] * 2
 
     deleted = [written_by(a, new_prompt()) for _ in range(2)]
-    a.evict_all()
+    evict_all(a)
     for file in store.rglob("*.bin"):
         file.unlink()
     rows = record("deleted files", [a.compare(*deleted[0]), b.compare(*deleted[1])])
