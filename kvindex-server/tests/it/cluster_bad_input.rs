@@ -132,6 +132,8 @@ async fn different_shard_count_is_rejected() {
     rig.wait("the first node is listed", |rig| !rig.known(0).is_empty())
         .await;
     assert_eq!(rig.known(0).len(), 1, "the second node must not get an id");
+    // Left alone, the second node would found a cluster of its own.
+    rig.stop(1).await;
     // The setting cannot be changed after the bootstrap either.
     rig.stop(0).await;
     let error = rig.start_as(0, other).await.unwrap_err().to_string();
