@@ -4,9 +4,10 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Endpoint;
 
 use crate::address::{Scheme, server_url};
+use crate::channel::NodeChannel;
 use crate::error;
 use crate::tls::Tls;
 use crate::token::{Bearer, Token};
@@ -334,7 +335,7 @@ impl ClientConfig {
         &self,
         server: &str,
         at: Option<SocketAddr>,
-    ) -> Result<Channel, ConnectError> {
+    ) -> Result<NodeChannel, ConnectError> {
         let refuse = |reason: &str| ConnectError::Address {
             server: server.to_owned(),
             reason: reason.to_owned(),
@@ -361,7 +362,7 @@ impl ClientConfig {
             .http2_keep_alive_interval(KEEP_ALIVE_INTERVAL)
             .keep_alive_timeout(KEEP_ALIVE_TIMEOUT);
         if scheme != "https" {
-            return Ok(endpoint.connect_lazy());
+            return Ok(NodeChannel::Connection(endpoint.connect_lazy()));
         }
         let tls = self
             .tls
@@ -370,6 +371,7 @@ impl ClientConfig {
         let unusable = |error| ConnectError::Certificates {
             reason: error::root_cause(&error),
         };
-        Ok(endpoint.tls_config(tls).map_err(unusable)?.connect_lazy())
+        let endpoint = endpoint.tls_config(tls).map_err(unusable)?;
+        Ok(NodeChannel::Connection(endpoint.connect_lazy()))
     }
 }

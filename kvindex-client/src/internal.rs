@@ -1,8 +1,25 @@
 //! What only kvindex's own command line and gateways need. It may change in any release.
 
-use crate::config::ClientConfig;
+use std::sync::Arc;
+
+use crate::config::{ClientConfig, ConnectError};
+use crate::routing::Client;
 
 pub use crate::address::{Scheme, server_url};
+pub use crate::channel::{Transport, TransportResponse};
+
+/// Like [`Client::connect`], but all calls go through `transport`. With an `id_seed`, the client draws the same ids in
+/// each run.
+///
+/// # Errors
+/// The same as for `Client::connect`.
+pub fn connect_through(
+    config: ClientConfig,
+    transport: &Arc<dyn Transport>,
+    id_seed: Option<u64>,
+) -> Result<Client, ConnectError> {
+    Client::start(config, Some(transport), id_seed)
+}
 
 /// Returns `config` with `server` as its only address.
 #[must_use]
@@ -12,6 +29,6 @@ pub fn with_server(config: ClientConfig, server: impl Into<String>) -> ClientCon
 
 /// Returns the number of a client's requests that wait in a node's queue.
 #[must_use]
-pub fn queued_requests(client: &crate::Client) -> usize {
+pub fn queued_requests(client: &Client) -> usize {
     client.balancer().reports.queued_count()
 }

@@ -57,12 +57,14 @@ mod admin;
 mod answer;
 mod balancer;
 mod calls;
+mod channel;
 mod cluster;
 mod config;
 mod engine_list;
 mod error;
 mod flush;
 mod hits;
+mod ids;
 #[doc(hidden)]
 pub mod internal;
 mod prefill_speeds;

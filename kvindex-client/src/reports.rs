@@ -6,7 +6,7 @@
 
 use kvindex_proto::v1;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -91,8 +91,8 @@ impl Pace {
 
 #[derive(Debug, Default)]
 struct ReportTable {
-    open: HashMap<u64, OpenReport>,
-    changed: HashSet<u64>,
+    open: BTreeMap<u64, OpenReport>,
+    changed: BTreeSet<u64>,
     ended: Vec<v1::Progress>,
     /// Repeated with each renewal. A frozen node may still reserve an engine for them when it continues.
     unanswered_cancellations: Vec<v1::Progress>,

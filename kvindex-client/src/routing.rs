@@ -8,6 +8,7 @@ use kvindex_proto::v1;
 use crate::answer::Answer;
 use crate::balancer::{Balancer, BalancerHandle};
 use crate::calls::{QuerySize, query_client};
+use crate::channel::Transport;
 use crate::config::{ClientConfig, ConnectError};
 use crate::error::CallError;
 use crate::prompt::{PromptHashes, PromptTokens};
@@ -45,9 +46,17 @@ impl Client {
     /// If no address is given or one is invalid, a limit is zero, the token file or the certificates cannot be used, or
     /// the function is called outside of a tokio runtime. An unreachable node is not an error.
     pub fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
+        Self::start(config, None, None)
+    }
+
+    pub(crate) fn start(
+        config: ClientConfig,
+        transport: Option<&Arc<dyn Transport>>,
+        id_seed: Option<u64>,
+    ) -> Result<Self, ConnectError> {
         config.check_limits()?;
         let config = config.with_urls()?;
-        let running = Arc::new(BalancerHandle::start(&config)?);
+        let running = Arc::new(BalancerHandle::start(&config, transport, id_seed)?);
         Ok(Self {
             running,
             config: Arc::new(config),

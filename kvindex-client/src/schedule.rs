@@ -4,7 +4,8 @@ use kvindex_proto::v1;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
+use tokio::time::Instant;
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 
@@ -17,7 +18,7 @@ use crate::prompt::{PromptHashes, PromptTokens};
 use crate::pull;
 use crate::reports::{LEASE_MS, OpenReport, Urgency};
 use crate::routing::{Client, age_of_freshness};
-use crate::waiting::{WaitEnd, poll_timeout, random_id};
+use crate::waiting::{WaitEnd, poll_timeout};
 
 /// The protocol's default.
 const DEFAULT_QUEUE_TIMEOUT_MS: u32 = 30_000;
@@ -238,7 +239,7 @@ impl Client {
     ) -> Result<v1::ScheduleResponse, CallError> {
         let balancer = self.balancer();
         let routing_timeout = self.config.routing_timeout;
-        let arrived = tokio::time::Instant::now();
+        let arrived = Instant::now();
         let queue_timeout_ms = request.queue_timeout_ms.unwrap_or(DEFAULT_QUEUE_TIMEOUT_MS);
         let queue_timeout = Duration::from_millis(queue_timeout_ms.into());
 
@@ -371,7 +372,7 @@ impl Reservation {
         Self {
             client: client.clone(),
             record: v1::Reservation {
-                request_id: random_id(),
+                request_id: client.balancer().ids.next(),
                 lease_ms: LEASE_MS,
                 ..record
             },
@@ -427,7 +428,10 @@ impl Reservation {
     #[must_use]
     pub fn kv_transfer_params(&self) -> Option<String> {
         let source = self.pull.as_ref()?;
-        Some(pull::transfer_params(source, random_id()))
+        Some(pull::transfer_params(
+            source,
+            self.client.balancer().ids.next(),
+        ))
     }
 
     /// Counts the time to first token from this moment, not from the call.
@@ -442,8 +446,8 @@ impl Reservation {
     /// # Ok(())
     /// # }
     /// ```
-    pub fn set_arrival(&mut self, arrived: Instant) {
-        self.arrived = arrived;
+    pub fn set_arrival(&mut self, arrived: std::time::Instant) {
+        self.arrived = arrived.into();
     }
 
     /// Reports that the first token of a streamed response has just arrived. Further calls do nothing.

@@ -33,12 +33,6 @@ pub(crate) fn poll_timeout(routing_timeout: Duration) -> Duration {
     POLL_INTERVAL + POLL_INTERVAL.max(routing_timeout)
 }
 
-/// Returns a random number other than 0.
-pub(crate) fn random_id() -> u64 {
-    // Not `fastrand`, whose seed two processes that start together may share.
-    std::hash::BuildHasher::hash_one(&std::hash::RandomState::new(), ()).max(1)
-}
-
 /// How the wait of a request ends.
 #[derive(Debug, Clone)]
 pub(crate) enum WaitEnd {
@@ -87,9 +81,9 @@ pub(crate) struct ExpectedDecision<'a> {
 }
 
 impl WaitLists {
-    pub(crate) fn new() -> Self {
+    pub(crate) fn new(client_id: u64) -> Self {
         Self {
-            client_id: random_id(),
+            client_id,
             resubmissions: Semaphore::new(CONCURRENT_RESUBMISSIONS),
             table: Mutex::default(),
             has_new_lists: Notify::new(),
@@ -370,7 +364,7 @@ mod tests {
 
     #[test]
     fn decision_may_arrive_before_the_response_to_schedule() {
-        let lists = WaitLists::new();
+        let lists = WaitLists::new(1);
         let expected = lists.expect_decision(1, Instant::now());
         lists.deliver(vec![v1::WaitDecision {
             number: 1,
@@ -384,7 +378,7 @@ mod tests {
 
     #[test]
     fn decision_is_cancelled_only_if_its_caller_has_left_the_queue() {
-        let lists = WaitLists::new();
+        let lists = WaitLists::new(1);
         let expected = lists.expect_decision(1, Instant::now());
         assert!(expected.wait(waiting_in(7)).now_or_never().is_none());
         // `Schedule` has returned the decision about this one.
@@ -406,7 +400,7 @@ mod tests {
 
     #[test]
     fn lost_list_ends_only_its_own_requests() {
-        let lists = WaitLists::new();
+        let lists = WaitLists::new(1);
         let wait = |request_id, list_id| {
             let expected = lists.expect_decision(request_id, Instant::now());
             let mut wait = Box::pin(expected.wait(waiting_in(list_id)));

@@ -20,11 +20,12 @@ mod workers;
 
 pub use access::{AccessError, NewToken, RandomError, check_access};
 pub use app::{
-    App, ListenError, Listeners, RunningApp, StartError, StopError, UnprotectedListener,
+    App, ListenError, Listeners, RunningApp, Services, StartError, StopError, UnprotectedListener,
     read_data_dir, unprotected,
 };
 pub use engines::{EngineKeyError, Engines};
 pub use kvindex_net::TaskFailure;
+pub use schedule::SchedulerState;
 
 /// Compiles and runs the examples in `docs/embedding.md`. A published crate cannot do that, because its package lacks
 /// the page.

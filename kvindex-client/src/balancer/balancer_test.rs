@@ -13,7 +13,7 @@ fn balancer(servers: usize) -> (BalancerHandle, Vec<Arc<Endpoint>>) {
     let names = (1..=servers).map(|port| format!("http://127.0.0.1:{port}"));
     // Disable probes: nothing listens on these ports.
     let config = ClientConfig::of(names).probe_interval(Duration::from_secs(3600));
-    let running = BalancerHandle::start(&config).unwrap();
+    let running = BalancerHandle::start(&config, None, None).unwrap();
     let endpoints = running.balancer.endpoints().to_vec();
     (running, endpoints)
 }

@@ -7,16 +7,16 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use tonic::service::interceptor::InterceptedService;
-use tonic::transport::Channel;
 
 use super::breaker::Breaker;
 use super::latency::PeakEwma;
+use crate::channel::NodeChannel;
 use crate::error::Verdict;
 use crate::stats::{EndpointState, EndpointStats, Outcome};
 use crate::token::{Bearer, CallHeaders};
 
 /// A connection that adds the headers of a call.
-pub(crate) type CallChannel = InterceptedService<Channel, CallHeaders>;
+pub(crate) type CallChannel = InterceptedService<NodeChannel, CallHeaders>;
 
 /// Unanswered probes in a row that exclude an endpoint. A single one may be lost on a busy machine.
 const MAX_FAILED_PROBES: u32 = 2;
@@ -58,7 +58,7 @@ pub(crate) struct Endpoint {
     pub(crate) server: String,
     /// The resolved address, if each address is an endpoint.
     pub(crate) address: Option<SocketAddr>,
-    pub(crate) channel: Channel,
+    pub(crate) channel: NodeChannel,
     bearer: Bearer,
     outstanding: AtomicU32,
     state: Mutex<EndpointInner>,
@@ -86,7 +86,7 @@ impl Endpoint {
     pub(crate) fn new(
         server: &str,
         address: Option<SocketAddr>,
-        channel: Channel,
+        channel: NodeChannel,
         bearer: Bearer,
     ) -> Self {
         let server = server.to_owned();

@@ -20,9 +20,11 @@ use tokio::time::Instant;
 use budget::Budget;
 use latency::LatencyWindow;
 
+use crate::channel::{NodeChannel, Transport};
 use crate::config::{ClientConfig, ConnectError};
 use crate::error::CallError;
 use crate::flush::Deliveries;
+use crate::ids::Ids;
 use crate::prefill_speeds::PrefillSpeeds;
 use crate::reports::{self, Reports};
 use crate::stats::ClientStats;
@@ -45,6 +47,7 @@ pub(crate) struct Balancer {
     pub(crate) retries: Budget,
     pub(crate) hedges: Budget,
     pub(crate) counts: Counts,
+    pub(crate) ids: Ids,
     pub(crate) reports: Reports,
     pub(crate) finished_requests: FinishedRequests,
     pub(crate) wait_lists: WaitLists,
@@ -71,16 +74,27 @@ pub(crate) struct BalancerHandle {
 }
 
 impl BalancerHandle {
-    pub(crate) fn start(config: &ClientConfig) -> Result<Self, ConnectError> {
+    pub(crate) fn start(
+        config: &ClientConfig,
+        transport: Option<&Arc<dyn Transport>>,
+        id_seed: Option<u64>,
+    ) -> Result<Self, ConnectError> {
         if config.servers().is_empty() {
             return Err(ConnectError::NoServer);
         }
         let bearer = config.bearer()?;
         let endpoint = |server: &String| {
+            let channel = match transport {
+                Some(transport) => NodeChannel::Supplied {
+                    transport: Arc::clone(transport),
+                    server: server.as_str().into(),
+                },
+                None => config.channel(server, None)?,
+            };
             Ok(Arc::new(Endpoint::new(
                 server,
                 None,
-                config.channel(server, None)?,
+                channel,
                 bearer.clone(),
             )))
         };
@@ -89,6 +103,7 @@ impl BalancerHandle {
             .iter()
             .map(endpoint)
             .collect::<Result<Vec<_>, _>>()?;
+        let ids = Ids::new(id_seed);
         let deliveries = Deliveries::default();
         let balancer = Arc::new(Balancer {
             endpoints: ArcSwap::from_pointee(endpoints),
@@ -97,7 +112,8 @@ impl BalancerHandle {
             counts: Counts::default(),
             reports: Reports::new(deliveries.clone()),
             finished_requests: FinishedRequests::default(),
-            wait_lists: WaitLists::new(),
+            wait_lists: WaitLists::new(ids.next()),
+            ids,
             prefill_speeds: PrefillSpeeds::default(),
             deliveries,
             has_routes: false.into(),

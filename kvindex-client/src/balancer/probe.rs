@@ -55,7 +55,7 @@ async fn request_readiness(endpoint: &Endpoint) -> Result<Result<(), String>, St
     let request = http::Request::get(READY)
         .body(Body::empty())
         .map_err(|error| error.to_string())?;
-    let broken = |error: tonic::transport::Error| error::root_cause(&error);
+    let broken = |error: tonic::codegen::StdError| error::root_cause(&*error);
     poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context))
         .await
         .map_err(broken)?;

@@ -39,11 +39,11 @@ use tokio::sync::watch;
 
 use crate::access::{Access, AdmissionQueue, Caller};
 use crate::cluster::Cluster;
-use crate::cluster::schedule::scheduled_here;
 use crate::config::{ApiLimits, Config, DialectsConfig};
 use crate::engines::Engines;
 use crate::node::{Node, metrics};
 use crate::pool::Pools;
+use crate::schedule::Schedulers;
 pub(crate) use body::{parse as parse_json, read_query_body, read_small_body};
 pub(crate) use call::{CallKind, CallSpec, DialectCall, GRPC};
 pub(crate) use convert::{ValidatedQuery, publication, raw_worker};
@@ -61,6 +61,7 @@ pub(crate) use wire_scanner::{walk as walk_message, with_message_limits};
 pub(crate) struct Api {
     node: Arc<Node>,
     cluster: Arc<Cluster>,
+    schedulers: Arc<Schedulers>,
     pools: Pools,
     engines: Arc<Engines>,
     /// The render service of each model that has one.
@@ -85,10 +86,12 @@ pub(crate) struct Api {
 }
 
 impl Api {
+    #[expect(clippy::too_many_arguments, reason = "one for each part of the node")]
     pub(crate) fn new(
         config: &Config,
         node: Arc<Node>,
         cluster: Arc<Cluster>,
+        schedulers: Arc<Schedulers>,
         access: Arc<Access>,
         engines: Arc<Engines>,
         dialect_calls: Vec<DialectCall>,
@@ -97,6 +100,7 @@ impl Api {
         Self {
             node,
             cluster,
+            schedulers,
             pools: Pools::start(config, engines.connections(), tasks),
             access,
             engines,
@@ -160,10 +164,7 @@ impl Api {
             self.node.hits().metrics(),
             crate::engines::readings_registry(&self.node),
             crate::cluster::metrics::registry(&self.cluster),
-            crate::schedule::registry(
-                &self.cluster.schedulers.all(),
-                &scheduled_here(&self.cluster),
-            ),
+            self.schedulers.registry(),
         ];
         self.node.render_metrics(&others)
     }

@@ -20,7 +20,6 @@ use super::observe::CallName;
 use super::traffic::finished_request;
 use super::waiting::{CallPatience, WaitingCall};
 use crate::access::{Caller, Right};
-use crate::cluster::schedule::call_scheduler;
 use crate::hits::{CALL_REPEATED, QueryContext, RouteState};
 use crate::schedule::{
     CandidateError, ModelKey, ModelScheduler, Report, SchedulerCall, SchedulerReply, Submission,
@@ -223,11 +222,11 @@ impl Api {
         key: &ModelKey,
         reports: Vec<Report>,
     ) -> Result<(), ApiError> {
-        if self.cluster.schedulers.of(key).is_none() {
+        if self.schedulers.of(key).is_none() {
             return Ok(());
         }
         let call = SchedulerCall::Report(caller.claimant(), reports);
-        let (reply, _) = call_scheduler(&self.cluster, key, call, None).await;
+        let (reply, _) = self.schedulers.call(key, call, None).await;
         let SchedulerReply::TooManyReports(ignored) = reply else {
             return Ok(());
         };
@@ -272,7 +271,7 @@ impl Api {
         drop(slot);
         let replies =
             join_all(Vec::from_iter(keys.iter().map(|key| {
-                call_scheduler(&self.cluster, key, SchedulerCall::Status, None)
+                self.schedulers.call(key, SchedulerCall::Status, None)
             })))
             .await;
         let models = replies.into_iter().filter_map(|(reply, node)| {
@@ -364,7 +363,7 @@ impl ScheduleCall<'_> {
     }
 
     fn model(&self) -> Result<Arc<ModelScheduler>, ApiError> {
-        self.api.cluster.schedulers.of(&self.key).ok_or_else(|| {
+        self.api.schedulers.of(&self.key).ok_or_else(|| {
             ApiError::for_field(
                 ApiErrorKind::NotFound,
                 "prompt.model",

@@ -13,8 +13,7 @@ use super::Api;
 use super::arrived::Arrived;
 use super::error::{ApiError, ApiErrorKind};
 use crate::access::{Caller, Resource};
-use crate::cluster::schedule::call_scheduler;
-use crate::cluster::waiting_calls::WaitNews;
+use crate::schedule::waiting_calls::WaitNews;
 use crate::schedule::{
     ClientKey, DecisionPoll, HashCharge, HashUse, ModelKey, SchedulerCall, SchedulerReply,
     Submission,
@@ -94,7 +93,7 @@ impl WaitingCall<'_> {
                 Some(decided) => decided,
                 None => {
                     losses += 1;
-                    let turns = &self.api.cluster.waiting_calls.turns;
+                    let turns = &self.api.schedulers.waiting_calls.turns;
                     let _turn = timeout_at(end, turns.acquire()).await;
                     // Without a timeout, the request also replaces its copy that still waits.
                     submission.terms.queue_timeout = if losses < MAX_LOSSES {
@@ -115,7 +114,7 @@ impl WaitingCall<'_> {
 
     /// Returns `None` if the request is lost, all its engines have gone, or it has no decision at `end`.
     async fn decision_by(&self, id: RequestId, end: Instant) -> Option<SchedulerReply> {
-        let calls = &self.api.cluster.waiting_calls;
+        let calls = &self.api.schedulers.waiting_calls;
         let mut watched = calls.watch(&self.key, id);
         loop {
             let turn = timeout_at(end, calls.turns.acquire()).await.ok()?;
@@ -139,7 +138,9 @@ impl WaitingCall<'_> {
 
     async fn call(&self, call: SchedulerCall) -> SchedulerReply {
         let wait_limit = self.arrived.remote_wait_limit();
-        call_scheduler(&self.api.cluster, &self.key, call, wait_limit)
+        self.api
+            .schedulers
+            .call(&self.key, call, wait_limit)
             .await
             .0
     }
@@ -156,7 +157,7 @@ impl WaitingCall<'_> {
     fn keep_hashes(&self, submission: &mut Submission) -> Option<HashCharge> {
         let prompt = submission.prompt.as_mut()?;
         prompt.is_counted = false;
-        let budget = self.api.cluster.schedulers.hash_budget();
+        let budget = self.api.schedulers.hash_budget();
         let charge = budget.charge(prompt.keys.hash_count(), HashUse::Waiting);
         if charge.is_none() {
             submission.prompt = None;
@@ -194,9 +195,10 @@ impl Api {
             list_id: message.wait_list_id,
             acknowledged: message.acknowledged,
         };
-        let reply = match self.cluster.schedulers.of(&key) {
+        let reply = match self.schedulers.of(&key) {
             Some(_) => {
-                call_scheduler(&self.cluster, &key, SchedulerCall::Poll(poll), None)
+                self.schedulers
+                    .call(&key, SchedulerCall::Poll(poll), None)
                     .await
                     .0
             }

@@ -1,12 +1,11 @@
 //! Runs a node as a member of its cluster: storage, the listener for other nodes if there is one, ingest, readiness and
 //! shutdown.
 
-use bytes::Bytes;
-use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::net::TcpListener;
 use tokio::runtime::Runtime;
 
 use kvindex_core::KvIndex;
@@ -74,18 +73,12 @@ impl Drop for IngestRuntime {
     }
 }
 
-/// Passes messages from other nodes to the cluster.
-#[derive(Debug)]
-struct PeerAcceptor(Arc<Cluster>);
-
-impl PeerHandler for PeerAcceptor {
-    fn handle(&self, request: Bytes) -> BoxFuture<'_, Bytes> {
-        async move { self.0.handle(request).await }.boxed()
-    }
+/// The listener for other nodes. It is bound, but accepts nothing before [`ClusterRuntime::load`].
+pub(crate) struct PeerPort {
+    listener: TcpListener,
+    address: SocketAddr,
+    options: PeerListener,
 }
-
-/// The work of the listener for other nodes. It is bound, but accepts nothing until this is polled.
-pub(crate) type ServePeers = BoxFuture<'static, ()>;
 
 /// Creates the cluster part of the node, and binds the listener for other nodes if one is configured. Pass that to
 /// [`ClusterRuntime::load`].
@@ -93,14 +86,14 @@ pub(crate) fn create(
     config: &Config,
     public: SocketAddr,
     node: &Arc<Node>,
-) -> Result<(ClusterRuntime, Option<ServePeers>), StartError> {
+) -> Result<(ClusterRuntime, Option<PeerPort>), StartError> {
     let mut peer_tasks = Tasks::reporting_to(super::log_task_failure);
     let (ingest_runtime, ingest) = IngestRuntime::start(config, node)?;
-    let (cluster, serve_peers) = match config.cluster.listen {
+    let (cluster, peer_port) = match config.cluster.listen {
         Some(listen) => {
-            let (cluster, serving) =
+            let (cluster, port) =
                 create_with_peers(config, listen, public, node, &ingest, &mut peer_tasks)?;
-            (cluster, Some(serving))
+            (cluster, Some(port))
         }
         None => {
             let address = NodeAddress {
@@ -118,7 +111,7 @@ pub(crate) fn create(
         tasks: Tasks::reporting_to(super::log_task_failure),
         peer_tasks,
     };
-    Ok((runtime, serve_peers))
+    Ok((runtime, peer_port))
 }
 
 fn create_with_peers(
@@ -128,7 +121,7 @@ fn create_with_peers(
     node: &Arc<Node>,
     ingest: &Arc<Ingest>,
     tasks: &mut Tasks,
-) -> Result<(Arc<Cluster>, ServePeers), StartError> {
+) -> Result<(Arc<Cluster>, PeerPort), StartError> {
     let listener = listeners::bind("cluster.listen", listen)?;
     let local = listener.local_addr().map_err(StartError::Listener)?;
     let tls = peer_tls(config, node, tasks)?;
@@ -157,22 +150,16 @@ fn create_with_peers(
         ingest,
         transport,
     )?);
-    let handler = Arc::new(PeerAcceptor(Arc::clone(&cluster)));
-    let serving = serve_peers(
+    let port = PeerPort {
         listener,
-        PeerListener {
+        address: local,
+        options: PeerListener {
             tls,
             metrics,
             max_connections: DescriptorBudget::of(config).side_connections,
         },
-        handler,
-        tasks.stopping(),
-    );
-    let serving = async move {
-        tracing::info!(peer_address = %local, "listening for peers");
-        serving.await;
     };
-    Ok((cluster, serving.boxed()))
+    Ok((cluster, port))
 }
 
 /// Returns the index that a stopped node has stored in `server.data_dir`. Contacts no other node and no engine.
@@ -289,7 +276,6 @@ fn cluster_deps(
         streams: Arc::clone(ingest) as _,
         observer: None,
         process_nonce: run,
-        clock: crate::node::unix_ms,
     })
 }
 
@@ -298,10 +284,14 @@ impl ClusterRuntime {
     /// other node, so it is ready when this returns. O(stored data).
     pub(crate) async fn load(
         mut self,
-        serve_peers: Option<ServePeers>,
+        peer_port: Option<PeerPort>,
+        handler: Arc<dyn PeerHandler>,
     ) -> Result<Self, StartError> {
         self.cluster.rejoin().await?;
-        if let Some(serving) = serve_peers {
+        if let Some(port) = peer_port {
+            tracing::info!(peer_address = %port.address, "listening for peers");
+            let stopping = self.peer_tasks.stopping();
+            let serving = serve_peers(port.listener, port.options, handler, stopping);
             self.peer_tasks.spawn_graceful("peer listener", serving);
         }
         for (name, task) in self.cluster.tasks() {

@@ -3,6 +3,7 @@
 
 mod cluster;
 mod listeners;
+mod services;
 mod unprotected;
 
 use futures_util::future::BoxFuture;
@@ -10,20 +11,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::access::{Access, AccessError, AccessMetrics};
-use crate::api::Api;
+use crate::access::{Access, AccessError};
 use crate::cluster::{Cluster, JoinError};
 use crate::compat;
 use crate::config::{Config, LiveConfig};
-use crate::engines::{ConnectionOpener, EngineKeyError, Engines, MetricsReader, Poller};
+use crate::engines::{ConnectionOpener, EngineKeyError, MetricsReader, Poller};
 use crate::node::{Metrics, Node, TenantStreamLimits};
-use crate::schedule::sample_waiting;
 use crate::workers::{StaticWorkers, discovery};
 use cluster::ClusterRuntime;
 pub use cluster::read_data_dir;
 use kvindex_ingest::IngestError;
 use kvindex_net::{ServerTrust, TaskFailure, Tasks, TlsError};
 pub use listeners::{ListenError, Listeners};
+pub use services::Services;
 pub use unprotected::{UnprotectedListener, unprotected};
 
 /// Time that a failed node gets to stop gracefully, in addition to `server.drain`. Its other parts may wait for the one
@@ -143,13 +143,6 @@ impl App {
             .map_err(StartError::Listener)?;
         let mut tasks = Tasks::reporting_to(log_task_failure);
         let node = Arc::new(Node::new(&config, Metrics::new()));
-        let counters = AccessMetrics::default();
-        node.metrics()
-            .register_module(|registry| counters.register(registry));
-        let access = Arc::new(Access::open(&config, counters)?);
-        let engines = Arc::new(Engines::open_with_trust(&config, engine_trust)?);
-        node.stream_budget()
-            .set_tenant_limits(Arc::clone(&access) as _);
         if let (None, Some(wanted)) = (&listeners.metrics, config.net.metrics_listen) {
             listeners.metrics = Some(listeners::bind("server.metrics_listen", wanted)?);
         }
@@ -158,29 +151,34 @@ impl App {
             .as_ref()
             .and_then(|listener| listener.local_addr().ok());
         let tls = listeners::load_tls(&config, node.metrics(), &mut tasks)?;
-        let (member, serve_peers) = cluster::create(&config, local_addr, &node)?;
+        let (member, peer_port) = cluster::create(&config, local_addr, &node)?;
         let cluster = Arc::clone(&member.cluster);
         let live = LiveConfig::new(config.clone());
-        let api = Arc::new(Api::new(
+        let services = Arc::new(Services::new(
             &config,
-            Arc::clone(&node),
-            Arc::clone(&cluster),
-            Arc::clone(&access),
-            Arc::clone(&engines),
-            compat::calls(&config.dialects),
+            &node,
+            &cluster,
+            engine_trust,
             &mut tasks,
-        ));
+        )?);
+        let Services {
+            access,
+            engines,
+            schedulers,
+            api,
+            ..
+        } = &*services;
         // Before the load, which can take minutes, so that probes and metrics answer meanwhile.
         let calls_may_begin = listeners::serve(
             &live,
             listeners,
             tls.as_ref(),
-            &api,
-            compat::router(&api),
+            api,
+            compat::router(api),
             node.metrics(),
             &mut tasks,
         );
-        let member = match member.load(serve_peers).await {
+        let member = match member.load(peer_port, Arc::clone(&services) as _).await {
             Ok(member) => member,
             Err(error) => {
                 // Free the addresses before returning, so that the caller can bind them again.
@@ -192,7 +190,7 @@ impl App {
         let mut listed = StaticWorkers::new(
             &node,
             Arc::clone(&cluster),
-            Arc::clone(&engines),
+            Arc::clone(engines),
             live.subscribe(),
         );
         if cluster.settings().is_alone() {
@@ -210,41 +208,27 @@ impl App {
         engines.watch_key_file(&mut tasks);
         tasks.spawn(
             "engine poller",
-            Poller::new(
-                Arc::clone(&engines),
-                Arc::clone(&node),
-                Arc::clone(&cluster),
-            )
-            .run(),
+            Poller::new(Arc::clone(engines), Arc::clone(&node), Arc::clone(&cluster)).run(),
         );
         tasks.spawn(
             "engine metrics",
             MetricsReader::new(
-                Arc::clone(&engines),
+                Arc::clone(engines),
                 Arc::clone(&node),
                 Arc::clone(&cluster),
+                Arc::clone(schedulers),
             )
             .run(),
         );
         let opener = ConnectionOpener::new(
-            Arc::clone(&engines),
+            Arc::clone(engines),
             Arc::clone(&node),
-            Arc::clone(&cluster),
+            Arc::clone(schedulers),
         );
         tasks.spawn("connections between peers", opener.run());
-        let scheduling = Arc::clone(&cluster);
-        tasks.spawn(
-            "schedulers",
-            async move { scheduling.schedulers.run().await },
-        );
-        let sampled = Arc::clone(&cluster);
-        tasks.spawn("samples of waiting requests", async move {
-            sample_waiting(&sampled.schedulers).await;
-        });
-        let watching = Arc::clone(&cluster);
-        tasks.spawn("waiting calls", async move {
-            crate::cluster::waiting_calls::run(&watching).await;
-        });
+        for (name, task) in services.scheduling_tasks() {
+            tasks.spawn(name, task);
+        }
         calls_may_begin.send_replace(true);
         discovery::start(&node, cluster, live.subscribe(), &mut tasks);
         tasks.spawn("static workers", listed.run());

@@ -107,8 +107,19 @@ impl Transport for Rig {
                 address: address.into(),
                 reason: "lost".into(),
             };
-            Ok(node.ok_or(unreachable)?.handle(request).await)
+            Ok(node
+                .ok_or(unreachable)?
+                .handle(request, &NoApplication)
+                .await)
         })
+    }
+}
+
+struct NoApplication;
+
+impl super::PeerHandler for NoApplication {
+    fn handle(&self, _: Bytes) -> BoxFuture<'_, Bytes> {
+        panic!("these nodes schedule nothing")
     }
 }
 
@@ -173,7 +184,6 @@ impl Rig {
             streams,
             observer: None,
             process_nonce: number.into(),
-            clock: || 0,
         });
         self.nodes
             .lock()

@@ -180,7 +180,7 @@ async fn evict(
             shard.0,
             limit,
             MAX_BLOCKS_PER_ROUND,
-            (cluster.clock)(),
+            cluster.node.unix_ms(),
         )
     });
     if !commands.is_empty() && cluster.evictions.should_log(*node) {

@@ -7,9 +7,11 @@ use std::time::Duration;
 use super::Cluster;
 use super::messages::{MemberRequest, NodeResponse};
 use crate::hits::{ModelTimeline, RouteReport};
-use crate::node::{TrafficCounts, TrafficKey, TrafficSelection};
+use crate::node::{AgedReading, TrafficCounts, TrafficKey, TrafficSelection};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// Time limit of a call for readings. A later reply would be of little use, because each page is read once a second.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends a report to another node. A report that does not arrive is not sent again.
 pub(crate) async fn forward_report(cluster: &Cluster, node: NodeId, report: RouteReport) {
@@ -45,6 +47,29 @@ pub(crate) async fn traffic_of_peers(
         _ => None,
     })
     .await
+}
+
+/// Returns the readings of engines that a node has taken after the one with `last_id`; none if it does not reply.
+pub(crate) async fn fetch_readings(
+    cluster: &Cluster,
+    node: NodeId,
+    last_id: Option<u64>,
+) -> Vec<AgedReading> {
+    let directory = cluster.directory();
+    let Some(known) = directory.get(node) else {
+        return Vec::new();
+    };
+    let request = MemberRequest::Readings { last_id };
+    let reply = cluster
+        .call_member(&known.address.peer, request, FETCH_TIMEOUT)
+        .await;
+    let error = match reply {
+        Ok(NodeResponse::Readings(readings)) => return readings,
+        Ok(other) => other.into_reason(),
+        Err(error) => error,
+    };
+    tracing::debug!(%node, error, "readings of engines not fetched; retrying");
+    Vec::new()
 }
 
 /// Sends a request to all other nodes at once. `expected` returns the content of the right kind of response.

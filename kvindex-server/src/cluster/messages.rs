@@ -18,7 +18,6 @@ use crate::node::{
     AgedReading, StreamClaim, StreamLimitError, TrafficCounts, TrafficKey, TrafficSelection,
     WorkerChange,
 };
-use crate::schedule::{ModelKey, SchedulerCall, SchedulerReply};
 
 /// A node's identity and the cluster that it belongs to or wants to found. Nodes of any version must be able to read it,
 /// so its format never changes.
@@ -102,8 +101,8 @@ pub(crate) enum MemberRequest {
         models: Vec<(String, String)>,
         window_ms: u64,
     },
-    /// Passes on a call for a model that the receiver schedules.
-    Schedule(ModelKey, SchedulerCall),
+    /// Carries a call of the application, which the cluster does not read.
+    Carried(Bytes),
     /// Asks whether the receiver can write to its disk. It replies [`NodeResponse::Done`] if it can.
     DiskFault,
     /// Asks whether the receiver is this node, and the shards can count on its vote.
@@ -148,7 +147,8 @@ pub(crate) enum NodeResponse {
         digest: Option<u64>,
     },
     Hits(Vec<ModelTimeline>),
-    Schedule(SchedulerReply),
+    /// The application's reply to a carried call.
+    Carried(Bytes),
     Progress(CommandProgress),
     Candidacies(BTreeMap<ShardId, Candidacy>),
     /// The replying node cannot write to its disk: its id, the cause and the remedy.

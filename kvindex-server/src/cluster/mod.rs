@@ -4,6 +4,7 @@
 
 mod assignment;
 mod bootstrap;
+mod carried;
 mod changes;
 mod checkpoints;
 mod comparison;
@@ -26,7 +27,6 @@ mod readiness;
 mod recovery;
 mod rejoin;
 mod requests;
-pub(crate) mod schedule;
 mod service;
 mod settings;
 mod stalls;
@@ -38,8 +38,8 @@ mod succession;
 mod transport;
 mod upgrade;
 mod verdict;
-pub(crate) mod waiting_calls;
 
+pub(crate) use carried::{CarryError, Leader};
 pub use changes::{ClusterError, PushError, WorkerError};
 pub use directory::{Directory, DirectoryAnswer, DirectoryChange, KnownNode, MemberCommand};
 pub use identity::{IdentityError, NodeRecord};
@@ -87,7 +87,6 @@ use kvindex_core::replication::{
 };
 
 use crate::node::Node;
-use crate::schedule::Schedulers;
 use assignment::StreamAssignment;
 use messages::{MemberRequest, NodeRequest, NodeResponse};
 
@@ -181,8 +180,6 @@ pub struct ClusterDeps {
     pub observer: Option<Arc<dyn ApplyObserver>>,
     /// Random number drawn at each start; tells two processes apart.
     pub process_nonce: u64,
-    /// Returns the Unix time in milliseconds, for log entries that record it.
-    pub clock: fn() -> u64,
 }
 
 /// This node's membership in a cluster.
@@ -194,7 +191,6 @@ pub struct Cluster {
     transport: Arc<dyn Transport>,
     observer: Option<Arc<dyn ApplyObserver>>,
     process_nonce: u64,
-    clock: fn() -> u64,
     /// Serializes attempts to become a member.
     join_lock: tokio::sync::Mutex<()>,
     member: OnceLock<MemberState>,
@@ -213,8 +209,6 @@ pub struct Cluster {
     claims: stream_claims::OpenClaims,
     /// Number of times that this node has copied a shard because it differed.
     shard_copies: AtomicU64,
-    pub(crate) schedulers: Schedulers,
-    pub(crate) waiting_calls: waiting_calls::WaitingCalls,
 }
 
 /// Interval of the check whether this node has failed.
@@ -253,7 +247,6 @@ impl Cluster {
             streams,
             observer,
             process_nonce,
-            clock,
         } = deps;
         let (joined, _) = watch::channel(false);
         Arc::new(Self {
@@ -261,15 +254,12 @@ impl Cluster {
             leadership: leadership::Leadership::default(),
             claims: stream_claims::OpenClaims::default(),
             shard_copies: AtomicU64::new(0),
-            schedulers: Schedulers::new(Arc::clone(&node)),
-            waiting_calls: waiting_calls::WaitingCalls::new(),
             settings,
             node,
             storage,
             transport,
             observer,
             process_nonce,
-            clock,
             join_lock: tokio::sync::Mutex::default(),
             member: OnceLock::new(),
             joined,
@@ -479,9 +469,10 @@ impl Cluster {
             .await
     }
 
-    /// Handles a message from another node and returns the reply.
-    pub async fn handle(&self, request: Bytes) -> Bytes {
-        requests::handle(self, &request)
+    /// Handles a message from another node and returns the reply. `application` answers the calls that the cluster
+    /// only carries.
+    pub async fn handle(&self, request: Bytes, application: &dyn PeerHandler) -> Bytes {
+        requests::handle(self, &request, application)
             .await
             .unwrap_or_else(|refusal| refusal.to_response())
     }

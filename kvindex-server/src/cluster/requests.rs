@@ -10,7 +10,8 @@ use kvindex_core::replication::{Replica, Transport};
 
 use super::messages::{MemberRequest, NodeRequest, NodeResponse};
 use super::{
-    Cluster, comparison, disk, eviction, leadership, member_commands, stream_claims, succession,
+    Cluster, PeerHandler, comparison, disk, eviction, leadership, member_commands, stream_claims,
+    succession,
 };
 
 /// Sends an encoded request. After an error, the other node may or may not have processed it.
@@ -29,14 +30,20 @@ pub(super) async fn send(
 }
 
 /// Returns the encoded response to an encoded request.
-pub(super) async fn handle(cluster: &Cluster, bytes: &[u8]) -> Result<Bytes, Refusal> {
+pub(super) async fn handle(
+    cluster: &Cluster,
+    bytes: &[u8],
+    application: &dyn PeerHandler,
+) -> Result<Bytes, Refusal> {
     let request = ReceivedRequest::parse(bytes)?;
     succession::note_request(cluster, request.envelope());
     let receiver = cluster.replica().map(|replica| replica.identity());
     let replica = cluster.replica().ok_or(Refusal::NotJoined);
     let response = match request.envelope() {
         Envelope::AnyNode => of_any_node(cluster, request.body_for(receiver)?).await,
-        Envelope::Member(_) => of_member(cluster, replica?, request.body_for(receiver)?).await,
+        Envelope::Member(_) => {
+            of_member(cluster, replica?, request.body_for(receiver)?, application).await
+        }
         Envelope::Shard { .. } => return Ok(replica?.handle(bytes).await),
     };
     Ok(encode_response(&response))
@@ -54,7 +61,12 @@ async fn of_any_node(cluster: &Cluster, request: NodeRequest) -> NodeResponse {
     }
 }
 
-async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest) -> NodeResponse {
+async fn of_member(
+    cluster: &Cluster,
+    replica: &Replica,
+    request: MemberRequest,
+    application: &dyn PeerHandler,
+) -> NodeResponse {
     match request {
         MemberRequest::Change { shard, command } => {
             cluster.handle_change(replica, shard, command).await
@@ -89,9 +101,7 @@ async fn of_member(cluster: &Cluster, replica: &Replica, request: MemberRequest)
             cluster.node.hits().report_route(report);
             NodeResponse::Done
         }
-        MemberRequest::Schedule(model, call) => {
-            NodeResponse::Schedule(cluster.schedulers.call(&model, call).await)
-        }
+        MemberRequest::Carried(call) => NodeResponse::Carried(application.handle(call).await),
         MemberRequest::Traffic(selection) => {
             NodeResponse::Traffic(cluster.node.traffic().counts(&selection))
         }

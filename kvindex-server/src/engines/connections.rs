@@ -13,10 +13,8 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use super::turns::{CallQueue, CallTurn};
 use super::{Engines, key_remedy};
-use crate::cluster::Cluster;
-use crate::cluster::schedule::is_scheduling_node;
 use crate::node::{EngineProblem, Node};
-use crate::schedule::{ConnectionOrder, ConnectionResult, ModelScheduler};
+use crate::schedule::{ConnectionOrder, ConnectionResult, ModelScheduler, Schedulers};
 
 /// Time between two calls for the connections that are due. A scheduler has new ones at most every 250 ms.
 const ORDER_INTERVAL: Duration = Duration::from_millis(100);
@@ -32,15 +30,15 @@ const HANDSHAKE_TIME: Duration = Duration::from_secs(1);
 pub(crate) struct ConnectionOpener {
     engines: Arc<Engines>,
     node: Arc<Node>,
-    cluster: Arc<Cluster>,
+    schedulers: Arc<Schedulers>,
 }
 
 impl ConnectionOpener {
-    pub(crate) fn new(engines: Arc<Engines>, node: Arc<Node>, cluster: Arc<Cluster>) -> Self {
+    pub(crate) fn new(engines: Arc<Engines>, node: Arc<Node>, schedulers: Arc<Schedulers>) -> Self {
         Self {
             engines,
             node,
-            cluster,
+            schedulers,
         }
     }
 
@@ -54,8 +52,8 @@ impl ConnectionOpener {
                 Some(()) = attempts.next() => continue,
                 _ = ticks.tick() => {}
             }
-            for model in self.cluster.schedulers.all() {
-                if !model.has_pulling_callers() || !is_scheduling_node(&self.cluster, &model.key) {
+            for model in self.schedulers.all() {
+                if !model.has_pulling_callers() || !self.schedulers.is_scheduling_node(&model.key) {
                     continue;
                 }
                 for order in model.take_connections() {

@@ -21,10 +21,10 @@ use super::Engines;
 use super::frozen::{FreezeWatch, SignsOfWork};
 use super::turns::{CallQueue, CallTurn};
 use crate::cluster::Cluster;
-use crate::cluster::schedule::{fetch_readings, is_scheduling_node, other_scheduling_node};
+use crate::cluster::hits::fetch_readings;
 use crate::hits::EngineCounters;
 use crate::node::{Node, PageKey, PageOutcome, PageReading};
-use crate::schedule::ModelKey;
+use crate::schedule::{ModelKey, Schedulers};
 
 /// Time between two readings of a page.
 pub(super) const READ_INTERVAL: Duration = Duration::from_secs(1);
@@ -43,6 +43,7 @@ pub(crate) struct MetricsReader {
     engines: Arc<Engines>,
     node: Arc<Node>,
     cluster: Arc<Cluster>,
+    schedulers: Arc<Schedulers>,
 }
 
 /// The workers at a page's address.
@@ -61,11 +62,17 @@ enum Duty {
 }
 
 impl MetricsReader {
-    pub(crate) fn new(engines: Arc<Engines>, node: Arc<Node>, cluster: Arc<Cluster>) -> Self {
+    pub(crate) fn new(
+        engines: Arc<Engines>,
+        node: Arc<Node>,
+        cluster: Arc<Cluster>,
+        schedulers: Arc<Schedulers>,
+    ) -> Self {
         Self {
             engines,
             node,
             cluster,
+            schedulers,
         }
     }
 
@@ -148,7 +155,7 @@ impl MetricsReader {
         for (page, source) in sources {
             let reader = readers
                 .entry(model_of(&page))
-                .or_insert_with_key(|model| other_scheduling_node(&self.cluster, model));
+                .or_insert_with_key(|model| self.schedulers.other_scheduling_node(model));
             duties.insert(match *reader {
                 Some(node) => Duty::Fetch(node),
                 None => Duty::Read(page, source),
@@ -293,8 +300,8 @@ impl MetricsReader {
 
     /// A node that does not schedule the model may have a scheduler too, to stand in or to take over.
     fn update_scheduler(&self, page: &PageKey, reading: Option<&PageReading>) {
-        if let Some(model) = self.cluster.schedulers.existing(&model_of(page)) {
-            if !is_scheduling_node(&self.cluster, &model.key) {
+        if let Some(model) = self.schedulers.existing(&model_of(page)) {
+            if !self.schedulers.is_scheduling_node(&model.key) {
                 model.stand_by();
             }
             model.record_page(&page.address, reading.and_then(PageReading::metrics));

@@ -99,7 +99,7 @@ impl<'a> NodeWriter<'a> {
             .drain(..)
             .for_each(|changes| self.node.feed.send(changes));
         for (changes, hits) in self.counted.drain(..) {
-            if let Err(panic) = catch_panic(|| hits.apply(&changes, unix_ms())) {
+            if let Err(panic) = catch_panic(|| hits.apply(&changes, self.node.unix_ms())) {
                 self.node.metrics.record_panic();
                 tracing::error!(
                     model = hits.model,

@@ -472,7 +472,7 @@ impl Node {
             )
         };
         if !has_model {
-            self.hits.mark_unused(tenant, model, super::unix_ms());
+            self.hits.mark_unused(tenant, model, self.unix_ms());
         }
         if !has_tenant {
             self.metrics.forget_tenant(tenant);

@@ -9,7 +9,7 @@ use prometheus_client::registry::Registry;
 use std::sync::Arc;
 
 use super::metrics::escape_label;
-use super::{Node, RegisteredWorker, TrustState, unix_ms};
+use super::{Node, RegisteredWorker, TrustState};
 use crate::hits::{
     EngineCounters, EventSupply, FleetMatches, HotTenant, ModelHits, ModelTimeline, QueryContext,
     ReportedLoss, RouteReport, StoredPrefix, UnmatchedRequest,
@@ -25,7 +25,7 @@ impl NodeHits<'_> {
     /// Starts to count for a worker's model.
     pub(super) fn add_worker(self, worker: &RegisteredWorker) {
         let spec = &worker.definition.spec;
-        let now_ms = unix_ms();
+        let now_ms = self.node.unix_ms();
         self.node.hits.add(&spec.tenant, &spec.model, now_ms);
         // Only this node's own log replays pushed events. New ones may reach another node before the worker is here.
         let since_ms = if worker.definition.streams.is_empty() {
@@ -80,7 +80,8 @@ impl NodeHits<'_> {
         counters: EngineCounters,
     ) {
         if let Some((worker, hits)) = self.hits_of(worker)
-            && let Some(increase) = hits.read_counters(&worker, address, counters, unix_ms())
+            && let Some(increase) =
+                hits.read_counters(&worker, address, counters, self.node.unix_ms())
         {
             self.node.traffic().add_engine_tokens(&worker, increase);
         }
@@ -94,14 +95,14 @@ impl NodeHits<'_> {
         request_id: Option<u64>,
     ) {
         if let Some((_, hits)) = self.hits_of(worker) {
-            hits.record_unmatched(request, request_id, unix_ms());
+            hits.record_unmatched(request, request_id, self.node.unix_ms());
         }
     }
 
     /// Records a gateway's report about a turn that has lost its prefix. Ignores a model without statistics.
     pub(crate) fn report_loss(self, tenant: &str, model: &str, loss: &ReportedLoss) {
         if let Some(hits) = self.node.hits.get(tenant, model) {
-            hits.record_loss(loss, unix_ms());
+            hits.record_loss(loss, self.node.unix_ms());
         }
     }
 
@@ -115,7 +116,7 @@ impl NodeHits<'_> {
         let hits = self.node.hits.get(query.tenant, query.model)?;
         let weight = hits.sample(query, context)?;
         let index = self.node.index.load();
-        let now_ms = unix_ms();
+        let now_ms = self.node.unix_ms();
         hits.record_prefix(weight, query, prepared.held_prefix(&index), context, now_ms);
         hits.record(
             weight,
@@ -128,13 +129,13 @@ impl NodeHits<'_> {
 
     /// Returns the prefixes that this node's queries contain most often, for each tenant that `is_visible` accepts.
     pub(crate) fn hot_prefixes(self, is_visible: impl Fn(&str) -> bool) -> Vec<HotTenant> {
-        self.node.hits.hot_prefixes(is_visible, unix_ms())
+        self.node.hits.hot_prefixes(is_visible, self.node.unix_ms())
     }
 
     /// Records a router's report about a query that this node has sampled.
     pub(crate) fn report_route(self, report: RouteReport) {
         if let Some((worker, hits)) = self.hits_of(&report.worker) {
-            hits.report(report, &worker, unix_ms());
+            hits.report(report, &worker, self.node.unix_ms());
             self.run_checks(&hits);
         }
     }
@@ -143,7 +144,7 @@ impl NodeHits<'_> {
     pub(crate) fn counted_models(self) -> Vec<(String, String)> {
         self.node
             .hits
-            .all(unix_ms())
+            .all(self.node.unix_ms())
             .iter()
             .map(|hits| (hits.tenant.clone(), hits.model.clone()))
             .collect()
@@ -160,7 +161,7 @@ impl NodeHits<'_> {
             ModelTimeline {
                 tenant: hits.tenant.clone(),
                 model: hits.model.clone(),
-                timeline: hits.timeline(window_ms, unix_ms()),
+                timeline: hits.timeline(window_ms, self.node.unix_ms()),
             }
         };
         models
@@ -203,7 +204,7 @@ impl NodeHits<'_> {
         let checks = Counters::default();
         let computed = Counters::default();
         let recomputed = Counters::default();
-        for hits in self.node.hits.all(unix_ms()) {
+        for hits in self.node.hits.all(self.node.unix_ms()) {
             self.run_checks(&hits);
             let total = hits.total();
             let model = vec![
@@ -263,7 +264,7 @@ impl NodeHits<'_> {
     }
 
     fn run_checks(self, hits: &ModelHits) {
-        hits.run_checks(unix_ms(), |query, dp_rank| {
+        hits.run_checks(self.node.unix_ms(), |query, dp_rank| {
             let found = self.node.index.load().find(query).ok()?;
             let found = found
                 .workers

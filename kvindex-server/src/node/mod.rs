@@ -101,6 +101,8 @@ pub struct Node {
     streams: Arc<StreamStatuses>,
     hits: HitTracker,
     traffic: TrafficTable,
+    /// Returns milliseconds since the Unix epoch, for hit statistics and for the log entries that record a time.
+    clock: fn() -> u64,
     /// When this node was created, in milliseconds since the Unix epoch.
     started_ms: u64,
     max_workers: usize,
@@ -116,6 +118,12 @@ impl Node {
     /// Creates a node with an empty index.
     #[must_use]
     pub fn new(config: &Config, metrics: Metrics) -> Self {
+        Self::with_clock(config, metrics, unix_ms)
+    }
+
+    /// Like [`Self::new`], for a simulation. `clock` returns milliseconds since the Unix epoch.
+    #[must_use]
+    pub fn with_clock(config: &Config, metrics: Metrics, clock: fn() -> u64) -> Self {
         let stream_budget = StreamBudget::new(DescriptorBudget::of(config).streams);
         metrics.register_module(|registry| stream_budget.register_metrics(registry));
         Self {
@@ -131,13 +139,19 @@ impl Node {
             streams: Arc::default(),
             hits: HitTracker::default(),
             traffic: TrafficTable::default(),
-            started_ms: unix_ms(),
+            clock,
+            started_ms: clock(),
             max_workers: config.limits.workers,
             stream_budget,
             index_cap: config.limits.index_bytes,
             lags: ArcSwap::default(),
             delays: Delays::default(),
         }
+    }
+
+    /// Returns the time of the node's clock, in milliseconds since the Unix epoch.
+    pub(crate) fn unix_ms(&self) -> u64 {
+        (self.clock)()
     }
 
     /// Applies the commands of a log entry by the rules of its version, those of each shard in order. Queries of a

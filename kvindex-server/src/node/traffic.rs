@@ -4,7 +4,9 @@
 
 use kvindex_core::{WorkerId, WorkerSpec};
 use kvindex_proto::v1;
-use kvindex_traffic::{EngineLog, EngineSums, MAX_MINUTES, Step, TokenSums, TrafficLog, Window};
+use kvindex_traffic::{
+    EngineLog, EngineSums, MAX_MINUTES, Step, TokenSums, TrafficLog, TrafficSum, Window,
+};
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -109,6 +111,19 @@ impl TrafficTable {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct NodeTraffic<'a> {
     pub(super) node: &'a Node,
+}
+
+impl Node {
+    /// Returns the number of requests whose end this node has counted in the last minutes, for all models.
+    #[must_use]
+    pub fn counted_requests(&self) -> u64 {
+        let window = Window::ending_with(Step::at(SystemTime::now()), MAX_MINUTES);
+        let mut total = TrafficSum::new(window);
+        for (_, logs) in self.traffic.all() {
+            total.add(&logs.lock().log);
+        }
+        total.series().summary.map_or(0, |figures| figures.requests)
+    }
 }
 
 impl NodeTraffic<'_> {

@@ -1,5 +1,6 @@
 //! Calls to a model's scheduler. They may travel between nodes, so they name engines and never have their numbers.
 
+use bytes::Bytes;
 use kvindex_core::internal::PromptKeys;
 use kvindex_proto::v1;
 use kvindex_scheduler::{Ending, Policy, Precedence, RequestId};
@@ -7,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::candidates::{CandidateList, ListId};
-use super::wait_ends::{EndedWaits, WaitWatch};
-use super::wait_lists::{ClientKey, DecisionPoll, PolledDecisions};
+use super::fleet::candidates::{CandidateList, ListId};
+use super::requests::wait_ends::{EndedWaits, WaitWatch};
+use super::requests::wait_lists::{ClientKey, DecisionPoll, PolledDecisions};
 use crate::access::Claimant;
 use crate::pool::PoolReach;
 
@@ -21,6 +22,24 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct ModelKey {
     pub(crate) tenant: String,
     pub(crate) model: String,
+}
+
+/// A call on its way to another node.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct ForwardedCall {
+    pub(super) model: ModelKey,
+    pub(super) call: SchedulerCall,
+}
+
+impl ForwardedCall {
+    pub(super) fn encode(&self) -> Bytes {
+        // Writing into memory does not fail.
+        rmp_serde::to_vec_named(self).unwrap_or_default().into()
+    }
+
+    pub(super) fn decode(bytes: &[u8]) -> Result<Self, rmp_serde::decode::Error> {
+        rmp_serde::from_slice(bytes)
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

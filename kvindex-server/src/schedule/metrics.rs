@@ -11,8 +11,8 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use strum::VariantArray;
 
-use super::claim_faults::ClaimFault;
 use super::model::ModelScheduler;
+use super::requests::claim_faults::ClaimFault;
 use super::statistics::ScheduleStatistics;
 use crate::node::metrics::escape_label;
 
@@ -257,7 +257,7 @@ fn add_claim_faults(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
     }
     registry.register(
         "rejected_claims",
-        "Reservations that were discounted or found the ledger full, and reports above the rate limit",
+        "OpenRequests that were discounted or found the ledger full, and reports above the rate limit",
         family,
     );
 }
@@ -303,7 +303,7 @@ fn add_counters(registry: &mut Registry, models: &[Arc<ModelScheduler>]) {
     );
     registry.register(
         "expired",
-        "Reservations without a report, and prefills without progress",
+        "OpenRequests without a report, and prefills without progress",
         expired,
     );
     registry.register(

@@ -1,61 +1,51 @@
-//! The requests in flight of the models that this node schedules. They are in memory and outside the log: callers
-//! report their open requests every second, so the next node to schedule a model soon knows them all.
+//! Scheduling on a node. Its state is in memory and outside the log: callers report their open requests every second, so
+//! the next node to schedule a model soon knows them all.
 //!
-//! The node that receives a call checks it and hashes the prompt (`api/schedule.rs`). `cluster/schedule.rs` takes it to
-//! the model's node. There `engines.rs` finds the candidates, `offer.rs` their matches, and `model.rs` passes both to
-//! `kvindex-scheduler`.
+//! `api/` checks a call and hashes its prompt. Everything after that is here:
 //!
-//! `peers.rs` decides which engines may pull from each other, and `connections.rs` follows their connections.
-//!
-//! Callers may lie. `claims.rs` limits what each can put into the ledger, and `plausible.rs` bounds their numbers.
+//! | path | content |
+//! |---|---|
+//! | `forward.rs` | takes a call to the node that schedules its model |
+//! | `model.rs` | one model's scheduler, with its lock and its clock |
+//! | `fleet/` | the model's engines; finds a request's candidates and their matches |
+//! | `requests/` | the record of each open request, wait lists, and the limits on callers |
+//! | `pulls/` | which engines may pull from each other |
 
-mod candidates;
-mod claim_faults;
-mod claims;
-mod connections;
-mod engines;
-mod expiries;
 mod fleet;
-mod kept_lists;
-mod matches;
+mod forward;
 mod messages;
 mod metrics;
 mod model;
-mod offer;
-mod other_engines;
-mod peers;
 mod plans;
-mod plausible;
-mod progress;
-mod pull_statistics;
-mod reservations;
-mod response;
-mod roster;
+mod pulls;
+mod requests;
 mod statistics;
-mod wait_ends;
-mod wait_lists;
+pub(crate) mod waiting_calls;
 mod waiting_samples;
 
+use futures_util::FutureExt;
+use futures_util::future::BoxFuture;
 use parking_lot::RwLock;
+use prometheus_client::registry::Registry;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::cluster::Cluster;
 use crate::node::Node;
-pub(crate) use candidates::{CandidateList, ListId};
-pub(crate) use connections::{ConnectionOrder, ConnectionResult};
+pub(crate) use fleet::candidates::{CandidateList, ListId};
 pub(crate) use messages::{
     CandidateError, CandidateSource, EarlierTurn, EngineName, ModelKey, NamedPlacement,
     POLL_INTERVAL, Report, RequestState, RequestTerms, SchedulerCall, SchedulerReply, Submission,
     SubmittedPrompt,
 };
-pub(crate) use metrics::registry;
 pub(crate) use model::ModelScheduler;
+pub use model::SchedulerState;
 pub(crate) use plans::reserved_plan;
-pub(crate) use progress::{HashBudget, HashCharge, HashUse};
-pub(crate) use wait_ends::WaitWatch;
-pub(crate) use wait_lists::{ClientKey, DecisionPoll};
-pub(crate) use waiting_samples::sample_waiting;
+pub(crate) use pulls::connections::{ConnectionOrder, ConnectionResult};
+pub(crate) use requests::progress::{HashBudget, HashCharge, HashUse};
+pub(crate) use requests::wait_ends::WaitWatch;
+pub(crate) use requests::wait_lists::{ClientKey, DecisionPoll};
 
 /// Time between two checks of deadlines and of the prefills' progress.
 const TICK: Duration = Duration::from_millis(50);
@@ -64,17 +54,45 @@ const TICK: Duration = Duration::from_millis(50);
 #[derive(Debug)]
 pub(crate) struct Schedulers {
     node: Arc<Node>,
+    /// Says which node schedules a model, and carries calls there.
+    cluster: Arc<Cluster>,
     hash_budget: HashBudget,
     models: RwLock<BTreeMap<ModelKey, Arc<ModelScheduler>>>,
+    pub(crate) waiting_calls: waiting_calls::WaitingCalls,
 }
 
 impl Schedulers {
-    pub(crate) fn new(node: Arc<Node>) -> Self {
+    pub(crate) fn new(node: Arc<Node>, cluster: Arc<Cluster>) -> Self {
         Self {
             node,
+            cluster,
             hash_budget: HashBudget::default(),
             models: RwLock::default(),
+            waiting_calls: waiting_calls::WaitingCalls::new(),
         }
+    }
+
+    /// Returns the background tasks with their names. The caller must run them. None of them returns.
+    pub(crate) fn tasks(self: &Arc<Self>) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
+        vec![
+            ("schedulers", Arc::clone(self).tick_forever().boxed()),
+            (
+                "waiting calls",
+                waiting_calls::run(Arc::clone(self)).boxed(),
+            ),
+            (
+                "samples of waiting requests",
+                waiting_samples::run(Arc::clone(self)).boxed(),
+            ),
+        ]
+    }
+
+    /// Returns the metrics of all models.
+    pub(crate) fn registry(&self) -> Registry {
+        let all = self.all();
+        let mut scheduled_here = all.clone();
+        scheduled_here.retain(|model| self.other_scheduling_node(&model.key).is_none());
+        metrics::registry(&all, &scheduled_here)
     }
 
     /// Returns a model's scheduler; `None` if the model has no worker.
@@ -117,7 +135,7 @@ impl Schedulers {
     }
 
     /// Keeps what this node needs of a call that goes to another node, in case it has to stand in for that one.
-    pub(crate) fn note_forwarded(&self, key: &ModelKey, call: &SchedulerCall) {
+    fn note_forwarded(&self, key: &ModelKey, call: &SchedulerCall) {
         if let SchedulerCall::Submit(submission) = call
             && let Some(model) = self.of(key)
         {
@@ -126,7 +144,7 @@ impl Schedulers {
     }
 
     /// Handles a call on this node.
-    pub(crate) async fn call(&self, key: &ModelKey, call: SchedulerCall) -> SchedulerReply {
+    async fn call_here(&self, key: &ModelKey, call: SchedulerCall) -> SchedulerReply {
         // A look at the status must not create a scheduler.
         let model = if call == SchedulerCall::Status {
             self.existing(key)
@@ -152,7 +170,7 @@ impl Schedulers {
     }
 
     /// Lets time pass for all models, and drops those without workers. Never returns.
-    pub(crate) async fn run(&self) {
+    async fn tick_forever(self: Arc<Self>) {
         loop {
             tokio::time::sleep(TICK).await;
             for model in self.all() {
@@ -165,10 +183,3 @@ impl Schedulers {
         }
     }
 }
-
-#[cfg(test)]
-mod claims_test;
-#[cfg(test)]
-mod engines_test;
-#[cfg(test)]
-mod reservations_test;

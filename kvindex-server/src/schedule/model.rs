@@ -8,14 +8,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
-use super::connections::{ConnectionOrder, ConnectionResult};
-use super::engines::{ModelEngines, SchedulerLock};
 use super::fleet::ModelFleet;
+use super::fleet::engines::{ModelEngines, SchedulerLock};
 use super::messages::{ModelKey, POLL_INTERVAL, Report, SchedulerReply, Submission};
-use super::progress::HashBudget;
-use super::reservations::{InterimReply, Reservations, Submitter};
-use super::wait_ends::WaitWatch;
-use super::wait_lists::DecisionPoll;
+use super::pulls::connections::{ConnectionOrder, ConnectionResult};
+use super::requests::progress::HashBudget;
+use super::requests::wait_ends::WaitWatch;
+use super::requests::wait_lists::DecisionPoll;
+use super::requests::{InterimReply, OpenRequests, Submitter};
 use crate::access::Claimant;
 use crate::node::{Node, TrafficKey};
 
@@ -24,12 +24,25 @@ const ACTIVE_TIME: Duration = Duration::from_secs(300);
 /// Number of prefills whose progress is looked up in one tick.
 const CHECKS_PER_TICK: usize = 256;
 
+/// What one scheduler holds, for the invariants of simulations.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct SchedulerState {
+    /// The ids of the requests that have a record.
+    pub open_requests: Vec<u64>,
+    /// The requests in the scheduler's ledger and queue.
+    pub ledger_requests: usize,
+    /// The prompt tokens in the ledger that are not computed yet.
+    pub backlog_tokens: u64,
+    /// The `Schedule` calls so far that this node has decided because it did not reach the model's node.
+    pub unforwarded: u64,
+}
+
 #[derive(Debug)]
 pub(crate) struct ModelScheduler {
     pub(crate) key: ModelKey,
     node: Arc<Node>,
     pub(super) engines: ModelEngines,
-    reservations: Mutex<Reservations>,
+    reservations: Mutex<OpenRequests>,
     started: Instant,
     last_call: Mutex<Option<Instant>>,
     last_pulling_call: Mutex<Option<Instant>>,
@@ -47,7 +60,7 @@ impl ModelScheduler {
             engines: ModelEngines::new(Arc::clone(&node), key.clone()),
             key,
             node,
-            reservations: Mutex::new(Reservations::new(hash_budget)),
+            reservations: Mutex::new(OpenRequests::new(hash_budget)),
             started: Instant::now(),
             last_call: Mutex::default(),
             last_pulling_call: Mutex::default(),
@@ -60,11 +73,11 @@ impl ModelScheduler {
     }
 
     /// Returns the state and the time. The time is read under the lock, so that it never goes back.
-    pub(super) fn lock(&self) -> (MutexGuard<'_, Reservations>, Duration) {
+    pub(super) fn lock(&self) -> (MutexGuard<'_, OpenRequests>, Duration) {
         (self.reservations.lock(), self.started.elapsed())
     }
 
-    fn with_lock<T>(&self, change: impl FnOnce(&mut Reservations, Duration) -> T) -> T {
+    fn with_lock<T>(&self, change: impl FnOnce(&mut OpenRequests, Duration) -> T) -> T {
         let (mut all, now) = self.lock();
         change(&mut all, now)
     }
@@ -130,7 +143,7 @@ impl ModelScheduler {
     async fn reply_within(
         &self,
         wait: Duration,
-        ask: impl Fn(&mut Reservations, Duration) -> InterimReply,
+        ask: impl Fn(&mut OpenRequests, Duration) -> InterimReply,
     ) -> SchedulerReply {
         self.record_call();
         let InterimReply { reply, change } = self.with_lock(&ask);
@@ -216,7 +229,7 @@ impl ModelScheduler {
 
     /// Records that this node does not schedule the model at the moment.
     pub(crate) fn stand_by(&self) {
-        self.with_lock(Reservations::stand_by);
+        self.with_lock(OpenRequests::stand_by);
     }
 
     pub(crate) fn count_unforwarded(&self) {
@@ -238,7 +251,7 @@ impl ModelScheduler {
             // An idle engine that restarts sends no event, so its lost connections would go unnoticed.
             self.engines.tick(self);
         }
-        self.with_lock(Reservations::tick);
+        self.with_lock(OpenRequests::tick);
         for warning in self.with_lock(|all, now| all.faults.take_due_warnings(now)) {
             warning.log(&self.key);
         }
@@ -254,6 +267,24 @@ impl ModelScheduler {
             self.with_lock(|all, now| all.record_cached(now, prompt.id, engine, tokens));
             tokio::task::coop::consume_budget().await;
         }
+    }
+
+    /// O(engines + open requests).
+    pub(crate) fn state(&self) -> SchedulerState {
+        let fleet = self.engines.current.load();
+        let (all, _) = self.lock();
+        let mut state = SchedulerState {
+            open_requests: all.ids().map(|id| id.0).collect(),
+            ledger_requests: all.scheduler.queue_load().requests,
+            backlog_tokens: 0,
+            unforwarded: all.statistics.unforwarded,
+        };
+        for engine in fleet.engines() {
+            let load = all.scheduler.load(engine.id);
+            state.ledger_requests += load.requests;
+            state.backlog_tokens += load.backlog_tokens;
+        }
+        state
     }
 
     /// Leaves the node's id 0.

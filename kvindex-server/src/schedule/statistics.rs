@@ -12,7 +12,7 @@ use std::time::Duration;
 use super::fleet::{FleetEngine, ModelFleet};
 use super::messages::ModelKey;
 use super::plans::step_kind;
-use super::pull_statistics::PullStatistics;
+use super::pulls::statistics::PullStatistics;
 
 const LAST_DECISIONS: usize = 20;
 /// Weight of a request in its engine's mean time to first token.

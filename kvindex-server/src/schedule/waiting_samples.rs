@@ -1,6 +1,7 @@
 //! Samples the number of waiting requests of each model, for the call `Traffic`.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 
 use super::Schedulers;
@@ -10,9 +11,9 @@ use crate::node::TrafficKey;
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Never returns.
-pub(crate) async fn sample_waiting(schedulers: &Schedulers) {
+pub(super) async fn run(schedulers: Arc<Schedulers>) {
     loop {
-        let waiting = waiting_requests(schedulers);
+        let waiting = waiting_requests(&schedulers);
         schedulers.node.traffic().record_waiting(&waiting);
         tokio::time::sleep(SAMPLE_INTERVAL).await;
     }

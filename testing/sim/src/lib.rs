@@ -6,6 +6,7 @@
 
 mod answer;
 mod cache;
+mod callers;
 mod clients;
 mod disk;
 mod engine;
@@ -45,7 +46,7 @@ mod naive;
 #[allow(dead_code, clippy::unwrap_used, clippy::needless_pass_by_value)]
 mod rig;
 
-pub use invariants::Violation;
+pub use invariants::{RequestCounts, Violation};
 pub use mutation::Mutation;
 pub use run::{Report, Run};
 pub use trace::Verbosity;

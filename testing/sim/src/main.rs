@@ -2,7 +2,7 @@
 
 use clap::Parser;
 use kvindex_sim::faults::Kind;
-use kvindex_sim::{Mutation, Report, Run, Verbosity};
+use kvindex_sim::{Mutation, Report, RequestCounts, Run, Verbosity};
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -80,6 +80,7 @@ struct Totals {
     runs: u32,
     broken: u32,
     entries: usize,
+    requests: RequestCounts,
     virtual_ms: u64,
 }
 
@@ -88,6 +89,7 @@ impl Totals {
         self.runs += 1;
         self.broken += u32::from(report.violation.is_some());
         self.entries += report.committed.iter().sum::<usize>();
+        self.requests += report.requests;
         self.virtual_ms += report.took_ms;
         let kinds: BTreeSet<Kind> = report.faults.iter().copied().collect();
         for kind in kinds {
@@ -102,6 +104,7 @@ impl Totals {
         for (kind, (seeds, violations)) in &self.kinds {
             println!("{:<16}{seeds:>8}{violations:>12}", kind.name());
         }
+        println!("{}", self.requests);
         let Self {
             runs,
             broken,

@@ -39,6 +39,14 @@ pub enum Mutation {
     ReadyBeforeVoting,
     /// A removal is judged by the directory, and returns before the shards have changed.
     RemoveByDirectory,
+    /// A repeated `Schedule` call is taken for a new request.
+    ForgetRequest,
+    /// Reservations get ten times their lease.
+    StretchLease,
+    /// The end of a request is acknowledged, and releases nothing.
+    DropEnd,
+    /// A second node counts the end of a request too.
+    CountTwice,
 }
 
 impl Mutation {

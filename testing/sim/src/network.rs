@@ -65,8 +65,8 @@ pub(crate) struct Network {
 }
 
 /// Outcome of one message.
-enum Delivery {
-    Reply(Bytes),
+pub(crate) enum Delivery<T> {
+    Reply(T),
     NoProcess,
     Lost,
 }
@@ -145,7 +145,30 @@ impl Network {
         self.rng.lock().permille(link.duplicated)
     }
 
-    async fn deliver(self: Arc<Self>, from: u64, to: u64, request: Bytes) -> Delivery {
+    async fn deliver(self: Arc<Self>, from: u64, to: u64, request: Bytes) -> Delivery<Bytes> {
+        let trace = Arc::clone(&self.trace);
+        let handle = move |running: Arc<Running>| async move {
+            trace.log_numbers(
+                "receives",
+                to,
+                [from, request.len() as u64, xxh3_64(&request)],
+            );
+            running.handle(request).await
+        };
+        self.exchange(from, to, handle).await
+    }
+
+    /// Takes a request over the link from one node's machine to another node, runs `handle` in that node's process, and
+    /// takes the reply back.
+    pub(crate) async fn exchange<
+        T: Send + 'static,
+        Handling: Future<Output = T> + Send + 'static,
+    >(
+        &self,
+        from: u64,
+        to: u64,
+        handle: impl FnOnce(Arc<Running>) -> Handling,
+    ) -> Delivery<T> {
         let Some(delay) = self.draw(from, to) else {
             return Delivery::Lost;
         };
@@ -157,15 +180,7 @@ impl Network {
         if self.link(from, to).cut || running.process.is_killed() {
             return Delivery::Lost;
         }
-        self.trace.log_numbers(
-            "receives",
-            to,
-            [from, request.len() as u64, xxh3_64(&request)],
-        );
-        let remote = Arc::clone(&running);
-        let handled = running
-            .process
-            .spawn(async move { remote.handle(request).await });
+        let handled = running.process.spawn(handle(Arc::clone(&running)));
         let Ok(answer) = handled.await else {
             return Delivery::Lost;
         };

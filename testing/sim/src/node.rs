@@ -3,10 +3,15 @@
 
 use bytes::Bytes;
 use kvindex_core::replication::{NodeId, Replica, Role, ShardId};
-use kvindex_server::cluster::{Cluster, ClusterDeps, ClusterSettings, SnapshotContent};
+use kvindex_net::{RequestHandler, ServerTrust, Tasks};
+use kvindex_server::Services;
+use kvindex_server::cluster::{
+    Cluster, ClusterDeps, ClusterSettings, PeerHandler, SnapshotContent,
+};
 use kvindex_server::config::Config;
 use kvindex_server::node::{Metrics, Node as Server};
 use parking_lot::Mutex;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -29,7 +34,6 @@ const WALL_MS: i64 = 1_700_000_000_000;
 const CHECKPOINT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A running process.
-#[derive(Debug)]
 pub(crate) struct Running {
     /// The run of the process.
     pub process: Arc<ProcessRun>,
@@ -37,8 +41,20 @@ pub(crate) struct Running {
     pub cluster: Arc<Cluster>,
     /// Index and workers.
     pub server: Arc<Server>,
+    /// API and schedulers.
+    pub services: Services,
+    /// Answers the calls of clients.
+    pub api: Arc<dyn RequestHandler>,
+    /// Dropping them would tell the API that the node stops.
+    _api_tasks: Tasks,
     /// Observes what is applied.
     pub recorder: Arc<Recorder>,
+}
+
+impl fmt::Debug for Running {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.process.fmt(f)
+    }
 }
 
 impl Running {
@@ -62,7 +78,7 @@ impl Running {
 
     /// Handles a request of another node.
     pub(crate) async fn handle(&self, request: Bytes) -> Bytes {
-        self.cluster.handle(request).await
+        self.services.handle(request).await
     }
 }
 
@@ -156,7 +172,9 @@ fn build(world: &Arc<World>, node: &Arc<Node>, process: &Arc<ProcessRun>) -> Run
     config.limits.index_bytes = plan.caps.of_node(node.number).unwrap_or(0);
     // The journal for `explain` would take most of such a small index.
     config.index.journal_removals = 0;
-    let server = Arc::new(Server::new(&config, Metrics::new()));
+    // The time only goes into explanations and statistics. A real clock would change the digests of the logs.
+    let clock = || WALL_MS.unsigned_abs();
+    let server = Arc::new(Server::with_clock(&config, Metrics::new(), clock));
     let checker = Arc::clone(&world.checker);
     let recorder = Recorder::new(
         Arc::clone(process),
@@ -188,15 +206,21 @@ fn build(world: &Arc<World>, node: &Arc<Node>, process: &Arc<ProcessRun>) -> Run
         }),
         streams: Arc::new(ingest::Streams::new(world, node, process, &server)),
         observer: Some(Arc::new(RecorderAdapter(Arc::clone(&recorder)))),
-        // The time is only shown in explanations. A real clock would change the digests of the logs.
-        clock: || 0,
         process_nonce: Rng::of(
             plan.seed,
             &format!("run {} of node {}", process.number, node.number),
         )
         .next(),
     });
+    let mut api_tasks = Tasks::default();
+    let trust = ServerTrust::AnyCertificate;
+    let services = Services::new(&config, &server, &cluster, trust, &mut api_tasks)
+        .expect("the default configuration names no file");
+    world.requests.process_started(&server);
     Running {
+        api: services.request_handler(),
+        services,
+        _api_tasks: api_tasks,
         process: Arc::clone(process),
         cluster,
         server,
@@ -218,14 +242,10 @@ async fn run(world: Arc<World>, node: Arc<Node>, process: Arc<ProcessRun>) {
         return;
     }
     world.network.join(&running);
-    process.add_tasks(
-        running
-            .cluster
-            .tasks()
-            .into_iter()
-            .map(|(_, task)| tokio::spawn(task))
-            .collect(),
-    );
+    let mut tasks = running.cluster.tasks();
+    tasks.extend(running.services.scheduling_tasks());
+    let spawned = tasks.into_iter().map(|(_, task)| tokio::spawn(task));
+    process.add_tasks(spawned.collect());
     process.spawn(watch_digests(Arc::clone(&world), Arc::clone(&running)));
     process.spawn(crate::overdue::watch(
         Arc::clone(&world),

@@ -23,6 +23,8 @@ const OPERATOR_RUNS_PERCENT: u32 = 15;
 pub(crate) const MAX_NODES: u64 = 7;
 /// Range of the lowest memory cap in bytes. Workers alone take about 10 KiB, the engines' blocks as much again.
 const CAP_BYTES: Range<usize> = 12 * 1024..40 * 1024;
+/// The longest delay of a message on a slow link.
+const LONGEST_DELAY_MS: u64 = 1_000;
 /// Timeout of worker and membership changes.
 pub(crate) const CHANGE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -60,6 +62,8 @@ pub(crate) struct Plan {
     pub faults_during_bootstrap: bool,
     /// Number of clients.
     pub clients: u64,
+    /// Number of routers that have their requests scheduled.
+    pub callers: u64,
     /// Log size in bytes that triggers a snapshot.
     pub snapshot_after: u64,
     /// Log entries kept behind a snapshot.
@@ -166,6 +170,7 @@ impl Plan {
             disk_latency,
             faults_during_bootstrap,
             clients,
+            callers: Rng::of(seed, "callers").within(1..4),
             snapshot_after,
             keep_entries,
             caps: Caps::of(seed),
@@ -178,6 +183,15 @@ impl Plan {
     #[must_use]
     pub(crate) fn peers(&self) -> Vec<String> {
         (1..=MAX_NODES).map(|node| address(node).peer).collect()
+    }
+
+    /// Returns the time until which the faults that have begun by `now_ms` may hold a message back.
+    pub(crate) fn delays_end_ms(&self, now_ms: u64) -> u64 {
+        let delays = |kind| matches!(kind, Kind::Pause | Kind::SlowLink | Kind::Overtaking);
+        let faults = self.faults.iter();
+        let begun = faults.filter(|fault| delays(fault.kind) && fault.at_ms <= now_ms);
+        let ends = begun.map(|fault| fault.at_ms + fault.duration_ms + LONGEST_DELAY_MS);
+        ends.max().unwrap_or(0)
     }
 
     /// Returns true if only operators disturb the cluster, and the network loses no messages.

@@ -5,7 +5,7 @@ use std::sync::Once;
 use std::time::Duration;
 
 use crate::faults::Kind;
-use crate::invariants::Violation;
+use crate::invariants::{RequestCounts, Violation};
 use crate::mutation::Mutation;
 use crate::plan::Plan;
 use crate::trace::Verbosity;
@@ -48,6 +48,8 @@ pub struct Report {
     pub trace: (u64, u64),
     /// Number of applied entries of each shard.
     pub committed: Vec<usize>,
+    /// What became of the requests of the callers.
+    pub requests: RequestCounts,
     /// Duration in virtual milliseconds.
     pub took_ms: u64,
 }
@@ -61,6 +63,8 @@ impl Run {
     pub fn execute(&self) -> Report {
         record_panics();
         PANICS.with_borrow_mut(Vec::clear);
+        // The client and the node draw from the generator of this thread.
+        fastrand::seed(self.seed);
         let mut builder = tokio::runtime::Builder::new_current_thread();
         builder.enable_time().start_paused(true);
         // Without this seed, tokio wakes tasks that wait for the same `watch` in random order.
@@ -100,6 +104,7 @@ impl Run {
                 recent: world.trace.recent(),
                 trace: world.trace.digest(),
                 committed: world.checker.committed(),
+                requests: world.requests.counts(),
                 took_ms: world.trace.now_ms(),
             }
         });

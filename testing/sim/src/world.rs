@@ -10,11 +10,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::sleep;
 
+use crate::callers;
 use crate::clients;
 use crate::disk::Disk;
 use crate::engine::{Engine, EnginePlan};
 use crate::faults;
-use crate::invariants::Checker;
+use crate::invariants::{Checker, RequestChecker};
 use crate::mutation::Mutation;
 use crate::network::Network;
 use crate::node::{Node, Running};
@@ -43,6 +44,8 @@ pub(crate) struct World {
     pub trace: Arc<Trace>,
     /// Checks the invariants.
     pub checker: Arc<Checker>,
+    /// Checks the invariants of scheduled requests.
+    pub requests: RequestChecker,
     /// Network between the nodes.
     pub network: Arc<Network>,
     /// The engines.
@@ -70,6 +73,7 @@ impl World {
         };
         Arc::new(Self {
             checker: Checker::new(&plan, Arc::clone(&trace)),
+            requests: RequestChecker::default(),
             network: Network::new(plan.link, Rng::of(plan.seed, "network"), Arc::clone(&trace)),
             engines: plan.engines.iter().map(engine).collect(),
             nodes: Mutex::default(),
@@ -284,6 +288,10 @@ impl World {
         for client in 1..=self.plan.clients {
             tokio::spawn(clients::run(Arc::clone(self), client));
         }
+        for caller in 1..=self.plan.callers {
+            tokio::spawn(callers::run(Arc::clone(self), caller));
+        }
+        tokio::spawn(RequestChecker::watch(Arc::clone(self)));
         for fault in self.plan.faults.clone() {
             tokio::spawn(faults::inject(Arc::clone(self), fault));
         }
@@ -334,6 +342,8 @@ impl World {
             );
             return;
         }
+        callers::run_last_requests(self).await;
+        self.requests.finish(self).await;
         if !self.final_write().await {
             self.checker
                 .fail("liveness", "a new write is not acknowledged");

@@ -17,6 +17,7 @@ mod one_log;
 mod order;
 mod phantom;
 mod registers;
+mod requests;
 mod watermark;
 
 use kvindex_core::StreamId;
@@ -37,6 +38,8 @@ pub(crate) use events::{
 use events::{DiskId, ProcessId, describe};
 pub(crate) use held::of as held_of;
 use ledger::Ledger;
+pub use requests::RequestCounts;
+pub(crate) use requests::{EMPTY_LEDGER, ONE_DECISION, RequestChecker, StableScheduler};
 
 /// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -7,46 +7,46 @@ use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::fleet::ModelFleet;
-use super::matches::PromptMatches;
-use super::other_engines::OtherEngine;
-use super::plans::step_kind;
-use super::statistics::schedule_reason;
 use crate::node::api_trust_state;
+use crate::schedule::fleet::ModelFleet;
+use crate::schedule::fleet::matches::PromptMatches;
+use crate::schedule::fleet::other_engines::OtherEngine;
+use crate::schedule::plans::step_kind;
+use crate::schedule::statistics::schedule_reason;
 
 /// All of a response that is known before the decision. Its methods take no lock.
 #[derive(Debug)]
-pub(super) struct ResponseDraft {
+pub(crate) struct ResponseDraft {
     /// Without engines.
-    pub(super) response: v1::ScheduleResponse,
+    pub(crate) response: v1::ScheduleResponse,
     /// `None` if the caller has no tokens.
-    pub(super) matches: Option<PromptMatches>,
+    pub(crate) matches: Option<PromptMatches>,
     /// The fleet is read at the decision, so that waiting requests keep no old ones in memory.
-    pub(super) fleet: Arc<ArcSwap<ModelFleet>>,
+    pub(crate) fleet: Arc<ArcSwap<ModelFleet>>,
     /// The candidates that are no workers.
-    pub(super) others: Arc<[Arc<OtherEngine>]>,
+    pub(crate) others: Arc<[Arc<OtherEngine>]>,
 }
 
 impl ResponseDraft {
     /// Returns the tokens of the prompt.
-    pub(super) fn tokens(&self) -> u32 {
+    pub(crate) fn tokens(&self) -> u32 {
         let reservation = self.response.reservation.as_ref();
         reservation.map_or(0, |reservation| reservation.prompt_tokens as u32)
     }
 
-    pub(super) fn heap_bytes(&self) -> usize {
+    pub(crate) fn heap_bytes(&self) -> usize {
         let matches = self.matches.as_ref().map_or(0, PromptMatches::heap_bytes);
         self.response.encoded_len() + matches + size_of_val(&*self.others)
     }
 
     /// Returns the response while the request waits.
-    pub(super) fn waiting(&self) -> v1::ScheduleResponse {
+    pub(crate) fn waiting(&self) -> v1::ScheduleResponse {
         self.response.clone()
     }
 
     /// Returns the response for a decision. Call it while the scheduler is still locked, so that no engine has left.
     #[deny(clippy::wildcard_enum_match_arm)]
-    pub(super) fn decided(&self, decision: &Decision) -> v1::ScheduleResponse {
+    pub(crate) fn decided(&self, decision: &Decision) -> v1::ScheduleResponse {
         match decision {
             Decision::Assigned(assignment) => self.assigned(assignment),
             Decision::Refused { retry_after, .. } => self.refused(*retry_after),

@@ -1,12 +1,11 @@
 //! The wait lists of one model. A list has the waiting requests of one client, and those whose decision the client has
 //! not acknowledged yet. One poll keeps the whole list alive, and costs only as much as the decisions that it returns.
 
-use hashbrown::{HashMap, HashSet};
+use hashbrown::HashMap;
 use kvindex_proto::v1;
 use kvindex_scheduler::RequestId;
 use serde::{Deserialize, Serialize};
-use std::collections::BTreeMap;
-use std::hash::{BuildHasher, RandomState};
+use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::watch;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -51,18 +50,18 @@ pub(crate) struct PolledDecisions {
 
 /// What a poll finds in its list.
 #[derive(Debug)]
-pub(super) struct ListChanges {
+pub(crate) struct ListChanges {
     /// The requests that have left the list, because the poll has acknowledged their decisions.
-    pub(super) acknowledged: Vec<RequestId>,
+    pub(crate) acknowledged: Vec<RequestId>,
     /// The decided requests with their numbers, oldest first.
-    pub(super) decided: Vec<(u64, RequestId)>,
-    pub(super) has_repeats: bool,
+    pub(crate) decided: Vec<(u64, RequestId)>,
+    pub(crate) has_repeats: bool,
     /// Changes with the next decision.
-    pub(super) next_decision: watch::Receiver<()>,
+    pub(crate) next_decision: watch::Receiver<()>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct WaitLists {
+pub(crate) struct WaitLists {
     lists: HashMap<ClientKey, WaitList>,
     members: HashMap<RequestId, Membership>,
 }
@@ -71,7 +70,7 @@ pub(super) struct WaitLists {
 struct WaitList {
     /// Random, so that a client can tell this list from its earlier ones and from those of other nodes.
     id: u64,
-    waiting: HashSet<RequestId>,
+    waiting: BTreeSet<RequestId>,
     /// By the number of their decision.
     decided: BTreeMap<u64, RequestId>,
     last_number: u64,
@@ -90,8 +89,8 @@ struct Membership {
 impl WaitList {
     fn new() -> Self {
         Self {
-            id: (RandomState::new().hash_one(()) & MAX_LIST_ID).max(1),
-            waiting: HashSet::new(),
+            id: fastrand::u64(1..=MAX_LIST_ID),
+            waiting: BTreeSet::new(),
             decided: BTreeMap::new(),
             last_number: 0,
             last_returned: 0,
@@ -103,7 +102,7 @@ impl WaitList {
 impl WaitLists {
     /// Adds a waiting request to a client's list, and returns the list's id. Returns `None` if the request is in the
     /// list of another client.
-    pub(super) fn join(&mut self, request: RequestId, client: ClientKey) -> Option<u64> {
+    pub(crate) fn join(&mut self, request: RequestId, client: ClientKey) -> Option<u64> {
         let new = Membership {
             client,
             number: None,
@@ -116,12 +115,12 @@ impl WaitLists {
         Some(list.id)
     }
 
-    pub(super) fn client_of(&self, request: RequestId) -> Option<ClientKey> {
+    pub(crate) fn client_of(&self, request: RequestId) -> Option<ClientKey> {
         Some(self.members.get(&request)?.client)
     }
 
     /// Numbers the decision about a request, and wakes the polls of its list.
-    pub(super) fn record_decision(&mut self, request: RequestId) {
+    pub(crate) fn record_decision(&mut self, request: RequestId) {
         if let Some(member) = self.members.get_mut(&request)
             && let Some(list) = self.lists.get_mut(&member.client)
             && list.waiting.remove(&request)
@@ -133,7 +132,7 @@ impl WaitLists {
         }
     }
 
-    pub(super) fn leave(&mut self, request: RequestId) {
+    pub(crate) fn leave(&mut self, request: RequestId) {
         if let Some(member) = self.members.remove(&request)
             && let Some(list) = self.lists.get_mut(&member.client)
         {
@@ -145,7 +144,7 @@ impl WaitLists {
     }
 
     /// Removes a client's list, and returns its requests.
-    pub(super) fn close(&mut self, client: ClientKey) -> Vec<RequestId> {
+    pub(crate) fn close(&mut self, client: ClientKey) -> Vec<RequestId> {
         let Some(list) = self.lists.remove(&client) else {
             return Vec::new();
         };
@@ -157,7 +156,7 @@ impl WaitLists {
     }
 
     /// Returns `None` if the list does not exist.
-    pub(super) fn poll(&mut self, poll: DecisionPoll) -> Option<ListChanges> {
+    pub(crate) fn poll(&mut self, poll: DecisionPoll) -> Option<ListChanges> {
         let list = self.lists.get_mut(&poll.client)?;
         if list.id != poll.list_id {
             return None;

@@ -7,9 +7,9 @@ use sha2::{Digest, Sha256};
 use std::fmt;
 use std::sync::Arc;
 
-use super::messages::{CandidateError, EngineName};
 use super::other_engines::OtherEngine;
 use super::roster::Roster;
+use crate::schedule::messages::{CandidateError, EngineName};
 
 /// Identifies a [`CandidateList`]. It is a cryptographic hash of the content, so no caller can replace another's list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
@@ -79,7 +79,7 @@ impl CandidateList {
         ListId(std::array::from_fn(|at| digest[at]))
     }
 
-    pub(super) fn heap_bytes(&self) -> usize {
+    pub(crate) fn heap_bytes(&self) -> usize {
         let bytes = |set: &ListedSet| {
             let group = set.group.as_deref().map_or(0, str::len);
             size_of::<ListedSet>() + set.text.len() + size_of_val(&set.lengths[..]) + group
@@ -89,7 +89,7 @@ impl CandidateList {
 
     /// Finds the engines. `number_others` gets the names that are no workers, if there are any, and returns an engine
     /// for each. O(names).
-    pub(super) fn resolve(
+    pub(crate) fn resolve(
         &self,
         roster: &Roster,
         number_others: impl FnOnce(&[EngineName]) -> Result<Vec<Arc<OtherEngine>>, CandidateError>,
@@ -179,11 +179,11 @@ impl NamedRanks {
 
 /// The engines of a [`CandidateList`], for one edition of the roster.
 #[derive(Debug, Default)]
-pub(super) struct ResolvedSet {
-    pub(super) edition: u64,
-    pub(super) candidates: Arc<Candidates>,
+pub(crate) struct ResolvedSet {
+    pub(crate) edition: u64,
+    pub(crate) candidates: Arc<Candidates>,
     /// The engines that are no workers. Their numbers stay theirs for as long as they are referred to.
-    pub(super) others: Arc<[Arc<OtherEngine>]>,
+    pub(crate) others: Arc<[Arc<OtherEngine>]>,
     decode: EngineSet,
     /// For each name of the list.
     positions: Vec<NamedRanks>,
@@ -191,7 +191,7 @@ pub(super) struct ResolvedSet {
 
 impl ResolvedSet {
     /// Creates a set that has no names to exclude. No engine may be listed twice.
-    pub(super) fn of(candidates: Vec<Candidate>) -> Self {
+    pub(crate) fn of(candidates: Vec<Candidate>) -> Self {
         let decoding = candidates
             .iter()
             .filter(|candidate| candidate.role == Role::Decode);
@@ -203,7 +203,7 @@ impl ResolvedSet {
     }
 
     #[deny(clippy::wildcard_enum_match_arm)]
-    pub(super) fn with_role(&self, role: Role) -> EngineSet {
+    pub(crate) fn with_role(&self, role: Role) -> EngineSet {
         let prefill = self.candidates.prefill_engines();
         match role {
             Role::Prefill => prefill.clone(),
@@ -218,7 +218,7 @@ impl ResolvedSet {
     }
 
     /// Returns the engines of the names at these positions.
-    pub(super) fn engines_at(&self, positions: &[u32]) -> Result<EngineSet, CandidateError> {
+    pub(crate) fn engines_at(&self, positions: &[u32]) -> Result<EngineSet, CandidateError> {
         let mut engines = EngineSet::default();
         for &position in positions {
             let Some(ranks) = self.positions.get(position as usize) else {
@@ -230,7 +230,7 @@ impl ResolvedSet {
         Ok(engines)
     }
 
-    pub(super) fn heap_bytes(&self) -> usize {
+    pub(crate) fn heap_bytes(&self) -> usize {
         kvindex_scheduler::internal::heap_bytes_of(&self.candidates)
             + size_of_val(&self.positions[..])
             + size_of_val(&*self.others)

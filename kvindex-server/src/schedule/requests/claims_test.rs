@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use super::claims::ClaimOrigin::{Announced, Scheduled};
 use super::claims::{ClaimOrigin, ClaimOutcome, Claims};
-use super::messages::RequestState;
 use crate::access::Claimant;
+use crate::schedule::messages::RequestState;
 
 /// A caller's part of the ledger of a model without engines.
 const PART: u64 = 4096;

@@ -3,8 +3,8 @@
 use std::time::Duration;
 use strum::{EnumCount, VariantArray};
 
-use super::messages::ModelKey;
 use crate::access::Claimant;
+use crate::schedule::messages::ModelKey;
 
 /// A model logs each kind of fault at most this often, because callers can cause any number of them.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
@@ -12,7 +12,7 @@ const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// What was wrong with a claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, EnumCount, VariantArray, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
-pub(super) enum ClaimFault {
+pub(crate) enum ClaimFault {
     /// The engine's metrics do not show the request.
     Discounted,
     /// The ledger was full, so it has forgotten or refused the request.
@@ -22,7 +22,7 @@ pub(super) enum ClaimFault {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct ClaimFaults([FaultCount; ClaimFault::COUNT]);
+pub(crate) struct ClaimFaults([FaultCount; ClaimFault::COUNT]);
 
 #[derive(Debug, Default)]
 struct FaultCount {
@@ -34,17 +34,17 @@ struct FaultCount {
 
 /// A line for the log, to be written without the model's lock.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct FaultWarning {
+pub(crate) struct FaultWarning {
     fault: ClaimFault,
     count: u64,
     /// The caller of most of them, if one caller has caused more than half.
-    pub(super) claimant: Claimant,
+    pub(crate) claimant: Claimant,
     /// The count of Boyer and Moore's majority vote, which finds that caller without a table of all.
     lead: u64,
 }
 
 impl ClaimFaults {
-    pub(super) fn record(&mut self, fault: ClaimFault, claimant: &Claimant) {
+    pub(crate) fn record(&mut self, fault: ClaimFault, claimant: &Claimant) {
         let count = &mut self.0[fault as usize];
         count.total += 1;
         let warning = count.unlogged.get_or_insert_with(|| FaultWarning {
@@ -64,11 +64,11 @@ impl ClaimFaults {
         }
     }
 
-    pub(super) fn total(&self, fault: ClaimFault) -> u64 {
+    pub(crate) fn total(&self, fault: ClaimFault) -> u64 {
         self.0[fault as usize].total
     }
 
-    pub(super) fn take_due_warnings(&mut self, now: Duration) -> Vec<FaultWarning> {
+    pub(crate) fn take_due_warnings(&mut self, now: Duration) -> Vec<FaultWarning> {
         let mut due = Vec::new();
         for count in &mut self.0 {
             if now >= count.next_warning_at
@@ -83,7 +83,7 @@ impl ClaimFaults {
 }
 
 impl FaultWarning {
-    pub(super) fn log(&self, key: &ModelKey) {
+    pub(crate) fn log(&self, key: &ModelKey) {
         let text = match self.fault {
             ClaimFault::Discounted => {
                 "reserved requests are not in their engines' metrics, so they no longer count; check that the caller \

@@ -15,14 +15,16 @@ use std::time::Duration;
 
 use super::candidates::CandidateList;
 use super::engines::{ModelEngines, SchedulerLock};
-use super::fleet::{EngineChange, ModelFleet};
-use super::messages::{CandidateSource, ModelKey, RequestTerms, Submission, SubmittedPrompt};
 use super::offer::PreparedRequest;
+use super::{EngineChange, ModelFleet};
 use crate::access::Claimant;
 use crate::config::Config;
 use crate::node::{
     AppliedEntry, IfDifferent, Metrics, Node, PushedBatch, PushedContent, WorkerChange,
     WorkerOrigin,
+};
+use crate::schedule::messages::{
+    CandidateSource, ModelKey, RequestTerms, Submission, SubmittedPrompt,
 };
 
 const ENGINES: usize = 200;

@@ -3,6 +3,19 @@
 //! A request is *open* from its submission or its first report until its end. Each open request has a time limit: its
 //! own, or that of its client's wait list. No call here visits all open requests.
 
+pub(super) mod claim_faults;
+mod claims;
+#[cfg(test)]
+mod claims_test;
+mod expiries;
+pub(super) mod plausible;
+pub(super) mod progress;
+#[cfg(test)]
+mod requests_test;
+pub(super) mod response;
+pub(super) mod wait_ends;
+pub(super) mod wait_lists;
+
 use hashbrown::{HashMap, HashSet};
 use kvindex_proto::v1;
 use kvindex_scheduler::{
@@ -13,23 +26,23 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 
-use super::claim_faults::{ClaimFault, ClaimFaults};
-use super::claims::{ClaimOrigin, ClaimOutcome, Claims};
-use super::connections::ConnectionProblems;
-use super::expiries::Expiries;
-use super::fleet::ModelFleet;
-use super::messages::{PromptBlocks, Report, RequestState, SchedulerReply};
-use super::offer::PreparedRequest;
-use super::plausible::{Evidence, LengthLimit, PlausibleReport};
-use super::progress::{FollowedPrompt, HashBudget, HashUse};
-use super::response::ResponseDraft;
-use super::statistics::ScheduleStatistics;
-use super::wait_ends::WaitEnds;
-use super::wait_lists::{ClientKey, DecisionPoll, PolledDecisions, WaitLists};
 use crate::access::Claimant;
+use crate::schedule::fleet::ModelFleet;
+use crate::schedule::fleet::offer::PreparedRequest;
+use crate::schedule::messages::{PromptBlocks, Report, RequestState, SchedulerReply};
+use crate::schedule::pulls::connections::ConnectionProblems;
+use crate::schedule::statistics::ScheduleStatistics;
+use claim_faults::{ClaimFault, ClaimFaults};
+use claims::{ClaimOrigin, ClaimOutcome, Claims};
+use expiries::Expiries;
+use plausible::{Evidence, LengthLimit, PlausibleReport};
+use progress::{FollowedPrompt, HashBudget, HashUse};
+use response::ResponseDraft;
+use wait_ends::WaitEnds;
+use wait_lists::{ClientKey, DecisionPoll, PolledDecisions, WaitLists};
 
 /// A caller that does not ask for its decision for this long has gone. Clients give up on a node a little earlier.
-pub(super) const MAX_CALLER_SILENCE: Duration = Duration::from_millis(2500);
+pub(crate) const MAX_CALLER_SILENCE: Duration = Duration::from_millis(2500);
 /// A node counts as standing by for this long after it was told so, which happens before each reading.
 const STAND_BY_TIME: Duration = Duration::from_secs(2);
 /// Bounds the time for which a tick holds the lock.
@@ -43,27 +56,27 @@ const REFERENCE_TOKENS: u32 = 8192;
 
 /// What the caller of `Schedule` says about itself.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Submitter {
-    pub(super) id: RequestId,
+pub(crate) struct Submitter {
+    pub(crate) id: RequestId,
     /// `None` if the caller does not poll.
-    pub(super) client: Option<ClientKey>,
-    pub(super) lease: Duration,
+    pub(crate) client: Option<ClientKey>,
+    pub(crate) lease: Duration,
 }
 
 /// The reply to a call that may wait.
 #[derive(Debug)]
-pub(super) struct InterimReply {
-    pub(super) reply: SchedulerReply,
+pub(crate) struct InterimReply {
+    pub(crate) reply: SchedulerReply,
     /// Changes or closes when there is a better reply; `None` if this one is final.
-    pub(super) change: Option<watch::Receiver<()>>,
+    pub(crate) change: Option<watch::Receiver<()>>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Reservations {
-    pub(super) scheduler: Scheduler,
-    pub(super) statistics: ScheduleStatistics,
-    pub(super) faults: ClaimFaults,
-    pub(super) connection_problems: ConnectionProblems,
+pub(crate) struct OpenRequests {
+    pub(crate) scheduler: Scheduler,
+    pub(crate) statistics: ScheduleStatistics,
+    pub(crate) faults: ClaimFaults,
+    pub(crate) connection_problems: ConnectionProblems,
     /// The open requests that have an engine.
     claims: Claims,
     /// Until this time, another node counts as scheduling the model.
@@ -120,18 +133,22 @@ struct WaitingStage {
 }
 
 /// Submissions and decisions.
-impl Reservations {
-    pub(super) fn new(hash_budget: HashBudget) -> Self {
+impl OpenRequests {
+    pub(crate) fn new(hash_budget: HashBudget) -> Self {
         Self {
             hash_budget,
             ..Self::default()
         }
     }
 
+    pub(crate) fn ids(&self) -> impl Iterator<Item = RequestId> {
+        self.open.keys().copied()
+    }
+
     /// Returns the reply to a submission whose request is known; `None` if the request must be submitted.
     ///
     /// A repetition whose `queue_timeout` is zero replaces a waiting request, so that a caller can end the wait.
-    pub(super) fn repeat(
+    pub(crate) fn repeat(
         &mut self,
         now: Duration,
         submitter: Submitter,
@@ -149,7 +166,7 @@ impl Reservations {
     }
 
     /// Decides about a request, or puts it into the queue.
-    pub(super) fn submit(
+    pub(crate) fn submit(
         &mut self,
         now: Duration,
         submitter: Submitter,
@@ -206,7 +223,7 @@ impl Reservations {
     }
 
     /// Records that the callers of these requests are alive. Returns the requests that are not in the queue.
-    pub(super) fn keep_waiting(&mut self, now: Duration, ids: &[RequestId]) -> Vec<RequestId> {
+    pub(crate) fn keep_waiting(&mut self, now: Duration, ids: &[RequestId]) -> Vec<RequestId> {
         let mut gone = Vec::new();
         for &id in ids {
             if !self.is_waiting(id) {
@@ -220,7 +237,7 @@ impl Reservations {
     }
 
     /// Returns the requests that have left the queue after the first `count`.
-    pub(super) fn ended_waits(&self, count: u64) -> InterimReply {
+    pub(crate) fn ended_waits(&self, count: u64) -> InterimReply {
         let ended = self.wait_ends.after(count);
         InterimReply {
             change: ended.requests.is_empty().then(|| self.wait_ends.next_end()),
@@ -229,7 +246,7 @@ impl Reservations {
     }
 
     /// Returns the decisions of a wait list, whose client is thereby known to be alive.
-    pub(super) fn poll(&mut self, now: Duration, poll: DecisionPoll) -> InterimReply {
+    pub(crate) fn poll(&mut self, now: Duration, poll: DecisionPoll) -> InterimReply {
         let Some(changes) = self.lists.poll(poll) else {
             return InterimReply {
                 reply: SchedulerReply::Lost,
@@ -259,7 +276,7 @@ impl Reservations {
     }
 
     /// Takes the decisions about the requests that need not wait any longer.
-    pub(super) fn dispatch(&mut self, now: Duration) {
+    pub(crate) fn dispatch(&mut self, now: Duration) {
         for (id, decision) in self.scheduler.dispatch(now) {
             self.wait_ends.record(id);
             self.record_decision(now, id, decision);
@@ -328,7 +345,7 @@ impl Reservations {
     }
 
     /// Returns the state of a request to its submitter, who is thereby known to be alive.
-    pub(super) fn reply(&mut self, now: Duration, id: RequestId) -> SchedulerReply {
+    pub(crate) fn reply(&mut self, now: Duration, id: RequestId) -> SchedulerReply {
         let is_listed = self.lists.client_of(id).is_some();
         match self.open.get(&id).map(|open| &open.stage) {
             None if self.ended.contains(&id) => SchedulerReply::Settled,
@@ -380,7 +397,7 @@ impl Reservations {
 }
 
 /// Prefills.
-impl Reservations {
+impl OpenRequests {
     /// Beyond the budget, a prefill ends with its first token or its expiry.
     fn keep_prompt(
         &mut self,
@@ -400,7 +417,7 @@ impl Reservations {
 
     /// Returns up to `count` prompts that were checked least recently, and the engines that compute them. A caller may
     /// have moved its request to another engine.
-    pub(super) fn next_prefills(&mut self, count: usize) -> Vec<(Arc<FollowedPrompt>, EngineId)> {
+    pub(crate) fn next_prefills(&mut self, count: usize) -> Vec<(Arc<FollowedPrompt>, EngineId)> {
         let mut next = Vec::new();
         while next.len() < count
             && let Some(prompt) = self.prefills.pop_front()
@@ -417,7 +434,7 @@ impl Reservations {
     }
 
     /// Records how many tokens of a prompt the index shows on its engine's device.
-    pub(super) fn record_cached(
+    pub(crate) fn record_cached(
         &mut self,
         now: Duration,
         id: RequestId,
@@ -432,16 +449,16 @@ impl Reservations {
 }
 
 /// Claims.
-impl Reservations {
+impl OpenRequests {
     /// Takes the limits that depend on the model's engines, and the engines that waiting requests should avoid.
-    pub(super) fn adopt(&mut self, fleet: &ModelFleet) {
+    pub(crate) fn adopt(&mut self, fleet: &ModelFleet) {
         self.claims.set_engine_count(fleet.engines().len());
         self.length_limit = fleet.length_limit;
         self.scheduler.set_unwanted(&fleet.unusable);
     }
 
     /// Returns whether a report is within its caller's rate limit, and counts it if so.
-    pub(super) fn allow_report(
+    pub(crate) fn allow_report(
         &mut self,
         now: Duration,
         claimant: &Claimant,
@@ -491,7 +508,7 @@ impl Reservations {
     }
 
     /// Records that another node schedules the model.
-    pub(super) fn stand_by(&mut self, now: Duration) {
+    pub(crate) fn stand_by(&mut self, now: Duration) {
         self.scheduler.stand_by(now);
         self.standing_by_until = now + STAND_BY_TIME;
     }
@@ -512,9 +529,9 @@ impl Reservations {
 }
 
 /// Reports and ends.
-impl Reservations {
+impl OpenRequests {
     /// Records a report. `placement` is `None` if the report names no engine that is known.
-    pub(super) fn report(
+    pub(crate) fn report(
         &mut self,
         now: Duration,
         claimant: &Claimant,
@@ -626,7 +643,7 @@ impl Reservations {
     }
 
     /// Returns true if a request's caller knows its engine, and so may have sent it.
-    pub(super) fn may_be_sent(&self, id: RequestId) -> bool {
+    pub(crate) fn may_be_sent(&self, id: RequestId) -> bool {
         matches!(
             self.open.get(&id).map(|open| &open.stage),
             Some(RequestStage::Told(_) | RequestStage::Sent | RequestStage::Prefilled)
@@ -644,7 +661,7 @@ impl Reservations {
     }
 
     /// Ends the requests whose callers are silent. A later submission or report adds them again. O(engines).
-    pub(super) fn tick(&mut self, now: Duration) {
+    pub(crate) fn tick(&mut self, now: Duration) {
         for _ in 0..EXPIRIES_PER_TICK {
             match self.expiries.pop_expired(now) {
                 Some(Expiring::Request(id)) => self.expire_request(now, id),

@@ -18,13 +18,13 @@ const UNUSED_TIME: Duration = Duration::from_secs(300);
 
 /// A list, and its engines if they were looked up.
 #[derive(Debug, Clone)]
-pub(super) struct KnownList {
-    pub(super) names: Arc<CandidateList>,
-    pub(super) resolved: Option<Arc<ResolvedSet>>,
+pub(crate) struct KnownList {
+    pub(crate) names: Arc<CandidateList>,
+    pub(crate) resolved: Option<Arc<ResolvedSet>>,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct KeptLists {
+pub(crate) struct KeptLists {
     by_id: HashMap<ListId, KeptList>,
 }
 
@@ -37,7 +37,7 @@ struct KeptList {
 }
 
 impl KeptLists {
-    pub(super) fn get(&mut self, id: ListId) -> Option<KnownList> {
+    pub(crate) fn get(&mut self, id: ListId) -> Option<KnownList> {
         let kept = self.by_id.get_mut(&id)?;
         kept.used_at = Instant::now();
         Some(kept.list.clone())
@@ -46,7 +46,7 @@ impl KeptLists {
     /// Adds or replaces a list of a model with this many `engines`. Returns false if there is no space for it.
     ///
     /// Over the budget, the caller whose lists take most loses its least recently used one.
-    pub(super) fn keep(
+    pub(crate) fn keep(
         &mut self,
         id: ListId,
         list: KnownList,
@@ -94,7 +94,7 @@ impl KeptLists {
     }
 
     /// Keeps only the names of a caller's lists, so that they no longer refer to engines that are no workers.
-    pub(super) fn release_others(&mut self, claimant: &Claimant) {
+    pub(crate) fn release_others(&mut self, claimant: &Claimant) {
         for kept in self
             .by_id
             .values_mut()
@@ -104,7 +104,7 @@ impl KeptLists {
         }
     }
 
-    pub(super) fn forget_unused(&mut self) {
+    pub(crate) fn forget_unused(&mut self) {
         self.by_id
             .retain(|_, kept| kept.used_at.elapsed() < UNUSED_TIME);
     }

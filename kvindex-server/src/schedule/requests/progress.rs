@@ -6,7 +6,7 @@ use kvindex_scheduler::RequestId;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use super::messages::{ModelKey, PromptBlocks};
+use crate::schedule::messages::{ModelKey, PromptBlocks};
 
 /// Memory for the block hashes that a node keeps, for all models. That is 67 million tokens in blocks of 16.
 const MAX_HASH_BYTES: usize = 32 << 20;
@@ -61,8 +61,8 @@ impl Drop for HashCharge {
 
 /// The prompt of a request that waits, or whose prefill has not ended.
 #[derive(Debug)]
-pub(super) struct FollowedPrompt {
-    pub(super) id: RequestId,
+pub(crate) struct FollowedPrompt {
+    pub(crate) id: RequestId,
     hashes: Box<[SequenceHash]>,
     block_size: u32,
     lora: Option<String>,
@@ -70,7 +70,7 @@ pub(super) struct FollowedPrompt {
 }
 
 impl FollowedPrompt {
-    pub(super) fn new(id: RequestId, blocks: PromptBlocks, charge: HashCharge) -> Self {
+    pub(crate) fn new(id: RequestId, blocks: PromptBlocks, charge: HashCharge) -> Self {
         Self {
             id,
             hashes: blocks.hashes.into_iter().map(SequenceHash).collect(),
@@ -81,7 +81,7 @@ impl FollowedPrompt {
     }
 
     /// Returns the tokens of the prompt that a stream has on its device.
-    pub(super) fn device_tokens(&self, index: &KvIndex, key: &ModelKey, stream: &StreamId) -> u32 {
+    pub(crate) fn device_tokens(&self, index: &KvIndex, key: &ModelKey, stream: &StreamId) -> u32 {
         let candidates = [stream.worker.as_str()];
         let device = Tier::Device;
         let filter = Filter::default()

@@ -4,7 +4,7 @@ use kvindex_scheduler::Ending;
 use std::time::Duration;
 
 use super::claims::{ClaimOrigin, Standing};
-use super::messages::{Report, RequestState};
+use crate::schedule::messages::{Report, RequestState};
 
 /// A router may have a request for this long before the scheduler does, while it reads and tokenizes it.
 const MAX_TIME_BEFORE_SCHEDULING: Duration = Duration::from_secs(10);
@@ -13,14 +13,14 @@ const MAX_OUTPUT_TOKENS_PER_S: u64 = 10_000;
 
 /// The most tokens that a prompt and its answer may have at any engine of a model.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct LengthLimit(
+pub(crate) struct LengthLimit(
     /// `None` unless all engines have told theirs.
-    pub(super) Option<u32>,
+    pub(crate) Option<u32>,
 );
 
 impl LengthLimit {
     /// Bounds the prompt tokens or the output tokens of a request with this many answers.
-    pub(super) fn bound(self, tokens: u32, sequences: u32) -> u32 {
+    pub(crate) fn bound(self, tokens: u32, sequences: u32) -> u32 {
         match self.0 {
             Some(longest) => tokens.min(longest.saturating_mul(sequences)),
             None => tokens,
@@ -30,27 +30,27 @@ impl LengthLimit {
 
 /// What the node knows about a request in its ledger.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Evidence {
-    pub(super) origin: ClaimOrigin,
-    pub(super) standing: Standing,
+pub(crate) struct Evidence {
+    pub(crate) origin: ClaimOrigin,
+    pub(crate) standing: Standing,
     /// The time since the node has first heard of the request.
-    pub(super) age: Duration,
+    pub(crate) age: Duration,
 }
 
 /// The parts of a report that a scheduler or an autoscaler learns from, as far as they can be true.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct PlausibleReport {
-    pub(super) state: RequestState,
-    pub(super) tokens: u32,
-    pub(super) output_tokens: u32,
-    pub(super) first_token: Option<Duration>,
-    pub(super) per_token: Option<Duration>,
-    pub(super) cached_tokens: Option<u32>,
+pub(crate) struct PlausibleReport {
+    pub(crate) state: RequestState,
+    pub(crate) tokens: u32,
+    pub(crate) output_tokens: u32,
+    pub(crate) first_token: Option<Duration>,
+    pub(crate) per_token: Option<Duration>,
+    pub(crate) cached_tokens: Option<u32>,
 }
 
 impl PlausibleReport {
     /// `evidence` is `None` if the request is not in the ledger.
-    pub(super) fn new(report: &Report, limit: LengthLimit, evidence: Option<Evidence>) -> Self {
+    pub(crate) fn new(report: &Report, limit: LengthLimit, evidence: Option<Evidence>) -> Self {
         let mut plausible = Self {
             state: report.state,
             tokens: limit.bound(report.tokens, report.sequences),

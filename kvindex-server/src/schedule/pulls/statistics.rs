@@ -5,14 +5,14 @@ use kvindex_proto::v1;
 use kvindex_scheduler::{EngineId, PullOutcome, PullReport, Scheduler};
 use std::time::Duration;
 
-use super::fleet::ModelFleet;
+use crate::schedule::fleet::ModelFleet;
 
 /// The length of the pull whose price the status has. The protocol's field has this number in its name.
 const PRICED_TOKENS: u32 = 10_000;
 
 /// The pulls of one model, since its scheduler has started.
 #[derive(Debug, Default)]
-pub(super) struct PullStatistics {
+pub(crate) struct PullStatistics {
     /// Its price is not filled in.
     totals: v1::ModelPulls,
     sources: HashMap<EngineId, SourceCounts>,
@@ -26,7 +26,7 @@ struct SourceCounts {
 }
 
 impl PullStatistics {
-    pub(super) fn record(&mut self, report: &PullReport) {
+    pub(crate) fn record(&mut self, report: &PullReport) {
         let totals = &mut self.totals;
         let count = match report.outcome {
             PullOutcome::Done => &mut totals.done,
@@ -51,13 +51,13 @@ impl PullStatistics {
         }
     }
 
-    pub(super) fn keep_engines_of(&mut self, fleet: &ModelFleet) {
+    pub(crate) fn keep_engines_of(&mut self, fleet: &ModelFleet) {
         self.sources
             .retain(|engine, _| fleet.get(*engine).is_some());
     }
 
     /// Returns the totals; `None` if no pull was planned, and none of the model's `engines` has a peer tier.
-    pub(super) fn describe_model(
+    pub(crate) fn describe_model(
         &self,
         scheduler: &Scheduler,
         engines: &[v1::EngineSchedule],
@@ -73,7 +73,7 @@ impl PullStatistics {
     }
 
     /// Returns an engine's part in pulls; `None` without a peer tier.
-    pub(super) fn describe_engine(
+    pub(crate) fn describe_engine(
         &self,
         now: Duration,
         scheduler: &Scheduler,

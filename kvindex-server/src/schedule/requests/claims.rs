@@ -20,8 +20,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use strum::{EnumCount, VariantArray};
 
-use super::messages::RequestState;
 use crate::access::Claimant;
+use crate::schedule::messages::RequestState;
 
 /// A caller's part of the ledger, in requests: a base, plus more for each engine than an engine usually runs at once.
 const BASE_PART: usize = 4096;
@@ -42,7 +42,7 @@ const CLAIMS_PER_REVIEW: usize = 2048;
 
 /// How a request has got into the ledger.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ClaimOrigin {
+pub(crate) enum ClaimOrigin {
     /// A report has named its engine.
     Announced,
     /// This scheduler has chosen its engine.
@@ -51,7 +51,7 @@ pub(super) enum ClaimOrigin {
 
 /// How much speaks for a claim, weakest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, EnumCount, VariantArray)]
-pub(super) enum Standing {
+pub(crate) enum Standing {
     /// The engine's metrics do not show the request.
     Discounted,
     Announced,
@@ -69,7 +69,7 @@ impl From<ClaimOrigin> for Standing {
 
 /// What became of a new claim.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum ClaimOutcome {
+pub(crate) enum ClaimOutcome {
     Added,
     /// It was added in place of this request, which the ledger must now forget.
     Replaced(RequestId, Arc<Claimant>),
@@ -79,7 +79,7 @@ pub(super) enum ClaimOutcome {
 
 /// The claims to one model's ledger. All calls take O(log claims), except `review`.
 #[derive(Debug)]
-pub(super) struct Claims {
+pub(crate) struct Claims {
     part: usize,
     by_id: BTreeMap<RequestId, Claim>,
     /// A caller is here while it has claims, or has not saved all its reports.
@@ -135,21 +135,21 @@ impl Default for Claims {
 }
 
 impl Claims {
-    pub(super) fn set_engine_count(&mut self, engines: usize) {
+    pub(crate) fn set_engine_count(&mut self, engines: usize) {
         self.part = MAX_PART.min(BASE_PART + PART_PER_ENGINE * engines);
     }
 
     /// Returns the standing of a request; `None` if it has no claim.
-    pub(super) fn standing(&self, id: RequestId) -> Option<Standing> {
+    pub(crate) fn standing(&self, id: RequestId) -> Option<Standing> {
         Some(self.by_id.get(&id)?.standing)
     }
 
-    pub(super) fn origin(&self, id: RequestId) -> Option<ClaimOrigin> {
+    pub(crate) fn origin(&self, id: RequestId) -> Option<ClaimOrigin> {
         Some(self.by_id.get(&id)?.origin)
     }
 
     /// Adds the claim of a request that has none.
-    pub(super) fn add(
+    pub(crate) fn add(
         &mut self,
         id: RequestId,
         claimant: &Claimant,
@@ -173,12 +173,12 @@ impl Claims {
     }
 
     /// Removes a request's claim, if it has one.
-    pub(super) fn release(&mut self, id: RequestId) {
+    pub(crate) fn release(&mut self, id: RequestId) {
         self.remove(id);
     }
 
     /// Returns whether a report is within the rate limit, and counts it if so.
-    pub(super) fn allow_report(
+    pub(crate) fn allow_report(
         &mut self,
         now: Duration,
         claimant: &Claimant,
@@ -207,7 +207,7 @@ impl Claims {
 
     /// Updates the standing of the next claims, in turn. Returns the caller of each that is newly discounted.
     /// O(callers).
-    pub(super) fn review(
+    pub(crate) fn review(
         &mut self,
         now: Duration,
         is_discounted: impl Fn(RequestId) -> bool,

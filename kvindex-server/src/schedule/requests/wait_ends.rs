@@ -28,7 +28,7 @@ pub(crate) struct EndedWaits {
 
 /// The last requests that have left a model's queue.
 #[derive(Debug, Default)]
-pub(super) struct WaitEnds {
+pub(crate) struct WaitEnds {
     /// Newest first.
     recent: VecDeque<RequestId>,
     count: u64,
@@ -36,14 +36,14 @@ pub(super) struct WaitEnds {
 }
 
 impl WaitEnds {
-    pub(super) fn record(&mut self, request: RequestId) {
+    pub(crate) fn record(&mut self, request: RequestId) {
         self.recent.truncate(RECENT_ENDS - 1);
         self.recent.push_front(request);
         self.count += 1;
         self.changes.send_replace(());
     }
 
-    pub(super) fn after(&self, count: u64) -> EndedWaits {
+    pub(crate) fn after(&self, count: u64) -> EndedWaits {
         // A higher count is that of the previous scheduling node.
         let new = self.count.checked_sub(count).unwrap_or(self.count);
         EndedWaits {
@@ -52,7 +52,7 @@ impl WaitEnds {
         }
     }
 
-    pub(super) fn next_end(&self) -> watch::Receiver<()> {
+    pub(crate) fn next_end(&self) -> watch::Receiver<()> {
         self.changes.subscribe()
     }
 }

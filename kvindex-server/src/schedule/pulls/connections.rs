@@ -9,13 +9,13 @@ use kvindex_scheduler::{Connection, Scheduler};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::fleet::ModelFleet;
 use crate::node::EngineProblem;
+use crate::schedule::fleet::ModelFleet;
 
 /// A connection that the node is to open.
 #[derive(Debug)]
 pub(crate) struct ConnectionOrder {
-    pub(super) connection: Connection,
+    pub(crate) connection: Connection,
     /// The rank that gets the request.
     pub(crate) from: StreamId,
     /// The peer tier that the request names.
@@ -28,7 +28,7 @@ pub(crate) struct ConnectionOrder {
 
 impl ConnectionOrder {
     /// Returns `None` if the engines may no longer pull from each other.
-    pub(super) fn new(fleet: &ModelFleet, connection: Connection) -> Option<Self> {
+    pub(crate) fn new(fleet: &ModelFleet, connection: Connection) -> Option<Self> {
         let source = fleet.peers.source_for(connection.from, connection.to)?;
         let http_address = fleet.get(connection.to)?.address.clone();
         Some(Self {
@@ -52,20 +52,20 @@ pub(crate) enum ConnectionResult {
 
 /// The last failure of each worker that has not opened a connection since.
 #[derive(Debug, Default)]
-pub(super) struct ConnectionProblems(BTreeMap<WorkerId, EngineProblem>);
+pub(crate) struct ConnectionProblems(BTreeMap<WorkerId, EngineProblem>);
 
 impl ConnectionProblems {
     /// Records a failure. Returns true if the worker had no problem before.
-    pub(super) fn add(&mut self, worker: &WorkerId, problem: EngineProblem) -> bool {
+    pub(crate) fn add(&mut self, worker: &WorkerId, problem: EngineProblem) -> bool {
         self.0.insert(worker.clone(), problem).is_none()
     }
 
-    pub(super) fn remove(&mut self, worker: &WorkerId) {
+    pub(crate) fn remove(&mut self, worker: &WorkerId) {
         self.0.remove(worker);
     }
 
     /// Forgets the problems of workers that lack no connection: they have left, or their peers have connected to them.
-    pub(super) fn forget_solved(
+    pub(crate) fn forget_solved(
         &mut self,
         now: Duration,
         scheduler: &Scheduler,
@@ -78,7 +78,7 @@ impl ConnectionProblems {
         });
     }
 
-    pub(super) fn describe(&self) -> Vec<v1::PullProblem> {
+    pub(crate) fn describe(&self) -> Vec<v1::PullProblem> {
         let describe = |(worker, problem): (&WorkerId, &EngineProblem)| v1::PullProblem {
             worker_id: worker.to_string(),
             message: problem.message.clone(),

@@ -7,13 +7,12 @@ use futures_util::stream::FuturesUnordered;
 use kvindex_scheduler::RequestId;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::time::{Instant, sleep_until};
 
-use super::Cluster;
-use super::schedule::call_scheduler;
-use crate::schedule::{ModelKey, POLL_INTERVAL, SchedulerCall, SchedulerReply, WaitWatch};
+use super::{ModelKey, POLL_INTERVAL, SchedulerCall, SchedulerReply, Schedulers, WaitWatch};
 
 /// A model's node that has not answered for this long counts as gone. That is enough for two elections.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
@@ -139,13 +138,13 @@ impl Drop for WatchedRequest<'_> {
 }
 
 /// Watches all models that have waiting calls. Never returns.
-pub(crate) async fn run(cluster: &Cluster) {
-    let calls = &cluster.waiting_calls;
+pub(super) async fn run(schedulers: Arc<Schedulers>) {
+    let calls = &schedulers.waiting_calls;
     let mut watchers = FuturesUnordered::new();
     loop {
         let new_models = std::mem::take(&mut calls.table.lock().new_models);
         for key in new_models {
-            watchers.push(watch_model(cluster, key));
+            watchers.push(watch_model(&schedulers, key));
         }
         tokio::select! {
             () = calls.has_new_models.notified() => {}
@@ -155,8 +154,8 @@ pub(crate) async fn run(cluster: &Cluster) {
 }
 
 /// Returns when no call waits for the model. Names the requests once in each [`POLL_INTERVAL`], however many end.
-async fn watch_model(cluster: &Cluster, key: ModelKey) {
-    let calls = &cluster.waiting_calls;
+async fn watch_model(schedulers: &Schedulers, key: ModelKey) {
+    let calls = &schedulers.waiting_calls;
     let mut after = 0;
     let mut silence = Duration::ZERO;
     let mut name_at = Instant::now();
@@ -168,7 +167,7 @@ async fn watch_model(cluster: &Cluster, key: ModelKey) {
             waiting = calls.requests(&key);
         }
         let call = SchedulerCall::Watch(WaitWatch { after, waiting });
-        let (reply, _) = call_scheduler(cluster, &key, call, None).await;
+        let (reply, _) = schedulers.call(&key, call, None).await;
         if let SchedulerReply::Ended(ended) = reply {
             after = ended.count;
             silence = Duration::ZERO;

@@ -10,34 +10,34 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
+use super::ModelFleet;
 use super::candidates::{CandidateList, ListId, ResolvedSet};
-use super::fleet::ModelFleet;
 use super::kept_lists::{KeptLists, KnownList};
-use super::messages::{
-    CandidateError, CandidateSource, EngineName, ModelKey, NamedPlacement, Submission,
-};
 use super::offer::{self, ChosenSet, PreparedRequest};
 use super::other_engines::OtherEngines;
-use super::plans::reserved_plan;
 use crate::access::Claimant;
 use crate::node::Node;
+use crate::schedule::messages::{
+    CandidateError, CandidateSource, EngineName, ModelKey, NamedPlacement, Submission,
+};
+use crate::schedule::plans::reserved_plan;
 
 /// Time between two searches for unused lists and names, which are kept for minutes.
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Gives access to a model's scheduler. The caller of a method that takes one must not have locked the scheduler.
-pub(super) trait SchedulerLock {
+pub(crate) trait SchedulerLock {
     /// Calls `change` with the locked scheduler and its time.
     fn with_scheduler<T>(&self, change: impl FnOnce(&mut Scheduler, Duration) -> T) -> T;
 }
 
 /// The engines of one model: its workers' ranks, the other engines that callers have named, and callers' lists of both.
 #[derive(Debug)]
-pub(super) struct ModelEngines {
-    pub(super) node: Arc<Node>,
-    pub(super) key: ModelKey,
+pub(crate) struct ModelEngines {
+    pub(crate) node: Arc<Node>,
+    pub(crate) key: ModelKey,
     /// It has every worker that the scheduler may choose.
-    pub(super) current: Arc<ArcSwap<ModelFleet>>,
+    pub(crate) current: Arc<ArcSwap<ModelFleet>>,
     refreshing: Mutex<()>,
     others: Mutex<OtherEngines>,
     lists: Mutex<KeptLists>,
@@ -45,7 +45,7 @@ pub(super) struct ModelEngines {
 }
 
 impl ModelEngines {
-    pub(super) fn new(node: Arc<Node>, key: ModelKey) -> Self {
+    pub(crate) fn new(node: Arc<Node>, key: ModelKey) -> Self {
         Self {
             node,
             key,
@@ -58,7 +58,7 @@ impl ModelEngines {
     }
 
     /// Returns the workers' engines, after telling the scheduler about their changes.
-    pub(super) fn fleet(&self, lock: &impl SchedulerLock) -> Arc<ModelFleet> {
+    pub(crate) fn fleet(&self, lock: &impl SchedulerLock) -> Arc<ModelFleet> {
         let known = self.current.load_full();
         if known.is_current(&self.node) {
             return known;
@@ -100,7 +100,7 @@ impl ModelEngines {
     }
 
     /// Reads the fleet if that is due, so that calls rarely have to. Forgets unused lists and names.
-    pub(super) fn tick(&self, lock: &impl SchedulerLock) {
+    pub(crate) fn tick(&self, lock: &impl SchedulerLock) {
         self.fleet(lock);
         if self.swept_at.lock().elapsed() < SWEEP_INTERVAL {
             return;
@@ -111,7 +111,7 @@ impl ModelEngines {
     }
 
     /// Returns the engine with a worker's id or address, or with a name that a call has listed as a candidate.
-    pub(super) fn engine_named(&self, name: &EngineName) -> Option<EngineId> {
+    pub(crate) fn engine_named(&self, name: &EngineName) -> Option<EngineId> {
         let fleet = self.current.load();
         let worker = fleet.named(&name.name, Some(name.dp_rank)).next();
         match worker {
@@ -121,7 +121,7 @@ impl ModelEngines {
     }
 
     /// Returns where a report says that a request is; `None` if the engine for its prompt is unknown.
-    pub(super) fn resolve(&self, named: &NamedPlacement) -> Option<Placement> {
+    pub(crate) fn resolve(&self, named: &NamedPlacement) -> Option<Placement> {
         let engine_of = |step: &v1::ReservedStep| {
             self.engine_named(&EngineName {
                 name: step.worker_id.clone(),
@@ -145,7 +145,7 @@ impl ModelEngines {
     }
 
     /// Finds a request's candidates and their matches.
-    pub(super) fn prepare(
+    pub(crate) fn prepare(
         &self,
         lock: &impl SchedulerLock,
         submission: Submission,
@@ -156,7 +156,7 @@ impl ModelEngines {
     }
 
     /// Keeps the list of a call that goes to another node, because this node may have to stand in for that one.
-    pub(super) fn keep_names(&self, lock: &impl SchedulerLock, submission: &Submission) {
+    pub(crate) fn keep_names(&self, lock: &impl SchedulerLock, submission: &Submission) {
         let CandidateSource::ToKeep(id, names) = &submission.candidates else {
             return;
         };

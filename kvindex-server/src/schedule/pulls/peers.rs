@@ -22,8 +22,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-use super::roster::FleetEngine;
 use crate::node::{Node, PageKey, PageReading, StreamCondition, TrustState};
+use crate::schedule::fleet::roster::FleetEngine;
 
 /// An engine is stalled if it has had requests for this long without finishing a step. A step of 16,384 tokens, vLLM's
 /// largest default, usually takes less. A mistake costs little: one prefix is computed instead of pulled.
@@ -31,9 +31,9 @@ const STALL_TIME: Duration = Duration::from_secs(5);
 
 /// The peer tier of one rank, as its worker's definition has it.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct DefinedPeer {
-    pub(super) key: PullKey,
-    pub(super) address: PeerAddress,
+pub(crate) struct DefinedPeer {
+    pub(crate) key: PullKey,
+    pub(crate) address: PeerAddress,
     host_tokens: Option<u64>,
     /// The page of metrics that shows the rank.
     page: PageKey,
@@ -41,7 +41,7 @@ pub(super) struct DefinedPeer {
 
 impl DefinedPeer {
     /// Returns `None` if the worker must not pull.
-    pub(super) fn of(worker: &WorkerDefinition, rank: DpRank) -> Option<Self> {
+    pub(crate) fn of(worker: &WorkerDefinition, rank: DpRank) -> Option<Self> {
         let key = worker.pull_key().ok()?;
         let own_address = worker.rank_address(rank);
         let page_address = own_address.or_else(|| worker.spec.address.clone())?;
@@ -87,15 +87,15 @@ impl LastStep {
 
 /// The peers of a model at one time. It is empty, and costs nothing, in a fleet without peer tiers.
 #[derive(Debug, Default)]
-pub(super) struct FleetPeers {
+pub(crate) struct FleetPeers {
     peers: BTreeMap<EngineId, Arc<DefinedPeer>>,
-    pub(super) sources: EngineSet,
+    pub(crate) sources: EngineSet,
     last_steps: BTreeMap<EngineId, LastStep>,
 }
 
 impl FleetPeers {
     /// Returns the peers as they are now. `streams` has the condition of each engine. O(engines × log engines).
-    pub(super) fn read_next(
+    pub(crate) fn read_next(
         &self,
         node: &Node,
         engines: &[FleetEngine],
@@ -128,12 +128,12 @@ impl FleetPeers {
         next
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.peers.is_empty()
     }
 
     /// Returns the peer tier that `puller` would read; `None` unless it may pull from `source`.
-    pub(super) fn source_for(&self, puller: EngineId, source: EngineId) -> Option<&DefinedPeer> {
+    pub(crate) fn source_for(&self, puller: EngineId, source: EngineId) -> Option<&DefinedPeer> {
         let of_puller = self.peers.get(&puller)?;
         let of_source = self.peers.get(&source)?;
         let is_allowed = of_puller.key == of_source.key && self.sources.contains(source);
@@ -141,12 +141,12 @@ impl FleetPeers {
     }
 
     /// Returns true if a scheduler that knows `before` has something to learn.
-    pub(super) fn differs_from(&self, before: &Self) -> bool {
+    pub(crate) fn differs_from(&self, before: &Self) -> bool {
         self.peers != before.peers || !self.sources.iter().eq(before.sources.iter())
     }
 
     /// Tells a scheduler that knows `before` what has changed.
-    pub(super) fn update(&self, before: &Self, scheduler: &mut Scheduler, now: Duration) {
+    pub(crate) fn update(&self, before: &Self, scheduler: &mut Scheduler, now: Duration) {
         for (engine, earlier) in &before.peers {
             let current = self.peers.get(engine);
             if !current.is_some_and(|peer| peer.keeps_connections_of(earlier)) {

@@ -5,31 +5,31 @@ use kvindex_scheduler::{Candidates, EngineSet, Hint, HostPrefixes, Offer, Prefix
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::ModelFleet;
 use super::candidates::{ListId, ResolvedSet};
 use super::engines::ModelEngines;
-use super::fleet::ModelFleet;
 use super::matches::{PromptMatches, host_prefixes};
-use super::messages::{PromptBlocks, RequestTerms, Submission, SubmittedPrompt};
-use super::response::ResponseDraft;
 use crate::access::Claimant;
+use crate::schedule::messages::{PromptBlocks, RequestTerms, Submission, SubmittedPrompt};
+use crate::schedule::requests::response::ResponseDraft;
 
 /// The engines that a call allows.
 #[derive(Debug)]
-pub(super) struct ChosenSet {
-    pub(super) set: Arc<ResolvedSet>,
-    pub(super) excluded: EngineSet,
+pub(crate) struct ChosenSet {
+    pub(crate) set: Arc<ResolvedSet>,
+    pub(crate) excluded: EngineSet,
     /// The id to tell the caller.
-    pub(super) kept_as: Option<ListId>,
+    pub(crate) kept_as: Option<ListId>,
 }
 
 /// A request that is ready for [`Scheduler::submit`](kvindex_scheduler::Scheduler::submit).
 #[derive(Debug)]
-pub(super) struct PreparedRequest {
-    pub(super) request: Request,
-    pub(super) offer: Offer,
-    pub(super) blocks: PromptBlocks,
-    pub(super) draft: ResponseDraft,
-    pub(super) claimant: Claimant,
+pub(crate) struct PreparedRequest {
+    pub(crate) request: Request,
+    pub(crate) offer: Offer,
+    pub(crate) blocks: PromptBlocks,
+    pub(crate) draft: ResponseDraft,
+    pub(crate) claimant: Claimant,
 }
 
 /// What the index has answered for a prompt.
@@ -42,7 +42,7 @@ struct PromptAnswer {
     blocks: PromptBlocks,
 }
 
-pub(super) fn prepare(
+pub(crate) fn prepare(
     engines: &ModelEngines,
     fleet: &ModelFleet,
     mut chosen: ChosenSet,

@@ -10,9 +10,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::candidates::ResolvedSet;
-use super::messages::ModelKey;
-use super::peers::DefinedPeer;
 use crate::node::{Node, RegisteredWorker};
+use crate::schedule::messages::ModelKey;
+use crate::schedule::pulls::peers::DefinedPeer;
 
 /// One data-parallel rank of a worker.
 #[derive(Debug, PartialEq, Eq)]
@@ -23,16 +23,16 @@ pub(crate) struct FleetEngine {
     /// Whether the worker is drained, or its pod is not ready.
     pub(crate) is_withdrawn: bool,
     /// `None` if the worker's definition has none.
-    pub(super) role: Option<Role>,
-    pub(super) group: Option<Arc<str>>,
-    pub(super) registration: Registration,
+    pub(crate) role: Option<Role>,
+    pub(crate) group: Option<Arc<str>>,
+    pub(crate) registration: Registration,
     /// `None` if the definition allows no pulls.
-    pub(super) peer: Option<Arc<DefinedPeer>>,
+    pub(crate) peer: Option<Arc<DefinedPeer>>,
 }
 
 impl FleetEngine {
     /// Returns the engine as a candidate. `role` and `group` apply only where its definition has none.
-    pub(super) fn candidate(&self, role: Option<Role>, group: Option<&Arc<str>>) -> Candidate {
+    pub(crate) fn candidate(&self, role: Option<Role>, group: Option<&Arc<str>>) -> Candidate {
         Candidate::new(self.id)
             .with_role(self.role.or(role).unwrap_or_default())
             .with_group(self.group.as_ref().or(group).cloned())
@@ -41,15 +41,15 @@ impl FleetEngine {
 
 /// The engines of a model. It stays the same until a worker or a stream of the node changes.
 #[derive(Debug, Default)]
-pub(super) struct Roster {
+pub(crate) struct Roster {
     /// By worker id and rank.
-    pub(super) engines: Vec<FleetEngine>,
+    pub(crate) engines: Vec<FleetEngine>,
     /// Changes whenever `engines` does.
-    pub(super) edition: u64,
+    pub(crate) edition: u64,
     /// All of them as candidates.
-    pub(super) all: Arc<ResolvedSet>,
+    pub(crate) all: Arc<ResolvedSet>,
     /// SGLang's decode engines cannot compute a prompt.
-    pub(super) always_splits: bool,
+    pub(crate) always_splits: bool,
     /// Positions in `engines`, by engine.
     positions: Vec<Option<usize>>,
     by_stream: HashMap<StreamId, EngineId>,
@@ -71,7 +71,7 @@ struct StreamTable {
 impl Roster {
     /// Returns the model's current engines. Those of `self` keep their numbers, and `add_engine` numbers the others.
     /// O(workers of the node).
-    pub(super) fn read_next(
+    pub(crate) fn read_next(
         &self,
         node: &Node,
         key: &ModelKey,
@@ -141,7 +141,7 @@ impl Roster {
     }
 
     /// O(shards).
-    pub(super) fn is_current(&self, node: &Node) -> bool {
+    pub(crate) fn is_current(&self, node: &Node) -> bool {
         if self.registry_version != Some(node.registry_version()) {
             return false;
         }
@@ -151,29 +151,29 @@ impl Roster {
     }
 
     /// Returns the memory of a set of these engines: a bit for each number, in a buffer that doubles as it grows.
-    pub(super) fn set_bytes(&self) -> usize {
+    pub(crate) fn set_bytes(&self) -> usize {
         2 * self.positions.len().div_ceil(8).max(size_of::<u64>())
     }
 
-    pub(super) fn position(&self, engine: EngineId) -> Option<usize> {
+    pub(crate) fn position(&self, engine: EngineId) -> Option<usize> {
         *self.positions.get(engine.index())?
     }
 
-    pub(super) fn get(&self, engine: EngineId) -> Option<&FleetEngine> {
+    pub(crate) fn get(&self, engine: EngineId) -> Option<&FleetEngine> {
         Some(&self.engines[self.position(engine)?])
     }
 
-    pub(super) fn engine_of(&self, stream: &StreamId) -> Option<EngineId> {
+    pub(crate) fn engine_of(&self, stream: &StreamId) -> Option<EngineId> {
         self.by_stream.get(stream).copied()
     }
 
     /// Returns all ranks of the worker with this id, or behind this address.
-    pub(super) fn all_ranks(&self, name: &str) -> Option<&Arc<[EngineId]>> {
+    pub(crate) fn all_ranks(&self, name: &str) -> Option<&Arc<[EngineId]>> {
         self.by_name.get(name)
     }
 
     /// Returns one or all ranks of the worker with this id, or behind this address.
-    pub(super) fn named(
+    pub(crate) fn named(
         &self,
         name: &str,
         dp_rank: Option<u32>,
@@ -184,7 +184,7 @@ impl Roster {
     }
 
     /// Returns the engine of each stream number of a shard. O(shards), unless a stream has just come or gone.
-    pub(super) fn engines_by_number(
+    pub(crate) fn engines_by_number(
         &self,
         numbering: &StreamNumbering,
     ) -> Cow<'_, [Option<EngineId>]> {

@@ -8,17 +8,17 @@ use kvindex_scheduler::{
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::TICK;
 use super::claim_faults::ClaimFault;
-use super::messages::{
-    NamedPlacement, POLL_INTERVAL, PromptBlocks, Report, RequestState, SchedulerReply,
-};
-use super::offer::PreparedRequest;
 use super::progress::{HashBudget, HashUse};
-use super::reservations::{MAX_CALLER_SILENCE, Reservations, Submitter};
 use super::response::ResponseDraft;
 use super::wait_lists::{ClientKey, DecisionPoll};
+use super::{MAX_CALLER_SILENCE, OpenRequests, Submitter};
 use crate::access::Claimant;
+use crate::schedule::TICK;
+use crate::schedule::fleet::offer::PreparedRequest;
+use crate::schedule::messages::{
+    NamedPlacement, POLL_INTERVAL, PromptBlocks, Report, RequestState, SchedulerReply,
+};
 
 const LEASE: Duration = Duration::from_secs(3);
 /// A prefill of this length does not expire during a test.
@@ -26,7 +26,7 @@ const TOKENS: u32 = 4_000_000;
 
 /// A scheduler with one engine, and its clock.
 struct Rig {
-    all: Reservations,
+    all: OpenRequests,
     engine: EngineId,
     now: Duration,
 }
@@ -49,7 +49,7 @@ impl Rig {
     }
 
     fn sharing(budget: HashBudget) -> Self {
-        let mut all = Reservations::new(budget);
+        let mut all = OpenRequests::new(budget);
         let engine = all.scheduler.add_engine(Duration::ZERO);
         Self {
             all,

@@ -5,13 +5,13 @@ use kvindex_core::internal::{TierLengths, grouped_lengths};
 use kvindex_core::query::Lengths;
 use kvindex_scheduler::{Cached, EngineId, EngineSet, HostPrefixes, Matches, Role};
 
+use super::ModelFleet;
 use super::candidates::ResolvedSet;
-use super::fleet::ModelFleet;
 use crate::pool::PoolReach;
 
 /// What the index and the pool show of a prompt.
 #[derive(Debug)]
-pub(super) struct PromptMatches {
+pub(crate) struct PromptMatches {
     /// The engines that have a match in the index.
     groups: Vec<(TierLengths, EngineSet)>,
     /// The engines whose match may be too long. Half of it counts.
@@ -24,7 +24,7 @@ pub(super) struct PromptMatches {
 }
 
 impl PromptMatches {
-    pub(super) fn new(
+    pub(crate) fn new(
         fleet: &ModelFleet,
         set: &ResolvedSet,
         lengths: &Lengths,
@@ -45,20 +45,20 @@ impl PromptMatches {
     }
 
     /// Returns the tokens of the longest match in the index.
-    pub(super) fn longest(&self) -> u32 {
+    pub(crate) fn longest(&self) -> u32 {
         let lengths = self.groups.iter().map(|(lengths, _)| lengths.all);
         lengths.max().unwrap_or(0)
     }
 
     /// Returns true if the index shows a match for one of these engines.
-    pub(super) fn has_any(&self, engines: &EngineSet) -> bool {
+    pub(crate) fn has_any(&self, engines: &EngineSet) -> bool {
         self.groups
             .iter()
             .any(|(_, members)| members.intersects(engines))
     }
 
     /// Returns what the index shows for an engine. O(groups).
-    pub(super) fn in_index(&self, engine: EngineId) -> TierLengths {
+    pub(crate) fn in_index(&self, engine: EngineId) -> TierLengths {
         let group = self
             .groups
             .iter()
@@ -67,7 +67,7 @@ impl PromptMatches {
     }
 
     /// Returns the match that counts for an engine. O(groups).
-    pub(super) fn cached(&self, engine: EngineId) -> Cached {
+    pub(crate) fn cached(&self, engine: EngineId) -> Cached {
         self.counted(self.in_index(engine), engine)
     }
 
@@ -90,7 +90,7 @@ impl PromptMatches {
     }
 
     /// Returns the matches that count, for the scheduler.
-    pub(super) fn for_scheduler(&self) -> Matches {
+    pub(crate) fn for_scheduler(&self) -> Matches {
         let mut matches = Matches::default();
         let mut only_in_pool = self.pool_users.clone();
         for (lengths, members) in &self.groups {
@@ -115,13 +115,13 @@ impl PromptMatches {
         }
     }
 
-    pub(super) fn heap_bytes(&self) -> usize {
+    pub(crate) fn heap_bytes(&self) -> usize {
         size_of_val(&self.groups[..]) + (self.groups.len() + 2) * self.set_bytes
     }
 }
 
 /// Returns the prefixes that the fleet's sources offer. `lengths` must count only the host tier.
-pub(super) fn host_prefixes(fleet: &ModelFleet, lengths: &Lengths) -> HostPrefixes {
+pub(crate) fn host_prefixes(fleet: &ModelFleet, lengths: &Lengths) -> HostPrefixes {
     let mut prefixes = HostPrefixes::default();
     for (lengths, engines) in group_engines(fleet, lengths) {
         let sources = engines.intersection(&fleet.peers.sources);

@@ -11,7 +11,7 @@ const MAX_GAP: Duration = Duration::from_millis(250);
 /// A time limit for each key, on a clock that stops while the node is paused: callers cannot reach a paused node, so
 /// their silence says nothing about them. Each call takes O(log keys).
 #[derive(Debug)]
-pub(super) struct Expiries<K> {
+pub(crate) struct Expiries<K> {
     by_key: HashMap<K, Duration>,
     in_order: BTreeSet<(Duration, K)>,
     last_seen: Duration,
@@ -31,7 +31,7 @@ impl<K> Default for Expiries<K> {
 
 impl<K: Copy + Ord + Hash> Expiries<K> {
     /// Lets a key expire after `lifetime`, in place of its previous limit.
-    pub(super) fn renew(&mut self, now: Duration, key: K, lifetime: Duration) {
+    pub(crate) fn renew(&mut self, now: Duration, key: K, lifetime: Duration) {
         let at = self.running_time(now) + lifetime;
         if let Some(before) = self.by_key.insert(key, at) {
             self.in_order.remove(&(before, key));
@@ -39,14 +39,14 @@ impl<K: Copy + Ord + Hash> Expiries<K> {
         self.in_order.insert((at, key));
     }
 
-    pub(super) fn remove(&mut self, key: K) {
+    pub(crate) fn remove(&mut self, key: K) {
         if let Some(at) = self.by_key.remove(&key) {
             self.in_order.remove(&(at, key));
         }
     }
 
     /// Removes and returns a key whose time is over.
-    pub(super) fn pop_expired(&mut self, now: Duration) -> Option<K> {
+    pub(crate) fn pop_expired(&mut self, now: Duration) -> Option<K> {
         let running_time = self.running_time(now);
         let (at, key) = *self.in_order.first()?;
         if at > running_time {

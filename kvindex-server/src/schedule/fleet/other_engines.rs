@@ -5,8 +5,8 @@ use kvindex_scheduler::{EngineId, Scheduler};
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::messages::{CandidateError, EngineName};
 use crate::access::Claimant;
+use crate::schedule::messages::{CandidateError, EngineName};
 
 /// Limit for one model. A caller may add a name while it has fewer than are free, so it gets half at most.
 const MAX_OTHER_ENGINES: usize = 8192;
@@ -15,13 +15,13 @@ const UNUSED_TIME: Duration = Duration::from_secs(300);
 
 /// A name with its number. While a clone of its `Arc` exists, no other name gets the number.
 #[derive(Debug)]
-pub(super) struct OtherEngine {
-    pub(super) id: EngineId,
-    pub(super) name: EngineName,
+pub(crate) struct OtherEngine {
+    pub(crate) id: EngineId,
+    pub(crate) name: EngineName,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct OtherEngines {
+pub(crate) struct OtherEngines {
     by_name: HashMap<EngineName, OtherEntry>,
 }
 
@@ -40,7 +40,7 @@ impl OtherEntry {
 }
 
 impl OtherEngines {
-    pub(super) fn get(&self, name: &EngineName) -> Option<EngineId> {
+    pub(crate) fn get(&self, name: &EngineName) -> Option<EngineId> {
         Some(self.by_name.get(name)?.engine.id)
     }
 
@@ -48,7 +48,7 @@ impl OtherEngines {
     ///
     /// Beyond its share, a caller's new names take over the numbers of its unused ones. Fresh numbers would make the
     /// scheduler's tables grow with the rate at which the caller invents names.
-    pub(super) fn number(
+    pub(crate) fn number(
         &mut self,
         scheduler: &mut Scheduler,
         now: Duration,
@@ -112,7 +112,7 @@ impl OtherEngines {
     }
 
     /// O(names).
-    pub(super) fn forget_unused(&mut self, scheduler: &mut Scheduler, now: Duration) {
+    pub(crate) fn forget_unused(&mut self, scheduler: &mut Scheduler, now: Duration) {
         self.by_name.retain(|_, entry| {
             if entry.is_in_use(scheduler) {
                 entry.used_at = now;

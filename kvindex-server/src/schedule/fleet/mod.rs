@@ -1,5 +1,15 @@
 //! The engines of one model and their condition, prepared so that a call needs only operations on sets of bits.
 
+pub(super) mod candidates;
+pub(super) mod engines;
+#[cfg(test)]
+mod engines_test;
+mod kept_lists;
+pub(super) mod matches;
+pub(super) mod offer;
+pub(super) mod other_engines;
+pub(super) mod roster;
+
 use hashbrown::HashMap;
 use kvindex_core::StreamId;
 use kvindex_scheduler::{EngineId, EngineSet, Role, Scheduler};
@@ -7,12 +17,12 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-use super::messages::ModelKey;
-use super::peers::FleetPeers;
-use super::plausible::LengthLimit;
-pub(crate) use super::roster::FleetEngine;
-use super::roster::Roster;
 use crate::node::{EngineReport, Node, StreamCondition, TrustCounts, TrustState};
+use crate::schedule::messages::ModelKey;
+use crate::schedule::pulls::peers::FleetPeers;
+use crate::schedule::requests::plausible::LengthLimit;
+pub(crate) use roster::FleetEngine;
+use roster::Roster;
 
 /// Reading the condition of this many engines costs a small part of one call, so each call does it.
 const ALWAYS_READ_ENGINES: usize = 16;
@@ -25,23 +35,23 @@ const DEFAULT_BLOCK_SIZE: u32 = 16;
 /// The engines of a model at one time.
 #[derive(Debug, Default)]
 pub(crate) struct ModelFleet {
-    pub(super) roster: Arc<Roster>,
+    pub(crate) roster: Arc<Roster>,
     /// In the order of the roster.
     streams: Vec<StreamCondition>,
     reports: Vec<Option<Arc<EngineReport>>>,
     adapters: Arc<LoadedAdapters>,
     /// The engines that are drained, or whose pod is not ready.
-    pub(super) withdrawn: EngineSet,
+    pub(crate) withdrawn: EngineSet,
     /// The engines that a caller gets only by naming them.
-    pub(super) unusable: EngineSet,
+    pub(crate) unusable: EngineSet,
     /// The engines that have sent events. The caches of all others are unseen.
-    pub(super) indexed: EngineSet,
-    pub(super) suspect: EngineSet,
-    pub(super) peers: FleetPeers,
-    pub(super) trust_counts: TrustCounts,
+    pub(crate) indexed: EngineSet,
+    pub(crate) suspect: EngineSet,
+    pub(crate) peers: FleetPeers,
+    pub(crate) trust_counts: TrustCounts,
     /// Tokens per block, for a prompt that the index has no blocks for yet.
     pub(crate) block_size: u32,
-    pub(super) length_limit: LengthLimit,
+    pub(crate) length_limit: LengthLimit,
     /// `None` before the first reading.
     read_at: Option<Instant>,
 }
@@ -56,14 +66,14 @@ struct LoadedAdapters {
 
 /// What a scheduler must learn about an engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum EngineChange {
+pub(crate) enum EngineChange {
     Removed(EngineId),
     Restarted(EngineId),
     CacheTokens(EngineId, Option<u64>),
 }
 
 impl EngineChange {
-    pub(super) fn apply(self, scheduler: &mut Scheduler, now: Duration) {
+    pub(crate) fn apply(self, scheduler: &mut Scheduler, now: Duration) {
         match self {
             Self::Removed(engine) => scheduler.remove_engine(now, engine),
             Self::Restarted(engine) => scheduler.record_restart(now, engine),
@@ -93,12 +103,12 @@ impl ModelFleet {
         self.roster.named(name, dp_rank)
     }
 
-    pub(super) fn condition(&self, engine: EngineId) -> Option<StreamCondition> {
+    pub(crate) fn condition(&self, engine: EngineId) -> Option<StreamCondition> {
         Some(self.streams[self.roster.position(engine)?])
     }
 
     /// Returns the engines that have listed their adapters, and not this one.
-    pub(super) fn lacking_adapter(&self, name: &str) -> EngineSet {
+    pub(crate) fn lacking_adapter(&self, name: &str) -> EngineSet {
         let mut lacking = self.adapters.listing.clone();
         for engine in self.adapters.by_name.get(name).into_iter().flatten() {
             lacking.remove(*engine);
@@ -110,14 +120,14 @@ impl ModelFleet {
 /// Reading.
 impl ModelFleet {
     /// A change of a worker counts at once. A change of a stream's or an engine's condition may take up to [`MAX_AGE`].
-    pub(super) fn is_current(&self, node: &Node) -> bool {
+    pub(crate) fn is_current(&self, node: &Node) -> bool {
         let engines = self.engines().len().saturating_sub(ALWAYS_READ_ENGINES);
         let max_age = MAX_AGE.min(AGE_PER_ENGINE * engines as u32);
         self.read_at.is_some_and(|at| at.elapsed() < max_age) && self.roster.is_current(node)
     }
 
     /// Returns the fleet as it is now. `add_engine` numbers the new engines. O(engines).
-    pub(super) fn read_next(
+    pub(crate) fn read_next(
         &self,
         node: &Node,
         key: &ModelKey,
@@ -233,7 +243,7 @@ impl ModelFleet {
     }
 
     /// Returns what a scheduler that knows the fleet `before` has yet to learn.
-    pub(super) fn changes_since(&self, before: &Self) -> Vec<EngineChange> {
+    pub(crate) fn changes_since(&self, before: &Self) -> Vec<EngineChange> {
         let gone = before
             .engines()
             .iter()

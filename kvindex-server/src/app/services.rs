@@ -1,0 +1,105 @@
+//! The parts of a node that answer calls. They need no socket, so the simulation runs them as they are.
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use kvindex_net::{RequestHandler, ServerTrust, Tasks};
+use std::sync::Arc;
+
+use super::StartError;
+use crate::access::{Access, AccessMetrics};
+use crate::api::{Api, Routes};
+use crate::cluster::{Cluster, PeerHandler};
+use crate::compat;
+use crate::config::Config;
+use crate::engines::Engines;
+use crate::node::Node;
+use crate::schedule::{ModelKey, SchedulerState, Schedulers};
+
+/// A node's API and its schedulers.
+#[derive(Debug)]
+pub struct Services {
+    cluster: Arc<Cluster>,
+    pub(super) access: Arc<Access>,
+    pub(super) engines: Arc<Engines>,
+    pub(super) schedulers: Arc<Schedulers>,
+    pub(super) api: Arc<Api>,
+}
+
+impl Services {
+    /// Creates the services. The probes of pools are started in `tasks`.
+    ///
+    /// # Errors
+    /// Returns an error if the access file or the engines' key file cannot be used.
+    pub fn new(
+        config: &Config,
+        node: &Arc<Node>,
+        cluster: &Arc<Cluster>,
+        engine_trust: ServerTrust,
+        tasks: &mut Tasks,
+    ) -> Result<Self, StartError> {
+        let counters = AccessMetrics::default();
+        node.metrics()
+            .register_module(|registry| counters.register(registry));
+        let access = Arc::new(Access::open(config, counters)?);
+        node.stream_budget()
+            .set_tenant_limits(Arc::clone(&access) as _);
+        let engines = Arc::new(Engines::open_with_trust(config, engine_trust)?);
+        let schedulers = Arc::new(Schedulers::new(Arc::clone(node), Arc::clone(cluster)));
+        let api = Arc::new(Api::new(
+            config,
+            Arc::clone(node),
+            Arc::clone(cluster),
+            Arc::clone(&schedulers),
+            Arc::clone(&access),
+            Arc::clone(&engines),
+            compat::calls(&config.dialects),
+            tasks,
+        ));
+        Ok(Self {
+            cluster: Arc::clone(cluster),
+            access,
+            engines,
+            schedulers,
+            api,
+        })
+    }
+
+    /// Returns the tasks of the schedulers, with their names. The caller must run them. None of them returns.
+    #[must_use]
+    pub fn scheduling_tasks(&self) -> Vec<(&'static str, BoxFuture<'static, ()>)> {
+        self.schedulers.tasks()
+    }
+
+    /// Returns a handler for the calls of clients. Each request needs a [`kvindex_net::ConnectionInfo`] as an extension.
+    #[must_use]
+    pub fn request_handler(&self) -> Arc<dyn RequestHandler> {
+        Arc::new(Routes::public(&self.api, compat::router(&self.api)))
+    }
+
+    /// Returns what this node's scheduler of a model holds; `None` if the model has had no call here.
+    #[must_use]
+    pub fn scheduler_state(&self, tenant: &str, model: &str) -> Option<SchedulerState> {
+        Some(self.schedulers.existing(&model_key(tenant, model))?.state())
+    }
+
+    /// Returns true if this node is known to schedule a model.
+    #[must_use]
+    pub fn schedules(&self, tenant: &str, model: &str) -> bool {
+        self.schedulers
+            .is_scheduling_node(&model_key(tenant, model))
+    }
+}
+
+fn model_key(tenant: &str, model: &str) -> ModelKey {
+    ModelKey {
+        tenant: tenant.to_owned(),
+        model: model.to_owned(),
+    }
+}
+
+/// Answers the messages of other nodes.
+impl PeerHandler for Services {
+    fn handle(&self, request: Bytes) -> BoxFuture<'_, Bytes> {
+        Box::pin(self.cluster.handle(request, &*self.schedulers))
+    }
+}
