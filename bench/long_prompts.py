@@ -34,7 +34,7 @@ def measure(caller, model, length):
     prompt = kvindex.prompt_of_tokens(MODEL, tokens)
 
     def schedule():
-        options = {"streamed": True, "queue_timeout_ms": 0, "skip_hits": True}
+        options = {"streamed": True, "queue_timeout_ms": 0}
         with node.client.schedule(prompt, **options) as reservation:
             assert reservation, reservation
             engine = reservation.engine

@@ -83,14 +83,13 @@ class Caller:
         assert answer, answer
         return answer
 
-    def schedule(self, *, skip_hits):
+    def schedule(self):
         with self.node.client.schedule(
             prompt(),
             self._selection,
             conversation=str(next(numbers)),
             streamed=True,
             queue_timeout_ms=0,
-            skip_hits=skip_hits,
         ) as reservation:
             assert reservation, reservation
             engine = reservation.engine
@@ -100,7 +99,7 @@ class Caller:
 
     def send(self, call):
         if call == Call.SCHEDULE:
-            self.schedule(skip_hits=True)
+            self.schedule()
         else:
             self._query(call)
 
@@ -149,7 +148,7 @@ def start(fleet, programs):
     for caller in callers.values():
         caller.check_queries()
         # The first call sends the engines' names.
-        caller.schedule(skip_hits=True)
+        caller.schedule()
     return callers
 
 
@@ -231,7 +230,7 @@ def submit(node, engines, **fields):
         "candidates": [{"names": engines}],
         "streamed": True,
         "lease_ms": 600_000,
-        "wait_ms": 0,
+        "client_id": WAITING_CLIENT,
     }
     return node.call("/v1/schedule", request | fields)
 
@@ -276,7 +275,7 @@ def under_steady_load(programs, size):
             [caller] = callers.values()
             with queue_of(caller.node, waiting):
                 assert waiting_requests(caller.node) == waiting
-                send = partial(caller.schedule, skip_hits=False)
+                send = caller.schedule
                 samples = [
                     caller.sample(send, size.steady_s) for _ in range(size.rounds)
                 ]

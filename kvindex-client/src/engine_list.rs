@@ -170,7 +170,6 @@ pub(crate) async fn send_schedule(
             return Ok(response);
         }
         request = make_request();
-        request.get_mut().skip_hits = true;
     }
     engines.write_to(request.get_mut(), None);
     let response = service.schedule(request).await?;

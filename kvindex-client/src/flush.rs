@@ -1,6 +1,6 @@
 //! Tracks the reports that the client sends in the background, so that a caller can wait for them.
 //!
-//! Each route report, and each round of progress reports, holds a numbered [`Delivery`] until its calls have ended. A
+//! Each round of reports holds a numbered [`Delivery`] until its calls have ended. A
 //! flush notes the next number and waits for all smaller ones, so later reports cannot prolong it.
 
 use std::collections::BTreeSet;
@@ -17,17 +17,16 @@ pub enum FlushError {
     /// No node accepted a report. After a timeout, the report may have arrived nevertheless.
     #[error("reports were lost: {0}")]
     NotAccepted(CallError),
-    /// A report was made outside of a tokio runtime, or the task that sends it has stopped.
-    #[error("reports were lost: no task was running to send them")]
+    /// The task that sends reports has stopped, or too many reports waited for a slow node.
+    #[error("reports were lost: they were not sent")]
     NotSent,
 }
 
 impl Client {
     /// Waits until each report made before this call has been accepted by a node or is lost.
     ///
-    /// The reports are those of [`served`](Self::served), [`report_route`](Self::report_route),
-    /// [`announce`](Self::announce), each [`Reservation`](crate::Reservation) and each
-    /// [`RequestReporter`](crate::RequestReporter), from this client and its clones.
+    /// The reports are those of [`served`](Self::served), [`report`](Self::report), [`announce`](Self::announce) and each
+    /// [`Reservation`](crate::Reservation), from this client and its clones.
     /// They are sent in the background, so a process that exits at once loses them. Call this when a router shuts
     /// down, after its last reservation is dropped:
     ///
@@ -41,9 +40,7 @@ impl Client {
     /// ```
     ///
     /// The wait always ends, because it adds no retries and ignores reports that are made after its first poll. If no
-    /// node answers, it takes up to the [admin timeout](crate::ClientConfig::admin_timeout) for route reports, twice
-    /// that for those of a reporter, and about four times the
-    /// [progress timeout](crate::ClientConfig::progress_timeout) for the others.
+    /// node answers, it takes about four times the [progress timeout](crate::ClientConfig::progress_timeout).
     ///
     /// In a cluster, the node that accepts a report may have to pass it on to another one. A failure of that second
     /// step is not detected.
@@ -56,11 +53,11 @@ impl Client {
     /// # Cancel safety
     /// Dropping the future changes nothing: the reports are still sent, and the next flush returns their loss.
     pub async fn flush(&self) -> Result<(), FlushError> {
-        self.balancer().finished_requests.hurry();
+        self.balancer().reports.hurry();
         tokio::select! {
             biased;
             flushed = self.balancer().deliveries.flush() => flushed,
-            // Without its task, a round of progress reports would never end.
+            // Without its task, a round of reports would never end.
             _ = self.failed_task() => Err(FlushError::NotSent),
         }
     }

@@ -3,16 +3,15 @@
 use kvindex_proto::v1;
 use std::sync::atomic::Ordering;
 
-use crate::balancer::Health;
 use crate::calls::{Retry, query_client};
-use crate::error::{self, CallError};
+use crate::error::CallError;
 use crate::routing::Client;
 
 impl Client {
     /// Reports that a worker has served a request. `worker` is its match for that request, and `cached_tokens` the
     /// response's `usage.prompt_tokens_details.cached_tokens`. Call it when the response ends.
     ///
-    /// Returns at once. Only sampled queries are reported, by a task on the current tokio runtime, and only those sent
+    /// Returns at once. Only sampled queries are reported, in the background, and only those sent
     /// after the first call of this function. A request of [`Client::schedule`] needs no such report.
     ///
     /// ```no_run
@@ -35,47 +34,21 @@ impl Client {
         else {
             return;
         };
-        self.report_route(v1::ReportRouteRequest {
-            sample_id,
-            worker_id: worker.worker_id.clone(),
-            dp_rank,
-            served: true,
+        let step = v1::ReservedStep::new(v1::StepKind::Serve, &worker.worker_id, dp_rank);
+        self.report(v1::RequestReport {
+            request: Some(v1::RoutedRequest {
+                sample_id,
+                plan: vec![step],
+                ..v1::RoutedRequest::default()
+            }),
+            state: v1::RequestState::Ended.into(),
             cached_tokens,
-            ..v1::ReportRouteRequest::default()
+            ..v1::RequestReport::default()
         });
     }
 
     pub(crate) fn will_report(&self) -> bool {
         self.balancer().has_routes.load(Ordering::Relaxed)
-    }
-
-    /// Like [`Client::served`], with all fields of a report. Use it for a request that had no query, or whose query had
-    /// only the prompt's beginning.
-    pub fn report_route(&self, request: v1::ReportRouteRequest) {
-        let balancer = self.balancer();
-        let delivery = balancer.deliveries.begin();
-        let Ok(runtime) = tokio::runtime::Handle::try_current() else {
-            return;
-        };
-        let Some(endpoint) = balancer.pick(Health::Behind, &[]) else {
-            delivery.finish(Err(balancer.no_usable_endpoint()));
-            return;
-        };
-        let timeout = self.config.admin_timeout;
-        let mut query = query_client(
-            endpoint.call_channel(Some(timeout)),
-            self.config.max_answer_bytes,
-        );
-        // Not retried, and not counted against the node: statistics must not affect routing.
-        runtime.spawn(async move {
-            match error::with_timeout(timeout, query.report_route(request)).await {
-                Ok(_) => delivery.finish(Ok(())),
-                Err((error, _)) => {
-                    tracing::debug!(%error, "route not reported");
-                    delivery.finish(Err(error));
-                }
-            }
-        });
     }
 
     /// Explains the hit rate of each model, for the queries of all nodes.

@@ -95,7 +95,6 @@ pub use prompt::{PromptHashes, PromptTokens};
 pub use routing::Client;
 pub use schedule::{Reservation, ScheduleError};
 pub use stats::{ClientStats, EndpointState, EndpointStats, LATENCY_BOUNDS};
-pub use traffic::RequestReporter;
 pub use watch::{Followed, ReconnectingWatcher, ResyncReason};
 pub use {http, tonic};
 

@@ -1,12 +1,16 @@
-//! Reports the state of scheduled requests: their changes in batches, and all open requests every second. The repetition
-//! renews their leases, and tells a node that has just taken over a model.
+//! Sends all reports of a client: changes in batches, and the state of each open request every second. The repetition
+//! renews the leases, and tells a node that has just taken over a model.
 //!
 //! A call costs the client and the node much more than a report in it. So a busy client sends a batch only every
 //! [`BUSY_PAUSE`], unless the changes are *pressing*: they are likely to alter the scheduler's next decision.
+//!
+//! Each node counts the results that it receives. So a report that is repeated at another node loses its result.
 
+use kvindex_net::LogThrottle;
 use kvindex_proto::v1;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Display;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -29,6 +33,8 @@ const FREE_BURST: Duration = Duration::from_secs(1);
 /// Changes are pressing if their prompts have this many tokens together: about one step of an engine.
 const PRESSING_TOKENS: u64 = 2048;
 const BATCH: usize = 512;
+/// Reports without a reservation that are kept while a node is slow: a few megabytes.
+const MAX_UNSENT: usize = 16_384;
 /// Number of nodes that a batch is offered to. If none takes it, the next renewal or the lease's end does its work.
 const ATTEMPTS: usize = 2;
 /// Number of cancellations that are kept until a node answers. A frozen node has only a few hundred unread calls.
@@ -51,6 +57,8 @@ pub(crate) struct Reports {
     table: Mutex<ReportTable>,
     has_changes: Notify,
     has_pressing_changes: Notify,
+    lost: AtomicU64,
+    loss_warning: LogThrottle,
 }
 
 /// Makes all changes pressing while a request waits in a node's queue, because each may give it an engine.
@@ -93,9 +101,10 @@ impl Pace {
 struct ReportTable {
     open: BTreeMap<u64, OpenReport>,
     changed: BTreeSet<u64>,
-    ended: Vec<v1::Progress>,
+    /// The ends of reservations, and the reports that have no reservation.
+    ended: Vec<v1::RequestReport>,
     /// Repeated with each renewal. A frozen node may still reserve an engine for them when it continues.
-    unanswered_cancellations: Vec<v1::Progress>,
+    unanswered_cancellations: Vec<v1::RequestReport>,
     /// Stands for `changed` and `ended`; `None` while both are empty.
     delivery: Option<Delivery>,
     /// Sum of the prompt tokens of the changes since the last round.
@@ -107,14 +116,14 @@ struct ReportTable {
 /// The state of an open request.
 #[derive(Debug)]
 pub(crate) struct OpenReport {
-    pub(crate) progress: v1::Progress,
+    pub(crate) progress: v1::RequestReport,
     /// Changes with each chunk of the response, so it is read only when a report is sent.
     pub(crate) output_tokens: Arc<AtomicU64>,
 }
 
 impl OpenReport {
-    pub(crate) fn message(&self) -> v1::Progress {
-        v1::Progress {
+    pub(crate) fn message(&self) -> v1::RequestReport {
+        v1::RequestReport {
             output_tokens: self.output_tokens.load(Ordering::Relaxed),
             ..self.progress.clone()
         }
@@ -123,7 +132,7 @@ impl OpenReport {
 
 /// The messages that are sent together, in one or more batches.
 struct Round {
-    messages: Vec<v1::Progress>,
+    messages: Vec<v1::RequestReport>,
     /// `None` if all messages are renewals.
     delivery: Option<Delivery>,
 }
@@ -135,6 +144,8 @@ impl Reports {
             table: Mutex::default(),
             has_changes: Notify::new(),
             has_pressing_changes: Notify::new(),
+            lost: AtomicU64::new(0),
+            loss_warning: LogThrottle::default(),
         }
     }
 
@@ -148,11 +159,55 @@ impl Reports {
         table.open.insert(id, report);
     }
 
-    pub(crate) fn end(&self, id: u64, progress: v1::Progress) {
+    pub(crate) fn end(&self, id: u64, progress: v1::RequestReport) {
         let mut table = self.table();
         table.open.remove(&id);
         self.request_round(&mut table, &progress);
         table.ended.push(progress);
+    }
+
+    /// Adds a report that has no reservation.
+    pub(crate) fn add(&self, report: v1::RequestReport) {
+        let mut table = self.table();
+        if table.ended.len() >= MAX_UNSENT {
+            drop(table);
+            // An unfinished delivery tells the next flush.
+            drop(self.deliveries.begin());
+            return self.count_lost(&[report], &"too many reports wait for a slow node");
+        }
+        table
+            .delivery
+            .get_or_insert_with(|| self.deliveries.begin());
+        // Only screens depend on a result, so it waits for the next batch that is sent anyway.
+        let has_state = report.state() != v1::RequestState::Unspecified;
+        table.ended.push(report);
+        if has_state || table.ended.len() >= BATCH {
+            self.has_changes.notify_one();
+        }
+    }
+
+    /// Has the unsent reports sent at once, because a flush waits.
+    pub(crate) fn hurry(&self) {
+        self.has_changes.notify_one();
+        self.has_pressing_changes.notify_one();
+    }
+
+    pub(crate) fn lost_count(&self) -> u64 {
+        self.lost.load(Ordering::Relaxed)
+    }
+
+    /// Records that the statistics may lack these reports.
+    fn count_lost(&self, reports: &[v1::RequestReport], cause: &dyn Display) {
+        let count = reports.iter().filter(|report| is_counted(report)).count() as u64;
+        let lost_so_far = self.lost.fetch_add(count, Ordering::Relaxed) + count;
+        if count > 0 && self.loss_warning.is_due() {
+            tracing::warn!(
+                %cause,
+                lost_so_far,
+                "no node was told about some requests, so `kvindex top` and the status page lack them; \
+                 check the nodes with `kvindex doctor`"
+            );
+        }
     }
 
     /// Records that a request waits in a node's queue, until the result is dropped.
@@ -162,13 +217,13 @@ impl Reports {
         QueuedGuard(self)
     }
 
-    fn request_round(&self, table: &mut ReportTable, change: &v1::Progress) {
-        let record = change.reservation.as_ref();
+    fn request_round(&self, table: &mut ReportTable, change: &v1::RequestReport) {
+        let record = change.request.as_ref();
         let tokens = record.map_or(0, |record| record.prompt_tokens);
         table.changed_tokens = table.changed_tokens.saturating_add(tokens);
         let is_routine = matches!(
             change.state(),
-            v1::ProgressState::Prefilled | v1::ProgressState::Ended
+            v1::RequestState::Prefilled | v1::RequestState::Ended
         );
         if !is_routine || table.changed_tokens >= PRESSING_TOKENS || table.queued_requests > 0 {
             self.has_pressing_changes.notify_one();
@@ -216,12 +271,12 @@ impl Reports {
     }
 
     /// Keeps the cancellations among messages that no node has answered.
-    fn keep_cancellations(&self, unanswered: &[v1::Progress]) {
+    fn keep_cancellations(&self, unanswered: &[v1::RequestReport]) {
         let kept = &mut self.table().unanswered_cancellations;
         for message in unanswered {
-            let is_cancellation = message.state() == v1::ProgressState::Cancelled;
+            let is_cancellation = message.state() == v1::RequestState::Cancelled;
             if is_cancellation && kept.len() < MAX_UNANSWERED_CANCELLATIONS {
-                kept.push(message.clone());
+                kept.extend(repeatable(message.clone()));
             }
         }
     }
@@ -230,6 +285,27 @@ impl Reports {
         // No code panics while holding the lock.
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns true if a report is the one that counts its request in the statistics.
+fn is_counted(report: &v1::RequestReport) -> bool {
+    report.result() != v1::RequestResult::Unspecified || !has_reservation(report)
+}
+
+fn has_reservation(report: &v1::RequestReport) -> bool {
+    let request = report.request.as_ref();
+    request.is_some_and(|request| request.request_id != 0)
+}
+
+/// Returns the part of a report that may reach two nodes: that for the scheduler.
+fn repeatable(mut report: v1::RequestReport) -> Option<v1::RequestReport> {
+    if !has_reservation(&report) || report.state() == v1::RequestState::Unspecified {
+        return None;
+    }
+    report.set_result(v1::RequestResult::Unspecified);
+    report.loss = None;
+    report.request.as_mut()?.unmatched.clear();
+    Some(report)
 }
 
 /// Never returns.
@@ -262,7 +338,7 @@ enum BatchError {
 
 async fn send_all(
     balancer: &Balancer,
-    messages: &[v1::Progress],
+    messages: &[v1::RequestReport],
     timeout: Duration,
 ) -> Result<(), CallError> {
     let mut outcome = Ok(());
@@ -271,9 +347,11 @@ async fn send_all(
             Ok(()) => {}
             Err(BatchError::Rejected(error)) => outcome = Err(error),
             Err(BatchError::Unanswered(error)) => {
-                balancer
-                    .reports
-                    .keep_cancellations(&messages[number * BATCH..]);
+                let reports = &balancer.reports;
+                let unanswered = &messages[number * BATCH..];
+                reports.keep_cancellations(unanswered);
+                // The other batches would only wait for the same nodes.
+                reports.count_lost(&unanswered[batch.len()..], &error);
                 return Err(error);
             }
         }
@@ -283,57 +361,68 @@ async fn send_all(
 
 async fn send(
     balancer: &Balancer,
-    batch: &[v1::Progress],
+    batch: &[v1::RequestReport],
     timeout: Duration,
 ) -> Result<(), BatchError> {
+    let mut unsent = batch.to_vec();
     let mut tried = Vec::new();
     let mut last_error = None;
-    for _ in 0..ATTEMPTS {
-        let Some(endpoint) = balancer.pick(Health::Open, &tried) else {
-            break;
-        };
+    while tried.len() < ATTEMPTS
+        && !unsent.is_empty()
+        && let Some(endpoint) = balancer.pick(Health::Open, &tried)
+    {
         let mut service = ScheduleServiceClient::new(endpoint.call_channel(Some(timeout)));
-        let call = service.report_progress(v1::ReportProgressRequest {
-            requests: batch.to_vec(),
-            skip_traffic: balancer.finished_requests.has_reporter(),
+        let call = service.report(v1::ReportRequest {
+            reports: unsent.clone(),
         });
         let Err((error, verdict)) = with_timeout(timeout, call).await else {
             return Ok(());
         };
-        tracing::debug!(server = endpoint.server, %error, "progress not reported");
+        tracing::debug!(server = endpoint.server, %error, "reports not delivered");
         if !verdict.is_endpoint_failure() {
+            balancer.reports.count_lost(&unsent, &error);
             return Err(BatchError::Rejected(error));
+        }
+        if !verdict.unsent {
+            balancer.reports.count_lost(&unsent, &error);
+            unsent = unsent.into_iter().filter_map(repeatable).collect();
         }
         last_error = Some(error);
         tried.push(endpoint);
     }
     let error = last_error.unwrap_or_else(|| balancer.no_usable_endpoint());
+    balancer.reports.count_lost(&unsent, &error);
     Err(BatchError::Unanswered(error))
 }
 
 #[cfg(test)]
 mod tests {
+    #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn progress(state: v1::ProgressState) -> v1::Progress {
-        v1::Progress {
+    fn progress(state: v1::RequestState) -> v1::RequestReport {
+        v1::RequestReport {
+            request: Some(v1::RoutedRequest {
+                request_id: 1,
+                ..Default::default()
+            }),
             state: state.into(),
             ..Default::default()
         }
     }
 
-    fn ended(prompt_tokens: u64) -> v1::Progress {
-        v1::Progress {
-            reservation: Some(v1::Reservation {
+    fn ended(prompt_tokens: u64) -> v1::RequestReport {
+        v1::RequestReport {
+            request: Some(v1::RoutedRequest {
                 prompt_tokens,
                 ..Default::default()
             }),
-            ..progress(v1::ProgressState::Ended)
+            ..progress(v1::RequestState::Ended)
         }
     }
 
     /// Returns the pauses between batches without end, if these requests end during each pause.
-    async fn pauses(reports: &Reports, changes: &[v1::Progress]) -> Vec<Duration> {
+    async fn pauses(reports: &Reports, changes: &[v1::RequestReport]) -> Vec<Duration> {
         let mut pace = Pace::new();
         let mut pauses = Vec::new();
         for _ in 0..100 {
@@ -362,8 +451,8 @@ mod tests {
         for changes in [
             vec![ended(PRESSING_TOKENS)],
             vec![ended(PRESSING_TOKENS / 4); 4],
-            vec![progress(v1::ProgressState::Failed)],
-            vec![progress(v1::ProgressState::Cancelled)],
+            vec![progress(v1::RequestState::Failed)],
+            vec![progress(v1::RequestState::Cancelled)],
         ] {
             let reports = Reports::new(Deliveries::default());
             assert_eq!(pauses(&reports, &changes).await, [PAUSE; 100]);
@@ -378,7 +467,7 @@ mod tests {
         let reports = Reports::new(Deliveries::default());
         let output_tokens = Arc::new(AtomicU64::new(0));
         let report = OpenReport {
-            progress: progress(v1::ProgressState::Prefilled),
+            progress: progress(v1::RequestState::Prefilled),
             output_tokens: Arc::clone(&output_tokens),
         };
         reports.set(1, report, Urgency::WithNextRenewal);
@@ -390,9 +479,33 @@ mod tests {
     #[test]
     fn unanswered_cancellations_go_with_the_next_renewal() {
         let reports = Reports::new(Deliveries::default());
-        let cancelled = progress(v1::ProgressState::Cancelled);
-        reports.keep_cancellations(&[progress(v1::ProgressState::Ended), cancelled.clone()]);
+        let cancelled = progress(v1::RequestState::Cancelled);
+        reports.keep_cancellations(&[progress(v1::RequestState::Ended), cancelled.clone()]);
         assert_eq!(reports.take_all().messages, [cancelled]);
         assert!(reports.take_all().messages.is_empty());
+    }
+
+    #[test]
+    fn repeated_report_counts_nothing() {
+        let end = progress(v1::RequestState::Ended);
+        let mut counted = end.clone();
+        counted.set_result(v1::RequestResult::Served);
+        counted.request.get_or_insert_default().unmatched = "too_short".into();
+        assert_eq!(repeatable(counted.clone()), Some(end));
+        counted.request.get_or_insert_default().request_id = 0;
+        assert_eq!(repeatable(counted), None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn reports_for_a_silent_node_are_bounded_and_count_as_lost() {
+        let silent_node = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let config = crate::ClientConfig::new(silent_node.local_addr().unwrap().to_string());
+        let client = crate::Client::connect(config).unwrap();
+        for _ in 0..MAX_UNSENT + 5 {
+            client.report(v1::RequestReport::default());
+        }
+        assert_eq!(client.stats().lost_reports, 5);
+        client.flush().await.unwrap_err();
+        assert_eq!(client.stats().lost_reports, MAX_UNSENT as u64 + 5);
     }
 }

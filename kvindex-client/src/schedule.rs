@@ -3,7 +3,7 @@
 use kvindex_proto::v1;
 use kvindex_proto::v1::schedule_service_client::ScheduleServiceClient;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::codegen::http::HeaderMap;
@@ -96,15 +96,17 @@ impl From<&PromptHashes> for v1::ScheduleRequest {
 #[must_use = "dropping it ends the request"]
 pub struct Reservation {
     client: Client,
-    record: v1::Reservation,
+    record: v1::RoutedRequest,
     /// The source of the planned pull, while the record has that pull.
     pull: Option<v1::PullSource>,
     /// Without the record.
-    progress: v1::Progress,
+    progress: v1::RequestReport,
     output_tokens: Arc<AtomicU64>,
     arrived: Instant,
     /// The state to report on drop.
-    ending: v1::ProgressState,
+    ending: v1::RequestState,
+    /// Whether the end is also the result of a request in `Traffic`.
+    has_result: bool,
 }
 
 impl Client {
@@ -113,8 +115,8 @@ impl Client {
     /// Without prefill and decode engines, send the request to the [`prompt_engine`](v1::ScheduleResponse::prompt_engine).
     /// If you set `accepts_pulls`, add the [`kv_transfer_params`](Reservation::kv_transfer_params) to its body.
     ///
-    /// Pass a prompt, or a [`v1::ScheduleRequest`] for more options. The client sets its `request_id`, `client_id`,
-    /// `lease_ms` and `wait_ms`, and ignores your values for them.
+    /// Pass a prompt, or a [`v1::ScheduleRequest`] for more options. The client sets its `request_id`, `client_id`
+    /// and `lease_ms`, and ignores your values for them.
     ///
     /// The call takes one round trip. The node may take a quarter of the prompt's prefill time to answer, but at most
     /// 500 ms and at least the routing timeout. The request may then wait in the queue for its `queue_timeout_ms`, 30 s by
@@ -201,10 +203,10 @@ impl Client {
             .unwrap_or_default();
         let mut reservation = Reservation::new(
             self,
-            v1::Reservation {
+            v1::RoutedRequest {
                 model,
                 tenant,
-                ..v1::Reservation::default()
+                ..v1::RoutedRequest::default()
             },
         );
         let request_id = reservation.record.request_id;
@@ -212,7 +214,6 @@ impl Client {
             request_id,
             client_id: self.balancer().wait_lists.client_id,
             lease_ms: LEASE_MS,
-            wait_ms: Some(0),
             ..request
         };
         // After an error, dropping the reservation cancels whatever a node still reserves for the request.
@@ -221,7 +222,7 @@ impl Client {
             let retry_after = Duration::from_millis(retry_after_ms.into());
             return Err(ScheduleError::Shed { retry_after });
         }
-        reservation.record = v1::Reservation {
+        reservation.record = v1::RoutedRequest {
             request_id,
             ..response.reservation.clone().unwrap_or_default()
         };
@@ -270,7 +271,6 @@ impl Client {
                     Duration::ZERO
                 };
                 request.queue_timeout_ms = Some(left.as_millis() as u32);
-                request.skip_hits = true;
                 expected = balancer
                     .wait_lists
                     .expect_decision(request.request_id, arrived);
@@ -302,12 +302,9 @@ impl Client {
             },
             tolerated_pause: TOLERATED_PAUSE,
         };
-        let is_repeated = AtomicBool::new(request.skip_hits);
         let make_request = || {
-            let mut request = request.clone();
-            request.skip_hits = is_repeated.swap(true, Ordering::Relaxed);
             let metadata = MetadataMap::from_headers(headers.clone());
-            tonic::Request::from_parts(metadata, Default::default(), request)
+            tonic::Request::from_parts(metadata, Default::default(), request.clone())
         };
         let call = |channel| send_schedule(self.schedule_service(channel), make_request, engines);
         let age = |response: &v1::ScheduleResponse| age_of_freshness(response.freshness.as_ref());
@@ -319,8 +316,7 @@ impl Client {
     /// Tells the scheduler about a request whose engine the caller has chosen. The record needs the model, the plan and
     /// the prompt's length.
     ///
-    /// Two types have the same name here. `record` is the protocol's message, `v1::Reservation`. The result is this
-    /// crate's [`Reservation`], a guard: keep it while the request runs, because dropping it ends the request.
+    /// Keep the [`Reservation`] while the request runs, because dropping it ends the request.
     ///
     /// Returns at once, and sends the record in the background. [`flush`](Self::flush) tells whether it has
     /// reached a node.
@@ -328,7 +324,7 @@ impl Client {
     /// ```no_run
     /// # use kvindex_client::{Client, v1};
     /// # async fn example(client: Client) {
-    /// let reservation = client.announce(v1::Reservation {
+    /// let reservation = client.announce(v1::RoutedRequest {
     ///     model: "llama".into(),
     ///     plan: vec![v1::ReservedStep::new(v1::StepKind::Serve, "vllm-0", 0)],
     ///     prompt_tokens: 1200,
@@ -336,7 +332,7 @@ impl Client {
     /// });
     /// # }
     /// ```
-    pub fn announce(&self, record: v1::Reservation) -> Reservation {
+    pub fn announce(&self, record: v1::RoutedRequest) -> Reservation {
         let mut reservation = Reservation::new(self, record);
         reservation.open(Urgency::Now);
         reservation
@@ -368,34 +364,36 @@ fn is_decided(response: &v1::ScheduleResponse) -> bool {
 }
 
 impl Reservation {
-    fn new(client: &Client, record: v1::Reservation) -> Self {
+    fn new(client: &Client, record: v1::RoutedRequest) -> Self {
         Self {
             client: client.clone(),
-            record: v1::Reservation {
+            record: v1::RoutedRequest {
                 request_id: client.balancer().ids.next(),
                 lease_ms: LEASE_MS,
                 ..record
             },
             pull: None,
-            progress: v1::Progress {
-                state: v1::ProgressState::Sent.into(),
-                ..v1::Progress::default()
+            progress: v1::RequestReport {
+                state: v1::RequestState::Sent.into(),
+                ..v1::RequestReport::default()
             },
             output_tokens: Arc::default(),
             arrived: Instant::now(),
-            ending: v1::ProgressState::Cancelled,
+            ending: v1::RequestState::Cancelled,
+            has_result: false,
         }
     }
 
     fn open(&mut self, urgency: Urgency) {
-        self.ending = v1::ProgressState::Ended;
+        self.ending = v1::RequestState::Ended;
+        self.has_result = true;
         self.publish(urgency);
     }
 
     fn report(&self) -> OpenReport {
         OpenReport {
-            progress: v1::Progress {
-                reservation: Some(self.record.clone()),
+            progress: v1::RequestReport {
+                request: Some(self.record.clone()),
                 ..self.progress.clone()
             },
             output_tokens: Arc::clone(&self.output_tokens),
@@ -432,6 +430,24 @@ impl Reservation {
             source,
             self.client.balancer().ids.next(),
         ))
+    }
+
+    /// Declares that this reservation is one attempt at a request, whose result you [report](Client::report) yourself.
+    ///
+    /// Otherwise [`Client::traffic`] counts the reservation as a request, and its failure as an error even if a retry
+    /// succeeds.
+    ///
+    /// ```no_run
+    /// # use kvindex_client::{Client, PromptTokens, ScheduleError};
+    /// # async fn example(client: Client, prompt: PromptTokens) -> Result<(), ScheduleError> {
+    /// let (choice, reservation) = client.schedule(&prompt).await?;
+    /// let reservation = reservation.into_attempt();
+    /// # Ok(())
+    /// # }
+    /// ```
+    pub fn into_attempt(mut self) -> Self {
+        self.has_result = false;
+        self
     }
 
     /// Counts the time to first token from this moment, not from the call.
@@ -477,7 +493,7 @@ impl Reservation {
     /// # }
     /// ```
     pub fn prefilled(&mut self) {
-        self.progress.state = v1::ProgressState::Prefilled.into();
+        self.progress.state = v1::RequestState::Prefilled.into();
         self.publish(Urgency::Now);
     }
 
@@ -518,7 +534,7 @@ impl Reservation {
     /// });
     /// # }
     /// ```
-    pub fn update(&mut self, change: impl FnOnce(&mut v1::Reservation)) {
+    pub fn update(&mut self, change: impl FnOnce(&mut v1::RoutedRequest)) {
         let request_id = self.record.request_id;
         let plan = self.record.plan.clone();
         change(&mut self.record);
@@ -558,7 +574,7 @@ impl Reservation {
     /// # }
     /// ```
     pub fn cancel(mut self) {
-        self.ending = v1::ProgressState::Cancelled;
+        self.ending = v1::RequestState::Cancelled;
     }
 
     /// Ends a request that failed because of its engine. The scheduler avoids that engine for a few seconds.
@@ -571,7 +587,7 @@ impl Reservation {
     /// # }
     /// ```
     pub fn fail(mut self) {
-        self.ending = v1::ProgressState::Failed;
+        self.ending = v1::RequestState::Failed;
     }
 
     fn elapsed_ms(&self) -> f64 {
@@ -581,7 +597,14 @@ impl Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        self.progress.state = self.ending.into();
+        self.progress.set_state(self.ending);
+        if self.has_result {
+            self.progress.set_result(match self.ending {
+                v1::RequestState::Failed => v1::RequestResult::Failed,
+                v1::RequestState::Cancelled => v1::RequestResult::Cancelled,
+                _ => v1::RequestResult::Served,
+            });
+        }
         self.client
             .balancer()
             .reports

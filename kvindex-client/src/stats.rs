@@ -50,6 +50,8 @@ pub struct ClientStats {
     pub hedges_refused: u64,
     /// Requests in flight; see [`Reservation`](crate::Reservation).
     pub open_reservations: usize,
+    /// Requests that the nodes' statistics may lack, because no node has confirmed their reports.
+    pub lost_reports: u64,
 }
 
 /// Statistics of one endpoint.

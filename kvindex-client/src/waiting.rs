@@ -136,7 +136,7 @@ impl WaitLists {
     }
 
     /// Passes decisions to their requests. Returns the reservations of requests that no longer wait.
-    fn deliver(&self, decisions: Vec<v1::WaitDecision>) -> Vec<v1::Reservation> {
+    fn deliver(&self, decisions: Vec<v1::WaitDecision>) -> Vec<v1::RoutedRequest> {
         let mut table = self.table();
         let mut unwanted = Vec::new();
         for decision in decisions {
@@ -264,10 +264,10 @@ impl Poller<'_> {
                 self.request.acknowledged = last.number;
                 for reservation in lists.deliver(decisions) {
                     let request_id = reservation.request_id;
-                    let cancellation = v1::Progress {
-                        reservation: Some(reservation),
-                        state: v1::ProgressState::Cancelled.into(),
-                        ..v1::Progress::default()
+                    let cancellation = v1::RequestReport {
+                        request: Some(reservation),
+                        state: v1::RequestState::Cancelled.into(),
+                        ..v1::RequestReport::default()
                     };
                     self.balancer.reports.end(request_id, cancellation);
                 }
@@ -383,7 +383,7 @@ mod tests {
         assert!(expected.wait(waiting_in(7)).now_or_never().is_none());
         // `Schedule` has returned the decision about this one.
         drop(lists.expect_decision(2, Instant::now()));
-        let reservation = |request_id| v1::Reservation {
+        let reservation = |request_id| v1::RoutedRequest {
             request_id,
             ..Default::default()
         };

@@ -57,10 +57,10 @@ mod tests {
     async fn shutdown_waits_for_the_last_reports_but_not_for_a_silent_node() {
         let silent_node = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         let config = ClientConfig::new(silent_node.local_addr().unwrap().to_string());
-        let client = Client::connect(config.admin_timeout(60 * FLUSH_TIMEOUT)).unwrap();
+        let client = Client::connect(config.progress_timeout(60 * FLUSH_TIMEOUT)).unwrap();
         let start = tokio::time::Instant::now();
         let serving = async {
-            client.report_route(v1::ReportRouteRequest::default());
+            client.report(v1::RequestReport::default());
         };
         serve_until_failure(Tasks::default(), &client, serving)
             .await

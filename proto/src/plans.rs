@@ -1,8 +1,8 @@
 //! Finds the steps of a plan by their purpose.
 
 use crate::v1::{
-    PlanStep, PullSource, Reservation, ReservedStep, ScheduleDecision, ScheduleResponse,
-    ScheduledEngine, StepKind,
+    PlanStep, PullSource, RequestState, ReservedStep, RoutedRequest, ScheduleDecision,
+    ScheduleResponse, ScheduledEngine, StepKind,
 };
 
 impl StepKind {
@@ -60,7 +60,15 @@ impl From<&PlanStep> for ReservedStep {
     }
 }
 
-impl Reservation {
+impl RequestState {
+    /// Returns true for `ended`, `cancelled` and `failed`.
+    #[must_use]
+    pub fn is_end(self) -> bool {
+        matches!(self, Self::Ended | Self::Cancelled | Self::Failed)
+    }
+}
+
+impl RoutedRequest {
     /// Returns the step that computes the prompt; `None` while the request waits.
     #[must_use]
     pub fn prompt_step(&self) -> Option<&ReservedStep> {

@@ -39,7 +39,7 @@ from kvindex import (
     words,
 )
 from kvindex._schedule import Reporter
-from kvindex.v1.schedule_pb2 import Progress
+from kvindex.v1.schedule_pb2 import RequestReport, RoutedRequest
 
 BLOCK = 16
 #: Time limit for anything on a busy machine, in seconds.
@@ -344,13 +344,15 @@ class WithANode(unittest.TestCase):
         send.side_effect = [grpc.RpcError(), None]
         reporter = Reporter(settings, mock.Mock())
         self.addCleanup(reporter.close)
-        reporter.report(Progress(state=v1.PROGRESS_STATE_ENDED), is_open=False)
+        end = RequestReport(request=RoutedRequest(request_id=1), state=v1.REQUEST_STATE_ENDED, result=v1.REQUEST_RESULT_SERVED)
+        reporter.report(end, is_open=False)
         while send.call_count < 2:
             self.assertLess(time.monotonic(), deadline)
             time.sleep(0.01)
-        self.assertEqual(
-            send.call_args.args[0].requests[0].state, v1.PROGRESS_STATE_ENDED
-        )
+        first, second = (call.args[0].reports[0] for call in send.call_args_list)
+        self.assertEqual(first, end)
+        # The first node may have counted the result.
+        self.assertEqual(second, RequestReport(request=end.request, state=end.state))
 
     def test_only_an_error_in_the_block_blames_the_engine(self) -> None:
         reporter = self.client._scheduling.reporter

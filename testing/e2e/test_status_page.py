@@ -95,6 +95,11 @@ def most_varied_prompt(node, model):
     return max(list(recorded_prompts(model))[:300], key=variety)
 
 
+def report_served(node, worker_id, **request):
+    request["plan"] = [{"kind": "serve", "worker_id": worker_id}]
+    node.call("/v1/report", {"reports": [{"request": request, "state": "ended"}]})
+
+
 @pytest.fixture(scope="module")
 def fleet():
     """Three nodes with recorded engines, a simulated one and one that is unreachable, and with hot prefixes."""
@@ -323,7 +328,7 @@ def test_explanations_have_reasons_without_raw_times(page, fleet, screenshot):
 def test_a_scheduled_request_is_shown_with_its_reason(page, fleet, screenshot):
     fleet[0].call(
         "/v1/schedule",
-        {"prompt": {"model": "simulated", "token_ids": [7] * 500}, "skip_hits": True},
+        {"prompt": {"model": "simulated", "token_ids": [7] * 500}},
     )
     panel = "return document.getElementById('schedule').innerText"
     until("the page shows the decision", lambda: "least loaded" in page.run(panel))
@@ -371,18 +376,8 @@ def test_a_prompt_that_the_engine_renders_differently_causes_a_notice(page, flee
             },
         )
         for worker in found["workers"]:
-            node.call(
-                "/v1/report_route",
-                {
-                    "sample_id": worker["sample_id"],
-                    "worker_id": "support-0",
-                    "served": True,
-                },
-            )
-    node.call(
-        "/v1/report_route",
-        {"unmatched": "multimodal", "worker_id": "support-0", "prompt_tokens": 400},
-    )
+            report_served(node, "support-0", sample_id=worker["sample_id"])
+    report_served(node, "support-0", unmatched="multimodal", prompt_tokens=400)
     page.wait_for("#notices", "from token 48 on")
     page.wait_for("#hit-models", "unmatched (multimodal): 3")
     page.wait_for("#hit-models", "cached at the chosen worker")
@@ -516,10 +511,10 @@ def test_pulls_are_shown_with_their_plans_and_a_resting_source(browser, node):
         """Ends a request for which `engine-1` was to pull. Returns false if no pull was planned."""
         reservation = node.call("/v1/schedule", request)["reservation"]
         has_pull = reservation["plan"][0]["kind"] == "pull"
-        progress = {"reservation": reservation, "state": "cancelled"}
+        progress = {"request": reservation, "state": "cancelled"}
         if has_pull:
             progress |= {"state": "ended", "cached_tokens": cached_tokens}
-        node.call("/v1/report_progress", {"requests": [progress]})
+        node.call("/v1/report", {"reports": [progress]})
         return has_pull
 
     engines = [EchoEngine(), EchoEngine()]

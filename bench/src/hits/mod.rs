@@ -2,6 +2,7 @@
 
 mod index_feed;
 
+use kvindex_proto::v1::RequestState;
 use std::collections::HashSet;
 use std::path::PathBuf;
 
@@ -10,8 +11,8 @@ use kvindex_bench_output::{Results, Row};
 use kvindex_core::worker::DEFAULT_TENANT;
 use kvindex_core::{DpRank, Query};
 use kvindex_server::hits::{
-    Bin, FleetMatches, HitCounts, ModelHits, QueryContext, RETENTION_MS, RouteReport, RouteState,
-    StoredPrefix, findings,
+    Bin, FleetMatches, HitCounts, ModelHits, QueryContext, RETENTION_MS, RouteReport, StoredPrefix,
+    findings,
 };
 
 use index_feed::{IndexFeed, MODEL, NodeStatistics, prompt_of};
@@ -175,7 +176,8 @@ impl HitObserver {
                 sample,
                 worker: worker.id.clone(),
                 dp_rank: DpRank(0),
-                state: cached_tokens.map_or(RouteState::Chosen, |_| RouteState::Served),
+                state: cached_tokens.map_or(RequestState::Sent, |_| RequestState::Ended),
+                is_unverified: false,
                 cached_tokens,
                 prompt_tokens: None,
                 pull_tokens: 0,

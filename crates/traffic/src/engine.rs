@@ -42,7 +42,7 @@ pub struct EngineLog(StepRing<EngineSums>);
 
 impl EngineLog {
     /// Counts a request that has ended at the engine.
-    pub fn add_request(&mut self, step: Step, request: &v1::FinishedRequest) {
+    pub fn add_request(&mut self, step: Step, request: &v1::RequestReport) {
         let sums = self.0.at(step);
         sums.requests += 1;
         if is_error(request) {

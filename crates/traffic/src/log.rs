@@ -23,8 +23,8 @@ pub struct TokenSums {
 
 impl TokenSums {
     /// Returns the usage of a request, if it is complete and can be true.
-    fn of_usage(request: &v1::FinishedRequest) -> Option<Self> {
-        let prompt = request.prompt_tokens?;
+    fn of_usage(request: &v1::RequestReport) -> Option<Self> {
+        let prompt = prompt_tokens(request)?;
         let cached = request.cached_tokens?;
         (cached <= prompt && prompt <= MAX_PROMPT_TOKENS).then_some(Self { prompt, cached })
     }
@@ -47,13 +47,23 @@ fn share(part: u64, whole: u64) -> Option<f64> {
 }
 
 /// Returns a request's time to first token, if it has one that can be true.
-pub(crate) fn first_token_ms(request: &v1::FinishedRequest) -> Option<f64> {
+pub(crate) fn first_token_ms(request: &v1::RequestReport) -> Option<f64> {
     let is_possible = |time_ms: &f64| (0.0..=MAX_FIRST_TOKEN_MS).contains(time_ms);
     request.first_token_ms.filter(is_possible)
 }
 
+/// Returns the length of a request's prompt; `None` if the report has only an estimate.
+fn prompt_tokens(report: &v1::RequestReport) -> Option<u64> {
+    let request = report.request.as_ref();
+    let matched =
+        request.filter(|request| request.unmatched.is_empty() && request.prompt_tokens > 0);
+    report
+        .prompt_tokens
+        .or(matched.map(|request| request.prompt_tokens))
+}
+
 /// Returns true if the client of a request got an error.
-pub(crate) fn is_error(request: &v1::FinishedRequest) -> bool {
+pub(crate) fn is_error(request: &v1::RequestReport) -> bool {
     matches!(
         request.result(),
         RequestResult::Invalid | RequestResult::Failed
@@ -76,7 +86,7 @@ struct RequestCounts {
 }
 
 impl RequestCounts {
-    fn add(&mut self, request: &v1::FinishedRequest) {
+    fn add(&mut self, request: &v1::RequestReport) {
         self.all += 1;
         if request.result() != RequestResult::Unknown {
             self.with_known_result += 1;
@@ -97,7 +107,7 @@ impl RequestCounts {
             self.with_usage += 1;
             self.usage.merge(usage);
         } else if request.cached_tokens.is_none()
-            && let Some(tokens @ 0..=MAX_PROMPT_TOKENS) = request.prompt_tokens
+            && let Some(tokens @ 0..=MAX_PROMPT_TOKENS) = prompt_tokens(request)
         {
             self.unmeasured_tokens += tokens;
         }
@@ -134,7 +144,7 @@ pub struct TrafficLog {
 
 impl TrafficLog {
     /// Counts a request that has ended. Ignores those of its numbers that cannot be true.
-    pub fn add_request(&mut self, step: Step, request: &v1::FinishedRequest) {
+    pub fn add_request(&mut self, step: Step, request: &v1::RequestReport) {
         self.steps.at(step).requests.add(request);
     }
 

@@ -10,15 +10,15 @@ fn window() -> Window {
     Window::ending_with(NOW, 1)
 }
 
-fn ended(result: RequestResult) -> v1::FinishedRequest {
-    v1::FinishedRequest {
+fn ended(result: RequestResult) -> v1::RequestReport {
+    v1::RequestReport {
         result: result.into(),
-        ..v1::FinishedRequest::default()
+        ..v1::RequestReport::default()
     }
 }
 
-fn with_usage(prompt: u64, cached: u64) -> v1::FinishedRequest {
-    v1::FinishedRequest {
+fn with_usage(prompt: u64, cached: u64) -> v1::RequestReport {
+    v1::RequestReport {
         prompt_tokens: Some(prompt),
         cached_tokens: Some(cached),
         ..ended(RequestResult::Served)
@@ -41,7 +41,7 @@ fn figure_without_a_measurement_is_absent() {
     assert_eq!(series.hit_rate_origin(), HitRateOrigin::Unspecified);
     assert_eq!(series.waiting_now, None);
 
-    let without_cached_tokens = v1::FinishedRequest {
+    let without_cached_tokens = v1::RequestReport {
         prompt_tokens: Some(100),
         ..ended(RequestResult::Unknown)
     };
@@ -82,7 +82,7 @@ fn impossible_numbers_are_ignored() {
     log.add_request(NOW, &with_usage(100, 101));
     log.add_request(NOW, &with_usage(u64::MAX, 0));
     for time_ms in [-1.0, f64::NAN, f64::INFINITY, f64::MAX] {
-        let request = v1::FinishedRequest {
+        let request = v1::RequestReport {
             first_token_ms: Some(time_ms),
             ..ended(RequestResult::Served)
         };
@@ -134,7 +134,7 @@ fn counters_of_a_few_engines_do_not_stand_for_all() {
         (None, tokens(750, 100), HitRateOrigin::Engines),
     ] {
         let mut log = TrafficLog::default();
-        let request = v1::FinishedRequest {
+        let request = v1::RequestReport {
             cached_tokens,
             ..with_usage(1000, 0)
         };

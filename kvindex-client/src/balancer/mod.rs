@@ -28,7 +28,6 @@ use crate::ids::Ids;
 use crate::prefill_speeds::PrefillSpeeds;
 use crate::reports::{self, Reports};
 use crate::stats::ClientStats;
-use crate::traffic::{self, FinishedRequests};
 use crate::waiting::{self, WaitLists};
 
 /// Retries per hundred calls, as in gRPC and Finagle clients.
@@ -49,7 +48,6 @@ pub(crate) struct Balancer {
     pub(crate) counts: Counts,
     pub(crate) ids: Ids,
     pub(crate) reports: Reports,
-    pub(crate) finished_requests: FinishedRequests,
     pub(crate) wait_lists: WaitLists,
     pub(crate) prefill_speeds: PrefillSpeeds,
     pub(crate) deliveries: Deliveries,
@@ -111,7 +109,6 @@ impl BalancerHandle {
             hedges: Budget::percent(HEDGE_PERCENT),
             counts: Counts::default(),
             reports: Reports::new(deliveries.clone()),
-            finished_requests: FinishedRequests::default(),
             wait_lists: WaitLists::new(ids.next()),
             ids,
             prefill_speeds: PrefillSpeeds::default(),
@@ -125,12 +122,8 @@ impl BalancerHandle {
             probe::run(Arc::clone(&balancer), config.probe_interval),
         );
         tasks.spawn(
-            "progress reports",
+            "reports",
             reports::run(Arc::clone(&balancer), config.progress_timeout),
-        );
-        tasks.spawn(
-            "request reports",
-            traffic::run(Arc::clone(&balancer), config.admin_timeout),
         );
         tasks.spawn(
             "polls of waiting requests",
@@ -267,6 +260,7 @@ impl Balancer {
             hedges_won: counted(&self.counts.hedges_won),
             hedges_refused: self.hedges.refused(),
             open_reservations: self.reports.open_count(),
+            lost_reports: self.reports.lost_count(),
         }
     }
 }

@@ -26,11 +26,11 @@ async fn reused_tokens(client: &Client) -> u64 {
 }
 
 fn report_route(client: &Client) {
-    client.report_route(v1::ReportRouteRequest::default());
+    client.report(v1::RequestReport::default());
 }
 
 fn report_progress(client: &Client) {
-    drop(client.announce(v1::Reservation::default()));
+    drop(client.announce(v1::RoutedRequest::default()));
 }
 
 const BOTH_KINDS: [fn(&Client); 2] = [report_route, report_progress];

@@ -98,16 +98,13 @@ async fn more_requests_wait_than_a_connection_has_streams() {
     let of_other_model = PromptTokens::new("other", &[1]);
     let _other = client.schedule(&of_other_model).await.unwrap();
 
-    let end = v1::Progress {
-        reservation: first.reservation,
-        state: v1::ProgressState::Cancelled.into(),
+    let end = v1::RequestReport {
+        request: first.reservation,
+        state: v1::RequestState::Cancelled.into(),
         ..Default::default()
     };
-    let reports = v1::ReportProgressRequest {
-        requests: vec![end],
-        ..Default::default()
-    };
-    direct.report_progress(reports).await.unwrap();
+    let reports = v1::ReportRequest { reports: vec![end] };
+    direct.report(reports).await.unwrap();
     let next = wait::within_timeout("a request has an engine", calls.join_next()).await;
     let _next = next.unwrap().unwrap().unwrap();
     drop(calls);

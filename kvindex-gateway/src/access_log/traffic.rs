@@ -1,7 +1,7 @@
 //! Counts each request that has ended for this replica's page, and reports it to a node for the cluster's screens.
 
+use kvindex_client::Client;
 use kvindex_client::v1::{self, RequestResult};
-use kvindex_client::{Client, RequestReporter};
 use kvindex_traffic::{MAX_MINUTES, Step, TrafficLog, Window};
 use parking_lot::Mutex;
 use std::time::SystemTime;
@@ -13,15 +13,14 @@ use crate::refusal::RefusalReason;
 #[derive(Debug)]
 pub(crate) struct ReplicaTraffic {
     log: Mutex<TrafficLog>,
-    reporter: RequestReporter,
+    client: Client,
 }
 
 impl ReplicaTraffic {
     pub(super) fn new(client: &Client) -> Self {
         Self {
             log: Mutex::default(),
-            // A gateway serves the default tenant of its token.
-            reporter: client.request_reporter(""),
+            client: client.clone(),
         }
     }
 
@@ -32,7 +31,7 @@ impl ReplicaTraffic {
         let request = finished_request(facts, result);
         let step = Step::at(SystemTime::now());
         self.log.lock().add_request(step, &request);
-        self.reporter.report(request);
+        self.client.report(request);
     }
 
     /// Records how many requests wait now; `None` if that is unknown.
@@ -50,7 +49,7 @@ impl ReplicaTraffic {
 
     /// Returns the number of requests that no node has been told about.
     pub(crate) fn lost_reports(&self) -> u64 {
-        self.reporter.lost_reports()
+        self.client.stats().lost_reports
     }
 }
 
@@ -77,14 +76,20 @@ pub(super) fn result_of(facts: &RequestFacts, end: RequestEnd) -> Option<Request
 }
 
 /// Returns the report about a request. Takes the names out of `facts`.
-fn finished_request(facts: &mut RequestFacts, result: RequestResult) -> v1::FinishedRequest {
-    v1::FinishedRequest {
-        model: facts.model.take().unwrap_or_default(),
-        worker_id: std::mem::take(&mut facts.worker),
+fn finished_request(facts: &mut RequestFacts, result: RequestResult) -> v1::RequestReport {
+    let worker = std::mem::take(&mut facts.worker);
+    v1::RequestReport {
+        // A gateway serves the default tenant of its token.
+        request: Some(v1::RoutedRequest {
+            model: facts.model.take().unwrap_or_default(),
+            plan: vec![v1::ReservedStep::new(v1::StepKind::Serve, worker, 0)],
+            ..v1::RoutedRequest::default()
+        }),
         result: result.into(),
         first_token_ms: facts.first_token.map(milliseconds),
         prompt_tokens: facts.usage.prompt,
         cached_tokens: facts.usage.cached,
         loss: facts.loss.take(),
+        ..v1::RequestReport::default()
     }
 }

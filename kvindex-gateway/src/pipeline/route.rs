@@ -61,7 +61,7 @@ pub(crate) struct Reservations {
     /// `None` if the request is no load for a model of the index.
     pub(super) shared: Option<Reservation>,
     /// The request of an unverified caller, which a node learns only if an engine accepts it.
-    pub(super) unannounced: Option<v1::Reservation>,
+    pub(super) unannounced: Option<v1::RoutedRequest>,
 }
 
 impl Reservations {
@@ -208,7 +208,8 @@ impl Routing<'_> {
         };
         if !self.is_from_stranger() {
             let record = reservations.unannounced.take();
-            reservations.shared = record.map(|record| self.pipeline.client.announce(record));
+            reservations.shared =
+                record.map(|record| self.pipeline.client.announce(record).into_attempt());
         }
         Ok((route, reservations))
     }
@@ -353,6 +354,8 @@ impl Routing<'_> {
             Ok(scheduled) => scheduled,
             Err(error) => return Err(self.no_route(&error)),
         };
+        // The request's record reports its result, after the last attempt.
+        let reservation = reservation.into_attempt();
         match response.blind() {
             // The state of the index does not matter for a prompt that it was not asked about.
             _ if self.prompt.outcome == Outcome::TooShort => {}
@@ -525,12 +528,12 @@ impl Routing<'_> {
     }
 
     /// Returns what a node must know about a local choice.
-    fn record(&self, route: &Route) -> Option<v1::Reservation> {
+    fn record(&self, route: &Route) -> Option<v1::RoutedRequest> {
         if !self.request.computes {
             return None;
         }
         let query = self.prompt.query.as_ref()?;
-        Some(v1::Reservation {
+        Some(v1::RoutedRequest {
             model: query.model.clone(),
             plan: route
                 .plan
@@ -541,7 +544,7 @@ impl Routing<'_> {
             cached_tokens: route.plan.first().scheduled.cached_tokens,
             unmatched: self.prompt.outcome.reason().unwrap_or_default().into(),
             sequences: self.request.demand.sequences,
-            ..v1::Reservation::default()
+            ..v1::RoutedRequest::default()
         })
     }
 }

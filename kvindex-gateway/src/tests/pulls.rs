@@ -47,7 +47,6 @@ impl Peers {
         wait::until("the node plans a pull", async || {
             let request = v1::ScheduleRequest {
                 accepts_pulls: true,
-                skip_hits: true,
                 ..(&PromptTokens::new("llama", &tokens)).into()
             };
             let (response, reservation) = rig.client.schedule(request).await.unwrap();

@@ -39,6 +39,11 @@ impl Arrived {
         self.at.elapsed()
     }
 
+    /// Returns when the caller stops waiting, if it has told.
+    pub(super) fn deadline(self) -> Option<Instant> {
+        self.at.checked_add(self.timeout?)
+    }
+
     /// Returns the microseconds since the arrival.
     pub(crate) fn micros(self) -> u64 {
         u64::try_from(self.elapsed().as_micros()).unwrap_or(u64::MAX)

@@ -19,12 +19,12 @@ pub(crate) enum CallKind {
     Batch,
     /// A long-lived stream of changes.
     Watch,
-    /// Feedback of a router.
+    /// Feedback of a router, which has the right `schedule`, or only `read` if it chooses by itself.
     Report,
     /// A query that also reserves engines.
     Schedule,
     /// Concerns requests that were charged when they were scheduled, so it is not charged as a query.
-    Progress,
+    Poll,
     Publish,
     /// Changes workers or the cluster.
     Change,
@@ -33,15 +33,17 @@ pub(crate) enum CallKind {
 }
 
 impl CallKind {
-    /// Returns the right that the caller must have on at least one tenant. Checked before the body is read.
-    pub(super) fn right(self) -> Option<Right> {
+    /// Returns the rights of which the caller must have one, on at least one tenant; none if the call needs no right.
+    /// Checked before the body is read.
+    pub(super) fn rights(self) -> &'static [Right] {
         match self {
-            Self::Probe | Self::Page | Self::Description => None,
-            Self::Metrics => Some(Right::Metrics),
-            Self::Query | Self::Batch | Self::Watch | Self::Report => Some(Right::Read),
-            Self::Schedule | Self::Progress => Some(Right::Schedule),
-            Self::Publish => Some(Right::Publish),
-            Self::Change | Self::Inspect => Some(Right::Admin),
+            Self::Probe | Self::Page | Self::Description => &[],
+            Self::Metrics => &[Right::Metrics],
+            Self::Query | Self::Batch | Self::Watch => &[Right::Read],
+            Self::Schedule | Self::Poll => &[Right::Schedule],
+            Self::Report => &[Right::Schedule, Right::Read],
+            Self::Publish => &[Right::Publish],
+            Self::Change | Self::Inspect => &[Right::Admin],
         }
     }
 

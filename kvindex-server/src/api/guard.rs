@@ -104,8 +104,10 @@ impl Api {
         if method.spec.kind.is_change() {
             self.access.check_change_origin(request, connection)?;
         }
-        if let Some(right) = method.spec.kind.right() {
-            caller.require(right)?;
+        if let [usual, others @ ..] = method.spec.kind.rights()
+            && others.iter().all(|other| caller.require(*other).is_err())
+        {
+            caller.require(*usual)?;
         }
         if method.spec.kind.is_query() {
             if method.spec.kind != CallKind::Batch {

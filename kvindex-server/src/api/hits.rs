@@ -1,26 +1,22 @@
-//! The calls `ReportRoute` and `Hits`.
+//! The call `Hits`.
 
 use kvindex_core::limits::MAX_PROMPT_TOKENS;
-use kvindex_core::replication::NodeId;
-use kvindex_core::{DpRank, WorkerId};
 use kvindex_proto::v1;
 
 use super::Api;
 use super::arrived::Arrived;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
-use crate::cluster::hits::{forward_report, hits_of_peers};
+use crate::cluster::hits::hits_of_peers;
 use crate::hits::{
     self, Bin, HitCounts, HitRate, ModelTimeline, QueryContext, QueryScope, RETENTION_MS,
-    RateSource, RouteReport, RouteState, Timeline, UnmatchedRequest,
+    RateSource, Timeline,
 };
 
 /// The window of `Traffic`, so that all screens show the same time.
 const DEFAULT_MINUTES: u32 = kvindex_traffic::MAX_MINUTES;
 /// Share of the prompts from which a prefix break is listed.
 const MIN_BREAK_SHARE: f64 = 0.05;
-/// Maximum length of the reason why a request had no query.
-const MAX_REASON_BYTES: usize = 32;
 
 /// Returns what the statistics need to know about a query; `None` if they leave it out.
 pub(super) fn query_context(request: &v1::MatchRequest) -> Option<QueryContext> {
@@ -38,47 +34,6 @@ pub(super) fn capped(tokens: u64) -> u64 {
     tokens.min(MAX_PROMPT_TOKENS as u64)
 }
 
-/// Checks the reason why a request has no query.
-pub(super) fn check_reason(reason: &str) -> Result<(), ApiError> {
-    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
-    if reason.len() > MAX_REASON_BYTES || !reason.bytes().all(is_allowed) {
-        let rule = format!(
-            "must be one word of at most {MAX_REASON_BYTES} lower-case letters, digits and underscores"
-        );
-        return Err(ApiError::invalid("unmatched", rule));
-    }
-    Ok(())
-}
-
-/// Checks a report. Returns its request if that had no query, and `None` if it has a sample.
-fn unmatched_request(
-    report: &v1::ReportRouteRequest,
-) -> Result<Option<UnmatchedRequest>, ApiError> {
-    let reason = &report.unmatched;
-    match (report.sample_id, reason.is_empty()) {
-        (1.., true) => return Ok(None),
-        (0, false) => {}
-        _ => {
-            return Err(ApiError::invalid(
-                "sample_id",
-                "give either the sample_id of a match, or unmatched",
-            ));
-        }
-    }
-    check_reason(reason)?;
-    let Some(prompt_tokens) = report.prompt_tokens.map(capped) else {
-        return Err(ApiError::invalid(
-            "prompt_tokens",
-            "is required with unmatched; an estimate is enough",
-        ));
-    };
-    Ok(Some(UnmatchedRequest {
-        reason: reason.clone(),
-        prompt_tokens,
-        cached_tokens: report.cached_tokens,
-    }))
-}
-
 impl Api {
     /// Returns this node's id; 0 before it is a member.
     pub(super) fn node_id(&self) -> u64 {
@@ -90,70 +45,6 @@ impl Api {
     /// Returns the public id of a sample. Its upper half names this node, so that any node can take the report.
     pub(super) fn sample_id(&self, sample: u32) -> u64 {
         self.node_id() << 32 | u64::from(sample)
-    }
-
-    pub(super) async fn report_route(
-        &self,
-        caller: &Caller,
-        request: v1::ReportRouteRequest,
-    ) -> Result<v1::ReportRouteResponse, ApiError> {
-        let state = if request.served || request.cached_tokens.is_some() {
-            RouteState::Served
-        } else {
-            RouteState::Chosen
-        };
-        self.record_route(caller, request, state, None).await
-    }
-
-    /// The guard has checked the right: `read` for `ReportRoute`, or `schedule` for a scheduled request, which
-    /// has a `request_id`.
-    pub(super) async fn record_route(
-        &self,
-        caller: &Caller,
-        request: v1::ReportRouteRequest,
-        state: RouteState,
-        request_id: Option<u64>,
-    ) -> Result<v1::ReportRouteResponse, ApiError> {
-        let unmatched = unmatched_request(&request)?;
-        let v1::ReportRouteRequest {
-            sample_id,
-            worker_id,
-            dp_rank,
-            cached_tokens,
-            prompt_tokens,
-            pull_tokens,
-            ..
-        } = request;
-        let worker = WorkerId::new(worker_id)
-            .map_err(|error| ApiError::invalid("worker_id", error.to_string()))?;
-        // Another tenant's worker is ignored like an unknown one.
-        if !self
-            .node
-            .tenant_of(&worker)
-            .is_some_and(|tenant| caller.can_access(&tenant))
-        {
-            return Ok(v1::ReportRouteResponse {});
-        }
-        if let Some(unmatched) = unmatched {
-            self.node
-                .hits()
-                .report_unmatched(&worker, &unmatched, request_id);
-            return Ok(v1::ReportRouteResponse {});
-        }
-        let report = RouteReport {
-            sample: sample_id as u32,
-            worker,
-            dp_rank: DpRank(dp_rank),
-            state,
-            cached_tokens,
-            prompt_tokens: prompt_tokens.map(capped),
-            pull_tokens: capped(pull_tokens),
-        };
-        match sample_id >> 32 {
-            node if node == self.node_id() => self.node.hits().report_route(report),
-            node => forward_report(&self.cluster, NodeId(node), report).await,
-        }
-        Ok(v1::ReportRouteResponse {})
     }
 
     pub(super) async fn hits(

@@ -94,7 +94,7 @@ pub(super) static SCHEDULE: MessageShape = MessageShape {
     ],
 };
 
-static RESERVATION: MessageShape = MessageShape {
+static ROUTED_REQUEST: MessageShape = MessageShape {
     fields: &[repeated::<v1::ReservedStep>(
         16,
         "plan",
@@ -104,24 +104,15 @@ static RESERVATION: MessageShape = MessageShape {
 };
 
 static REPORT: MessageShape = MessageShape {
-    fields: &[singular(1, "reservation", &RESERVATION)],
+    fields: &[singular(1, "request", &ROUTED_REQUEST)],
 };
 
-pub(super) static PROGRESS: MessageShape = MessageShape {
-    fields: &[repeated::<v1::Progress>(
+pub(super) static REPORTS: MessageShape = MessageShape {
+    fields: &[repeated::<v1::RequestReport>(
         1,
-        "requests",
+        "reports",
         Limit::Fixed(MAX_REPORTS),
         &REPORT,
-    )],
-};
-
-pub(super) static REQUESTS: MessageShape = MessageShape {
-    fields: &[repeated::<v1::FinishedRequest>(
-        2,
-        "requests",
-        Limit::Fixed(MAX_REPORTS),
-        &LEAF,
     )],
 };
 

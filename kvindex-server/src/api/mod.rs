@@ -19,6 +19,7 @@ mod long_strings;
 mod message_limits;
 mod observe;
 mod openapi;
+mod reports;
 mod routes;
 mod schedule;
 mod stream;
@@ -26,7 +27,6 @@ mod table;
 mod tokenize;
 mod traffic;
 mod unary;
-mod waiting;
 mod wire_scanner;
 
 use kvindex_core::WorkerId;

@@ -1,39 +1,35 @@
-//! The calls `Schedule`, `ReportProgress` and `ScheduleStatus`. This node checks the caller and hashes the prompt; the
+//! The calls `Schedule`, `PollDecisions` and `ScheduleStatus`. This node checks the caller and hashes the prompt; the
 //! model's node matches it and chooses.
 
 use futures_util::future::join_all;
 use kvindex_core::Prompt;
 use kvindex_core::internal::PreparedQuery;
 use kvindex_proto::v1;
-use std::collections::{BTreeMap, BTreeSet};
+use prost::Message;
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
 use super::Api;
 use super::arrived::Arrived;
 use super::cluster::FreshnessDetail;
-use super::convert::{self, MAX_REPORTS, ValidatedQuery, ValidatedSchedule};
+use super::convert::{ValidatedQuery, ValidatedSchedule};
 use super::cost::Cost;
 use super::error::{ApiError, ApiErrorKind};
-use super::hits::{capped, check_reason};
+use super::hits::capped;
 use super::observe::CallName;
-use super::traffic::finished_request;
-use super::waiting::{CallPatience, WaitingCall};
-use crate::access::{Caller, Right};
-use crate::hits::{CALL_REPEATED, QueryContext, RouteState};
+use super::reports::{check_reason, route_report};
+use crate::access::{Caller, Resource, Right};
+use crate::hits::QueryContext;
 use crate::schedule::{
-    CandidateError, ModelKey, ModelScheduler, Report, SchedulerCall, SchedulerReply, Submission,
-    SubmittedPrompt,
+    CandidateError, ClientKey, DecisionPoll, ModelKey, ModelScheduler, SchedulerCall,
+    SchedulerReply, Submission, SubmittedPrompt,
 };
 
 /// Number of best matches whose ends are looked up in a pool.
 const POOL_ROWS: usize = 16;
-/// Time for telling other nodes about their samples. A frozen one must not delay the caller's next reports.
-const STATISTICS_TIMEOUT: Duration = Duration::from_millis(20);
-/// Work of one candidate's name besides its bytes, of one exclusion and of one report, in the unit of `cost.rs`.
+/// Work of one candidate's name besides its bytes, and of one exclusion, in the unit of `cost.rs`.
 const CANDIDATE_WORK: usize = 64;
 const EXCLUSION_WORK: usize = 8;
-const REPORT_WORK: usize = 1 << 10;
 
 /// A checked `Schedule` call.
 struct ScheduleCall<'a> {
@@ -68,17 +64,28 @@ impl Api {
         arrived: Arrived,
     ) -> Result<v1::ScheduleResponse, ApiError> {
         let (key, submission) = self.checked_submission(caller, &message, arrived).await?;
-        let call = WaitingCall {
-            api: self,
-            caller,
-            key,
-            arrived,
-            patience: CallPatience::of(&message),
-        };
+        let polls = message.client_id != 0;
+        let prompt_bytes = message.prompt.as_ref().map_or(0, Message::encoded_len);
+        let other_bytes = message.encoded_len() - prompt_bytes;
         // The request may wait for minutes, and needs its token ids no longer.
         drop(message);
-        let reply = call.run(submission).await;
-        self.schedule_response(caller, reply).await
+        let reply = if polls {
+            let call = SchedulerCall::Submit(Box::new(submission));
+            let (reply, _) = self
+                .schedulers
+                .call(&key, call, arrived.remote_wait_limit())
+                .await;
+            reply
+        } else {
+            let on_wait = || release_body(caller, other_bytes);
+            // Boxed, so that the calls of client libraries stay small.
+            Box::pin(
+                self.schedulers
+                    .decide(&key, submission, arrived.deadline(), on_wait),
+            )
+            .await
+        };
+        self.schedule_response(caller, reply)
     }
 
     async fn checked_submission(
@@ -111,7 +118,7 @@ impl Api {
     }
 
     /// Returns the response or the error for a scheduler's reply about one request.
-    async fn schedule_response(
+    fn schedule_response(
         &self,
         caller: &Caller,
         reply: SchedulerReply,
@@ -128,119 +135,76 @@ impl Api {
             }
             refusal => return Err(refused(&refusal)),
         };
-        self.complete_response(caller, &mut response).await;
+        self.complete_response(caller, &mut response);
         Ok(response)
     }
 
     /// Removes what the caller may not see, and tells the hit statistics about the choice.
-    pub(super) async fn complete_response(
-        &self,
-        caller: &Caller,
-        response: &mut v1::ScheduleResponse,
-    ) {
+    fn complete_response(&self, caller: &Caller, response: &mut v1::ScheduleResponse) {
         // The log has the changes of all tenants.
         if let Some(freshness) = &mut response.freshness
             && !caller.has_all_tenants()
         {
             freshness.entries_behind = 0;
         }
-        // The end of the request tells another node about its sample.
-        if let Some(reservation) = &response.reservation
-            && !response.plan.is_empty()
-            && reservation.sample_id != 0
-            && reservation.sample_id == self.sample_id(reservation.sample_id as u32)
+        // A sample on another node learns its route with the end of the request.
+        if let Some(request) = &response.reservation
+            && request.sample_id != 0
+            && request.sample_id == self.sample_id(request.sample_id as u32)
+            && let Some(route) = route_report(request, v1::RequestState::Sent)
+            && self.may_report(caller, &route.worker)
         {
-            let route = route_of(reservation);
-            // The sample is on this node, so this does not wait. An engine that is no worker has no statistics.
-            let _ = Box::pin(self.record_route(caller, route, RouteState::Chosen, None)).await;
+            self.node.hits().report_route(route);
         }
     }
 
-    pub(super) async fn report_progress(
+    /// A poll is free if it waits, or returns only new decisions. Any other could be repeated without a pause, so it
+    /// counts as a query.
+    pub(super) async fn poll_decisions(
         &self,
         caller: &Caller,
-        message: &v1::ReportProgressRequest,
-    ) -> Result<v1::ReportProgressResponse, ApiError> {
-        if message.requests.len() > MAX_REPORTS {
-            return Err(ApiError::over_limit(
-                "requests",
-                "reports",
-                message.requests.len(),
-                MAX_REPORTS,
-            ));
+        message: &v1::PollDecisionsRequest,
+    ) -> Result<v1::PollDecisionsResponse, ApiError> {
+        let key = self.model_key(caller, &message.tenant, &message.model)?;
+        if message.client_id == 0 {
+            return Err(ApiError::invalid("client_id", "is required"));
         }
-        caller
-            .budget()
-            .expect_work(message.requests.len() * REPORT_WORK)
-            .await;
-        let mut by_name = BTreeMap::<_, Vec<_>>::new();
-        let mut routes = Vec::new();
-        for (position, progress) in message.requests.iter().enumerate() {
-            let within = |error: ApiError| error.within(&format!("requests[{position}]"));
-            let reservation = progress
-                .reservation
-                .as_ref()
-                .ok_or_else(|| within(ApiError::invalid("reservation", "is required")))?;
-            let mut report = convert::report(progress, reservation).map_err(within)?;
-            if !message.skip_traffic {
-                report.finished = finished_request(progress, reservation).map(Box::new);
-            }
-            by_name
-                .entry((&reservation.tenant, &reservation.model))
-                .or_default()
-                .push(report);
-            if let Some(state) = final_route_state(progress, reservation) {
-                let route = v1::ReportRouteRequest {
-                    cached_tokens: progress.cached_tokens,
-                    ..route_of(reservation)
-                };
-                routes.push((route, state, reservation.request_id));
-            }
+        if message.wait_list_id == 0 {
+            return Err(ApiError::invalid("wait_list_id", "is required"));
         }
-        let deliveries = by_name
-            .into_iter()
-            .map(|((tenant, model), reports)| async move {
-                let key = self.model_key(caller, tenant, model)?;
-                self.deliver_reports(caller, &key, reports).await
-            });
-        let delivered: Result<(), ApiError> = join_all(Vec::from_iter(deliveries))
-            .await
-            .into_iter()
-            .collect();
-        // An error means an engine that is no worker, which has no statistics.
-        let counted =
-            join_all(Vec::from_iter(routes.into_iter().map(
-                |(route, state, id)| self.record_route(caller, route, state, Some(id)),
-            )));
-        let _ = tokio::time::timeout(STATISTICS_TIMEOUT, counted).await;
-        delivered.map(|()| v1::ReportProgressResponse {})
-    }
-
-    async fn deliver_reports(
-        &self,
-        caller: &Caller,
-        key: &ModelKey,
-        reports: Vec<Report>,
-    ) -> Result<(), ApiError> {
-        if self.schedulers.of(key).is_none() {
-            return Ok(());
-        }
-        let call = SchedulerCall::Report(caller.claimant(), reports);
-        let (reply, _) = self.schedulers.call(key, call, None).await;
-        let SchedulerReply::TooManyReports(ignored) = reply else {
-            return Ok(());
+        let poll = SchedulerCall::Poll(DecisionPoll {
+            client: ClientKey::new(caller.name(), message.client_id),
+            list_id: message.wait_list_id,
+            acknowledged: message.acknowledged,
+            left: Vec::new(),
+        });
+        let (reply, _) = match self.schedulers.of(&key) {
+            Some(_) => self.schedulers.call(&key, poll, None).await,
+            None => (SchedulerReply::Lost, None),
         };
-        self.access.metrics().record_refusal("rate_reports");
-        // It has no time to retry, because a client would take that for overload, and keep its other reports back.
-        Err(ApiError::for_field(
-            ApiErrorKind::Exhausted,
-            "requests",
-            format!(
-                "{ignored} reports exceed the rate limit of {} and were ignored, the others were recorded; report each \
-                 state of a scheduled request once, and repeat it once a second",
-                caller.claimant()
-            ),
-        ))
+        let SchedulerReply::Decisions(mut polled) = reply else {
+            self.charge(caller, 1)?;
+            if reply != SchedulerReply::Lost {
+                let message = "the node that schedules the model does not answer; poll again";
+                return Err(ApiError::new(ApiErrorKind::Unavailable, message));
+            }
+            return Ok(v1::PollDecisionsResponse {
+                decisions: Vec::new(),
+                lost: true,
+            });
+        };
+        if polled.has_repeats {
+            self.charge(caller, 1)?;
+        }
+        for decision in &mut polled.decisions {
+            if let Some(response) = &mut decision.response {
+                self.complete_response(caller, response);
+            }
+        }
+        Ok(v1::PollDecisionsResponse {
+            decisions: polled.decisions,
+            lost: false,
+        })
     }
 
     pub(super) async fn schedule_status(
@@ -280,7 +244,7 @@ impl Api {
             };
             Some(v1::ModelSchedule {
                 node_id: node.map_or_else(|| self.node_id(), |node| node.0),
-                ..*status?
+                ..*status
             })
         });
         Ok(v1::ScheduleStatusResponse {
@@ -319,35 +283,28 @@ impl ScheduleCall<'_> {
         api.charge_cost(caller, &key.tenant, cost)?;
         let slot = api.query_slot(caller, 1, cost.work, arrived).await?;
         let Some(query) = query else {
-            return Ok(self.validated.submission(key, caller.claimant(), None, 0));
+            return Ok(self.submission_with(None, 0));
         };
 
         let previous = self.message.previous.as_ref();
-        let counted = (!self.message.skip_hits).then_some(QueryContext {
+        let context = QueryContext {
             will_report: true,
             is_scheduled: true,
             total_tokens: capped(self.message.total_tokens),
             repeated_tokens: previous.map_or(0, |previous| previous.tokens),
-        });
+        };
         let hash = || {
             api.node
-                .hash_prompt(&query, || model.fleet().block_size, counted)
+                .hash_prompt(&query, || model.fleet().block_size, Some(context))
         };
         let hashed = api.with_memory(caller, cost, hash)??;
         let prompt = SubmittedPrompt {
             keys: hashed.keys,
             is_indexed: hashed.is_indexed,
             pool: None,
-            is_counted: counted.is_some(),
         };
         let sample_id = hashed.sample.map_or(0, |sample| api.sample_id(sample));
-        let mut submission =
-            self.validated
-                .submission(key, caller.claimant(), Some(prompt), sample_id);
-        // The first call's sample never counts if the caller gets this reservation instead.
-        if self.message.skip_hits {
-            submission.reservation.unmatched = CALL_REPEATED.into();
-        }
+        let mut submission = self.submission_with(Some(prompt), sample_id);
         let lookup = if uses_pool {
             api.pools.prepare(&query)
         } else {
@@ -360,6 +317,15 @@ impl ScheduleCall<'_> {
             prompt.pool = Box::pin(answer).await.into_reach();
         }
         Ok(submission)
+    }
+
+    fn submission_with(&self, prompt: Option<SubmittedPrompt>, sample_id: u64) -> Submission {
+        let client = match self.message.client_id {
+            0 => self.api.schedulers.own_client(),
+            id => ClientKey::new(self.caller.name(), id),
+        };
+        self.validated
+            .submission(&self.key, self.caller.claimant(), client, prompt, sample_id)
     }
 
     fn model(&self) -> Result<Arc<ModelScheduler>, ApiError> {
@@ -428,37 +394,11 @@ fn refused(reply: &SchedulerReply) -> ApiError {
     }
 }
 
-/// Returns how a request has ended, if that changes the hit statistics.
-fn final_route_state(progress: &v1::Progress, reservation: &v1::Reservation) -> Option<RouteState> {
-    let is_sampled = reservation.sample_id != 0;
-    let is_unmatched = !reservation.unmatched.is_empty();
-    if !is_sampled && !is_unmatched {
-        return None;
-    }
-    let has_output = progress.first_token_ms.is_some();
-    match progress.state() {
-        v1::ProgressState::Ended if reservation.unverified => Some(RouteState::Unverified),
-        v1::ProgressState::Ended => Some(RouteState::Served),
-        v1::ProgressState::Cancelled | v1::ProgressState::Failed if has_output => {
-            Some(RouteState::Unverified)
-        }
-        v1::ProgressState::Cancelled | v1::ProgressState::Failed if is_sampled => {
-            Some(RouteState::Withdrawn)
-        }
-        _ => None,
-    }
-}
-
-/// Returns what the hit statistics need to know about a reservation.
-fn route_of(reservation: &v1::Reservation) -> v1::ReportRouteRequest {
-    let step = reservation.prompt_step().cloned().unwrap_or_default();
-    v1::ReportRouteRequest {
-        sample_id: reservation.sample_id,
-        worker_id: step.worker_id,
-        dp_rank: step.dp_rank,
-        prompt_tokens: Some(reservation.prompt_tokens),
-        unmatched: reservation.unmatched.clone(),
-        pull_tokens: reservation.pull_step().map_or(0, |pull| pull.pulled_tokens),
-        ..v1::ReportRouteRequest::default()
-    }
+/// Returns all but `kept_bytes` of a call's body to the caller's share. That memory is free already.
+fn release_body(caller: &Caller, kept_bytes: usize) {
+    let budget = caller.budget();
+    let freed = budget
+        .held(Resource::RequestBytes)
+        .saturating_sub(kept_bytes);
+    budget.release(Resource::RequestBytes, freed);
 }

@@ -5,8 +5,8 @@ use std::sync::LazyLock;
 
 use super::body::JsonBody;
 use super::call::CallKind::{
-    Batch, Change, Description, Inspect, Metrics, Probe, Progress, Publish, Query, Report,
-    Schedule, Watch,
+    Batch, Change, Description, Inspect, Metrics, Poll, Probe, Publish, Query, Report, Schedule,
+    Watch,
 };
 use super::endpoint::{NativeCall, call};
 use super::message_limits as shapes;
@@ -87,11 +87,6 @@ fn queries() -> Vec<NativeCall> {
             .get("/v1/hits", |cx, request| async move {
                 cx.api.hits(&cx.caller, &request, cx.arrived).await
             }),
-        call("report_route", Report)
-            .rpc("/kvindex.v1.QueryService/ReportRoute")
-            .post("/v1/report_route", |cx, request| async move {
-                cx.api.report_route(&cx.caller, request).await
-            }),
         call("watch", Watch)
             .rpc("/kvindex.v1.QueryService/Watch")
             .route("GET", "/v1/watch")
@@ -109,16 +104,16 @@ fn schedule() -> Vec<NativeCall> {
             .post_counted_as("/v1/schedule", call_name, |cx, request| async move {
                 cx.api.schedule(&cx.caller, request, cx.arrived).await
             }),
-        call("poll_decisions", Progress)
+        call("poll_decisions", Poll)
             .rpc("/kvindex.v1.ScheduleService/PollDecisions")
             .post("/v1/poll_decisions", |cx, request| async move {
                 cx.api.poll_decisions(&cx.caller, &request).await
             }),
-        call("report_progress", Progress)
-            .rpc("/kvindex.v1.ScheduleService/ReportProgress")
-            .small(&shapes::PROGRESS)
-            .post("/v1/report_progress", |cx, request| async move {
-                cx.api.report_progress(&cx.caller, &request).await
+        call("report", Report)
+            .rpc("/kvindex.v1.ScheduleService/Report")
+            .small(&shapes::REPORTS)
+            .post("/v1/report", |cx, request| async move {
+                cx.api.report(&cx.caller, &request).await
             }),
         call("schedule_status", Query)
             .rpc("/kvindex.v1.ScheduleService/ScheduleStatus")
@@ -132,12 +127,6 @@ fn schedule() -> Vec<NativeCall> {
 
 fn traffic() -> Vec<NativeCall> {
     vec![
-        call("report_requests", Progress)
-            .rpc("/kvindex.v1.TrafficService/ReportRequests")
-            .small(&shapes::REQUESTS)
-            .post("/v1/report_requests", |cx, request| async move {
-                cx.api.report_requests(&cx.caller, &request).await
-            }),
         call("traffic", Query)
             .rpc("/kvindex.v1.TrafficService/Traffic")
             .get("/v1/traffic", |cx, request| async move {

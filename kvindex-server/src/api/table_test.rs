@@ -44,7 +44,7 @@ fn every_rpc_has_a_row_with_a_right_and_limits() {
                 .find(|call| call.rpc == Some(&path))
                 .expect(&path);
             assert!(
-                row.grpc.is_some() && row.spec.kind.right().is_some(),
+                row.grpc.is_some() && !row.spec.kind.rights().is_empty(),
                 "{path}"
             );
             assert_eq!(row.spec.kind == Watch, method.server_streaming(), "{path}");

@@ -1,7 +1,5 @@
-//! The calls `ReportRequests` and `Traffic`.
+//! The call `Traffic`.
 
-use kvindex_core::limits::MAX_PROMPT_TOKENS;
-use kvindex_core::worker::DEFAULT_TENANT;
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_proto::v1::{self, EngineStatus};
 use kvindex_traffic::{EngineSums, MAX_MINUTES, STEP_MS, Step, TrafficSum, Window, sum_of_known};
@@ -10,72 +8,13 @@ use std::time::SystemTime;
 
 use super::Api;
 use super::arrived::Arrived;
-use super::convert::MAX_REPORTS;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
 use crate::cluster::hits::traffic_of_peers;
 use crate::engines::pages_of;
-use crate::hits::ReportedLoss;
 use crate::node::{Node, PageOutcome, TrafficCounts, TrafficKey, TrafficSelection};
 
-/// Work of one report, in the unit of `cost.rs`: a quarter of that of a report to the scheduler.
-const REPORT_WORK: usize = 256;
-
 impl Api {
-    pub(super) async fn report_requests(
-        &self,
-        caller: &Caller,
-        message: &v1::ReportRequestsRequest,
-    ) -> Result<v1::ReportRequestsResponse, ApiError> {
-        let tenant = caller.tenant(Right::Schedule, &message.tenant)?;
-        let count = message.requests.len();
-        if count > MAX_REPORTS {
-            return Err(ApiError::over_limit(
-                "requests",
-                "reports",
-                count,
-                MAX_REPORTS,
-            ));
-        }
-        caller.budget().expect_work(count * REPORT_WORK).await;
-        let mut by_name = BTreeMap::<&str, Vec<&v1::FinishedRequest>>::new();
-        for (position, request) in message.requests.iter().enumerate() {
-            check_request(request)
-                .map_err(|error| error.within(&format!("requests[{position}]")))?;
-            by_name.entry(&request.model).or_default().push(request);
-        }
-        let traffic = self.node.traffic();
-        let mut of_unknown_models = Vec::new();
-        for (name, requests) in by_name {
-            let model = self.model_key(caller, tenant, name)?.model;
-            for request in &requests {
-                if let Some(loss) = checked_loss(request)? {
-                    self.node.hits().report_loss(tenant, &model, &loss);
-                }
-            }
-            if traffic.has_workers(tenant, &model) {
-                traffic.add_requests(&TrafficKey::of_model(tenant, &model), &requests);
-            } else {
-                of_unknown_models.extend(requests);
-            }
-        }
-        if !of_unknown_models.is_empty() && self.is_known_tenant(caller, tenant) {
-            let key = TrafficKey {
-                tenant: tenant.to_owned(),
-                model: None,
-            };
-            traffic.add_requests(&key, &of_unknown_models);
-        }
-        Ok(v1::ReportRequestsResponse {})
-    }
-
-    /// Returns false if the caller may have invented the tenant. A token that lists its tenants cannot.
-    fn is_known_tenant(&self, caller: &Caller, tenant: &str) -> bool {
-        tenant == DEFAULT_TENANT
-            || !caller.has_all_tenants()
-            || self.node.tenant_worker_count(tenant) > 0
-    }
-
     pub(super) async fn traffic(
         &self,
         caller: &Caller,
@@ -153,29 +92,6 @@ impl Api {
     }
 }
 
-fn check_request(request: &v1::FinishedRequest) -> Result<(), ApiError> {
-    if request.result() == v1::RequestResult::Unspecified {
-        let rule = "must be one of served, cancelled, invalid, failed, unknown";
-        return Err(ApiError::invalid("result", rule));
-    }
-    let is_time = |time_ms: f64| time_ms.is_finite() && time_ms >= 0.0;
-    if !request.first_token_ms.is_none_or(is_time) {
-        let rule = "must be a finite number, 0 or greater";
-        return Err(ApiError::invalid("first_token_ms", rule));
-    }
-    checked_loss(request).map(drop)
-}
-
-fn checked_loss(request: &v1::FinishedRequest) -> Result<Option<ReportedLoss>, ApiError> {
-    let Some(report) = &request.loss else {
-        return Ok(None);
-    };
-    match ReportedLoss::new(report, MAX_PROMPT_TOKENS as u64) {
-        Ok(loss) => Ok(Some(loss)),
-        Err(invalid) => Err(ApiError::invalid(invalid.field, invalid.rule).within("loss")),
-    }
-}
-
 fn checked_minutes(minutes: u32) -> Result<u32, ApiError> {
     match minutes {
         0 => Ok(MAX_MINUTES),
@@ -239,30 +155,4 @@ fn status_of(outcome: &PageOutcome) -> EngineStatus {
         PageOutcome::NoResponse => EngineStatus::Unreachable,
         PageOutcome::Refused(_) | PageOutcome::OverLimit(_) => EngineStatus::Unknown,
     }
-}
-
-/// Returns what a report of progress tells about the end of a request; `None` if the request goes on.
-pub(super) fn finished_request(
-    progress: &v1::Progress,
-    reservation: &v1::Reservation,
-) -> Option<v1::FinishedRequest> {
-    let result = match progress.state() {
-        v1::ProgressState::Ended => v1::RequestResult::Served,
-        v1::ProgressState::Cancelled => v1::RequestResult::Cancelled,
-        v1::ProgressState::Failed => v1::RequestResult::Failed,
-        _ => return None,
-    };
-    let step = reservation.prompt_step();
-    let mut request = v1::FinishedRequest {
-        worker_id: step.map_or_else(String::new, |step| step.worker_id.clone()),
-        result: result.into(),
-        first_token_ms: progress.first_token_ms,
-        ..v1::FinishedRequest::default()
-    };
-    // The length of an unmatched prompt is an estimate.
-    if reservation.unmatched.is_empty() {
-        request.prompt_tokens = Some(reservation.prompt_tokens);
-        request.cached_tokens = progress.cached_tokens;
-    }
-    Some(request)
 }

@@ -5,7 +5,7 @@ use kvindex_traffic::{MAX_DIFFERENCE, MIN_SHOWN_SHARE, whole_percent as percent}
 
 use super::counts::{Bin, FailedChecks, HitCounts, ratio};
 use super::rate::{HitRate, RateSource};
-use super::requests::{CALL_REPEATED, NO_EVENTS, QueryScope};
+use super::requests::{NO_EVENTS, QueryScope};
 
 /// Number of samples below which shares mean little.
 const MIN_SAMPLES: f64 = 20.0;
@@ -372,7 +372,7 @@ fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
 fn unmatched_requests(counts: &HitCounts) -> Option<HitFinding> {
     let blind = || {
         let unmatched = counts.requests.unmatched();
-        unmatched.filter(|(reason, _)| ![TOO_SHORT, CALL_REPEATED].contains(reason))
+        unmatched.filter(|(reason, _)| *reason != TOO_SHORT)
     };
     let tokens = blind().map(|(_, sum)| sum.tokens).sum();
     let share =

@@ -8,6 +8,7 @@ use kvindex_core::{
     BatchSeq, DpRank, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId, WorkerSpec,
 };
 use kvindex_engines::{PromptCounters, PullCounters};
+use kvindex_proto::v1::RequestState;
 use std::ops::Range;
 
 use super::*;
@@ -113,7 +114,8 @@ fn served(sample: u32) -> RouteReport {
         sample,
         worker: worker("a").id,
         dp_rank: DpRank(0),
-        state: RouteState::Served,
+        state: RequestState::Ended,
+        is_unverified: false,
         cached_tokens: None,
         prompt_tokens: None,
         pull_tokens: 0,
@@ -223,7 +225,8 @@ fn the_served_prefill_worker_counts_in_any_order_of_reports() {
         for (name, cached_tokens) in reports {
             let report = RouteReport {
                 worker: worker(name).id,
-                state: cached_tokens.map_or(RouteState::Chosen, |_| RouteState::Served),
+                state: cached_tokens.map_or(RequestState::Sent, |_| RequestState::Ended),
+                is_unverified: false,
                 cached_tokens,
                 ..served(sample)
             };
@@ -826,7 +829,8 @@ fn scheduled(hits: &ModelHits) -> u32 {
     };
     let sample = hits.record(10, &query, &FleetMatches::default(), context, 0);
     let report = RouteReport {
-        state: RouteState::Chosen,
+        state: RequestState::Sent,
+        is_unverified: false,
         ..served(sample.unwrap())
     };
     hits.report(report, &worker("a"), 0);
@@ -836,12 +840,13 @@ fn scheduled(hits: &ModelHits) -> u32 {
 #[test]
 fn scheduled_request_counts_once_and_only_at_its_end() {
     // The sample's last state, which is reported twice after ten minutes; then the counted tokens.
-    for (state, expected) in [
-        (RouteState::Served, 10),
-        (RouteState::Unverified, 10),
-        (RouteState::Withdrawn, 0),
+    for (state, is_unverified, expected) in [
+        (RequestState::Ended, false, 10),
+        (RequestState::Ended, true, 10),
+        (RequestState::Cancelled, false, 0),
+        (RequestState::Failed, false, 0),
         // The answer came too late, so the caller never learns the sample's id.
-        (RouteState::Chosen, 0),
+        (RequestState::Sent, false, 0),
     ] {
         let hits = ModelHits::new("t", "m", 0);
         let sample = scheduled(&hits);
@@ -850,6 +855,7 @@ fn scheduled_request_counts_once_and_only_at_its_end() {
         for _ in 0..2 {
             let report = RouteReport {
                 state,
+                is_unverified,
                 ..served(sample)
             };
             hits.report(report, &worker("a"), 600_000);

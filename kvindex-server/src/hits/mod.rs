@@ -41,10 +41,10 @@ pub use history::BlockChanges;
 use kvindex_net::is_within_fair_share;
 pub(crate) use losses::ReportedLoss;
 pub use matches::FleetMatches;
-pub use model::{ModelHits, QueryContext, RouteReport, RouteState, StoredPrefix};
+pub use model::{ModelHits, QueryContext, RouteReport, StoredPrefix};
 pub use prefixes::{HotPrefix, HotTenant};
 pub(crate) use rate::{HitRate, RateSource};
-pub(crate) use requests::{CALL_REPEATED, QueryScope, UnmatchedRequest};
+pub(crate) use requests::{CountedEnds, QueryScope, UnmatchedRequest};
 
 /// How long removed blocks and counts are kept.
 pub const RETENTION_MS: u64 = 24 * 3_600_000;

@@ -9,6 +9,7 @@ use foldhash::HashMap;
 use kvindex_core::hash::HashScheme;
 use kvindex_core::internal::{HeldPrefix, StreamRef};
 use kvindex_core::{DpRank, Filter, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
+use kvindex_proto::v1::RequestState;
 use kvindex_scheduler::Role;
 use kvindex_scheduler::internal::least_match_of_beginning;
 use parking_lot::Mutex;
@@ -82,8 +83,11 @@ pub struct RouteReport {
     pub worker: WorkerId,
     /// The chosen rank.
     pub dp_rank: DpRank,
-    /// What has become of the request at that worker.
-    pub state: RouteState,
+    /// Before the end, the worker's match counts as a hit. A request that is cancelled or has failed does not count; its
+    /// retry has its own query.
+    pub state: RequestState,
+    /// The request counts, but nothing shows that this stream has stored its prompt.
+    pub is_unverified: bool,
     /// Prompt tokens that the engine reused, according to its response.
     pub cached_tokens: Option<u64>,
     /// Tokens of the whole request. Replaces the number in the query.
@@ -92,17 +96,11 @@ pub struct RouteReport {
     pub pull_tokens: u64,
 }
 
-/// What has become of a request at the worker that a router has chosen.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RouteState {
-    /// The outcome is not known yet. The worker's match counts as a hit.
-    Chosen,
-    /// The engine has computed the prompt.
-    Served,
-    /// The request is over and counts, but nothing shows that this stream has stored its prompt.
-    Unverified,
-    /// The request has failed or was cancelled before its first token. It does not count; a retry has its own query.
-    Withdrawn,
+impl RouteReport {
+    /// Returns true if the engine has computed the prompt, and so must have stored it.
+    fn is_verified(&self) -> bool {
+        self.state == RequestState::Ended && !self.is_unverified
+    }
 }
 
 /// How much of a served prompt the index has for the stream that served it.
@@ -241,7 +239,7 @@ impl ChosenStream {
             (true, false) => true,
             (false, true) => false,
             // A router that retries chooses again.
-            _ => self.report.state == RouteState::Chosen,
+            _ => !self.report.state.is_end(),
         }
     }
 }
@@ -451,7 +449,7 @@ impl ModelHits {
         let Some(sample) = state.open.get_mut(&number) else {
             return;
         };
-        if report.state == RouteState::Withdrawn {
+        if matches!(report.state, RequestState::Cancelled | RequestState::Failed) {
             state.withdraw(number);
             return;
         }
@@ -486,7 +484,7 @@ impl ModelHits {
                 .get(&key)
                 .map_or(0, |stream| stream.clock),
         };
-        if report.state != RouteState::Chosen {
+        if report.state.is_end() {
             state.checks.insert((now_ms + EVENT_DELAY_MS, number));
         }
         let has_sent_events = state.history.streams.contains_key(&key);
@@ -562,7 +560,7 @@ impl ModelHits {
             return None;
         }
         let (route, (block_size, _)) = sample.route.as_ref().zip(sample.hashing)?;
-        if route.report.state != RouteState::Served || route.events == EventSupply::Absent {
+        if !route.report.is_verified() || route.events == EventSupply::Absent {
             return None;
         }
         // With speculative decoding, engines may leave out the last block.
@@ -820,13 +818,13 @@ impl QuerySample {
     /// Returns true if the sample belongs to a scheduled request whose end has not been reported.
     fn is_running(&self) -> bool {
         let state = self.route.as_ref().map(|route| route.report.state);
-        self.is_scheduled && matches!(state, None | Some(RouteState::Chosen))
+        self.is_scheduled && !state.is_some_and(RequestState::is_end)
     }
 
     /// Returns true if the engine has certainly got the queried prompt, at the stream that was reported.
     fn is_match_certain(&self) -> bool {
-        let state = self.route.as_ref().map(|route| route.report.state);
-        self.scope == QueryScope::Whole && state != Some(RouteState::Unverified)
+        let is_unverified = |route: &ChosenStream| route.report.is_unverified;
+        self.scope == QueryScope::Whole && !self.route.as_ref().is_some_and(is_unverified)
     }
 
     /// Adds the longest and the mean match, with the ages of their blocks.

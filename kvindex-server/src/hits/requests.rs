@@ -9,8 +9,6 @@ const MAX_GROUPS: usize = 24;
 const OTHER: &str = "other";
 /// The reason of requests at an engine without KV events.
 pub(super) const NO_EVENTS: &str = "no_events";
-/// The reason of requests for which only a repeated `Schedule` call was answered. Such a call is not analysed.
-pub(crate) const CALL_REPEATED: &str = "call_repeated";
 /// Number of remembered ends of requests. A repeated report follows within a second.
 const REMEMBERED_ENDS: usize = 4096;
 
@@ -49,11 +47,11 @@ pub(crate) struct UnmatchedRequest {
 
 /// The ids of requests whose end was counted lately. A new id replaces the one with the same remainder.
 #[derive(Debug, Default)]
-pub(super) struct CountedEnds(Vec<u64>);
+pub(crate) struct CountedEnds(Vec<u64>);
 
 impl CountedEnds {
     /// Remembers a request's id, which is not 0. Returns false if it was known.
-    pub(super) fn insert(&mut self, request_id: u64) -> bool {
+    pub(crate) fn insert(&mut self, request_id: u64) -> bool {
         self.0.resize(REMEMBERED_ENDS, 0);
         let slot = &mut self.0[request_id as usize % REMEMBERED_ENDS];
         std::mem::replace(slot, request_id) != request_id

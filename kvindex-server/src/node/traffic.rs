@@ -14,6 +14,7 @@ use std::sync::Arc;
 use std::time::SystemTime;
 
 use super::Node;
+use crate::hits::CountedEnds;
 
 /// Models that keep their counts after their last worker has left, so that an outage does not erase its own errors.
 const MAX_FORMER_MODELS: usize = 256;
@@ -76,6 +77,7 @@ struct ModelLogs {
     log: TrafficLog,
     /// By worker id.
     engines: BTreeMap<String, EngineLog>,
+    counted_ends: CountedEnds,
 }
 
 /// The counts of all models. Each has its own lock, so that a screen delays no reports about another model.
@@ -127,21 +129,27 @@ impl Node {
 }
 
 impl NodeTraffic<'_> {
-    /// Counts requests that have ended. The caller has checked that `key` is not invented.
-    pub(crate) fn add_requests(self, key: &TrafficKey, requests: &[&v1::FinishedRequest]) {
+    /// Counts the result in a report. Returns false if it was counted before. The caller has checked that `key` is not
+    /// invented.
+    pub(crate) fn add_request(self, key: &TrafficKey, report: &v1::RequestReport) -> bool {
+        let request = report.request.as_ref();
+        let id = request.map_or(0, |request| request.request_id);
         let step = Step::at(SystemTime::now());
         let logs = self.node.traffic.logs(key);
         let mut logs = logs.lock();
-        for request in requests {
-            logs.log.add_request(step, request);
-            let worker = &request.worker_id;
-            if let Some(engine) = logs.engines.get_mut(worker) {
-                engine.add_request(step, request);
-            } else if self.is_worker_of(key, worker) {
-                let engine = logs.engines.entry(worker.clone()).or_default();
-                engine.add_request(step, request);
-            }
+        if id != 0 && !logs.counted_ends.insert(id) {
+            return false;
         }
+        logs.log.add_request(step, report);
+        let prompt_step = request.and_then(v1::RoutedRequest::prompt_step);
+        let worker = prompt_step.map_or("", |step| &step.worker_id);
+        if let Some(engine) = logs.engines.get_mut(worker) {
+            engine.add_request(step, report);
+        } else if self.is_worker_of(key, worker) {
+            let engine = logs.engines.entry(worker.to_owned()).or_default();
+            engine.add_request(step, report);
+        }
+        true
     }
 
     /// Adds the increase of an engine's own counters.

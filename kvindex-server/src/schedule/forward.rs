@@ -86,19 +86,18 @@ impl Schedulers {
             }
             // Any node may have made the reservation. If that node missed the end, it would let requests wait until
             // the lease ends.
-            SchedulerCall::Report(..) => {
+            SchedulerCall::Report { .. } => {
                 let others = self.cluster.other_nodes().into_iter();
                 let tell = |node| self.forward(node, &forwarded, Some(BROADCAST_TIMEOUT));
                 join_all(others.map(tell)).await;
             }
-            // This node has the request only if it was the model's node until a moment ago.
-            SchedulerCall::Ask(_) | SchedulerCall::Poll(_) => {
+            // This node has the wait list only if it was the model's node until a moment ago.
+            SchedulerCall::Poll(_) => {
                 return match self.call_here(key, forwarded.call).await {
                     SchedulerReply::Lost => SchedulerReply::Unreached,
                     reply => reply,
                 };
             }
-            SchedulerCall::Watch(_) => return SchedulerReply::Unreached,
             SchedulerCall::Status => {}
         }
         self.call_here(key, forwarded.call).await

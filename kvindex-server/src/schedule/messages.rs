@@ -1,16 +1,19 @@
 //! Calls to a model's scheduler. They may travel between nodes, so they name engines and never have their numbers.
+//!
+//! Their fields travel by name, and the public API's messages as protobuf. So nodes of two releases understand each other
+//! if a new field has `#[serde(default)]`. `cluster/formats_test.rs` checks that.
 
 use bytes::Bytes;
 use kvindex_core::internal::PromptKeys;
 use kvindex_proto::v1;
-use kvindex_scheduler::{Ending, Policy, Precedence, RequestId};
+use kvindex_scheduler::RequestId;
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
+use xxhash_rust::xxh3::xxh3_64;
 
 use super::fleet::candidates::{CandidateList, ListId};
-use super::requests::wait_ends::{EndedWaits, WaitWatch};
-use super::requests::wait_lists::{ClientKey, DecisionPoll, PolledDecisions};
+use super::protobuf;
 use crate::access::Claimant;
 use crate::pool::PoolReach;
 
@@ -43,13 +46,14 @@ impl ForwardedCall {
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 pub(crate) enum SchedulerCall {
     Submit(Box<Submission>),
-    /// Asks for the state of a submitted request.
-    Ask(RequestId),
-    Watch(WaitWatch),
     Poll(DecisionPoll),
-    Report(Claimant, Vec<Report>),
+    Report {
+        claimant: Claimant,
+        reports: Vec<Report>,
+    },
     Status,
 }
 
@@ -57,32 +61,78 @@ impl SchedulerCall {
     /// Returns how long the scheduler may wait before it replies.
     pub(crate) fn wait(&self) -> Duration {
         match self {
-            Self::Watch(_) | Self::Poll(_) => POLL_INTERVAL,
-            Self::Submit(_) | Self::Ask(_) | Self::Report(..) | Self::Status => Duration::ZERO,
+            Self::Poll(_) => POLL_INTERVAL,
+            Self::Submit(_) | Self::Report { .. } | Self::Status => Duration::ZERO,
         }
     }
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 pub(crate) enum SchedulerReply {
     /// The request has its engines, or is refused.
-    Decided(Box<v1::ScheduleResponse>),
-    Waiting(Box<v1::ScheduleResponse>),
+    Decided(#[serde(with = "protobuf")] Box<v1::ScheduleResponse>),
+    /// The request is in the wait list that the response names.
+    Waiting(#[serde(with = "protobuf")] Box<v1::ScheduleResponse>),
     BadCandidates(CandidateError),
     NoEngine,
     /// The request's caller has reported that it is placed, or has ended.
     Settled,
     Decisions(PolledDecisions),
-    Ended(EndedWaits),
-    /// The scheduler does not have the request or the wait list. It is new, or their caller was silent for too long.
+    /// The scheduler does not have the wait list. The scheduler is new, or the list's client was silent for too long.
     Lost,
-    /// The model's node has not answered, and may still have the request or the wait list.
+    /// The model's node has not answered, and may still have the wait list.
     Unreached,
+    /// The reports were recorded, or the model has no status because it had no recent request.
     Done,
     /// This many reports have exceeded their caller's rate limit. The others were recorded.
     TooManyReports(usize),
-    /// `None` if the model had no recent request.
-    Status(Option<Box<v1::ModelSchedule>>),
+    Status(#[serde(with = "protobuf")] Box<v1::ModelSchedule>),
+}
+
+/// Identifies a client that polls. Another token with the same `client_id` is another client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(crate) struct ClientKey {
+    token_hash: u64,
+    client_id: u64,
+}
+
+impl ClientKey {
+    /// Creates the key of a client that uses the token with this name.
+    pub(crate) fn new(token: Option<&str>, client_id: u64) -> Self {
+        Self {
+            token_hash: token.map_or(0, |name| xxh3_64(name.as_bytes())),
+            client_id,
+        }
+    }
+
+    /// Draws a key for a node. No caller can use it, because no token's name is known to have this hash.
+    pub(super) fn of_node() -> Self {
+        Self {
+            token_hash: u64::MAX,
+            client_id: fastrand::u64(..),
+        }
+    }
+}
+
+/// Asks for the decisions of a wait list.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct DecisionPoll {
+    pub(crate) client: ClientKey,
+    pub(crate) list_id: u64,
+    /// The highest number of a decision that the client has received.
+    pub(crate) acknowledged: u64,
+    /// Requests of the list whose blocking calls have ended. Unlike a cancelled request, each may be submitted again.
+    pub(crate) left: Vec<RequestId>,
+}
+
+/// The answer to a [`DecisionPoll`].
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+pub(crate) struct PolledDecisions {
+    #[serde(with = "protobuf::list")]
+    pub(crate) decisions: Vec<v1::WaitDecision>,
+    /// Whether an earlier poll has returned some of them.
+    pub(crate) has_repeats: bool,
 }
 
 /// Why a call's candidates cannot be used.
@@ -100,8 +150,8 @@ pub(crate) enum CandidateError {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Submission {
     pub(crate) id: RequestId,
-    /// `None` if the caller does not poll for its decisions.
-    pub(crate) client: Option<ClientKey>,
+    /// The client that polls for the decision if the request waits.
+    pub(crate) client: ClientKey,
     pub(crate) claimant: Claimant,
     pub(crate) terms: RequestTerms,
     pub(crate) candidates: CandidateSource,
@@ -110,7 +160,8 @@ pub(crate) struct Submission {
     /// `None` if the caller has no tokens.
     pub(crate) prompt: Option<SubmittedPrompt>,
     /// For the response, without engines.
-    pub(crate) reservation: v1::Reservation,
+    #[serde(with = "protobuf")]
+    pub(crate) reservation: v1::RoutedRequest,
     pub(crate) lease: Duration,
 }
 
@@ -125,12 +176,16 @@ pub(crate) struct RequestTerms {
     pub(crate) is_adapter_on_demand: bool,
     pub(crate) scope: u64,
     pub(crate) previous: Option<EarlierTurn>,
-    pub(crate) precedence: Precedence,
+    pub(crate) priority: i32,
+    pub(crate) flow: u64,
+    pub(crate) request_priority: i64,
+    pub(crate) request_priority_crosses_flows: bool,
+    pub(crate) is_sheddable: bool,
     pub(crate) queue_timeout: Duration,
     pub(crate) is_streamed: bool,
     pub(crate) always_split: bool,
     pub(crate) fallbacks: usize,
-    pub(crate) policy: Policy,
+    pub(crate) policy: v1::SchedulePolicy,
     pub(crate) accepts_pulls: bool,
 }
 
@@ -150,7 +205,10 @@ pub(crate) enum CandidateSource {
     /// For this call only.
     Listed(CandidateList),
     /// For this call, and for later ones with the id.
-    ToKeep(ListId, Arc<CandidateList>),
+    ToKeep {
+        id: ListId,
+        list: Arc<CandidateList>,
+    },
     Kept(ListId),
 }
 
@@ -162,8 +220,6 @@ pub(crate) struct SubmittedPrompt {
     pub(crate) is_indexed: bool,
     /// `None` if the model has no pool, or the pool has not answered.
     pub(crate) pool: Option<PoolReach>,
-    /// Whether the lookup counts in the metrics of queries.
-    pub(crate) is_counted: bool,
 }
 
 /// One data-parallel rank of an engine, as a caller names it.
@@ -178,6 +234,7 @@ pub(crate) struct EngineName {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct NamedPlacement {
     /// The receiving node has checked that they are a plan.
+    #[serde(with = "protobuf::list")]
     pub(crate) steps: Vec<v1::ReservedStep>,
     pub(crate) cached_tokens: u32,
 }
@@ -194,7 +251,7 @@ pub(crate) struct PromptBlocks {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub(crate) struct Report {
     pub(crate) id: RequestId,
-    pub(crate) state: RequestState,
+    pub(crate) state: v1::RequestState,
     /// `None` for a waiting request.
     pub(crate) placement: Option<NamedPlacement>,
     pub(crate) tokens: u32,
@@ -207,13 +264,4 @@ pub(crate) struct Report {
     pub(crate) per_token: Option<Duration>,
     /// The count in the engine's response, with the tokens of a pull.
     pub(crate) cached_tokens: Option<u32>,
-    /// What the call `Traffic` counts; `None` while the request goes on, and if its caller reports its end separately.
-    pub(crate) finished: Option<Box<v1::FinishedRequest>>,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum RequestState {
-    Sent,
-    Prefilled,
-    Ended(Ending),
 }

@@ -6,21 +6,23 @@
 //! | path | content |
 //! |---|---|
 //! | `forward.rs` | takes a call to the node that schedules its model |
+//! | `blocking.rs` | polls for the callers of the blocking `Schedule` |
 //! | `model.rs` | one model's scheduler, with its lock and its clock |
 //! | `fleet/` | the model's engines; finds a request's candidates and their matches |
 //! | `requests/` | the record of each open request, wait lists, and the limits on callers |
 //! | `pulls/` | which engines may pull from each other |
 
+mod blocking;
 mod fleet;
 mod forward;
 mod messages;
 mod metrics;
 mod model;
 mod plans;
+mod protobuf;
 mod pulls;
 mod requests;
 mod statistics;
-pub(crate) mod waiting_calls;
 mod waiting_samples;
 
 use futures_util::FutureExt;
@@ -35,17 +37,15 @@ use crate::cluster::Cluster;
 use crate::node::Node;
 pub(crate) use fleet::candidates::{CandidateList, ListId};
 pub(crate) use messages::{
-    CandidateError, CandidateSource, EarlierTurn, EngineName, ModelKey, NamedPlacement,
-    POLL_INTERVAL, Report, RequestState, RequestTerms, SchedulerCall, SchedulerReply, Submission,
+    CandidateError, CandidateSource, ClientKey, DecisionPoll, EarlierTurn, EngineName, ModelKey,
+    NamedPlacement, Report, RequestTerms, SchedulerCall, SchedulerReply, Submission,
     SubmittedPrompt,
 };
 pub(crate) use model::ModelScheduler;
 pub use model::SchedulerState;
 pub(crate) use plans::reserved_plan;
 pub(crate) use pulls::connections::{ConnectionOrder, ConnectionResult};
-pub(crate) use requests::progress::{HashBudget, HashCharge, HashUse};
-pub(crate) use requests::wait_ends::WaitWatch;
-pub(crate) use requests::wait_lists::{ClientKey, DecisionPoll};
+use requests::progress::HashBudget;
 
 /// Time between two checks of deadlines and of the prefills' progress.
 const TICK: Duration = Duration::from_millis(50);
@@ -58,7 +58,7 @@ pub(crate) struct Schedulers {
     cluster: Arc<Cluster>,
     hash_budget: HashBudget,
     models: RwLock<BTreeMap<ModelKey, Arc<ModelScheduler>>>,
-    pub(crate) waiting_calls: waiting_calls::WaitingCalls,
+    blocked: blocking::BlockedCalls,
 }
 
 impl Schedulers {
@@ -68,7 +68,7 @@ impl Schedulers {
             cluster,
             hash_budget: HashBudget::default(),
             models: RwLock::default(),
-            waiting_calls: waiting_calls::WaitingCalls::new(),
+            blocked: blocking::BlockedCalls::new(),
         }
     }
 
@@ -77,8 +77,8 @@ impl Schedulers {
         vec![
             ("schedulers", Arc::clone(self).tick_forever().boxed()),
             (
-                "waiting calls",
-                waiting_calls::run(Arc::clone(self)).boxed(),
+                "polls for blocked calls",
+                Arc::clone(self).poll_for_blocked_calls().boxed(),
             ),
             (
                 "samples of waiting requests",
@@ -122,8 +122,9 @@ impl Schedulers {
         self.models.read().get(key).cloned()
     }
 
-    pub(crate) fn hash_budget(&self) -> &HashBudget {
-        &self.hash_budget
+    /// Returns the key under which this node polls for the callers of the blocking `Schedule`.
+    pub(crate) fn own_client(&self) -> ClientKey {
+        self.blocked.client
     }
 
     fn has_workers(&self, key: &ModelKey) -> bool {
@@ -151,21 +152,20 @@ impl Schedulers {
         } else {
             self.of(key)
         };
-        match (model, call) {
-            (None, SchedulerCall::Ask(_) | SchedulerCall::Watch(_) | SchedulerCall::Poll(_)) => {
-                SchedulerReply::Lost
+        let Some(model) = model else {
+            return match call {
+                SchedulerCall::Poll(_) => SchedulerReply::Lost,
+                _ => SchedulerReply::NoEngine,
+            };
+        };
+        match call {
+            SchedulerCall::Submit(submission) => model.submit(*submission),
+            SchedulerCall::Poll(poll) => model.poll(&poll).await,
+            SchedulerCall::Report { claimant, reports } => model.report(&claimant, &reports),
+            SchedulerCall::Status if model.is_active() => {
+                SchedulerReply::Status(Box::new(model.status()))
             }
-            (None, _) => SchedulerReply::NoEngine,
-            (Some(model), SchedulerCall::Submit(submission)) => model.submit(*submission),
-            (Some(model), SchedulerCall::Ask(id)) => model.ask(id),
-            (Some(model), SchedulerCall::Watch(watch)) => model.watch(watch).await,
-            (Some(model), SchedulerCall::Poll(poll)) => model.poll(poll).await,
-            (Some(model), SchedulerCall::Report(claimant, reports)) => {
-                model.report(&claimant, &reports)
-            }
-            (Some(model), SchedulerCall::Status) => {
-                SchedulerReply::Status(model.is_active().then(|| Box::new(model.status())))
-            }
+            SchedulerCall::Status => SchedulerReply::Done,
         }
     }
 

@@ -2,7 +2,7 @@
 
 use kvindex_engines::{EngineMetrics, ScheduledRank};
 use kvindex_proto::v1;
-use kvindex_scheduler::{ConnectionOutcome, RequestId, Role, Scheduler};
+use kvindex_scheduler::{ConnectionOutcome, Role, Scheduler};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,14 +10,12 @@ use tokio::time::{Instant, timeout};
 
 use super::fleet::ModelFleet;
 use super::fleet::engines::{ModelEngines, SchedulerLock};
-use super::messages::{ModelKey, POLL_INTERVAL, Report, SchedulerReply, Submission};
+use super::messages::{DecisionPoll, ModelKey, POLL_INTERVAL, Report, SchedulerReply, Submission};
 use super::pulls::connections::{ConnectionOrder, ConnectionResult};
 use super::requests::progress::HashBudget;
-use super::requests::wait_ends::WaitWatch;
-use super::requests::wait_lists::DecisionPoll;
 use super::requests::{InterimReply, OpenRequests, Submitter};
 use crate::access::Claimant;
-use crate::node::{Node, TrafficKey};
+use crate::node::Node;
 
 /// For this long after a call, a model is shown. Its peers are connected for as long after a call that accepts pulls.
 const ACTIVE_TIME: Duration = Duration::from_secs(300);
@@ -113,46 +111,16 @@ impl ModelScheduler {
         }
     }
 
-    pub(super) fn ask(&self, id: RequestId) -> SchedulerReply {
-        self.with_lock(|all, now| all.reply(now, id))
-    }
-
-    /// Returns the requests that have left the queue as soon as there is one, or none after [`POLL_INTERVAL`].
-    pub(super) async fn watch(&self, watch: WaitWatch) -> SchedulerReply {
-        let gone = self.with_lock(|all, now| all.keep_waiting(now, &watch.waiting));
-        let wait = if gone.is_empty() {
-            POLL_INTERVAL
-        } else {
-            Duration::ZERO
-        };
-        let mut reply = self
-            .reply_within(wait, |all, _| all.ended_waits(watch.after))
-            .await;
-        if let SchedulerReply::Ended(ended) = &mut reply {
-            ended.requests.extend(gone);
-        }
-        reply
-    }
-
     /// Returns the decisions of a wait list as soon as there is one, or none after [`POLL_INTERVAL`].
-    pub(super) async fn poll(&self, poll: DecisionPoll) -> SchedulerReply {
-        self.reply_within(POLL_INTERVAL, |all, now| all.poll(now, poll))
-            .await
-    }
-
-    async fn reply_within(
-        &self,
-        wait: Duration,
-        ask: impl Fn(&mut OpenRequests, Duration) -> InterimReply,
-    ) -> SchedulerReply {
+    pub(super) async fn poll(&self, poll: &DecisionPoll) -> SchedulerReply {
         self.record_call();
-        let InterimReply { reply, change } = self.with_lock(&ask);
+        let InterimReply { reply, change } = self.with_lock(|all, now| all.poll(now, poll));
         let Some(mut change) = change else {
             return reply;
         };
         // However the wait ends, the state tells what has happened.
-        let _ = timeout(wait, change.changed()).await;
-        self.with_lock(&ask).reply
+        let _ = timeout(POLL_INTERVAL, change.changed()).await;
+        self.with_lock(|all, now| all.poll(now, poll)).reply
     }
 
     pub(super) fn report(&self, claimant: &Claimant, reports: &[Report]) -> SchedulerReply {
@@ -166,24 +134,14 @@ impl ModelScheduler {
         let (mut all, now) = self.lock();
         all.adopt(&fleet);
         let mut ignored = 0;
-        let mut finished = Vec::new();
         for (report, placement) in reports.iter().zip(placements) {
             if all.allow_report(now, claimant, report) {
-                // A repeated or invented end finds no open request, and so does not count.
-                if all.may_be_sent(report.id) {
-                    finished.extend(report.finished.as_deref());
-                }
                 all.report(now, claimant, report, placement);
             } else {
                 ignored += 1;
             }
         }
         all.dispatch(now);
-        drop(all);
-        if !finished.is_empty() {
-            let key = TrafficKey::of_model(&self.key.tenant, &self.key.model);
-            self.node.traffic().add_requests(&key, &finished);
-        }
         match ignored {
             0 => SchedulerReply::Done,
             _ => SchedulerReply::TooManyReports(ignored),

@@ -33,13 +33,14 @@ async fn every_request_counts_once_and_a_persons_query_never() {
     server.register_as(worker("a")).await;
     server.push("a", 0, vec![stored(2)]).await;
     assert_eq!(query(&server, json!({"skip_hits": true})).await, 0);
-    for mut report in [
-        json!({"sample_id": query(&server, json!({})).await, "cached_tokens": 16}),
-        json!({"sample_id": query(&server, json!({"total_tokens": 50})).await, "cached_tokens": 32, "prompt_tokens": 68}),
-        json!({"unmatched": "multimodal", "cached_tokens": 2, "prompt_tokens": 100}),
+    let whole = query(&server, json!({})).await;
+    let partial = query(&server, json!({"total_tokens": 50})).await;
+    for report in [
+        json!({"request": {"sample_id": whole}, "cached_tokens": 16}),
+        json!({"request": {"sample_id": partial}, "cached_tokens": 32, "prompt_tokens": 68}),
+        json!({"request": {"unmatched": "multimodal", "prompt_tokens": 100}, "cached_tokens": 2}),
     ] {
-        report["worker_id"] = "a".into();
-        assert_eq!(server.post("/v1/report_route", &report).await.0, 200);
+        assert_eq!(server.post("/v1/report", &served_by_a(report)).await.0, 200);
     }
     let hits = hits_when(&mut server, |_| true).await;
     let groups = hits.requests.iter().map(|group| {
@@ -61,10 +62,17 @@ async fn every_request_counts_once_and_a_persons_query_never() {
     assert_eq!((hits.prompt_tokens, hits.hit_rate), (200, Some(0.25)));
 }
 
+/// Completes a report, and returns the call with it.
+fn served_by_a(mut report: serde_json::Value) -> serde_json::Value {
+    report["request"]["plan"] = json!([{"kind": "serve", "worker_id": "a"}]);
+    report["state"] = "ended".into();
+    json!({"reports": [report]})
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_reports_name_their_field() {
     let server = TestNode::start().await;
-    for (mut report, field) in [
+    for (request, field) in [
         (json!({}), "sample_id"),
         (
             json!({"sample_id": 1, "unmatched": "a", "prompt_tokens": 1}),
@@ -80,8 +88,8 @@ async fn bad_reports_name_their_field() {
             "unmatched",
         ),
     ] {
-        report["worker_id"] = "a".into();
-        let (status, error) = server.post("/v1/report_route", &report).await;
+        let report = served_by_a(json!({"request": request}));
+        let (status, error) = server.post("/v1/report", &report).await;
         assert!(
             status == 400 && error.to_string().contains(&format!("{field}: ")),
             "{report}: {error}"
@@ -166,11 +174,11 @@ async fn scheduled_request_counts_once_if_its_call_was_late_or_repeated() {
     let prompt = json!({"model": "llama", "token_ids": tokens(40)});
     // The caller has got no answer to the calls 1 and 2. It has repeated the calls 2 and 3, of which 3 was lost.
     let mut reservations = Vec::new();
-    for (request_id, skip_hits) in [(1, false), (2, false), (2, true), (3, true)] {
-        let call = json!({"prompt": prompt, "request_id": request_id, "skip_hits": skip_hits, "queue_timeout_ms": 0});
+    for (request_id, is_answered) in [(1, false), (2, false), (2, true), (3, true)] {
+        let call = json!({"prompt": prompt, "request_id": request_id, "queue_timeout_ms": 0});
         let (status, mut answer) = server.post("/v1/schedule", &call).await;
         assert_eq!(status, 200, "{answer}");
-        if skip_hits {
+        if is_answered {
             reservations.push(answer["reservation"].take());
         }
     }
@@ -180,9 +188,9 @@ async fn scheduled_request_counts_once_if_its_call_was_late_or_repeated() {
         "unmatched": "index_unavailable",
     }));
     for reservation in reservations.iter().chain(&reservations) {
-        let end = json!({"reservation": reservation, "state": "ended", "cached_tokens": 10});
-        let report = json!({"requests": [end]});
-        let (status, answer) = server.post("/v1/report_progress", &report).await;
+        let end = json!({"request": reservation, "state": "ended", "cached_tokens": 10});
+        let report = json!({"reports": [end]});
+        let (status, answer) = server.post("/v1/report", &report).await;
         assert_eq!(status, 200, "{answer}");
     }
     let hits = hits_when(&mut server, |_| true).await;
@@ -199,9 +207,10 @@ async fn loss_counts_only_for_its_tenant_and_only_if_it_is_valid() {
     }
     for (part, status) in [("tools[6]", 200), ("tools.name", 400)] {
         let loss = json!({"cause": "tools_changed", "part": part, "edit": "added", "tokens": 900});
-        let request = json!({"model": "llama", "result": "served", "loss": loss});
-        let report = json!({"tenant": "a", "requests": [request]});
-        assert_eq!(server.post("/v1/report_requests", &report).await.0, status);
+        let request =
+            json!({"request": {"tenant": "a", "model": "llama"}, "result": "served", "loss": loss});
+        let report = json!({"reports": [request]});
+        assert_eq!(server.post("/v1/report", &report).await.0, status);
     }
     let answer = server.query.clone().hits(v1::HitsRequest::default()).await;
     let models = answer.unwrap().into_inner().models;

@@ -7,20 +7,18 @@ use kvindex_testkit_node::messages::{prompt, stored, tokens};
 use serde_json::Value;
 use tonic::Code;
 
-const ROUTES: [(&str, &str); 28] = [
+const ROUTES: [(&str, &str); 26] = [
     ("post", "/v1/match"),
     ("post", "/v1/match_batch"),
     ("post", "/v1/explain"),
     ("get", "/v1/workers"),
     ("get", "/v1/hot"),
     ("get", "/v1/hits"),
-    ("post", "/v1/report_route"),
     ("post", "/v1/schedule"),
     ("get", "/v1/schedule"),
-    ("post", "/v1/report_requests"),
     ("get", "/v1/traffic"),
     ("post", "/v1/poll_decisions"),
-    ("post", "/v1/report_progress"),
+    ("post", "/v1/report"),
     ("post", "/v1/workers"),
     ("delete", "/v1/workers/{worker_id}"),
     ("post", "/v1/tokenize"),

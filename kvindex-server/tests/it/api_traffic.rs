@@ -13,12 +13,13 @@ async fn traffic(node: &TestNode) -> Value {
 }
 
 async fn report(node: &TestNode, message: Value) {
-    let (status, answer) = node.post("/v1/report_requests", &message).await;
+    let (status, answer) = node.post("/v1/report", &message).await;
     assert_eq!(status, 200, "{answer}");
 }
 
 fn served(model: &str, worker_id: &str) -> Value {
-    json!({"model": model, "worker_id": worker_id, "result": "served", "first_token_ms": 100.0})
+    let request = json!({"model": model, "plan": [{"kind": "serve", "worker_id": worker_id}]});
+    json!({"request": request, "result": "served", "first_token_ms": 100.0})
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -44,14 +45,17 @@ async fn nothing_is_shown_before_it_is_measured() {
 async fn invented_names_get_no_series() {
     let mut node = TestNode::start().await;
     node.register("a").await;
-    let requests = [
+    let mut requests = [
         served("llama", "a"),
         served("llama", "invented"),
         served("invented", "a"),
         served("", ""),
     ];
-    report(&node, json!({"requests": requests})).await;
-    report(&node, json!({"tenant": "invented", "requests": requests})).await;
+    report(&node, json!({"reports": requests})).await;
+    for report in &mut requests {
+        report["request"]["tenant"] = "invented".into();
+    }
+    report(&node, json!({"reports": requests})).await;
     let answer = traffic(&node).await;
     assert_eq!(answer["total"]["summary"]["requests"], 4);
     let [model] = &answer["models"].as_array().unwrap()[..] else {
@@ -72,16 +76,15 @@ async fn bad_calls_name_their_field_and_count_nothing() {
     let node = TestNode::start().await;
     let good = served("llama", "a");
     for (requests, field) in [
-        (json!([good, {}]), "requests[1].result"),
+        (json!([good, {}]), "reports[1].request"),
+        (json!([good, {"request": {}}]), "reports[1].state"),
         (
-            json!([good, {"result": "served", "first_token_ms": -1}]),
-            "requests[1].first_token_ms",
+            json!([good, {"request": {}, "result": "served", "first_token_ms": -1}]),
+            "reports[1].first_token_ms",
         ),
-        (json!(vec![&good; 1025]), "requests"),
+        (json!(vec![&good; 1025]), "reports"),
     ] {
-        let (status, error) = node
-            .post("/v1/report_requests", &json!({"requests": requests}))
-            .await;
+        let (status, error) = node.post("/v1/report", &json!({"reports": requests})).await;
         assert!(
             status >= 400 && error.to_string().contains(field),
             "{error}"
@@ -93,26 +96,47 @@ async fn bad_calls_name_their_field_and_count_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn router_that_only_schedules_is_counted_once_from_its_progress() {
+async fn request_counts_once_by_its_result_and_an_attempt_does_not_count() {
     let mut node = TestNode::start().await;
     node.register("a").await;
-    for (state, skip_traffic) in [("ended", false), ("failed", false), ("ended", true)] {
+    for (state, result) in [("ended", "served"), ("failed", "failed"), ("ended", "")] {
         let request = json!({"prompt": {"model": "llama", "token_ids": tokens(32)}, "queue_timeout_ms": 0,
             "lease_ms": 600_000});
         let (_, choice) = node.post("/v1/schedule", &request).await;
-        let mut progress = json!({"reservation": choice["reservation"], "state": state});
+        let mut progress =
+            json!({"request": choice["reservation"], "state": state, "result": result});
         if state == "ended" {
             progress["first_token_ms"] = 5.0.into();
             progress["cached_tokens"] = 16.into();
         }
-        let repeated = json!({"requests": [progress, progress], "skip_traffic": skip_traffic});
-        assert_eq!(node.post("/v1/report_progress", &repeated).await.0, 200);
+        let repeated = json!({"reports": [progress, progress]});
+        assert_eq!(node.post("/v1/report", &repeated).await.0, 200);
     }
     let total = traffic(&node).await["total"].take();
     assert_eq!(total["hit_rate_origin"], "responses");
     let counts = ["requests", "errors", "first_token_requests", "hit_rate"]
         .map(|name| &total["summary"][name]);
     assert_eq!(json!(counts), json!([2, 1, 1, 0.5]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mistake_in_the_statistics_keeps_no_reservation_open() {
+    let mut node = TestNode::start().await;
+    node.register("a").await;
+    let request =
+        json!({"prompt": {"model": "llama", "token_ids": tokens(32)}, "lease_ms": 600_000});
+    let (_, choice) = node.post("/v1/schedule", &request).await;
+    let end = json!({"request": choice["reservation"], "state": "ended"});
+    let invalid = json!({"request": {}, "result": "served", "loss": {}});
+    let (status, error) = node
+        .post("/v1/report", &json!({"reports": [invalid, end]}))
+        .await;
+    assert!(
+        status == 400 && error.to_string().contains("reports[0].loss"),
+        "{error}"
+    );
+    let schedule = node.request("GET", "/v1/schedule").send().await.json();
+    assert_eq!(schedule["models"][0]["engines"][0]["requests"], 0);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -178,7 +202,7 @@ async fn every_node_shows_the_requests_of_all_and_names_a_missing_one() {
             traffic(node).await["models"][0]["model"] == "llama"
         })
         .await;
-        report(node, json!({"requests": [served("llama", "a")]})).await;
+        report(node, json!({"reports": [served("llama", "a")]})).await;
     }
     let expect = async |node: &TestNode, expected: Value| {
         wait::until("the nodes are added up", async || {

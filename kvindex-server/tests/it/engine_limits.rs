@@ -12,8 +12,8 @@ async fn call(node: &TestNode, method: &str, path: &str, body: &Value) -> Value 
 }
 
 async fn report(node: &TestNode, reservation: &Value, state: &str) {
-    let reports = json!({"requests": [{"reservation": reservation, "state": state}]});
-    call(node, "POST", "/v1/report_progress", &reports).await;
+    let reports = json!({"reports": [{"request": reservation, "state": state}]});
+    call(node, "POST", "/v1/report", &reports).await;
 }
 
 /// Returns the engine's backlog, and then cancels the request.

@@ -91,7 +91,7 @@ fn prompt() -> Vec<u32> {
 fn request_at(engine: &str) -> Value {
     json!({
         "prompt": {"model": "llama", "token_ids": prompt()}, "candidates": [{"names": [engine]}],
-        "accepts_pulls": true, "streamed": true, "queue_timeout_ms": 0, "skip_hits": true,
+        "accepts_pulls": true, "streamed": true, "queue_timeout_ms": 0,
     })
 }
 
@@ -102,8 +102,8 @@ async fn schedule(node: &TestNode, request: &Value) -> Value {
 }
 
 async fn report(node: &TestNode, progress: Value) -> u16 {
-    let reports = json!({"requests": [progress]});
-    node.post("/v1/report_progress", &reports).await.0
+    let reports = json!({"reports": [progress]});
+    node.post("/v1/report", &reports).await.0
 }
 
 /// Returns a response's plan in words, such as `pull from a, serve b`.
@@ -123,11 +123,7 @@ fn in_words(response: &Value) -> String {
 async fn try_request(node: &TestNode, request: &Value) -> Value {
     let response = schedule(node, request).await;
     let reservation = &response["reservation"];
-    report(
-        node,
-        json!({"reservation": reservation, "state": "cancelled"}),
-    )
-    .await;
+    report(node, json!({"request": reservation, "state": "cancelled"})).await;
     response
 }
 
@@ -369,7 +365,7 @@ async fn new_weights_end_the_pull_of_a_request_that_waits() {
             source.register(&node).await;
             report(
                 &node,
-                json!({"reservation": running["reservation"], "state": "cancelled"}),
+                json!({"request": running["reservation"], "state": "cancelled"}),
             )
             .await;
             source
@@ -404,7 +400,7 @@ async fn source_rests_after_a_planned_pull_has_failed_but_not_after_an_invented_
     let mut invented = wait_for_pull(&node).await["reservation"].take();
     invented["request_id"] = 7.into();
     for state in ["sent", "cancelled"] {
-        let progress = json!({"reservation": invented, "state": state, "cached_tokens": 0});
+        let progress = json!({"request": invented, "state": state, "cached_tokens": 0});
         assert_eq!(report(&node, progress).await, 200);
     }
 
@@ -412,7 +408,7 @@ async fn source_rests_after_a_planned_pull_has_failed_but_not_after_an_invented_
     assert_eq!(in_words(&response), "pull from a, serve b");
     report(
         &node,
-        json!({"reservation": response["reservation"], "state": "ended", "cached_tokens": 0}),
+        json!({"request": response["reservation"], "state": "ended", "cached_tokens": 0}),
     )
     .await;
     let model = wait_for_status(&node, "the pull has failed", |model| {
@@ -444,7 +440,7 @@ async fn engines_counter_outranks_a_false_report() {
     puller.show(&page(PROMPT_TOKENS));
     report(
         &node,
-        json!({"reservation": response["reservation"], "state": "ended", "cached_tokens": 0}),
+        json!({"request": response["reservation"], "state": "ended", "cached_tokens": 0}),
     )
     .await;
     let model = wait_for_status(&node, "the pulled tokens are counted", |model| {
@@ -471,7 +467,7 @@ async fn report_with_an_impossible_plan_is_refused() {
                 .map(|kind| json!({"kind": kind, "worker_id": "a"})),
         );
         let reservation = json!({"request_id": 1, "model": "m", "plan": plan});
-        let status = report(&node, json!({"reservation": reservation, "state": "sent"})).await;
+        let status = report(&node, json!({"request": reservation, "state": "sent"})).await;
         assert!((400..500).contains(&status), "{kinds:?}: {status}");
     }
 }

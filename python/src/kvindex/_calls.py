@@ -49,12 +49,6 @@ LIST_WORKERS = Call(
     query_pb2.ListWorkersRequest.SerializeToString,
     query_pb2.ListWorkersResponse.FromString,
 )
-REPORT_ROUTE = Call(
-    _QUERY + "ReportRoute",
-    query_pb2.ReportRouteRequest.SerializeToString,
-    query_pb2.ReportRouteResponse.FromString,
-    repeatable=False,
-)
 HITS = Call(
     _QUERY + "Hits",
     query_pb2.HitsRequest.SerializeToString,
@@ -106,10 +100,10 @@ SCHEDULE = Call(
     schedule_pb2.ScheduleRequest.SerializeToString,
     schedule_pb2.ScheduleResponse.FromString,
 )
-REPORT_PROGRESS = Call(
-    _SCHEDULE + "ReportProgress",
-    schedule_pb2.ReportProgressRequest.SerializeToString,
-    schedule_pb2.ReportProgressResponse.FromString,
+REPORT = Call(
+    _SCHEDULE + "Report",
+    schedule_pb2.ReportRequest.SerializeToString,
+    schedule_pb2.ReportResponse.FromString,
 )
 POLL_DECISIONS = Call(
     _SCHEDULE + "PollDecisions",

@@ -240,13 +240,6 @@ class Client(RouteReports):
     ) -> None:
         self.close()
 
-    def _start_report(self, report: query_pb2.ReportRouteRequest) -> Any:
-        call = _calls.REPORT_ROUTE
-        unary = self._channel.unary_unary(call.path, call.serialize, call.parse)
-        return unary.future(
-            report, timeout=self.settings.admin_timeout, metadata=self._token.metadata()
-        )
-
     def _call(self, call: _calls.Call, request: Any, timeout: float) -> Any:
         unary = self._channel.unary_unary(call.path, call.serialize, call.parse)
         if self._closed:

@@ -2,44 +2,42 @@
 
 from __future__ import annotations
 
-import abc
 import contextlib
-from typing import Any, Optional
+from typing import Optional
 
-from .v1 import query_pb2
+from ._schedule import Scheduling
+from .v1 import query_pb2, schedule_pb2
 
 
-class RouteReports(abc.ABC):
+class RouteReports:
     """Sends the reports for `kvindex hits` in the background. Nodes expect them from the first report on."""
+
+    _scheduling: Scheduling
 
     def __init__(self) -> None:
         self._will_report = False
-        # gRPC cancels a call that has no reference.
-        self._open_reports: set[Any] = set()
 
     def routed(self, worker: query_pb2.WorkerMatch) -> None:
         """Reports the chosen worker of an answer, if the query was sampled. Returns at once and never raises."""
-        self._report(worker)
+        self._report(worker, schedule_pb2.REQUEST_STATE_SENT, None)
 
     def served(
         self, worker: query_pb2.WorkerMatch, cached_tokens: Optional[int] = None
     ) -> None:
         """Like `routed`, at the end of the response, with its `usage.prompt_tokens_details.cached_tokens`."""
-        self._report(worker, served=True, cached_tokens=cached_tokens)
+        self._report(worker, schedule_pb2.REQUEST_STATE_ENDED, cached_tokens)
 
-    def _report(self, worker: query_pb2.WorkerMatch, **more: Any) -> None:
+    def _report(self, worker: query_pb2.WorkerMatch, state: schedule_pb2.RequestState.ValueType, cached_tokens: Optional[int]) -> None:
         self._will_report = True
         with contextlib.suppress(Exception):
             if worker.sample_id:
-                report = query_pb2.ReportRouteRequest(
-                    sample_id=worker.sample_id,
-                    worker_id=worker.worker_id,
-                    dp_rank=worker.dp_rank,
-                    **more,
+                step = schedule_pb2.ReservedStep(kind=schedule_pb2.STEP_KIND_SERVE, worker_id=worker.worker_id, dp_rank=worker.dp_rank)
+                report = schedule_pb2.RequestReport(
+                    request=schedule_pb2.RoutedRequest(sample_id=worker.sample_id, plan=[step]),
+                    state=state,
+                    cached_tokens=cached_tokens,
                 )
-                call = self._start_report(report)
-                self._open_reports.add(call)
-                call.add_done_callback(self._open_reports.discard)
+                self._scheduling.reporter.report(report, is_open=False)
 
     def _announce(self, request: query_pb2.MatchRequest) -> query_pb2.MatchRequest:
         """Returns the query to send. Does not change the caller's."""
@@ -48,7 +46,3 @@ class RouteReports(abc.ABC):
         announced = query_pb2.MatchRequest(will_report=True)
         announced.MergeFrom(request)
         return announced
-
-    @abc.abstractmethod
-    def _start_report(self, report: query_pb2.ReportRouteRequest) -> Any:
-        """Starts the call, and returns its future."""

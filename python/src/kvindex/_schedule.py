@@ -39,20 +39,22 @@ _BATCH = 512
 
 
 class Reporter:
-    """Sends the states of requests from a thread, which starts with the first request."""
+    """Sends all reports of a client from a thread, which starts with the first report."""
 
     def __init__(self, settings: Settings, token: Token) -> None:
         self._settings = settings
         self._token = token
-        self._open: dict[int, schedule_pb2.Progress] = {}
-        self._changed: dict[int, schedule_pb2.Progress] = {}
+        self._open: dict[int, schedule_pb2.RequestReport] = {}
+        self._changed: dict[int, schedule_pb2.RequestReport] = {}
+        #: The reports that have no reservation.
+        self._others: list[schedule_pb2.RequestReport] = []
         self._condition = threading.Condition()
         self._started = self._closed = False
 
     def report(
-        self, progress: schedule_pb2.Progress, *, is_open: bool, is_news: bool = True
+        self, progress: schedule_pb2.RequestReport, *, is_open: bool, is_news: bool = True
     ) -> None:
-        request_id = progress.reservation.request_id
+        request_id = progress.request.request_id
         with self._condition:
             if self._closed:
                 return
@@ -60,7 +62,10 @@ class Reporter:
             if is_open:
                 self._open[request_id] = progress
             if is_news:
-                self._changed[request_id] = progress
+                if request_id:
+                    self._changed[request_id] = progress
+                else:
+                    self._others.append(progress)
                 self._condition.notify()
             if not self._started:
                 self._started = True
@@ -68,9 +73,9 @@ class Reporter:
                     target=self._run, name="kvindex-reports", daemon=True
                 ).start()
 
-    def cancel(self, record: schedule_pb2.Reservation) -> None:
-        progress = schedule_pb2.Progress(
-            reservation=record, state="PROGRESS_STATE_CANCELLED"
+    def cancel(self, record: schedule_pb2.RoutedRequest) -> None:
+        progress = schedule_pb2.RequestReport(
+            request=record, state="REQUEST_STATE_CANCELLED"
         )
         self.report(progress, is_open=False)
 
@@ -80,7 +85,7 @@ class Reporter:
             self._condition.notify()
 
     def _run(self) -> None:
-        call = _calls.REPORT_PROGRESS
+        call = _calls.REPORT
         renew_at = time.monotonic() + _RENEW_S
         is_last = False
         with self._settings.channel() as channel:
@@ -88,13 +93,14 @@ class Reporter:
             while not is_last:
                 with self._condition:
                     self._condition.wait_for(
-                        lambda: self._changed or self._closed,
+                        lambda: self._changed or self._others or self._closed,
                         renew_at - time.monotonic(),
                     )
                     if time.monotonic() >= renew_at:
                         renew_at = time.monotonic() + _RENEW_S
                         self._changed.update(self._open)
-                    due = list(self._changed.values())
+                    due = [*self._changed.values(), *self._others]
+                    self._others = []
                     self._changed = {}
                     is_last = self._closed
                 for start in range(0, len(due), _BATCH):
@@ -103,11 +109,11 @@ class Reporter:
                         break
                 time.sleep(_PAUSE_S)
 
-    def _send(self, send: Any, reports: list[schedule_pb2.Progress]) -> bool:
+    def _send(self, send: Any, reports: list[schedule_pb2.RequestReport]) -> bool:
         """Returns whether a node has answered. A node that refuses one batch may accept the next."""
-        batch = schedule_pb2.ReportProgressRequest(requests=reports)
         # The channel takes another node for each attempt.
         for _ in range(_ATTEMPTS):
+            batch = schedule_pb2.ReportRequest(reports=reports)
             try:
                 send(batch, timeout=_TIMEOUT_S, metadata=self._token.metadata())
                 return True
@@ -116,7 +122,18 @@ class Reporter:
             if failure.code in _REFUSALS:
                 warn("kvindex has refused reports about requests: %s", failure.message)
                 return True
+            # The first node may have got the batch.
+            reports = [_repeatable(one) for one in reports if one.request.request_id]
         return False
+
+
+def _repeatable(report: schedule_pb2.RequestReport) -> schedule_pb2.RequestReport:
+    """Returns the part of a report that may reach two nodes. Each node would count the rest."""
+    part = schedule_pb2.RequestReport()
+    part.CopyFrom(report)
+    part.ClearField("result")
+    part.request.ClearField("unmatched")
+    return part
 
 
 # A router's own bugs, and a write to a client that has left. Any client may be able to cause these at will.
@@ -151,9 +168,9 @@ class Reservation:
         self._reporter = reporter
         self._output_tokens = 0
         #: The last report, which the reporter repeats while the request is open.
-        self._progress = schedule_pb2.Progress()
+        self._progress = schedule_pb2.RequestReport()
         self._began = time.monotonic()
-        self._record: Optional[schedule_pb2.Reservation] = None
+        self._record: Optional[schedule_pb2.RoutedRequest] = None
         self._first_token_ms: Optional[float] = None
         self._cached_tokens: Optional[int] = None
 
@@ -221,15 +238,17 @@ class Reservation:
         if self._first_token_ms is not None and steps > 1:
             token_ms = (self._elapsed_ms() - self._first_token_ms) / (steps - 1)
         self._learn_cached_tokens(cached_tokens)
-        self._report("ended", token_ms=token_ms)
+        self._report("ended", result="REQUEST_RESULT_SERVED", token_ms=token_ms)
 
     def cancel(self) -> None:
         """Ends a request that was not sent, or that the engine refused for the request's own fault."""
-        self._report("cancelled")
+        # A request that has left the queue has had no engine, and does not count in `traffic`.
+        has_plan = self._record is not None and bool(self._record.plan)
+        self._report("cancelled", result="REQUEST_RESULT_CANCELLED" if has_plan else None)
 
     def fail(self) -> None:
         """Ends a request that failed because of its engine. The scheduler avoids that engine for a few seconds."""
-        self._report("failed")
+        self._report("failed", result="REQUEST_RESULT_FAILED")
 
     def __bool__(self) -> bool:
         return bool(self.plan)
@@ -262,9 +281,9 @@ class Reservation:
         first_token_ms = self._first_token_ms
         if record is not None:
             self._record = record if is_open else None
-            name = f"PROGRESS_STATE_{state.upper()}"
-            self._progress = schedule_pb2.Progress(
-                reservation=record,
+            name = f"REQUEST_STATE_{state.upper()}"
+            self._progress = schedule_pb2.RequestReport(
+                request=record,
                 state=name,
                 first_token_ms=first_token_ms,
                 cached_tokens=self._cached_tokens,
@@ -288,7 +307,7 @@ def announce(
     )
     fields.setdefault("plan", [serve])
     reservation = Reservation(reporter)
-    reservation._record = schedule_pb2.Reservation(**_new_lease(), **fields)
+    reservation._record = schedule_pb2.RoutedRequest(**_new_lease(), **fields)
     reservation._report("sent", is_open=True)
     return reservation
 
@@ -348,7 +367,6 @@ class ScheduleCall:
         self._request = schedule_pb2.ScheduleRequest(
             prompt=prompt,
             client_id=self._scheduling.wait_lists.client_id,
-            wait_ms=0,
             **self._lease,
             **more,
         )
@@ -359,7 +377,7 @@ class ScheduleCall:
             self._request.candidates.extend(candidate_sets(candidates))
         self._queue_timeout_ms = self._request.queue_timeout_ms
         self.timeout = self._scheduling.timeout(self._request)
-        self.reservation._record = schedule_pb2.Reservation(
+        self.reservation._record = schedule_pb2.RoutedRequest(
             model=prompt.model, tenant=prompt.tenant, **self._lease
         )
 
@@ -370,7 +388,6 @@ class ScheduleCall:
                 raise _too_late()
             left_ms = self._queue_timeout_ms - self.reservation._elapsed_ms()
             self._request.queue_timeout_ms = max(int(left_ms), 0)
-            self._request.skip_hits = True
         self._is_repeated = True
         self.decision = self._scheduling.wait_lists.expect(self._request.request_id)
         return self._request

@@ -48,7 +48,7 @@ class WaitLists:
         self,
         settings: Settings,
         token: Token,
-        cancel: Callable[[schedule_pb2.Reservation], None],
+        cancel: Callable[[schedule_pb2.RoutedRequest], None],
     ) -> None:
         self.client_id = secrets.randbits(64) or 1
         self._settings = settings

@@ -1,6 +1,6 @@
 //! Runs a few seeds. For more, use `cargo sim --seeds 1000`.
 
-use kvindex_sim::Run;
+use kvindex_sim::{Mutation, Run};
 
 #[test]
 fn invariants_hold_for_odd_seeds() {
@@ -33,6 +33,28 @@ fn check(odd: u64) {
             "seed {seed} applied too few entries: {}",
             report.plan
         );
+    }
+}
+
+#[test]
+fn each_invariant_of_requests_finds_its_planted_fault() {
+    for (mutation, invariant) in [
+        (Mutation::ForgetRequest, "each request gets one decision"),
+        (Mutation::StretchLease, "no reservation outlives its lease"),
+        (Mutation::DropEnd, "the ledger is empty after the last end"),
+        (Mutation::CountTwice, "each end counts once"),
+    ] {
+        let finds_it = |seed| {
+            let run = Run {
+                seed,
+                mutation,
+                ..Run::default()
+            };
+            run.execute()
+                .violation
+                .is_some_and(|violation| violation.invariant == invariant)
+        };
+        assert!((1..=20).any(finds_it), "{mutation:?}");
     }
 }
 

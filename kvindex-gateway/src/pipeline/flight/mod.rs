@@ -286,7 +286,7 @@ impl InFlight {
         {
             *shared = unannounced
                 .take()
-                .map(|record| self.pipeline.client.announce(record));
+                .map(|record| self.pipeline.client.announce(record).into_attempt());
         }
         if let Some(affinity) = &unconfirmed.affinity {
             self.pipeline

@@ -1,8 +1,8 @@
-//! Converts the messages of `Schedule` and `ReportProgress` for the scheduler, and back.
+//! Converts the messages of `Schedule` and `Report` for the scheduler, and back.
 
 use kvindex_core::limits::{MAX_NAME_BYTES, MAX_PROMPT_TOKENS};
 use kvindex_proto::v1;
-use kvindex_scheduler::{DEFAULT_QUEUE_TIMEOUT, Ending, FlowId, Policy, Precedence, RequestId};
+use kvindex_scheduler::{DEFAULT_QUEUE_TIMEOUT, RequestId};
 use std::sync::Arc;
 use std::time::Duration;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -12,7 +12,7 @@ use crate::api::error::ApiError;
 use crate::config::ApiLimits;
 use crate::schedule::{
     CandidateList, CandidateSource, ClientKey, EarlierTurn, EngineName, ListId, ModelKey,
-    NamedPlacement, Report, RequestState, RequestTerms, Submission, SubmittedPrompt, reserved_plan,
+    NamedPlacement, Report, RequestTerms, Submission, SubmittedPrompt, reserved_plan,
 };
 
 /// Maximum number of reports in one call.
@@ -23,7 +23,6 @@ const MAX_FALLBACKS: u32 = 16;
 const MAX_QUEUE_TIMEOUT_MS: u32 = 300_000;
 /// vLLM's default limit of the choices of one request.
 const MAX_SEQUENCES: u32 = 16_384;
-const MAX_WAIT_MS: u32 = 250;
 const DEFAULT_LEASE_MS: u32 = 60_000;
 const MAX_LEASE_MS: u32 = 600_000;
 /// JavaScript reads a number of JSON exactly up to this one.
@@ -34,7 +33,7 @@ pub(crate) struct ValidatedSchedule<'a> {
     message: &'a v1::ScheduleRequest,
     prompt: &'a v1::Prompt,
     id: RequestId,
-    policy: Policy,
+    policy: v1::SchedulePolicy,
     candidates_id: Option<ListId>,
 }
 
@@ -125,17 +124,6 @@ fn candidates_id(text: &str) -> Result<Option<ListId>, ApiError> {
     Ok(Some(id))
 }
 
-fn policy(number: i32) -> Result<Policy, ApiError> {
-    let policy =
-        v1::SchedulePolicy::checked(number).map_err(|rule| ApiError::invalid("policy", rule))?;
-    Ok(match policy {
-        v1::SchedulePolicy::Unspecified | v1::SchedulePolicy::Cost => Policy::Cost,
-        v1::SchedulePolicy::Random => Policy::Random,
-        v1::SchedulePolicy::RoundRobin => Policy::RoundRobin,
-        v1::SchedulePolicy::LengthBuckets => Policy::LengthBuckets,
-    })
-}
-
 /// Returns `None` for a name that no engine can have.
 fn engine_name(name: &str, dp_rank: u32) -> Option<EngineName> {
     (1..=MAX_NAME_BYTES)
@@ -157,7 +145,6 @@ impl<'a> ValidatedSchedule<'a> {
             message.queue_timeout_ms(),
             MAX_QUEUE_TIMEOUT_MS,
         )?;
-        at_most("wait_ms", message.wait_ms(), MAX_WAIT_MS)?;
         at_most("lease_ms", message.lease_ms, MAX_LEASE_MS)?;
         at_most("fallbacks", message.fallbacks, MAX_FALLBACKS)?;
         at_most("sequences", message.sequences, MAX_SEQUENCES)?;
@@ -180,7 +167,8 @@ impl<'a> ValidatedSchedule<'a> {
             message,
             prompt,
             id,
-            policy: policy(message.policy)?,
+            policy: v1::SchedulePolicy::checked(message.policy)
+                .map_err(|rule| ApiError::invalid("policy", rule))?,
             candidates_id: candidates_id(&message.candidates_id)?,
         })
     }
@@ -190,6 +178,7 @@ impl<'a> ValidatedSchedule<'a> {
         &self,
         key: &ModelKey,
         claimant: Claimant,
+        client: ClientKey,
         prompt: Option<SubmittedPrompt>,
         sample_id: u64,
     ) -> Submission {
@@ -198,7 +187,7 @@ impl<'a> ValidatedSchedule<'a> {
             .as_ref()
             .map_or(0, |prompt| prompt.keys.prompt_tokens());
         let terms = self.terms(capped(message.total_tokens.max(known_tokens as u64)));
-        let reservation = v1::Reservation {
+        let reservation = v1::RoutedRequest {
             request_id: self.id.0,
             model: key.model.clone(),
             tenant: key.tenant.clone(),
@@ -208,12 +197,11 @@ impl<'a> ValidatedSchedule<'a> {
             sample_id,
             unmatched: message.unmatched.clone(),
             sequences: message.sequences,
-            ..v1::Reservation::default()
+            ..v1::RoutedRequest::default()
         };
-        let polls = message.client_id != 0 && message.wait_ms.is_some();
         Submission {
             id: self.id,
-            client: polls.then(|| ClientKey::new(claimant.token.as_deref(), message.client_id)),
+            client,
             claimant,
             terms,
             candidates: self.candidates(),
@@ -252,7 +240,11 @@ impl<'a> ValidatedSchedule<'a> {
             is_adapter_on_demand: message.adapter_on_demand,
             scope: message.scope,
             previous,
-            precedence: self.precedence(),
+            priority: message.priority,
+            flow: self.flow(),
+            request_priority: message.request_priority,
+            request_priority_crosses_flows: message.request_priority_crosses_flows,
+            is_sheddable: message.sheddable,
             queue_timeout: queue_timeout.unwrap_or(DEFAULT_QUEUE_TIMEOUT),
             is_streamed: message.streamed,
             always_split: message.always_split,
@@ -262,19 +254,12 @@ impl<'a> ValidatedSchedule<'a> {
         }
     }
 
-    fn precedence(&self) -> Precedence {
-        let message = self.message;
-        let flow = if message.flow.is_empty() {
-            message.scope
+    fn flow(&self) -> u64 {
+        if self.message.flow.is_empty() {
+            self.message.scope
         } else {
-            xxh3_64(message.flow.as_bytes())
-        };
-        Precedence::default()
-            .with_priority(message.priority)
-            .with_flow(FlowId(flow))
-            .with_request_priority(message.request_priority)
-            .with_crosses_flows(message.request_priority_crosses_flows)
-            .with_sheddable(message.sheddable)
+            xxh3_64(self.message.flow.as_bytes())
+        }
     }
 
     /// O(names in the call).
@@ -287,7 +272,10 @@ impl<'a> ValidatedSchedule<'a> {
         }
         let list = CandidateList::new(&self.message.candidates);
         if self.message.keep_candidates {
-            CandidateSource::ToKeep(list.id(), Arc::new(list))
+            CandidateSource::ToKeep {
+                id: list.id(),
+                list: Arc::new(list),
+            }
         } else {
             CandidateSource::Listed(list)
         }
@@ -295,44 +283,28 @@ impl<'a> ValidatedSchedule<'a> {
 }
 
 /// Returns `None` for a request that waits.
-fn placement(reservation: &v1::Reservation) -> Result<Option<NamedPlacement>, ApiError> {
-    if reservation.plan.is_empty() {
+fn placement(request: &v1::RoutedRequest) -> Result<Option<NamedPlacement>, ApiError> {
+    if request.plan.is_empty() {
         return Ok(None);
     }
-    if reserved_plan(&reservation.plan).is_none() {
+    if reserved_plan(&request.plan).is_none() {
         return Err(ApiError::invalid(
-            "reservation.plan",
+            "request.plan",
             "must be one serve step, or a prefill and a decode step; a pull step may come first",
         ));
     }
     Ok(Some(NamedPlacement {
-        steps: reservation.plan.clone(),
-        cached_tokens: capped(reservation.cached_tokens),
+        steps: request.plan.clone(),
+        cached_tokens: capped(request.cached_tokens),
     }))
 }
 
-/// Checks and converts the state of one request.
+/// Checks and converts the state of one reservation.
 pub(crate) fn report(
-    progress: &v1::Progress,
-    reservation: &v1::Reservation,
+    report: &v1::RequestReport,
+    request: &v1::RoutedRequest,
 ) -> Result<Report, ApiError> {
-    let state = match progress.state() {
-        v1::ProgressState::Sent => RequestState::Sent,
-        v1::ProgressState::Prefilled => RequestState::Prefilled,
-        v1::ProgressState::Ended => RequestState::Ended(Ending::Served),
-        v1::ProgressState::Cancelled => RequestState::Ended(Ending::Cancelled),
-        v1::ProgressState::Failed => RequestState::Ended(Ending::Failed),
-        _ => {
-            return Err(ApiError::invalid(
-                "state",
-                "must be one of sent, prefilled, ended, cancelled, failed",
-            ));
-        }
-    };
-    if reservation.request_id == 0 {
-        return Err(ApiError::invalid("reservation.request_id", "is required"));
-    }
-    at_most("reservation.lease_ms", reservation.lease_ms, MAX_LEASE_MS)?;
+    at_most("request.lease_ms", request.lease_ms, MAX_LEASE_MS)?;
     let time = |field, ms: Option<f64>| {
         let time = ms
             .map(|ms| Duration::try_from_secs_f64(ms / 1e3))
@@ -340,17 +312,16 @@ pub(crate) fn report(
         time.map_err(|_| ApiError::invalid(field, "must be a finite number, 0 or greater"))
     };
     Ok(Report {
-        id: RequestId(reservation.request_id),
-        state,
-        placement: placement(reservation)?,
-        tokens: capped(reservation.prompt_tokens),
-        sequences: reservation.sequences.clamp(1, MAX_SEQUENCES),
-        output_tokens: u32::try_from(progress.output_tokens).unwrap_or(u32::MAX),
-        conversation: Some(reservation.conversation).filter(|key| *key != 0),
-        lease: lease(reservation.lease_ms),
-        first_token: time("first_token_ms", progress.first_token_ms)?,
-        per_token: time("token_ms", progress.token_ms)?,
-        cached_tokens: progress.cached_tokens.map(capped),
-        finished: None,
+        id: RequestId(request.request_id),
+        state: report.state(),
+        placement: placement(request)?,
+        tokens: capped(request.prompt_tokens),
+        sequences: request.sequences.clamp(1, MAX_SEQUENCES),
+        output_tokens: u32::try_from(report.output_tokens).unwrap_or(u32::MAX),
+        conversation: Some(request.conversation).filter(|key| *key != 0),
+        lease: lease(request.lease_ms),
+        first_token: time("first_token_ms", report.first_token_ms)?,
+        per_token: time("token_ms", report.token_ms)?,
+        cached_tokens: report.cached_tokens.map(capped),
     })
 }

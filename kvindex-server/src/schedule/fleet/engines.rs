@@ -157,7 +157,7 @@ impl ModelEngines {
 
     /// Keeps the list of a call that goes to another node, because this node may have to stand in for that one.
     pub(crate) fn keep_names(&self, lock: &impl SchedulerLock, submission: &Submission) {
-        let CandidateSource::ToKeep(id, names) = &submission.candidates else {
+        let CandidateSource::ToKeep { id, list: names } = &submission.candidates else {
             return;
         };
         let engines = self.fleet(lock).engines().len();
@@ -195,7 +195,7 @@ impl ModelEngines {
                 let (set, _) = self.refresh_list(lock, fleet, *id, list, claimant)?;
                 (set, None)
             }
-            CandidateSource::ToKeep(id, names) => {
+            CandidateSource::ToKeep { id, list: names } => {
                 let known = self.lists.lock().get(*id);
                 let list = known.unwrap_or_else(|| KnownList {
                     names: Arc::clone(names),

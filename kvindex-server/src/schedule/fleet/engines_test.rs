@@ -95,7 +95,7 @@ impl EnginesRig {
         let hashed = self.engines.node.hash_prompt(&query, || 4, None).unwrap();
         let submission = Submission {
             id: RequestId(1),
-            client: None,
+            client: crate::schedule::ClientKey::new(None, 1),
             claimant: Claimant::default(),
             terms: RequestTerms::default(),
             candidates,
@@ -104,9 +104,8 @@ impl EnginesRig {
                 keys: hashed.keys,
                 is_indexed: hashed.is_indexed,
                 pool: None,
-                is_counted: false,
             }),
-            reservation: v1::Reservation::default(),
+            reservation: v1::RoutedRequest::default(),
             lease: Duration::ZERO,
         };
         self.engines.prepare(self, submission).unwrap()
@@ -125,7 +124,10 @@ async fn calls_share_their_candidates_and_equal_matches_are_one_group() {
     for (first, later) in [
         (CandidateSource::Workers, CandidateSource::Workers),
         (
-            CandidateSource::ToKeep(id, Arc::new(list)),
+            CandidateSource::ToKeep {
+                id,
+                list: Arc::new(list),
+            },
             CandidateSource::Kept(id),
         ),
     ] {

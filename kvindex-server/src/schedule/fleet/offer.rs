@@ -1,7 +1,9 @@
 //! Turns a call into the scheduler's request and offer, on the node that schedules the model.
 
 use kvindex_proto::v1;
-use kvindex_scheduler::{Candidates, EngineSet, Hint, HostPrefixes, Offer, Prefix, Request};
+use kvindex_scheduler::{
+    Candidates, EngineSet, FlowId, Hint, HostPrefixes, Offer, Policy, Precedence, Prefix, Request,
+};
 use std::sync::Arc;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -153,11 +155,9 @@ fn look_up(
         prompt.pool,
     );
     let tokens = prompt.keys.prompt_tokens();
-    if prompt.is_counted {
-        let longest = matches.longest().into();
-        node.metrics()
-            .record_answer(tokens as u64, longest, fleet.trust_counts);
-    }
+    let longest = matches.longest().into();
+    node.metrics()
+        .record_answer(tokens as u64, longest, fleet.trust_counts);
 
     // A match counts as an event, even if the fleet was read before the engine's first one.
     let has_events =
@@ -214,10 +214,28 @@ fn request(
         .with_conversation(terms.conversation)
         .with_adapter(adapter)
         .with_hint(hint)
-        .with_precedence(terms.precedence)
+        .with_precedence(precedence(terms))
         .with_queue_timeout(terms.queue_timeout)
         .with_streamed(terms.is_streamed)
         .with_always_split(terms.always_split || fleet.roster.always_splits)
         .with_fallbacks(terms.fallbacks)
-        .with_policy(terms.policy)
+        .with_policy(policy(terms.policy))
+}
+
+fn precedence(terms: &RequestTerms) -> Precedence {
+    Precedence::default()
+        .with_priority(terms.priority)
+        .with_flow(FlowId(terms.flow))
+        .with_request_priority(terms.request_priority)
+        .with_crosses_flows(terms.request_priority_crosses_flows)
+        .with_sheddable(terms.is_sheddable)
+}
+
+fn policy(policy: v1::SchedulePolicy) -> Policy {
+    match policy {
+        v1::SchedulePolicy::Unspecified | v1::SchedulePolicy::Cost => Policy::Cost,
+        v1::SchedulePolicy::Random => Policy::Random,
+        v1::SchedulePolicy::RoundRobin => Policy::RoundRobin,
+        v1::SchedulePolicy::LengthBuckets => Policy::LengthBuckets,
+    }
 }

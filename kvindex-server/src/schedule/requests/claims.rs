@@ -13,15 +13,14 @@
 //! second. Only other reports are charged to the caller, so an attacker cannot use up the gateway's renewals and ends.
 
 use hashbrown::HashMap;
+use kvindex_proto::v1::RequestState;
 use kvindex_scheduler::RequestId;
 use std::collections::{BTreeMap, BTreeSet};
-use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 use strum::{EnumCount, VariantArray};
 
 use crate::access::Claimant;
-use crate::schedule::messages::RequestState;
 
 /// A caller's part of the ledger, in requests: a base, plus more for each engine than an engine usually runs at once.
 const BASE_PART: usize = 4096;
@@ -37,8 +36,6 @@ const TIME_TO_EARN_A_PART: Duration = Duration::from_secs(4);
 /// A caller can save its reports for this long. After a fail-over, it can then announce its whole part at once, and
 /// report as many ends of requests that the new node never knew.
 const SAVING_TIME: Duration = Duration::from_secs(8);
-/// Number of claims that one review looks at. That bounds the time for which it holds the model's lock.
-const CLAIMS_PER_REVIEW: usize = 2048;
 
 /// How a request has got into the ledger.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,16 +46,16 @@ pub(crate) enum ClaimOrigin {
     Scheduled,
 }
 
-/// How much speaks for a claim, weakest first.
+/// How likely a claim stands for a real request, weakest first. A full ledger drops the weakest claim.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, EnumCount, VariantArray)]
-pub(crate) enum Standing {
+pub(crate) enum ClaimStrength {
     /// The engine's metrics do not show the request.
     Discounted,
     Announced,
     Scheduled,
 }
 
-impl From<ClaimOrigin> for Standing {
+impl From<ClaimOrigin> for ClaimStrength {
     fn from(origin: ClaimOrigin) -> Self {
         match origin {
             ClaimOrigin::Announced => Self::Announced,
@@ -67,35 +64,33 @@ impl From<ClaimOrigin> for Standing {
     }
 }
 
-/// What became of a new claim.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) enum ClaimOutcome {
-    Added,
-    /// It was added in place of this request, which the ledger must now forget.
-    Replaced(RequestId, Arc<Claimant>),
-    /// The ledger has no weaker claim. Only an announced request is refused.
-    Refused,
+/// Whether the ledger can take a new claim.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum LedgerSpace {
+    Free,
+    /// The new claim replaces that of this request.
+    InPlaceOf(RequestId),
+    /// The ledger has no weaker claim. Only an announced request gets this answer.
+    Full,
 }
 
-/// The claims to one model's ledger. All calls take O(log claims), except `review`.
+/// Each caller's share of one model's ledger. All calls take O(log claims), except `forget_idle_callers`.
 #[derive(Debug)]
 pub(crate) struct Claims {
     part: usize,
-    by_id: BTreeMap<RequestId, Claim>,
+    count: usize,
     /// A caller is here while it has claims, or has not saved all its reports.
     callers: HashMap<Arc<Claimant>, CallerClaims>,
-    /// For each standing, the callers that have such claims, by their number.
-    by_count: [BTreeSet<(usize, Arc<Claimant>)>; Standing::COUNT],
+    /// For each strength, the callers that have such claims, by their number.
+    by_count: [BTreeSet<(usize, Arc<Claimant>)>; ClaimStrength::COUNT],
     next_serial: u64,
-    /// The next review begins after this request.
-    reviewed_up_to: Bound<RequestId>,
 }
 
+/// A request's part of its caller's share. The request's record keeps it.
 #[derive(Debug)]
-struct Claim {
-    claimant: Arc<Claimant>,
-    origin: ClaimOrigin,
-    standing: Standing,
+pub(crate) struct Claim {
+    pub(crate) origin: ClaimOrigin,
+    pub(crate) strength: ClaimStrength,
     /// Orders claims by their age.
     serial: u64,
     /// The furthest state that was reported.
@@ -105,8 +100,8 @@ struct Claim {
 
 #[derive(Debug, Default)]
 struct CallerClaims {
-    /// For each standing, the requests by their serial number.
-    requests: [BTreeMap<u64, RequestId>; Standing::COUNT],
+    /// For each strength, the requests by their serial number.
+    requests: [BTreeMap<u64, RequestId>; ClaimStrength::COUNT],
     /// The time at which the caller will have earned the reports that were charged to it.
     paid_at: Duration,
 }
@@ -116,8 +111,8 @@ impl CallerClaims {
         self.requests.iter().map(BTreeMap::len).sum()
     }
 
-    fn oldest(&self, standing: Standing) -> Option<RequestId> {
-        self.requests[standing as usize].values().next().copied()
+    fn oldest(&self, strength: ClaimStrength) -> Option<RequestId> {
+        self.requests[strength as usize].values().next().copied()
     }
 }
 
@@ -125,11 +120,10 @@ impl Default for Claims {
     fn default() -> Self {
         Self {
             part: BASE_PART,
-            by_id: BTreeMap::new(),
+            count: 0,
             callers: HashMap::new(),
             by_count: Default::default(),
             next_serial: 0,
-            reviewed_up_to: Bound::Unbounded,
         }
     }
 }
@@ -139,42 +133,52 @@ impl Claims {
         self.part = MAX_PART.min(BASE_PART + PART_PER_ENGINE * engines);
     }
 
-    /// Returns the standing of a request; `None` if it has no claim.
-    pub(crate) fn standing(&self, id: RequestId) -> Option<Standing> {
-        Some(self.by_id.get(&id)?.standing)
-    }
-
-    pub(crate) fn origin(&self, id: RequestId) -> Option<ClaimOrigin> {
-        Some(self.by_id.get(&id)?.origin)
-    }
-
-    /// Adds the claim of a request that has none.
+    /// Adds a claim. Ask for [`space`](Self::space) first.
     pub(crate) fn add(
         &mut self,
         id: RequestId,
-        claimant: &Claimant,
+        caller: &Arc<Claimant>,
         origin: ClaimOrigin,
-    ) -> ClaimOutcome {
-        self.remove(id);
-        let outcome = self.make_room(claimant, origin);
-        if outcome != ClaimOutcome::Refused {
-            self.next_serial += 1;
-            let claim = Claim {
-                claimant: self.shared(claimant),
-                origin,
-                standing: origin.into(),
-                serial: self.next_serial,
-                state: None,
-                next_free_renewal: Duration::ZERO,
-            };
-            self.insert(id, claim);
-        }
-        outcome
+    ) -> Claim {
+        self.next_serial += 1;
+        let claim = Claim {
+            origin,
+            strength: origin.into(),
+            serial: self.next_serial,
+            state: None,
+            next_free_renewal: Duration::ZERO,
+        };
+        self.insert(id, caller, &claim);
+        claim
     }
 
-    /// Removes a request's claim, if it has one.
-    pub(crate) fn release(&mut self, id: RequestId) {
-        self.remove(id);
+    pub(crate) fn release(&mut self, caller: &Arc<Claimant>, claim: &Claim) {
+        self.count -= 1;
+        self.change_requests(caller, claim.strength, |requests| {
+            requests.remove(&claim.serial);
+        });
+    }
+
+    /// Records whether the engine's metrics lack a request. Returns true if they have just begun to.
+    pub(crate) fn set_discounted(
+        &mut self,
+        id: RequestId,
+        caller: &Arc<Claimant>,
+        claim: &mut Claim,
+        is_discounted: bool,
+    ) -> bool {
+        let strength = if is_discounted {
+            ClaimStrength::Discounted
+        } else {
+            claim.origin.into()
+        };
+        if strength == claim.strength {
+            return false;
+        }
+        self.release(caller, claim);
+        claim.strength = strength;
+        self.insert(id, caller, claim);
+        is_discounted
     }
 
     /// Returns whether a report is within the rate limit, and counts it if so.
@@ -182,10 +186,10 @@ impl Claims {
         &mut self,
         now: Duration,
         claimant: &Claimant,
-        id: RequestId,
+        claim: Option<&mut Claim>,
         state: RequestState,
     ) -> bool {
-        if let Some(claim) = self.by_id.get_mut(&id) {
+        if let Some(claim) = claim {
             if claim.state.is_none_or(|known| is_further(state, known)) {
                 claim.state = Some(state);
                 return true;
@@ -205,126 +209,83 @@ impl Claims {
         true
     }
 
-    /// Updates the standing of the next claims, in turn. Returns the caller of each that is newly discounted.
     /// O(callers).
-    pub(crate) fn review(
-        &mut self,
-        now: Duration,
-        is_discounted: impl Fn(RequestId) -> bool,
-    ) -> Vec<Arc<Claimant>> {
-        let next = self.by_id.range((self.reviewed_up_to, Bound::Unbounded));
-        let mut changes = Vec::new();
-        self.reviewed_up_to = Bound::Unbounded;
-        for (reviewed, (id, claim)) in (1..=CLAIMS_PER_REVIEW).zip(next) {
-            let standing = if is_discounted(*id) {
-                Standing::Discounted
-            } else {
-                claim.origin.into()
-            };
-            if standing != claim.standing {
-                changes.push((*id, standing));
-            }
-            if reviewed == CLAIMS_PER_REVIEW {
-                self.reviewed_up_to = Bound::Excluded(*id);
-            }
-        }
-        let mut newly_discounted = Vec::new();
-        for (id, standing) in changes {
-            if let Some(claim) = self.remove(id) {
-                if standing == Standing::Discounted {
-                    newly_discounted.push(Arc::clone(&claim.claimant));
-                }
-                self.insert(id, Claim { standing, ..claim });
-            }
-        }
+    pub(crate) fn forget_idle_callers(&mut self, now: Duration) {
         self.callers
             .retain(|_, caller| caller.count() > 0 || caller.paid_at > now);
-        newly_discounted
     }
 
-    /// Returns the caller that has most claims of a standing.
-    fn largest(&self, standing: Standing) -> Option<&CallerClaims> {
-        let (_, claimant) = self.by_count[standing as usize].last()?;
+    /// Returns the caller that has most claims of a strength.
+    fn largest(&self, strength: ClaimStrength) -> Option<&CallerClaims> {
+        let (_, claimant) = self.by_count[strength as usize].last()?;
         self.callers.get(claimant)
     }
 
-    fn make_room(&mut self, claimant: &Claimant, origin: ClaimOrigin) -> ClaimOutcome {
+    pub(crate) fn space(&self, claimant: &Claimant, origin: ClaimOrigin) -> LedgerSpace {
         let own = self.callers.get(claimant);
         let is_part_full = own.is_some_and(|own| own.count() >= self.part);
-        if !is_part_full && self.by_id.len() < PARTS * self.part {
-            return ClaimOutcome::Added;
+        if !is_part_full && self.count < PARTS * self.part {
+            return LedgerSpace::Free;
         }
-        let weakest = Standing::VARIANTS.iter().find_map(|standing| {
+        let weakest = ClaimStrength::VARIANTS.iter().find_map(|strength| {
             let owner = if is_part_full {
                 own?
             } else {
-                self.largest(*standing)?
+                self.largest(*strength)?
             };
-            Some((owner, *standing, owner.oldest(*standing)?))
+            Some((owner, *strength, owner.oldest(*strength)?))
         });
-        let Some((owner, standing, id)) = weakest else {
-            return ClaimOutcome::Refused;
+        let Some((owner, strength, id)) = weakest else {
+            return LedgerSpace::Full;
         };
-        let announced = |caller: &CallerClaims| caller.requests[Standing::Announced as usize].len();
-        let gives_way = match (origin, standing) {
-            (ClaimOrigin::Scheduled, _) | (_, Standing::Discounted) => true,
+        let announced =
+            |caller: &CallerClaims| caller.requests[ClaimStrength::Announced as usize].len();
+        let gives_way = match (origin, strength) {
+            (ClaimOrigin::Scheduled, _) | (_, ClaimStrength::Discounted) => true,
             // Callers repeat their announcements, so two with equal numbers would replace each other's for ever.
-            (_, Standing::Announced) => announced(owner) > own.map_or(0, announced) + 1,
-            (_, Standing::Scheduled) => false,
+            (_, ClaimStrength::Announced) => announced(owner) > own.map_or(0, announced) + 1,
+            (_, ClaimStrength::Scheduled) => false,
         };
-        if !gives_way {
-            return ClaimOutcome::Refused;
-        }
-        match self.remove(id) {
-            Some(claim) => ClaimOutcome::Replaced(id, claim.claimant),
-            None => ClaimOutcome::Added,
+        if gives_way {
+            LedgerSpace::InPlaceOf(id)
+        } else {
+            LedgerSpace::Full
         }
     }
 
     /// Returns the one copy of a claimant that all its claims share.
-    fn shared(&self, claimant: &Claimant) -> Arc<Claimant> {
+    pub(crate) fn shared(&self, claimant: &Claimant) -> Arc<Claimant> {
         match self.callers.get_key_value(claimant) {
             Some((known, _)) => Arc::clone(known),
             None => Arc::new(claimant.clone()),
         }
     }
 
-    fn insert(&mut self, id: RequestId, claim: Claim) {
-        self.change_requests(&claim, |requests| {
+    fn insert(&mut self, id: RequestId, caller: &Arc<Claimant>, claim: &Claim) {
+        self.count += 1;
+        self.change_requests(caller, claim.strength, |requests| {
             requests.insert(claim.serial, id);
         });
-        self.by_id.insert(id, claim);
     }
 
-    fn remove(&mut self, id: RequestId) -> Option<Claim> {
-        let claim = self.by_id.remove(&id)?;
-        self.change_requests(&claim, |requests| {
-            requests.remove(&claim.serial);
-        });
-        Some(claim)
-    }
-
-    /// Changes the requests that have the caller and the standing of `claim`, and keeps `by_count` current.
+    /// Changes a caller's requests of one strength, and keeps `by_count` current.
     fn change_requests(
         &mut self,
-        claim: &Claim,
+        caller: &Arc<Claimant>,
+        strength: ClaimStrength,
         change: impl FnOnce(&mut BTreeMap<u64, RequestId>),
     ) {
-        let caller = self.callers.entry(Arc::clone(&claim.claimant)).or_default();
-        let requests = &mut caller.requests[claim.standing as usize];
-        let by_count = &mut self.by_count[claim.standing as usize];
-        by_count.remove(&(requests.len(), Arc::clone(&claim.claimant)));
+        let own = self.callers.entry(Arc::clone(caller)).or_default();
+        let requests = &mut own.requests[strength as usize];
+        let by_count = &mut self.by_count[strength as usize];
+        by_count.remove(&(requests.len(), Arc::clone(caller)));
         change(requests);
         if !requests.is_empty() {
-            by_count.insert((requests.len(), Arc::clone(&claim.claimant)));
+            by_count.insert((requests.len(), Arc::clone(caller)));
         }
     }
 }
 
 fn is_further(state: RequestState, than: RequestState) -> bool {
-    match state {
-        RequestState::Sent => false,
-        RequestState::Prefilled => than == RequestState::Sent,
-        RequestState::Ended(_) => true,
-    }
+    state.is_end() || (state, than) == (RequestState::Prefilled, RequestState::Sent)
 }

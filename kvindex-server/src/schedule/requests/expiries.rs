@@ -1,18 +1,19 @@
 //! The times at which silent callers lose what they hold.
 
-use hashbrown::HashMap;
 use std::collections::BTreeSet;
-use std::hash::Hash;
 use std::time::Duration;
 
 /// Time passes at least every 50 ms. Whatever a gap has beyond this length is a pause of the node.
 const MAX_GAP: Duration = Duration::from_millis(250);
 
-/// A time limit for each key, on a clock that stops while the node is paused: callers cannot reach a paused node, so
-/// their silence says nothing about them. Each call takes O(log keys).
+/// When a request or a wait list expires; by default never. Its record keeps it.
+#[derive(Debug, Default)]
+pub(super) struct Expiry(Option<Duration>);
+
+/// Orders keys by their [`Expiry`], on a clock that stops while the node is paused: callers cannot reach a paused node,
+/// so their silence says nothing about them. Each call takes O(log keys).
 #[derive(Debug)]
-pub(crate) struct Expiries<K> {
-    by_key: HashMap<K, Duration>,
+pub(super) struct Expiries<K> {
     in_order: BTreeSet<(Duration, K)>,
     last_seen: Duration,
     paused: Duration,
@@ -21,7 +22,6 @@ pub(crate) struct Expiries<K> {
 impl<K> Default for Expiries<K> {
     fn default() -> Self {
         Self {
-            by_key: HashMap::new(),
             in_order: BTreeSet::new(),
             last_seen: Duration::ZERO,
             paused: Duration::ZERO,
@@ -29,31 +29,29 @@ impl<K> Default for Expiries<K> {
     }
 }
 
-impl<K: Copy + Ord + Hash> Expiries<K> {
-    /// Lets a key expire after `lifetime`, in place of its previous limit.
-    pub(crate) fn renew(&mut self, now: Duration, key: K, lifetime: Duration) {
+impl<K: Copy + Ord> Expiries<K> {
+    /// Lets a key expire after `lifetime`, in place of its previous `expiry`.
+    pub(super) fn renew(&mut self, now: Duration, key: K, expiry: &mut Expiry, lifetime: Duration) {
+        self.remove(key, expiry);
         let at = self.running_time(now) + lifetime;
-        if let Some(before) = self.by_key.insert(key, at) {
-            self.in_order.remove(&(before, key));
-        }
         self.in_order.insert((at, key));
+        expiry.0 = Some(at);
     }
 
-    pub(crate) fn remove(&mut self, key: K) {
-        if let Some(at) = self.by_key.remove(&key) {
+    pub(super) fn remove(&mut self, key: K, expiry: &mut Expiry) {
+        if let Some(at) = expiry.0.take() {
             self.in_order.remove(&(at, key));
         }
     }
 
     /// Removes and returns a key whose time is over.
-    pub(crate) fn pop_expired(&mut self, now: Duration) -> Option<K> {
+    pub(super) fn pop_expired(&mut self, now: Duration) -> Option<K> {
         let running_time = self.running_time(now);
-        let (at, key) = *self.in_order.first()?;
+        let (at, _) = *self.in_order.first()?;
         if at > running_time {
             return None;
         }
-        self.remove(key);
-        Some(key)
+        self.in_order.pop_first().map(|(_, key)| key)
     }
 
     fn running_time(&mut self, now: Duration) -> Duration {

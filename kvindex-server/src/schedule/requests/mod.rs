@@ -1,7 +1,16 @@
-//! Keeps a scheduler correct although callers repeat calls, skip reports, report out of order, or vanish.
+//! The record of each open request. It keeps a scheduler correct although callers repeat calls, skip reports, report out
+//! of order, or vanish.
 //!
-//! A request is *open* from its submission or its first report until its end. Each open request has a time limit: its
-//! own, or that of its client's wait list. No call here visits all open requests.
+//! A request is *open* from its submission or its first report until its end. Its [`OpenRequest`] has all that this node
+//! knows about it, except its load, which is in the scheduler's ledger. The other collections here only order the ids:
+//! by expiry, by wait list, and by caller. So no call visits all open requests.
+//!
+//! ```text
+//!  submit ──▶ Waiting ──▶ Assigned ──▶ Told ──▶ Sent ──▶ Prefilled ──▶ closed
+//!                │       (decision)  (a reply  (report)  (report)     (an end, or the lease)
+//!                ▼                    or poll)    ▲
+//!             Refused                             └── a report about an unknown request
+//! ```
 
 pub(super) mod claim_faults;
 mod claims;
@@ -13,40 +22,42 @@ pub(super) mod progress;
 #[cfg(test)]
 mod requests_test;
 pub(super) mod response;
-pub(super) mod wait_ends;
-pub(super) mod wait_lists;
+mod wait_lists;
 
 use hashbrown::{HashMap, HashSet};
-use kvindex_proto::v1;
+use kvindex_proto::v1::{self, RequestState};
 use kvindex_scheduler::{
     Decision, Ending, EngineId, NoEngine, Placement, Request, RequestId, Scheduler,
 };
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::watch;
 
+use super::fleet::ModelFleet;
+use super::fleet::offer::PreparedRequest;
+use super::messages::{
+    ClientKey, DecisionPoll, PolledDecisions, PromptBlocks, Report, SchedulerReply,
+};
+use super::pulls::connections::ConnectionProblems;
+use super::statistics::ScheduleStatistics;
 use crate::access::Claimant;
-use crate::schedule::fleet::ModelFleet;
-use crate::schedule::fleet::offer::PreparedRequest;
-use crate::schedule::messages::{PromptBlocks, Report, RequestState, SchedulerReply};
-use crate::schedule::pulls::connections::ConnectionProblems;
-use crate::schedule::statistics::ScheduleStatistics;
 use claim_faults::{ClaimFault, ClaimFaults};
-use claims::{ClaimOrigin, ClaimOutcome, Claims};
-use expiries::Expiries;
-use plausible::{Evidence, LengthLimit, PlausibleReport};
+use claims::{Claim, ClaimOrigin, Claims, LedgerSpace};
+use expiries::{Expiries, Expiry};
+use plausible::{ClaimEvidence, LengthLimit, PlausibleReport};
 use progress::{FollowedPrompt, HashBudget, HashUse};
 use response::ResponseDraft;
-use wait_ends::WaitEnds;
-use wait_lists::{ClientKey, DecisionPoll, PolledDecisions, WaitLists};
+use wait_lists::{ListEntry, WaitList};
 
-/// A caller that does not ask for its decision for this long has gone. Clients give up on a node a little earlier.
+/// A client that does not poll for this long has gone. Clients give up on a node a little earlier.
 pub(crate) const MAX_CALLER_SILENCE: Duration = Duration::from_millis(2500);
 /// A node counts as standing by for this long after it was told so, which happens before each reading.
 const STAND_BY_TIME: Duration = Duration::from_secs(2);
 /// Bounds the time for which a tick holds the lock.
 const EXPIRIES_PER_TICK: usize = 512;
+/// Number of requests whose claims one tick reviews, for the same reason.
+const REVIEWS_PER_TICK: usize = 2048;
 /// Number of ended requests whose late calls are ignored.
 const REMEMBERED_ENDS: usize = 16_384;
 /// Memory for the drafts of a model's waiting requests. A usual one takes less than 1 KiB.
@@ -58,12 +69,11 @@ const REFERENCE_TOKENS: u32 = 8192;
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Submitter {
     pub(crate) id: RequestId,
-    /// `None` if the caller does not poll.
-    pub(crate) client: Option<ClientKey>,
+    pub(crate) client: ClientKey,
     pub(crate) lease: Duration,
 }
 
-/// The reply to a call that may wait.
+/// The reply to a poll.
 #[derive(Debug)]
 pub(crate) struct InterimReply {
     pub(crate) reply: SchedulerReply,
@@ -71,40 +81,49 @@ pub(crate) struct InterimReply {
     pub(crate) change: Option<watch::Receiver<()>>,
 }
 
+/// The open requests of one model, and its scheduler.
 #[derive(Debug, Default)]
 pub(crate) struct OpenRequests {
     pub(crate) scheduler: Scheduler,
     pub(crate) statistics: ScheduleStatistics,
     pub(crate) faults: ClaimFaults,
     pub(crate) connection_problems: ConnectionProblems,
-    /// The open requests that have an engine.
+    open: BTreeMap<RequestId, OpenRequest>,
     claims: Claims,
+    expiries: Expiries<Expiring>,
+    lists: HashMap<ClientKey, WaitList>,
+    /// The prompts that are being computed, least recently checked first. Their requests own them.
+    prefills: VecDeque<Weak<FollowedPrompt>>,
+    /// The next review of claims begins with this request; `None` for the first one.
+    next_review: Option<RequestId>,
     /// Until this time, another node counts as scheduling the model.
     standing_by_until: Duration,
     length_limit: LengthLimit,
     hash_budget: HashBudget,
-    open: HashMap<RequestId, OpenRequest>,
-    expiries: Expiries<Expiring>,
-    lists: WaitLists,
-    wait_ends: WaitEnds,
-    /// The prompts that are being computed, least recently checked first. Their requests own them.
-    prefills: VecDeque<Weak<FollowedPrompt>>,
     draft_bytes: usize,
     ended: HashSet<RequestId>,
     ended_in_order: VecDeque<RequestId>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Expiring {
     Request(RequestId),
     WaitList(ClientKey),
 }
 
+/// The record of an open request.
 #[derive(Debug)]
 struct OpenRequest {
     stage: RequestStage,
-    opened_at: Duration,
+    caller: Arc<Claimant>,
+    /// Its part of the caller's share of the ledger; `None` while it has no engine.
+    claim: Option<Claim>,
+    /// Set from the start of its wait until its client has acknowledged the decision.
+    wait: Option<ListEntry>,
     lease: Duration,
+    /// Not set while it waits, because it then expires with its wait list.
+    expiry: Expiry,
+    opened_at: Duration,
     /// `None` if the prefill is not followed in the index, or no longer.
     prompt: Option<Arc<FollowedPrompt>>,
     has_first_token: bool,
@@ -127,9 +146,49 @@ enum RequestStage {
 #[derive(Debug)]
 struct WaitingStage {
     draft: ResponseDraft,
-    claimant: Claimant,
     /// Its part of [`MAX_DRAFT_BYTES`].
     bytes: usize,
+}
+
+impl OpenRequest {
+    fn new(now: Duration, stage: RequestStage, caller: Arc<Claimant>, lease: Duration) -> Self {
+        Self {
+            stage,
+            caller,
+            claim: None,
+            wait: None,
+            lease,
+            expiry: Expiry::default(),
+            opened_at: now,
+            prompt: None,
+            has_first_token: false,
+        }
+    }
+
+    fn is_waiting(&self) -> bool {
+        matches!(self.stage, RequestStage::Waiting(_))
+    }
+
+    /// Returns true if the caller knows the request's engine, and so may have sent it.
+    fn may_be_sent(&self) -> bool {
+        matches!(
+            self.stage,
+            RequestStage::Told(_) | RequestStage::Sent | RequestStage::Prefilled
+        )
+    }
+
+    fn client(&self) -> Option<ClientKey> {
+        self.wait.map(|entry| entry.client)
+    }
+
+    fn evidence(&self, now: Duration) -> Option<ClaimEvidence> {
+        let claim = self.claim.as_ref()?;
+        Some(ClaimEvidence {
+            origin: claim.origin,
+            strength: claim.strength,
+            age: now.saturating_sub(self.opened_at),
+        })
+    }
 }
 
 /// Submissions and decisions.
@@ -159,7 +218,7 @@ impl OpenRequests {
         }
         self.dispatch(now);
         let open = self.open.get(&submitter.id)?;
-        if queue_timeout.is_zero() && matches!(open.stage, RequestStage::Waiting(_)) {
+        if queue_timeout.is_zero() && open.is_waiting() {
             return None;
         }
         Some(self.reply_to(now, submitter))
@@ -183,9 +242,9 @@ impl OpenRequests {
             return reply;
         }
         let id = submitter.id;
-        if self.open.contains_key(&id) {
-            self.close(now, id, Ending::Cancelled);
-        }
+        // The first call of a repeated request may be the one that its caller listens to, so the list gets the decision.
+        let listed_for = self.open.get(&id).and_then(OpenRequest::client);
+        self.close(now, id, Ending::Cancelled);
         let bytes = size_of::<WaitingStage>() + draft.heap_bytes();
         if self.draft_bytes + bytes > MAX_DRAFT_BYTES && !request.queue_timeout.is_zero() {
             request.queue_timeout = Duration::ZERO;
@@ -195,26 +254,19 @@ impl OpenRequests {
             return SchedulerReply::NoEngine;
         };
         let decision = submission.decision();
-        let prompt = match decision {
+        let stage = RequestStage::Waiting(Box::new(WaitingStage { draft, bytes }));
+        let mut open = OpenRequest::new(now, stage, self.claims.shared(&claimant), submitter.lease);
+        open.prompt = match decision {
             None => self.keep_prompt(id, blocks, HashUse::Waiting),
             Some(Decision::Assigned(_)) => self.keep_prompt(id, blocks, HashUse::Running),
             // Every other decision is answered as a refusal.
             Some(_) => None,
         };
         self.draft_bytes += bytes;
-        let waiting = WaitingStage {
-            draft,
-            claimant,
-            bytes,
-        };
-        let open = OpenRequest {
-            stage: RequestStage::Waiting(Box::new(waiting)),
-            opened_at: now,
-            lease: submitter.lease,
-            prompt,
-            has_first_token: false,
-        };
         self.open.insert(id, open);
+        if listed_for == Some(submitter.client) {
+            self.join_list(now, id, submitter.client);
+        }
         if let Some(decision) = decision {
             self.record_decision(now, id, Ok(decision));
         }
@@ -222,40 +274,26 @@ impl OpenRequests {
         self.reply_to(now, submitter)
     }
 
-    /// Records that the callers of these requests are alive. Returns the requests that are not in the queue.
-    pub(crate) fn keep_waiting(&mut self, now: Duration, ids: &[RequestId]) -> Vec<RequestId> {
-        let mut gone = Vec::new();
-        for &id in ids {
-            if !self.is_waiting(id) {
-                gone.push(id);
-            } else if self.lists.client_of(id).is_none() {
-                self.expiries
-                    .renew(now, Expiring::Request(id), MAX_CALLER_SILENCE);
+    /// Returns the decisions of a wait list, whose client is thereby known to be alive.
+    pub(crate) fn poll(&mut self, now: Duration, poll: &DecisionPoll) -> InterimReply {
+        for id in &poll.left {
+            if self.open.get(id).and_then(OpenRequest::client) == Some(poll.client) {
+                self.close(now, *id, Ending::Cancelled);
             }
         }
-        gone
-    }
-
-    /// Returns the requests that have left the queue after the first `count`.
-    pub(crate) fn ended_waits(&self, count: u64) -> InterimReply {
-        let ended = self.wait_ends.after(count);
-        InterimReply {
-            change: ended.requests.is_empty().then(|| self.wait_ends.next_end()),
-            reply: SchedulerReply::Ended(ended),
-        }
-    }
-
-    /// Returns the decisions of a wait list, whose client is thereby known to be alive.
-    pub(crate) fn poll(&mut self, now: Duration, poll: DecisionPoll) -> InterimReply {
-        let Some(changes) = self.lists.poll(poll) else {
+        let list = self.lists.get_mut(&poll.client);
+        let Some(list) = list.filter(|list| list.id == poll.list_id) else {
             return InterimReply {
                 reply: SchedulerReply::Lost,
                 change: None,
             };
         };
+        let key = Expiring::WaitList(poll.client);
         self.expiries
-            .renew(now, Expiring::WaitList(poll.client), MAX_CALLER_SILENCE);
+            .renew(now, key, &mut list.expiry, MAX_CALLER_SILENCE);
+        let changes = list.poll(poll.acknowledged);
         for id in changes.acknowledged {
+            self.leave_list(id);
             self.close_if_refused(now, id);
         }
         let mut decisions = Vec::with_capacity(changes.decided.len());
@@ -278,7 +316,6 @@ impl OpenRequests {
     /// Takes the decisions about the requests that need not wait any longer.
     pub(crate) fn dispatch(&mut self, now: Duration) {
         for (id, decision) in self.scheduler.dispatch(now) {
-            self.wait_ends.record(id);
             self.record_decision(now, id, decision);
         }
     }
@@ -298,7 +335,6 @@ impl OpenRequests {
         };
         self.draft_bytes -= waiting.bytes;
         let tokens = waiting.draft.tokens();
-        let claimant = waiting.claimant.clone();
         open.stage = match decision {
             Ok(decision) => {
                 let response = Box::new(v1::ScheduleResponse {
@@ -317,50 +353,42 @@ impl OpenRequests {
             }
             Err(NoEngine { .. }) => RequestStage::Refused(None),
         };
-        let has_engine = matches!(open.stage, RequestStage::Assigned(_));
-        if self.lists.client_of(id).is_some() {
-            self.lists.record_decision(id);
-            self.expiries
-                .renew(now, Expiring::Request(id), MAX_CALLER_SILENCE);
-        }
-        if has_engine {
-            self.claim(now, id, &claimant, ClaimOrigin::Scheduled);
-        }
-    }
-
-    /// Like [`reply`](Self::reply), and puts a waiting request into the list of its submitter.
-    fn reply_to(&mut self, now: Duration, submitter: Submitter) -> SchedulerReply {
-        let id = submitter.id;
-        let mut reply = self.reply(now, id);
-        if let SchedulerReply::Waiting(response) = &mut reply
-            && let Some(client) = submitter.client
-            && let Some(list_id) = self.lists.join(id, client)
+        if let Some(entry) = &mut open.wait
+            && let Some(list) = self.lists.get_mut(&entry.client)
         {
-            response.wait_list_id = list_id;
-            self.expiries.remove(Expiring::Request(id));
-            self.expiries
-                .renew(now, Expiring::WaitList(client), MAX_CALLER_SILENCE);
+            list.record_decision(id, entry);
         }
-        reply
+        // The lease begins only when the caller learns the decision.
+        self.expiries.renew(
+            now,
+            Expiring::Request(id),
+            &mut open.expiry,
+            MAX_CALLER_SILENCE,
+        );
+        if matches!(open.stage, RequestStage::Assigned(_)) {
+            let caller = Arc::clone(&open.caller);
+            self.free_space(now, &caller, ClaimOrigin::Scheduled);
+            self.add_claim(id, ClaimOrigin::Scheduled);
+        }
     }
 
-    /// Returns the state of a request to its submitter, who is thereby known to be alive.
-    pub(crate) fn reply(&mut self, now: Duration, id: RequestId) -> SchedulerReply {
-        let is_listed = self.lists.client_of(id).is_some();
+    /// Returns the state of a request to its submitter. A request belongs to the wait list of its last submitter, so that a
+    /// blocking call can be repeated at another node.
+    fn reply_to(&mut self, now: Duration, submitter: Submitter) -> SchedulerReply {
+        let Submitter { id, client, .. } = submitter;
+        let is_listed = self.open.get(&id).and_then(OpenRequest::client) == Some(client);
+        if !is_listed {
+            self.leave_list(id);
+        }
         match self.open.get(&id).map(|open| &open.stage) {
-            None if self.ended.contains(&id) => SchedulerReply::Settled,
-            None => SchedulerReply::Lost,
+            // A full ledger has dropped the request again.
+            None => SchedulerReply::NoEngine,
             Some(RequestStage::Sent | RequestStage::Prefilled) => SchedulerReply::Settled,
             Some(RequestStage::Waiting(waiting)) => {
-                let response = v1::ScheduleResponse {
-                    prefill_tokens_per_s: self.prefill_tokens_per_s(),
-                    ..waiting.draft.waiting()
-                };
-                if !is_listed {
-                    self.expiries
-                        .renew(now, Expiring::Request(id), MAX_CALLER_SILENCE);
-                }
-                SchedulerReply::Waiting(Box::new(response))
+                let mut response = Box::new(waiting.draft.waiting());
+                response.prefill_tokens_per_s = self.prefill_tokens_per_s();
+                response.wait_list_id = self.join_list(now, id, client);
+                SchedulerReply::Waiting(response)
             }
             Some(RequestStage::Assigned(_) | RequestStage::Told(_) | RequestStage::Refused(_)) => {
                 let response = self.tell(now, id);
@@ -381,18 +409,67 @@ impl OpenRequests {
             RequestStage::Waiting(_) | RequestStage::Sent | RequestStage::Prefilled => return None,
         };
         open.stage = RequestStage::Told(response.clone());
-        let lifetime = match self.lists.client_of(id) {
+        let lifetime = match open.wait {
             // The response of the poll may be lost, and the next poll must still find the decision.
             Some(_) => open.lease.max(MAX_CALLER_SILENCE),
             None => open.lease,
         };
-        self.expiries.renew(now, Expiring::Request(id), lifetime);
+        self.expiries
+            .renew(now, Expiring::Request(id), &mut open.expiry, lifetime);
         Some(response)
     }
 
     fn prefill_tokens_per_s(&self) -> u32 {
         let time = self.scheduler.prefill_time(REFERENCE_TOKENS);
         (f64::from(REFERENCE_TOKENS) / time.as_secs_f64()) as u32
+    }
+}
+
+/// Wait lists.
+impl OpenRequests {
+    /// Adds a waiting request to a client's list, and returns the list's id.
+    fn join_list(&mut self, now: Duration, id: RequestId, client: ClientKey) -> u64 {
+        let list = self.lists.entry(client).or_insert_with(WaitList::new);
+        if let Some(open) = self.open.get_mut(&id) {
+            open.wait = Some(list.join(id, client));
+        }
+        self.expiries.renew(
+            now,
+            Expiring::WaitList(client),
+            &mut list.expiry,
+            MAX_CALLER_SILENCE,
+        );
+        list.id
+    }
+
+    fn leave_list(&mut self, id: RequestId) {
+        if let Some(entry) = self.open.get_mut(&id).and_then(|open| open.wait.take())
+            && let Some(list) = self.lists.get_mut(&entry.client)
+        {
+            list.leave(id, entry);
+        }
+    }
+
+    /// Closes the list in which a request has an unacknowledged decision. The client would otherwise go on polling for a
+    /// decision that no longer exists.
+    fn close_list_of(&mut self, now: Duration, id: RequestId) {
+        if let Some(client) = self.open.get(&id).and_then(OpenRequest::client) {
+            self.close_list(now, client);
+        }
+    }
+
+    fn close_list(&mut self, now: Duration, client: ClientKey) {
+        let Some(mut list) = self.lists.remove(&client) else {
+            return;
+        };
+        self.expiries
+            .remove(Expiring::WaitList(client), &mut list.expiry);
+        for id in list.into_requests() {
+            self.leave_list(id);
+            if !self.open.get(&id).is_some_and(OpenRequest::may_be_sent) {
+                self.close(now, id, Ending::Cancelled);
+            }
+        }
     }
 }
 
@@ -464,47 +541,42 @@ impl OpenRequests {
         claimant: &Claimant,
         report: &Report,
     ) -> bool {
-        let id = report.id;
+        let open = self.open.get_mut(&report.id);
         // A waiting request has no claim yet that could pay for its end.
-        if matches!(report.state, RequestState::Ended(_)) && self.open.contains_key(&id) {
+        if report.state.is_end() && open.is_some() {
             return true;
         }
-        let is_allowed = self.claims.allow_report(now, claimant, id, report.state);
+        let claim = open.and_then(|open| open.claim.as_mut());
+        let is_allowed = self.claims.allow_report(now, claimant, claim, report.state);
         if !is_allowed {
             self.faults.record(ClaimFault::OverRate, claimant);
         }
         is_allowed
     }
 
-    /// Enters a request into the ledger, perhaps in place of another. Returns false if it is refused.
-    fn claim(
-        &mut self,
-        now: Duration,
-        id: RequestId,
-        claimant: &Claimant,
-        origin: ClaimOrigin,
-    ) -> bool {
-        match self.claims.add(id, claimant, origin) {
-            ClaimOutcome::Added => true,
-            ClaimOutcome::Replaced(replaced, its_claimant) => {
-                self.faults.record(ClaimFault::LedgerFull, &its_claimant);
-                self.close_list_of(now, replaced);
-                self.close(now, replaced, Ending::Cancelled);
+    /// Drops a weaker request if the ledger is full. Returns false if there is none.
+    fn free_space(&mut self, now: Duration, claimant: &Claimant, origin: ClaimOrigin) -> bool {
+        match self.claims.space(claimant, origin) {
+            LedgerSpace::Free => true,
+            LedgerSpace::InPlaceOf(weaker) => {
+                if let Some(open) = self.open.get(&weaker) {
+                    self.faults.record(ClaimFault::LedgerFull, &open.caller);
+                }
+                self.close_list_of(now, weaker);
+                self.close(now, weaker, Ending::Cancelled);
                 true
             }
-            ClaimOutcome::Refused => {
+            LedgerSpace::Full => {
                 self.faults.record(ClaimFault::LedgerFull, claimant);
                 false
             }
         }
     }
 
-    fn evidence(&self, now: Duration, id: RequestId) -> Option<Evidence> {
-        Some(Evidence {
-            origin: self.claims.origin(id)?,
-            standing: self.claims.standing(id)?,
-            age: now.saturating_sub(self.open.get(&id)?.opened_at),
-        })
+    fn add_claim(&mut self, id: RequestId, origin: ClaimOrigin) {
+        if let Some(open) = self.open.get_mut(&id) {
+            open.claim = Some(self.claims.add(id, &open.caller, origin));
+        }
     }
 
     /// Records that another node schedules the model.
@@ -513,18 +585,29 @@ impl OpenRequests {
         self.standing_by_until = now + STAND_BY_TIME;
     }
 
+    /// Weakens the next claims whose requests the engines' metrics do not show, and restores the others.
     fn review_claims(&mut self, now: Duration) {
-        let scheduler = &self.scheduler;
-        // An announcement that the scheduler has ignored has no placement.
-        let is_discounted = |id| scheduler.is_discounted(id) || scheduler.placement(id).is_none();
-        let discounted = self.claims.review(now, is_discounted);
         // The ends of the requests that this node has placed go to the scheduling node, so their callers are not to blame.
-        if now < self.standing_by_until {
-            return;
+        let is_standing_by = now < self.standing_by_until;
+        let mut next = self
+            .open
+            .range_mut(self.next_review.unwrap_or(RequestId(0))..);
+        for (&id, open) in next.by_ref().take(REVIEWS_PER_TICK) {
+            let Some(claim) = &mut open.claim else {
+                continue;
+            };
+            // An announcement that the scheduler has ignored has no placement.
+            let is_discounted =
+                self.scheduler.is_discounted(id) || self.scheduler.placement(id).is_none();
+            let is_new = self
+                .claims
+                .set_discounted(id, &open.caller, claim, is_discounted);
+            if is_new && !is_standing_by {
+                self.faults.record(ClaimFault::Discounted, &open.caller);
+            }
         }
-        for claimant in discounted {
-            self.faults.record(ClaimFault::Discounted, &claimant);
-        }
+        self.next_review = next.next().map(|(id, _)| *id);
+        self.claims.forget_idle_callers(now);
     }
 }
 
@@ -542,18 +625,13 @@ impl OpenRequests {
         if self.ended.contains(&id) {
             return;
         }
-        let plausible = PlausibleReport::new(report, self.length_limit, self.evidence(now, id));
+        let evidence = self.open.get(&id).and_then(|open| open.evidence(now));
+        let plausible = PlausibleReport::new(report, self.length_limit, evidence);
         // A request goes on although its engine has left the fleet.
         if report.placement.is_some()
             && let Some(placement) = placement.or_else(|| self.scheduler.placement(id))
         {
-            if self.is_waiting(id) {
-                // Another node has decided in place of this one.
-                self.close(now, id, Ending::Cancelled);
-            }
-            let goes_on = !matches!(report.state, RequestState::Ended(_));
-            let needs_claim = goes_on && self.claims.standing(id).is_none();
-            if needs_claim && !self.claim(now, id, claimant, ClaimOrigin::Announced) {
+            if evidence.is_none() && !self.open_announced(now, claimant, report) {
                 return;
             }
             self.record_placement(now, report, &plausible, placement);
@@ -565,7 +643,7 @@ impl OpenRequests {
             self.scheduler
                 .record_output(now, id, plausible.output_tokens);
         }
-        if let RequestState::Ended(ending) = plausible.state {
+        if let Some(ending) = ending_of(plausible.state) {
             if let Some(time) = plausible.per_token {
                 self.statistics.record_token_time(time);
             }
@@ -574,9 +652,23 @@ impl OpenRequests {
         }
     }
 
-    fn is_waiting(&self, id: RequestId) -> bool {
-        let stage = self.open.get(&id).map(|open| &open.stage);
-        matches!(stage, Some(RequestStage::Waiting(_)))
+    /// Opens the record of a request whose engine this scheduler has not chosen. Returns false if the ledger is full.
+    fn open_announced(&mut self, now: Duration, claimant: &Claimant, report: &Report) -> bool {
+        // If the request waits here, another node has decided in place of this one.
+        self.close(now, report.id, Ending::Cancelled);
+        let goes_on = !report.state.is_end();
+        if goes_on && !self.free_space(now, claimant, ClaimOrigin::Announced) {
+            return false;
+        }
+        let caller = self.claims.shared(claimant);
+        let mut open = OpenRequest::new(now, RequestStage::Sent, caller, report.lease);
+        // The previous node has counted the first token of a request that is announced again.
+        open.has_first_token = report.first_token.is_some();
+        self.open.insert(report.id, open);
+        if goes_on {
+            self.add_claim(report.id, ClaimOrigin::Announced);
+        }
+        true
     }
 
     fn record_placement(
@@ -587,21 +679,16 @@ impl OpenRequests {
         placement: Placement,
     ) {
         let id = report.id;
-        self.lists.leave(id);
+        self.leave_list(id);
+        let Some(open) = self.open.get_mut(&id) else {
+            return;
+        };
         let request = Request::unmatched(plausible.tokens)
             .with_sequences(report.sequences)
             .with_conversation(report.conversation);
         self.scheduler.announce(now, id, request, placement);
         self.expiries
-            .renew(now, Expiring::Request(id), report.lease);
-        let open = self.open.entry(id).or_insert(OpenRequest {
-            stage: RequestStage::Sent,
-            opened_at: now,
-            lease: report.lease,
-            prompt: None,
-            // The previous node has counted the first token of a request that is announced again.
-            has_first_token: report.first_token.is_some(),
-        });
+            .renew(now, Expiring::Request(id), &mut open.expiry, report.lease);
         if let Some(time) = plausible.first_token
             && !open.has_first_token
         {
@@ -623,16 +710,19 @@ impl OpenRequests {
 
     /// Removes every trace of an open request.
     fn close(&mut self, now: Duration, id: RequestId, ending: Ending) {
-        let Some(open) = self.open.remove(&id) else {
+        self.leave_list(id);
+        let Some(mut open) = self.open.remove(&id) else {
             return;
         };
         if let RequestStage::Waiting(waiting) = open.stage {
             self.draft_bytes -= waiting.bytes;
         }
+        if let Some(claim) = &open.claim {
+            self.claims.release(&open.caller, claim);
+        }
+        self.expiries
+            .remove(Expiring::Request(id), &mut open.expiry);
         self.scheduler.finish(now, id, ending);
-        self.claims.release(id);
-        self.lists.leave(id);
-        self.expiries.remove(Expiring::Request(id));
     }
 
     fn close_if_refused(&mut self, now: Duration, id: RequestId) {
@@ -640,14 +730,6 @@ impl OpenRequests {
         if matches!(stage, Some(RequestStage::Refused(_))) {
             self.close(now, id, Ending::Cancelled);
         }
-    }
-
-    /// Returns true if a request's caller knows its engine, and so may have sent it.
-    pub(crate) fn may_be_sent(&self, id: RequestId) -> bool {
-        matches!(
-            self.open.get(&id).map(|open| &open.stage),
-            Some(RequestStage::Told(_) | RequestStage::Sent | RequestStage::Prefilled)
-        )
     }
 
     fn remember_end(&mut self, id: RequestId) {
@@ -679,27 +761,21 @@ impl OpenRequests {
 
     fn expire_request(&mut self, now: Duration, id: RequestId) {
         self.close_list_of(now, id);
-        if self.may_be_sent(id) {
+        if self.open.get(&id).is_some_and(OpenRequest::may_be_sent) {
             self.statistics.expired += 1;
             self.close(now, id, Ending::Expired);
         } else {
             self.close(now, id, Ending::Cancelled);
         }
     }
+}
 
-    /// If a request's client has not acknowledged the decision, it must not go on polling for it.
-    fn close_list_of(&mut self, now: Duration, id: RequestId) {
-        if let Some(client) = self.lists.client_of(id) {
-            self.close_list(now, client);
-        }
-    }
-
-    fn close_list(&mut self, now: Duration, client: ClientKey) {
-        self.expiries.remove(Expiring::WaitList(client));
-        for id in self.lists.close(client) {
-            if !self.may_be_sent(id) {
-                self.close(now, id, Ending::Cancelled);
-            }
-        }
+/// Returns what a state means for the ledger; `None` if the request goes on.
+fn ending_of(state: RequestState) -> Option<Ending> {
+    match state {
+        RequestState::Ended => Some(Ending::Served),
+        RequestState::Cancelled => Some(Ending::Cancelled),
+        RequestState::Failed => Some(Ending::Failed),
+        RequestState::Sent | RequestState::Prefilled | RequestState::Unspecified => None,
     }
 }

@@ -1,10 +1,10 @@
 //! Bounds the numbers that callers claim by what the engines can do, and by what this node has seen.
 
-use kvindex_scheduler::Ending;
+use kvindex_proto::v1::RequestState;
 use std::time::Duration;
 
-use super::claims::{ClaimOrigin, Standing};
-use crate::schedule::messages::{Report, RequestState};
+use super::claims::{ClaimOrigin, ClaimStrength};
+use crate::schedule::messages::Report;
 
 /// A router may have a request for this long before the scheduler does, while it reads and tokenizes it.
 const MAX_TIME_BEFORE_SCHEDULING: Duration = Duration::from_secs(10);
@@ -30,9 +30,9 @@ impl LengthLimit {
 
 /// What the node knows about a request in its ledger.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Evidence {
+pub(crate) struct ClaimEvidence {
     pub(crate) origin: ClaimOrigin,
-    pub(crate) standing: Standing,
+    pub(crate) strength: ClaimStrength,
     /// The time since the node has first heard of the request.
     pub(crate) age: Duration,
 }
@@ -50,7 +50,11 @@ pub(crate) struct PlausibleReport {
 
 impl PlausibleReport {
     /// `evidence` is `None` if the request is not in the ledger.
-    pub(crate) fn new(report: &Report, limit: LengthLimit, evidence: Option<Evidence>) -> Self {
+    pub(crate) fn new(
+        report: &Report,
+        limit: LengthLimit,
+        evidence: Option<ClaimEvidence>,
+    ) -> Self {
         let mut plausible = Self {
             state: report.state,
             tokens: limit.bound(report.tokens, report.sequences),
@@ -67,20 +71,20 @@ impl PlausibleReport {
                 plausible.output_tokens = most.min(plausible.output_tokens.into()) as u32;
             }
             // Announcing is not charged as a query, so it must not be a way to turn others away from an engine.
-            _ if report.state == RequestState::Ended(Ending::Failed) => {
-                plausible.state = RequestState::Ended(Ending::Cancelled);
+            _ if report.state == RequestState::Failed => {
+                plausible.state = RequestState::Cancelled;
             }
             _ => {}
         }
-        if let Some(Evidence { standing, age, .. }) = evidence
-            && standing != Standing::Discounted
+        if let Some(ClaimEvidence { strength, age, .. }) = evidence
+            && strength != ClaimStrength::Discounted
         {
             let longest = age + MAX_TIME_BEFORE_SCHEDULING;
             plausible.first_token = report.first_token.filter(|time| *time <= longest);
             plausible.per_token = report.per_token.filter(|time| *time <= age);
         }
         // The count can make a source rest.
-        if evidence.is_some_and(|evidence| evidence.standing == Standing::Scheduled) {
+        if evidence.is_some_and(|evidence| evidence.strength == ClaimStrength::Scheduled) {
             plausible.cached_tokens = report.cached_tokens;
         }
         plausible
@@ -93,10 +97,10 @@ mod tests {
     use kvindex_scheduler::RequestId;
 
     const AGE: Duration = Duration::from_secs(2);
-    const FAILED: RequestState = RequestState::Ended(Ending::Failed);
-    const SCHEDULED: Evidence = Evidence {
+    const FAILED: RequestState = RequestState::Failed;
+    const SCHEDULED: ClaimEvidence = ClaimEvidence {
         origin: ClaimOrigin::Scheduled,
-        standing: Standing::Scheduled,
+        strength: ClaimStrength::Scheduled,
         age: AGE,
     };
 
@@ -113,7 +117,6 @@ mod tests {
             first_token: Some(time),
             per_token: Some(time),
             cached_tokens: Some(0),
-            finished: None,
         }
     }
 
@@ -145,15 +148,15 @@ mod tests {
 
     #[test]
     fn request_without_evidence_has_no_times_and_blames_no_engine() {
-        let discounted = Evidence {
+        let discounted = ClaimEvidence {
             origin: ClaimOrigin::Announced,
-            standing: Standing::Discounted,
+            strength: ClaimStrength::Discounted,
             age: AGE,
         };
         for evidence in [None, Some(discounted)] {
             let plausible = PlausibleReport::new(&report(1, AGE), LengthLimit(None), evidence);
             assert_eq!((plausible.first_token, plausible.per_token), (None, None));
-            assert_eq!(plausible.state, RequestState::Ended(Ending::Cancelled));
+            assert_eq!(plausible.state, RequestState::Cancelled);
             assert_eq!(plausible.cached_tokens, None);
         }
     }

@@ -1,9 +1,9 @@
 //! Callers that repeat calls, report late, lose responses or vanish, and a node that pauses.
 #![allow(clippy::unwrap_used)]
 
-use kvindex_proto::v1;
+use kvindex_proto::v1::{self, RequestState};
 use kvindex_scheduler::{
-    Candidate, Ending, EngineId, EngineReading, Offer, Placement, Plan, Request, RequestId,
+    Candidate, EngineId, EngineReading, Offer, Placement, Plan, Request, RequestId,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,18 +11,20 @@ use std::time::Duration;
 use super::claim_faults::ClaimFault;
 use super::progress::{HashBudget, HashUse};
 use super::response::ResponseDraft;
-use super::wait_lists::{ClientKey, DecisionPoll};
 use super::{MAX_CALLER_SILENCE, OpenRequests, Submitter};
 use crate::access::Claimant;
 use crate::schedule::TICK;
 use crate::schedule::fleet::offer::PreparedRequest;
 use crate::schedule::messages::{
-    NamedPlacement, POLL_INTERVAL, PromptBlocks, Report, RequestState, SchedulerReply,
+    ClientKey, DecisionPoll, NamedPlacement, POLL_INTERVAL, PromptBlocks, Report, SchedulerReply,
 };
 
 const LEASE: Duration = Duration::from_secs(3);
 /// A prefill of this length does not expire during a test.
 const TOKENS: u32 = 4_000_000;
+
+/// The client of the requests whose decisions a test does not poll.
+const OTHER_CLIENT: u64 = 99;
 
 /// A scheduler with one engine, and its clock.
 struct Rig {
@@ -78,7 +80,7 @@ impl Rig {
     fn submit_as(
         &mut self,
         id: u64,
-        client: Option<ClientKey>,
+        client: ClientKey,
         prepared: PreparedRequest,
     ) -> SchedulerReply {
         let submitter = Submitter {
@@ -90,12 +92,12 @@ impl Rig {
     }
 
     fn submit(&mut self, id: u64) -> SchedulerReply {
-        self.submit_as(id, None, self.prepared())
+        self.submit_as(id, client(OTHER_CLIENT), self.prepared())
     }
 
     /// Submits a request that must wait, and returns the first poll of its list.
     fn enlist(&mut self, id: u64, client: ClientKey) -> DecisionPoll {
-        let reply = self.submit_as(id, Some(client), self.prepared());
+        let reply = self.submit_as(id, client, self.prepared());
         let SchedulerReply::Waiting(response) = reply else {
             panic!("{reply:?}");
         };
@@ -103,11 +105,12 @@ impl Rig {
             client,
             list_id: response.wait_list_id,
             acknowledged: 0,
+            left: Vec::new(),
         }
     }
 
     /// Returns `None` if the list is lost.
-    fn poll(&mut self, poll: DecisionPoll) -> Option<Vec<v1::WaitDecision>> {
+    fn poll(&mut self, poll: &DecisionPoll) -> Option<Vec<v1::WaitDecision>> {
         match self.all.poll(self.now, poll).reply {
             SchedulerReply::Decisions(polled) => Some(polled.decisions),
             SchedulerReply::Lost => None,
@@ -136,7 +139,6 @@ impl Rig {
             first_token: None,
             per_token: None,
             cached_tokens: None,
-            finished: None,
         };
         let placement = Placement::new(Plan::serve(engine));
         let claimant = Claimant::default();
@@ -191,11 +193,12 @@ fn repeated_calls_reserve_once() {
 fn repetition_without_a_queue_timeout_ends_the_wait() {
     let mut rig = Rig::new();
     rig.submit(1);
-    rig.enlist(2, client(1));
+    let poll = rig.enlist(2, client(1));
     let mut impatient = rig.prepared();
     impatient.request.queue_timeout = Duration::ZERO;
-    assert!(is_decided(&rig.submit_as(2, Some(client(1)), impatient)));
+    assert!(is_decided(&rig.submit_as(2, client(1), impatient)));
     assert_eq!(rig.counts(), (2, 0));
+    assert_eq!(rig.poll(&poll).unwrap()[0].request_id, 2);
 }
 
 #[test]
@@ -204,7 +207,7 @@ fn calls_in_any_order_leave_the_furthest_state() {
         None,
         Some(RequestState::Sent),
         Some(RequestState::Prefilled),
-        Some(RequestState::Ended(Ending::Served)),
+        Some(RequestState::Ended),
     ];
     let tokens = u64::from(TOKENS);
     for order in 0..4_usize.pow(4) {
@@ -235,8 +238,8 @@ fn silent_callers_lose_their_place_and_their_reservation() {
     assert_eq!(rig.counts(), (1, 2));
     rig.run_for(TICK);
     assert_eq!(rig.counts(), (1, 0));
-    assert_eq!(rig.all.reply(rig.now, RequestId(2)), SchedulerReply::Lost);
-    assert_eq!(rig.poll(poll), None);
+    assert_eq!(Vec::from_iter(rig.all.ids()), [RequestId(1)]);
+    assert_eq!(rig.poll(&poll), None);
     rig.run_for(LEASE - MAX_CALLER_SILENCE);
     assert_eq!(rig.counts(), (0, 0));
 
@@ -255,36 +258,39 @@ fn pause_of_the_node_ends_nothing() {
     rig.now += 3 * LEASE;
     rig.run_for(TICK);
     assert_eq!(rig.counts(), (1, 2));
-    assert_eq!(rig.poll(poll), Some(Vec::new()));
+    assert_eq!(rig.poll(&poll), Some(Vec::new()));
 }
 
 #[test]
-fn one_watch_keeps_the_requests_that_it_names_and_learns_of_their_ends() {
-    let mut rig = Rig::new();
-    for id in 1..=3 {
-        rig.submit(id);
+fn request_that_has_left_gets_no_lease_and_may_be_submitted_again() {
+    for is_decided_first in [false, true] {
+        let mut rig = Rig::new();
+        rig.submit(1);
+        let mut poll = rig.enlist(2, client(1));
+        rig.enlist(3, client(2));
+        if is_decided_first {
+            rig.report(1, RequestState::Prefilled);
+            assert_eq!(rig.poll(&poll).unwrap().len(), 1);
+        }
+        // A poll cannot give up the requests of another list.
+        poll.left = [1, 2, 3].map(RequestId).into();
+        assert_eq!(rig.poll(&poll), Some(Vec::new()));
+        assert_eq!(Vec::from_iter(rig.all.ids()), [1, 3].map(RequestId));
+        assert_eq!(rig.all.statistics.expired, 0);
+        assert_ne!(rig.submit(2), SchedulerReply::Settled);
     }
-    for _ in 0..3 {
-        rig.run_for(MAX_CALLER_SILENCE / 2);
-        rig.report(1, RequestState::Sent);
-        let gone = rig.all.keep_waiting(rig.now, &[RequestId(2), RequestId(9)]);
-        assert_eq!(gone, [RequestId(9)]);
-    }
-    assert_eq!(rig.counts(), (1, 1));
+}
 
-    let next_end = rig.all.ended_waits(0).change.unwrap();
-    rig.report(1, RequestState::Ended(Ending::Served));
-    assert!(next_end.has_changed().unwrap());
-    // The last count is that of another node.
-    for (count, expected) in [(0, 1), (1, 0), (7, 1)] {
-        let SchedulerReply::Ended(ended) = rig.all.ended_waits(count).reply else {
-            panic!("no ends after {count}");
-        };
-        assert_eq!(ended.requests, vec![RequestId(2); expected]);
-    }
-    // The watch has told no caller, so a caller that has left gets no lease.
-    rig.run_for(MAX_CALLER_SILENCE);
-    assert_eq!((rig.counts(), rig.all.statistics.expired), ((0, 0), 0));
+#[test]
+fn request_belongs_to_the_list_of_its_last_submitter() {
+    let mut rig = Rig::new();
+    rig.submit(1);
+    let first = rig.enlist(2, client(1));
+    let second = rig.enlist(2, client(2));
+    rig.report(1, RequestState::Ended);
+    assert_eq!(rig.poll(&first), Some(Vec::new()));
+    assert_eq!(rig.poll(&second).unwrap()[0].request_id, 2);
+    assert_eq!(rig.counts(), (1, 0));
 }
 
 #[test]
@@ -295,14 +301,14 @@ fn one_poll_keeps_all_requests_of_its_client() {
     for _ in 0..5 {
         rig.run_for(Duration::from_secs(1));
         rig.report(1, RequestState::Sent);
-        assert_eq!(rig.poll(polls[0]), Some(Vec::new()));
+        assert_eq!(rig.poll(&polls[0]), Some(Vec::new()));
     }
     assert_eq!(rig.counts(), (1, 49));
     let of_another_token = DecisionPoll {
         client: ClientKey::new(Some("other"), 0),
-        ..polls[0]
+        ..polls[0].clone()
     };
-    assert_eq!(rig.poll(of_another_token), None);
+    assert_eq!(rig.poll(&of_another_token), None);
 }
 
 #[test]
@@ -311,7 +317,7 @@ fn decision_is_repeated_until_it_is_acknowledged() {
         let mut rig = Rig::new();
         rig.submit(1);
         let poll = rig.enlist(2, client(1));
-        let change = rig.all.poll(rig.now, poll).change.unwrap();
+        let change = rig.all.poll(rig.now, &poll).change.unwrap();
         if engine_leaves {
             rig.all.scheduler.remove_engine(rig.now, rig.engine);
         } else {
@@ -320,14 +326,14 @@ fn decision_is_repeated_until_it_is_acknowledged() {
         rig.run_for(POLL_INTERVAL);
         assert!(change.has_changed().unwrap());
 
-        let decisions = rig.poll(poll).unwrap();
+        let decisions = rig.poll(&poll).unwrap();
         assert_eq!((decisions.len(), decisions[0].request_id), (1, 2));
         assert_eq!(decisions[0].response.is_none(), engine_leaves);
         rig.run_for(Duration::from_secs(1));
-        assert_eq!(rig.poll(poll).unwrap(), decisions);
+        assert_eq!(rig.poll(&poll).unwrap(), decisions);
         let acknowledged = decisions[0].number;
         assert_eq!(
-            rig.poll(DecisionPoll {
+            rig.poll(&DecisionPoll {
                 acknowledged,
                 ..poll
             }),
@@ -341,7 +347,7 @@ fn decision_that_no_caller_has_learnt_leaves_no_reservation() {
     let mut rig = Rig::new();
     rig.submit(1);
     rig.enlist(2, client(1));
-    rig.report(1, RequestState::Ended(Ending::Served));
+    rig.report(1, RequestState::Ended);
     assert_eq!(rig.counts(), (1, 0));
     rig.run_for(MAX_CALLER_SILENCE);
     assert_eq!((rig.counts(), rig.all.statistics.expired), ((0, 0), 0));
@@ -356,7 +362,7 @@ fn all_models_share_one_budget_for_hashes() {
         for id in 1..=6 {
             let mut prepared = rig.prepared();
             prepared.blocks.hashes = vec![0; HASHES];
-            rig.submit_as(id, None, prepared);
+            rig.submit_as(id, client(OTHER_CLIENT), prepared);
         }
         assert_eq!(rig.counts(), (1, 5));
         assert_eq!(rig.all.next_prefills(16).len(), 1);
@@ -376,7 +382,7 @@ fn prefill_is_followed_where_its_caller_has_sent_it_until_it_ends() {
     let mut rig = Rig::new();
     let mut prepared = rig.prepared();
     prepared.blocks.hashes = vec![1];
-    rig.submit_as(1, None, prepared);
+    rig.submit_as(1, client(OTHER_CLIENT), prepared);
     let other = rig.all.scheduler.add_engine(rig.now);
     rig.report_at(1, RequestState::Sent, other);
     assert_eq!(rig.all.next_prefills(16)[0].1, other);
@@ -394,7 +400,11 @@ fn ledger_that_is_full_of_announced_requests_refuses_no_submission() {
     for id in 10_000..10_010 {
         let mut impatient = rig.prepared();
         impatient.request.queue_timeout = Duration::ZERO;
-        assert!(is_decided(&rig.submit_as(id, None, impatient)));
+        assert!(is_decided(&rig.submit_as(
+            id,
+            client(OTHER_CLIENT),
+            impatient
+        )));
         assert!(rig.all.scheduler.placement(RequestId(id)).is_some());
     }
     assert_eq!(rig.counts(), (4096, 0));
@@ -407,12 +417,12 @@ fn requests_end_although_their_caller_has_exceeded_its_rate() {
     rig.submit(1);
     rig.submit(2);
     for id in 100..10_000 {
-        rig.report(id, RequestState::Ended(Ending::Cancelled));
+        rig.report(id, RequestState::Cancelled);
     }
     assert!(rig.all.faults.total(ClaimFault::OverRate) > 0);
     assert_eq!(rig.counts(), (1, 1));
-    rig.report(2, RequestState::Ended(Ending::Cancelled));
-    rig.report(1, RequestState::Ended(Ending::Served));
+    rig.report(2, RequestState::Cancelled);
+    rig.report(1, RequestState::Ended);
     assert_eq!(rig.counts(), (0, 0));
 }
 

@@ -1,75 +1,43 @@
-//! The wait lists of one model. A list has the waiting requests of one client, and those whose decision the client has
-//! not acknowledged yet. One poll keeps the whole list alive, and costs only as much as the decisions that it returns.
+//! A wait list has the waiting requests of one client and model, and those whose decision the client has not
+//! acknowledged yet. One poll keeps the whole list alive, and costs only as much as the decisions that it returns.
 
-use hashbrown::HashMap;
-use kvindex_proto::v1;
 use kvindex_scheduler::RequestId;
-use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio::sync::watch;
-use xxhash_rust::xxh3::xxh3_64;
+
+use super::expiries::Expiry;
+use crate::schedule::messages::ClientKey;
 
 /// Number of decisions in one response. Bounds its size, and the time for which a poll holds the lock.
 const DECISIONS_PER_POLL: usize = 256;
 /// JavaScript reads a number of JSON exactly up to this one.
 const MAX_LIST_ID: u64 = (1 << 53) - 1;
 
-/// Identifies a client that polls. Another token with the same `client_id` is another client.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
-pub(crate) struct ClientKey {
-    token_hash: u64,
-    client_id: u64,
-}
-
-impl ClientKey {
-    /// Creates the key of a client that uses the token with this name.
-    pub(crate) fn new(token: Option<&str>, client_id: u64) -> Self {
-        Self {
-            token_hash: token.map_or(0, |name| xxh3_64(name.as_bytes())),
-            client_id,
-        }
-    }
-}
-
-/// Asks for the decisions of a list.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct DecisionPoll {
-    pub(crate) client: ClientKey,
-    pub(crate) list_id: u64,
-    /// The highest number of a decision that the client has received.
-    pub(crate) acknowledged: u64,
-}
-
-/// The answer to a [`DecisionPoll`].
-#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct PolledDecisions {
-    pub(crate) decisions: Vec<v1::WaitDecision>,
-    /// Whether an earlier poll has returned some of them.
-    pub(crate) has_repeats: bool,
+/// A request's entry in a wait list. Its record keeps it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ListEntry {
+    pub(super) client: ClientKey,
+    /// The number of the request's decision; `None` while it waits.
+    number: Option<u64>,
 }
 
 /// What a poll finds in its list.
 #[derive(Debug)]
-pub(crate) struct ListChanges {
+pub(super) struct ListChanges {
     /// The requests that have left the list, because the poll has acknowledged their decisions.
-    pub(crate) acknowledged: Vec<RequestId>,
+    pub(super) acknowledged: Vec<RequestId>,
     /// The decided requests with their numbers, oldest first.
-    pub(crate) decided: Vec<(u64, RequestId)>,
-    pub(crate) has_repeats: bool,
+    pub(super) decided: Vec<(u64, RequestId)>,
+    pub(super) has_repeats: bool,
     /// Changes with the next decision.
-    pub(crate) next_decision: watch::Receiver<()>,
-}
-
-#[derive(Debug, Default)]
-pub(crate) struct WaitLists {
-    lists: HashMap<ClientKey, WaitList>,
-    members: HashMap<RequestId, Membership>,
+    pub(super) next_decision: watch::Receiver<()>,
 }
 
 #[derive(Debug)]
-struct WaitList {
+pub(super) struct WaitList {
     /// Random, so that a client can tell this list from its earlier ones and from those of other nodes.
-    id: u64,
+    pub(super) id: u64,
+    pub(super) expiry: Expiry,
     waiting: BTreeSet<RequestId>,
     /// By the number of their decision.
     decided: BTreeMap<u64, RequestId>,
@@ -79,17 +47,11 @@ struct WaitList {
     decisions: watch::Sender<()>,
 }
 
-#[derive(Debug)]
-struct Membership {
-    client: ClientKey,
-    /// The number of the request's decision; `None` while it waits.
-    number: Option<u64>,
-}
-
 impl WaitList {
-    fn new() -> Self {
+    pub(super) fn new() -> Self {
         Self {
             id: fastrand::u64(1..=MAX_LIST_ID),
+            expiry: Expiry::default(),
             waiting: BTreeSet::new(),
             decided: BTreeMap::new(),
             last_number: 0,
@@ -97,93 +59,60 @@ impl WaitList {
             decisions: watch::Sender::default(),
         }
     }
-}
 
-impl WaitLists {
-    /// Adds a waiting request to a client's list, and returns the list's id. Returns `None` if the request is in the
-    /// list of another client.
-    pub(crate) fn join(&mut self, request: RequestId, client: ClientKey) -> Option<u64> {
-        let new = Membership {
+    /// Adds a waiting request to this list, which is that of `client`.
+    pub(super) fn join(&mut self, request: RequestId, client: ClientKey) -> ListEntry {
+        self.waiting.insert(request);
+        ListEntry {
             client,
             number: None,
-        };
-        if self.members.entry(request).or_insert(new).client != client {
-            return None;
-        }
-        let list = self.lists.entry(client).or_insert_with(WaitList::new);
-        list.waiting.insert(request);
-        Some(list.id)
-    }
-
-    pub(crate) fn client_of(&self, request: RequestId) -> Option<ClientKey> {
-        Some(self.members.get(&request)?.client)
-    }
-
-    /// Numbers the decision about a request, and wakes the polls of its list.
-    pub(crate) fn record_decision(&mut self, request: RequestId) {
-        if let Some(member) = self.members.get_mut(&request)
-            && let Some(list) = self.lists.get_mut(&member.client)
-            && list.waiting.remove(&request)
-        {
-            list.last_number += 1;
-            member.number = Some(list.last_number);
-            list.decided.insert(list.last_number, request);
-            list.decisions.send_replace(());
         }
     }
 
-    pub(crate) fn leave(&mut self, request: RequestId) {
-        if let Some(member) = self.members.remove(&request)
-            && let Some(list) = self.lists.get_mut(&member.client)
-        {
-            list.waiting.remove(&request);
-            if let Some(number) = member.number {
-                list.decided.remove(&number);
-            }
+    /// Numbers the decision about a request, and wakes the polls.
+    pub(super) fn record_decision(&mut self, request: RequestId, entry: &mut ListEntry) {
+        self.waiting.remove(&request);
+        self.last_number += 1;
+        entry.number = Some(self.last_number);
+        self.decided.insert(self.last_number, request);
+        self.decisions.send_replace(());
+    }
+
+    pub(super) fn leave(&mut self, request: RequestId, entry: ListEntry) {
+        if let Some(number) = entry.number {
+            self.decided.remove(&number);
+        } else {
+            self.waiting.remove(&request);
         }
     }
 
-    /// Removes a client's list, and returns its requests.
-    pub(crate) fn close(&mut self, client: ClientKey) -> Vec<RequestId> {
-        let Some(list) = self.lists.remove(&client) else {
-            return Vec::new();
-        };
-        let requests = Vec::from_iter(list.waiting.into_iter().chain(list.decided.into_values()));
-        for request in &requests {
-            self.members.remove(request);
-        }
-        requests
+    pub(super) fn into_requests(self) -> impl Iterator<Item = RequestId> {
+        self.waiting.into_iter().chain(self.decided.into_values())
     }
 
-    /// Returns `None` if the list does not exist.
-    pub(crate) fn poll(&mut self, poll: DecisionPoll) -> Option<ListChanges> {
-        let list = self.lists.get_mut(&poll.client)?;
-        if list.id != poll.list_id {
-            return None;
-        }
+    /// Removes the decisions up to the number `received`, and returns the next ones.
+    pub(super) fn poll(&mut self, received: u64) -> ListChanges {
         let mut acknowledged = Vec::new();
         // A client cannot have received what no poll has returned.
-        let received = poll.acknowledged.min(list.last_returned);
-        while let Some(oldest) = list.decided.first_entry()
+        let received = received.min(self.last_returned);
+        while let Some(oldest) = self.decided.first_entry()
             && *oldest.key() <= received
         {
-            let request = oldest.remove();
-            self.members.remove(&request);
-            acknowledged.push(request);
+            acknowledged.push(oldest.remove());
         }
-        let oldest = list.decided.iter().take(DECISIONS_PER_POLL);
+        let oldest = self.decided.iter().take(DECISIONS_PER_POLL);
         let decided = Vec::from_iter(oldest.map(|(number, request)| (*number, *request)));
         let has_repeats = decided
             .first()
-            .is_some_and(|(number, _)| *number <= list.last_returned);
+            .is_some_and(|(number, _)| *number <= self.last_returned);
         if let Some((number, _)) = decided.last() {
-            list.last_returned = list.last_returned.max(*number);
+            self.last_returned = self.last_returned.max(*number);
         }
-        Some(ListChanges {
+        ListChanges {
             acknowledged,
             decided,
             has_repeats,
-            next_decision: list.decisions.subscribe(),
-        })
+            next_decision: self.decisions.subscribe(),
+        }
     }
 }

@@ -27,9 +27,9 @@ fn invented(batch: u64, state: &str, worker: &str) -> Value {
     let report = |number: u64| {
         let reservation = json!({"request_id": batch * BATCH + number, "model": "m",
             "plan": [{"kind": "serve", "worker_id": worker}], "prompt_tokens": 4_000_000, "lease_ms": 600_000});
-        json!({"reservation": reservation, "state": state, "first_token_ms": 1e18, "token_ms": 1e18})
+        json!({"request": reservation, "state": state, "first_token_ms": 1e18, "token_ms": 1e18})
     };
-    json!({"requests": Vec::from_iter((1..=BATCH).map(report))})
+    json!({"reports": Vec::from_iter((1..=BATCH).map(report))})
 }
 
 /// Sends invented reports until a call gets status 429, and returns its body.
@@ -38,8 +38,7 @@ async fn flood(node: &Guarded, state: &str, worker: &str) -> String {
     // sends them faster than that.
     let batches = Vec::from_iter((0..12).map(|batch| invented(batch, state, worker).to_string()));
     wait::until("the reports are limited", async || {
-        let send =
-            |batch: &String| node.raw("router", "POST", "/v1/report_progress", batch.clone());
+        let send = |batch: &String| node.raw("router", "POST", "/v1/report", batch.clone());
         let responses = join_all(batches.iter().map(send)).await;
         let refused = responses.iter().find(|response| response.status == 429);
         refused.map(Response::text)
@@ -66,10 +65,8 @@ async fn flood_of_reports_is_limited_and_takes_nothing_from_scheduled_requests()
         );
         assert!(refusal.contains(r#"token \"router\" at "#), "{refusal}");
 
-        let end = json!({"requests": [{"reservation": first["reservation"], "state": "ended"}]});
-        node.call(way, "router", "report_progress", end)
-            .await
-            .unwrap();
+        let end = json!({"reports": [{"request": first["reservation"], "state": "ended"}]});
+        node.call(way, "router", "report", end).await.unwrap();
         assert_eq!(
             schedule(&node, way).await["plan"][0]["engine"]["worker_id"],
             "w"

@@ -28,12 +28,11 @@ const CHANGES: [Call; 10] = [
     Call::new("POST", "/unregister"),
 ];
 
-const READS: [Call; 8] = [
+const READS: [Call; 7] = [
     Call::new("POST", "/v1/match"),
     Call::new("POST", "/v1/schedule"),
     Call::new("POST", "/v1/poll_decisions"),
-    Call::new("POST", "/v1/report_progress"),
-    Call::new("POST", "/v1/report_route"),
+    Call::new("POST", "/v1/report"),
     Call::new("GET", "/v1/workers"),
     Call::new("GET", "/v1/cluster"),
     Call::new("GET", "/metrics"),

@@ -139,10 +139,8 @@ impl Guarded {
                 "DELETE",
                 format!("/v1/workers/{}", request["worker_id"].as_str().unwrap()),
             ),
-            "match" | "match_batch" | "explain" | "publish" | "report_route" | "schedule"
-            | "poll_decisions" | "report_progress" | "report_requests" => {
-                ("POST", format!("/v1/{name}"))
-            }
+            "match" | "match_batch" | "explain" | "publish" | "schedule" | "poll_decisions"
+            | "report" => ("POST", format!("/v1/{name}")),
             _ => ("POST", format!("/v1/cluster/{name}")),
         };
         let body = if method == "POST" {
@@ -260,11 +258,6 @@ async fn grpc(channel: Channel, token: &str, name: &str, request: Value) -> Answ
                 .await,
         ),
         "hits" => reply(query.hits(read::<v1::HitsRequest>(request)).await),
-        "report_route" => reply(
-            query
-                .report_route(read::<v1::ReportRouteRequest>(request))
-                .await,
-        ),
         "schedule" => reply(
             scheduler
                 .schedule(read::<v1::ScheduleRequest>(request))
@@ -275,22 +268,13 @@ async fn grpc(channel: Channel, token: &str, name: &str, request: Value) -> Answ
                 .poll_decisions(read::<v1::PollDecisionsRequest>(request))
                 .await,
         ),
-        "report_progress" => reply(
-            scheduler
-                .report_progress(read::<v1::ReportProgressRequest>(request))
-                .await,
-        ),
+        "report" => reply(scheduler.report(read::<v1::ReportRequest>(request)).await),
         "schedule_status" => reply(
             scheduler
                 .schedule_status(read::<v1::ScheduleStatusRequest>(request))
                 .await,
         ),
         "traffic" => reply(traffic.traffic(read::<v1::TrafficRequest>(request)).await),
-        "report_requests" => reply(
-            traffic
-                .report_requests(read::<v1::ReportRequestsRequest>(request))
-                .await,
-        ),
         "register" => reply(ingest.register(read::<v1::RegisterRequest>(request)).await),
         "unregister" => reply(
             ingest
@@ -355,7 +339,6 @@ pub(super) fn every_call() -> Vec<(&'static str, Value)> {
         ("list_workers", json!({})),
         ("hot_prefixes", json!({})),
         ("hits", json!({})),
-        ("report_route", json!({"sample_id": 1, "worker_id": "a/w"})),
         (
             "register",
             json!({"worker_id": "a/w", "model": "llama", "tenant": "a"}),
@@ -369,9 +352,8 @@ pub(super) fn every_call() -> Vec<(&'static str, Value)> {
             "poll_decisions",
             json!({"model": "llama", "tenant": "a", "client_id": 1, "wait_list_id": 1}),
         ),
-        ("report_progress", json!({})),
+        ("report", json!({})),
         ("schedule_status", json!({})),
-        ("report_requests", json!({})),
         ("traffic", json!({})),
         ("unregister", json!({"worker_id": "a/w"})),
         ("cluster_status", json!({})),

@@ -213,9 +213,12 @@ async fn tenants_see_and_change_only_their_own_hit_rate() {
                 json!({"prompt": prompt(&json!({})), "will_report": true}),
             )
             .await;
-        let report = json!({"sample_id": found.unwrap()["workers"][0]["sample_id"], "worker_id": "a/w", "cached_tokens": 24});
+        let plan = json!([{"kind": "serve", "worker_id": "a/w"}]);
+        let request = json!({"sample_id": found.unwrap()["workers"][0]["sample_id"], "plan": plan});
+        let report =
+            json!({"reports": [{"request": request, "state": "ended", "cached_tokens": 24}]});
         for (reporter, hit_rate) in [("b", Value::Null), ("a", json!(0.5))] {
-            node.call(way, reporter, "report_route", report.clone())
+            node.call(way, reporter, "report", report.clone())
                 .await
                 .unwrap();
             let hits = node.call(way, "a", "hits", json!({})).await.unwrap();
@@ -227,9 +230,10 @@ async fn tenants_see_and_change_only_their_own_hit_rate() {
                 (&json!(48), &hit_rate)
             );
         }
-        let report = json!({"unmatched": "multimodal", "worker_id": "a/w", "prompt_tokens": 2});
+        let request = json!({"unmatched": "multimodal", "plan": plan, "prompt_tokens": 2});
+        let report = json!({"reports": [{"request": request, "state": "ended"}]});
         for (reporter, tokens) in [("b", 48), ("a", 50)] {
-            node.call(way, reporter, "report_route", report.clone())
+            node.call(way, reporter, "report", report.clone())
                 .await
                 .unwrap();
             assert_eq!(
@@ -387,10 +391,10 @@ async fn tenants_see_and_end_only_their_own_reservations() {
             ),
             (&json!(0), &json!("not_indexed"))
         );
-        let end = json!({"requests": [{"reservation": own["reservation"], "state": "ended"}]});
+        let end = json!({"reports": [{"request": own["reservation"], "state": "ended"}]});
         for (reporter, requests) in [("b", 1), ("a", 0)] {
             assert_eq!(
-                node.call(way, reporter, "report_progress", end.clone())
+                node.call(way, reporter, "report", end.clone())
                     .await
                     .is_ok(),
                 reporter == "a"
@@ -411,11 +415,14 @@ async fn tenants_see_and_end_only_their_own_reservations() {
 async fn tenants_report_and_see_only_their_own_traffic() {
     for way in WAYS {
         let node = node_with_a_and_b().await;
-        let failed = |model| json!({"model": model, "worker_id": "b/w", "result": "failed"});
-        let mut reports = json!({"requests": [failed("llama"), failed("unknown")]});
-        do_as(&node, "a", "report_requests", reports.clone()).await;
-        reports["tenant"] = "b".into();
-        let refused = node.call(way, "a", "report_requests", reports).await;
+        let failed = |model| {
+            let plan = json!([{"kind": "serve", "worker_id": "b/w"}]);
+            json!({"request": {"model": model, "plan": plan}, "result": "failed"})
+        };
+        let mut reports = json!({"reports": [failed("llama"), failed("unknown")]});
+        do_as(&node, "a", "report", reports.clone()).await;
+        reports["reports"][0]["request"]["tenant"] = "b".into();
+        let refused = node.call(way, "a", "report", reports).await;
         assert_eq!(refused.unwrap_err().code, "permission_denied");
         let refused = node.call(way, "b", "traffic", json!({"tenant": "a"})).await;
         assert_eq!(refused.unwrap_err().code, "permission_denied");

@@ -66,17 +66,17 @@ async fn each_call_needs_its_own_right() {
         for (call, request) in every_call() {
             let needs = match call {
                 "match" | "match_batch" | "explain" | "list_workers" | "hot_prefixes" | "hits"
-                | "report_route" | "schedule_status" | "traffic" => "reader",
-                "schedule" | "poll_decisions" | "report_progress" | "report_requests" => {
-                    "scheduler"
-                }
+                | "schedule_status" | "traffic" => "reader",
+                "schedule" | "poll_decisions" | "report" => "scheduler",
                 "publish" => "publisher",
                 _ => "admin",
             };
             for name in ["reader", "scheduler", "publisher", "admin"] {
                 let answer = node.call(way, name, call, request.clone()).await;
                 let what = format!("{way:?} {call} by {name}: {answer:?}");
-                if name == needs || (name == "admin" && needs == "scheduler") {
+                // A router that chooses by itself reports its routes.
+                let may_report = call == "report" && name == "reader";
+                if name == needs || may_report || (name == "admin" && needs == "scheduler") {
                     assert_ne!(code(&answer), "permission_denied", "{what}");
                 } else {
                     let refused = answer.unwrap_err();

@@ -70,7 +70,7 @@ async fn plain_call_gets_an_engine_at_its_deadline() {
     let mut repeated = long(2, 32);
     repeated["request_id"] = json!(2);
     let mut first = repeated.clone();
-    first["wait_ms"] = json!(0);
+    first["client_id"] = json!(7);
     let waiting = node.call(Way::Http, "root", "schedule", first).await;
     assert!(waiting.unwrap()["plan"][0].is_null());
     let calls = [repeated, long(3, 32)].map(|request| {
@@ -131,7 +131,6 @@ async fn polls_need_the_same_token_and_only_useless_ones_count_as_queries() {
         let (node, running) = busy_node().await;
         let mut request = long(2, 32);
         request["client_id"] = json!(7);
-        request["wait_ms"] = json!(0);
         let waiting = node.call(way, "router", "schedule", request).await.unwrap();
         let poll = json!({"model": "m", "client_id": 7, "wait_list_id": waiting["wait_list_id"]});
         let poll_as = async |name| node.call(way, name, "poll_decisions", poll.clone()).await;
@@ -141,10 +140,8 @@ async fn polls_need_the_same_token_and_only_useless_ones_count_as_queries() {
             assert_eq!(answer, Ok(json!({"decisions": [], "lost": false})));
         }
 
-        let end = json!({"requests": [{"reservation": running, "state": "ended"}]});
-        node.call(way, "root", "report_progress", end)
-            .await
-            .unwrap();
+        let end = json!({"reports": [{"request": running, "state": "ended"}]});
+        node.call(way, "root", "report", end).await.unwrap();
         let decided = poll_as("router").await.unwrap();
         let decision = &decided["decisions"][0];
         assert_eq!(decision["request_id"], waiting["reservation"]["request_id"]);

@@ -1,5 +1,5 @@
 //! A simple router without the client: it calls the blocking `Schedule` at any node, repeats that call, and reports the
-//! end once.
+//! end to one node, once or twice.
 
 use kvindex_client::v1;
 use std::sync::Arc;
@@ -61,8 +61,15 @@ pub(super) async fn serve(
     count_decision(&world, &choice);
 
     sleep(Duration::from_millis(rng.within(0..1_500))).await;
-    let end = connection.report_end(any_node(&mut rng), choice.reservation.unwrap_or_default());
-    let _ = timeout(REPORT_TIMEOUT, end).await;
+    let node = any_node(&mut rng);
+    let reservation = choice.reservation.unwrap_or_default();
+    for _ in 0..=rng.below(2) {
+        let _ = timeout(
+            REPORT_TIMEOUT,
+            connection.report_end(node, reservation.clone()),
+        )
+        .await;
+    }
 }
 
 fn compare(world: &World, first: &v1::ScheduleResponse, repeated: &v1::ScheduleResponse) {

@@ -22,7 +22,7 @@ use crate::node::Running;
 use crate::world::World;
 
 const SCHEDULE: &str = "/kvindex.v1.ScheduleService/Schedule";
-const REPORT: &str = "/kvindex.v1.ScheduleService/ReportProgress";
+const REPORT: &str = "/kvindex.v1.ScheduleService/Report";
 /// A gRPC message follows a flag and its length.
 const FRAME_HEAD_BYTES: usize = 5;
 /// A node keeps a decision for this long until its caller fetches it; see `PollDecisions`.
@@ -72,15 +72,15 @@ impl Connection {
     }
 
     /// Reports without a client that a request was served.
-    pub(super) async fn report_end(&self, node: u64, reservation: v1::Reservation) {
-        let report = v1::Progress {
-            reservation: Some(reservation),
-            state: v1::ProgressState::Ended.into(),
-            ..v1::Progress::default()
+    pub(super) async fn report_end(&self, node: u64, reservation: v1::RoutedRequest) {
+        let report = v1::RequestReport {
+            request: Some(reservation),
+            result: v1::RequestResult::Served.into(),
+            state: v1::RequestState::Ended.into(),
+            ..v1::RequestReport::default()
         };
-        let request = v1::ReportProgressRequest {
-            requests: vec![report],
-            ..Default::default()
+        let request = v1::ReportRequest {
+            reports: vec![report],
         };
         let _ = self.send(node, grpc_request(REPORT, &request)).await;
     }
@@ -138,12 +138,18 @@ async fn deliver(
         let text = format!("{} from machine {machine}", call.head.uri.path());
         world.trace.log("is called", node, text);
         observe(&world, &call);
+        let ends = ends_in(&call);
+        world.requests.ends_arrived(&running.process, &ends);
         plant_bug(world.mutation, &mut call);
-        tokio::select! {
+        let response = tokio::select! {
             biased;
             response = answer(&running, machine, call) => response,
             () = cancelled => None,
+        };
+        if response.as_ref().is_some_and(is_success) {
+            world.requests.ends_accepted(ends);
         }
+        response
     };
     network.exchange(machine, node, handle).await
 }
@@ -168,25 +174,31 @@ fn observe(world: &World, call: &Call) {
         let hold_ms = u64::from(request.queue_timeout_ms() + request.lease_ms) + FETCH_TIME_MS;
         world.requests.named(request.request_id, now_ms, hold_ms);
     }
-    let request = call.message::<v1::ReportProgressRequest>(REPORT);
-    for report in request.unwrap_or_default().requests {
-        let is_end = is_end(&report);
-        let reservation = report.reservation.unwrap_or_default();
-        if is_end {
-            world.requests.end_arrived(reservation.request_id);
-        } else {
+    let message = call.message::<v1::ReportRequest>(REPORT);
+    for report in message.unwrap_or_default().reports {
+        let request = report.request.clone().unwrap_or_default();
+        if !report.state().is_end() {
             world
                 .requests
-                .named(reservation.request_id, now_ms, reservation.lease_ms.into());
+                .named(request.request_id, now_ms, request.lease_ms.into());
         }
     }
 }
 
-fn is_end(report: &v1::Progress) -> bool {
-    !matches!(
-        report.state(),
-        v1::ProgressState::Sent | v1::ProgressState::Prefilled
-    )
+/// Returns the requests whose results a call reports.
+fn ends_in(call: &Call) -> Vec<u64> {
+    let mut reports = call
+        .message::<v1::ReportRequest>(REPORT)
+        .unwrap_or_default()
+        .reports;
+    reports.retain(|report| report.result() != v1::RequestResult::Unspecified);
+    let requests = reports.into_iter().filter_map(|report| report.request);
+    requests.map(|request| request.request_id).collect()
+}
+
+/// A gRPC error has its status among the headers.
+fn is_success(response: &http::Response<Body>) -> bool {
+    !response.headers().contains_key("grpc-status")
 }
 
 fn plant_bug(mutation: Mutation, call: &mut Call) {
@@ -196,10 +208,10 @@ fn plant_bug(mutation: Mutation, call: &mut Call) {
         request.lease_ms *= 10;
         call.body = encode(&request);
     }
-    if let Some(mut request) = call.message::<v1::ReportProgressRequest>(REPORT)
+    if let Some(mut request) = call.message::<v1::ReportRequest>(REPORT)
         && mutation == Mutation::DropEnd
     {
-        request.requests.retain(|report| !is_end(report));
+        request.reports.retain(|report| !report.state().is_end());
         call.body = encode(&request);
     }
 }

@@ -167,11 +167,11 @@ fn announce(world: &World, client: &Client, rng: &mut Rng) -> Reservation {
         stream.worker.as_str(),
         stream.dp_rank.0,
     );
-    client.announce(v1::Reservation {
+    client.announce(v1::RoutedRequest {
         model: MODEL.into(),
         plan: vec![step],
         prompt_tokens: 4_000,
-        ..v1::Reservation::default()
+        ..v1::RoutedRequest::default()
     })
 }
 
@@ -212,8 +212,9 @@ pub(crate) async fn run_last_requests(world: &Arc<World>) {
                 .checker
                 .fail(ONE_DECISION, format!("after the recovery: {error}")),
             Ok(id) if flushed.is_err() || scheduler.has_request(world, id) => {
-                let detail =
-                    format!("request {id:x} is open after its end was reported: {flushed:?}");
+                let detail = format!(
+                    "request {id:x} is still open after its end; the flush of reports gave {flushed:?}"
+                );
                 world.checker.fail(EMPTY_LEDGER, detail);
             }
             Ok(_) => {}

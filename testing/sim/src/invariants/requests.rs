@@ -19,6 +19,7 @@ use std::time::Duration;
 use tokio::time::sleep;
 
 use crate::node::Running;
+use crate::process::ProcessRun;
 use crate::query::MODEL;
 use crate::world::World;
 
@@ -86,8 +87,12 @@ pub(crate) struct RequestChecker(Mutex<Seen>);
 struct Seen {
     /// By request id.
     holds: BTreeMap<u64, Hold>,
-    /// The requests whose end has reached a node.
-    ends: BTreeSet<u64>,
+    /// The requests whose end has reached a node, with the first such node and its latest process.
+    arrived_ends: BTreeMap<u64, (u64, u64)>,
+    /// The ends that were repeated after a restart of that node, which has lost its count and counts them anew.
+    ends_after_restart: u64,
+    /// The part of them whose call was neither cancelled nor cut short by a crash.
+    accepted_ends: BTreeSet<u64>,
     /// All processes so far. The counts of a killed one still matter.
     servers: Vec<Arc<Server>>,
     /// The requests whose callers are still at work.
@@ -173,9 +178,24 @@ impl RequestChecker {
         hold.longest_ms = hold.longest_ms.max(hold_ms);
     }
 
-    /// Records that a node has got the end of a request.
-    pub(crate) fn end_arrived(&self, id: u64) {
-        self.0.lock().ends.insert(id);
+    /// Records that a node has got the ends of these requests.
+    pub(crate) fn ends_arrived(&self, process: &ProcessRun, ids: &[u64]) {
+        let mut seen = self.0.lock();
+        for id in ids {
+            let (node, run) = seen
+                .arrived_ends
+                .entry(*id)
+                .or_insert((process.node, process.number));
+            if *node == process.node && *run != process.number {
+                *run = process.number;
+                seen.ends_after_restart += 1;
+            }
+        }
+    }
+
+    /// Records that a node has answered the call with these ends.
+    pub(crate) fn ends_accepted(&self, ids: Vec<u64>) {
+        self.0.lock().accepted_ends.extend(ids);
     }
 
     pub(crate) fn count(&self, change: impl FnOnce(&mut RequestCounts)) {
@@ -235,10 +255,12 @@ impl RequestChecker {
             .iter()
             .map(|server| server.counted_requests())
             .sum();
-        let arrived = seen.ends.len() as u64;
-        if counted > arrived {
-            let detail =
-                format!("the ends of {arrived} requests have arrived, and {counted} were counted");
+        let arrived = seen.arrived_ends.len() as u64 + seen.ends_after_restart;
+        let accepted = seen.accepted_ends.len() as u64;
+        if !(accepted..=arrived).contains(&counted) {
+            let detail = format!(
+                "{arrived} ends have arrived, {accepted} were accepted, and {counted} were counted"
+            );
             world.checker.fail(COUNTED_ONCE, detail);
         }
     }

@@ -1,0 +1,347 @@
+//! The call `Report`. One report may have up to three readers:
+//!
+//! | the report has | reader | right |
+//! |---|---|---|
+//! | a `state` and a `request_id` | the model's scheduler | `schedule` |
+//! | a `state`, and a `sample_id` or `unmatched` | the hit statistics | `read` or `schedule` |
+//! | a `result` | this node's counts for `Traffic` | `schedule` |
+
+use futures_util::future::join_all;
+use kvindex_core::limits::MAX_PROMPT_TOKENS;
+use kvindex_core::replication::NodeId;
+use kvindex_core::worker::DEFAULT_TENANT;
+use kvindex_core::{DpRank, WorkerId};
+use kvindex_proto::v1::{self, RequestResult, RequestState};
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::Api;
+use super::convert::{self, MAX_REPORTS};
+use super::error::{ApiError, ApiErrorKind};
+use super::hits::capped;
+use crate::access::Caller;
+use crate::cluster::hits::forward_report;
+use crate::hits::{ReportedLoss, RouteReport, UnmatchedRequest};
+use crate::node::TrafficKey;
+use crate::schedule::{ModelKey, Report, SchedulerCall, SchedulerReply};
+
+/// Time for telling other nodes about their samples. A frozen one must not delay the caller's next reports.
+const STATISTICS_TIMEOUT: Duration = Duration::from_millis(20);
+/// Work of one report, in the unit of `cost.rs`.
+const REPORT_WORK: usize = 1 << 10;
+/// Maximum length of the reason why a request had no query.
+const MAX_REASON_BYTES: usize = 32;
+
+/// A report with its request.
+#[derive(Debug, Clone, Copy)]
+struct ReceivedReport<'a> {
+    report: &'a v1::RequestReport,
+    request: &'a v1::RoutedRequest,
+}
+
+/// Checks the reason why a request has no query.
+pub(super) fn check_reason(reason: &str) -> Result<(), ApiError> {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'_';
+    if reason.len() > MAX_REASON_BYTES || !reason.bytes().all(is_allowed) {
+        let rule = format!(
+            "must be one word of at most {MAX_REASON_BYTES} lower-case letters, digits and underscores"
+        );
+        return Err(ApiError::invalid("unmatched", rule));
+    }
+    Ok(())
+}
+
+/// Returns what the hit statistics learn from a request's plan; `None` if no worker computes its prompt.
+pub(super) fn route_report(
+    request: &v1::RoutedRequest,
+    state: RequestState,
+) -> Option<RouteReport> {
+    let step = request.prompt_step()?;
+    Some(RouteReport {
+        sample: request.sample_id as u32,
+        worker: WorkerId::new(step.worker_id.as_str()).ok()?,
+        dp_rank: DpRank(step.dp_rank),
+        state,
+        is_unverified: request.unverified,
+        cached_tokens: None,
+        prompt_tokens: (request.prompt_tokens > 0).then(|| capped(request.prompt_tokens)),
+        pull_tokens: capped(request.pull_step().map_or(0, |pull| pull.pulled_tokens)),
+    })
+}
+
+impl<'a> ReceivedReport<'a> {
+    fn new(report: &'a v1::RequestReport) -> Result<Self, ApiError> {
+        let request = report.request.as_ref();
+        let request = request.ok_or_else(|| ApiError::invalid("request", "is required"))?;
+        let state =
+            RequestState::checked(report.state).map_err(|rule| ApiError::invalid("state", rule))?;
+        if state == RequestState::Unspecified && report.result == RequestResult::Unspecified as i32
+        {
+            return Err(ApiError::invalid(
+                "state",
+                "is required, unless the report has a result",
+            ));
+        }
+        Ok(Self { report, request })
+    }
+
+    fn has_state(self) -> bool {
+        self.report.state() != RequestState::Unspecified
+    }
+
+    fn has_result(self) -> bool {
+        self.report.result() != RequestResult::Unspecified
+    }
+
+    fn has_reservation(self) -> bool {
+        self.has_state() && self.request.request_id != 0
+    }
+
+    /// Checks the fields that only the statistics read.
+    fn check_statistics(self) -> Result<(), ApiError> {
+        let Self { report, request } = self;
+        RequestResult::checked(report.result).map_err(|rule| ApiError::invalid("result", rule))?;
+        let is_time = |time_ms: f64| time_ms.is_finite() && time_ms >= 0.0;
+        if !report.first_token_ms.is_none_or(is_time) {
+            return Err(ApiError::invalid(
+                "first_token_ms",
+                "must be a finite number, 0 or greater",
+            ));
+        }
+        self.loss()?;
+        check_reason(&request.unmatched).map_err(|error| error.within("request"))?;
+        if !self.has_state() || self.has_reservation() {
+            return Ok(());
+        }
+        let is_unmatched = !request.unmatched.is_empty();
+        if is_unmatched == (request.sample_id != 0) {
+            let rule =
+                "a state without a request_id needs either the sample_id of a match, or unmatched";
+            return Err(ApiError::invalid("request.sample_id", rule));
+        }
+        if is_unmatched && request.prompt_tokens == 0 && report.prompt_tokens.is_none() {
+            let rule = "is required with unmatched; an estimate is enough";
+            return Err(ApiError::invalid("request.prompt_tokens", rule));
+        }
+        if route_report(request, report.state()).is_none() {
+            return Err(ApiError::invalid(
+                "request.plan",
+                "needs a serve or prefill step with a worker_id",
+            ));
+        }
+        Ok(())
+    }
+
+    fn loss(self) -> Result<Option<ReportedLoss>, ApiError> {
+        let Some(loss) = &self.report.loss else {
+            return Ok(None);
+        };
+        match ReportedLoss::new(loss, MAX_PROMPT_TOKENS as u64) {
+            Ok(loss) => Ok(Some(loss)),
+            Err(invalid) => Err(ApiError::invalid(invalid.field, invalid.rule).within("loss")),
+        }
+    }
+
+    /// Returns what the hit statistics learn; `None` if the report changes nothing there.
+    fn route(self) -> Option<RouteReport> {
+        let Self { report, request } = self;
+        let state = report.state();
+        let is_counted = request.sample_id != 0 || !request.unmatched.is_empty();
+        // `Schedule` has recorded the choice of a scheduled request, so its renewals tell nothing new.
+        let is_news = state.is_end() || self.has_state() && !self.has_reservation();
+        if !is_counted || !is_news {
+            return None;
+        }
+        let mut route = route_report(request, state)?;
+        route.cached_tokens = report.cached_tokens;
+        route.prompt_tokens = report.prompt_tokens.map(capped).or(route.prompt_tokens);
+        // A request that breaks off after its first token has used the cache all the same.
+        if state.is_end() && state != RequestState::Ended && report.first_token_ms.is_some() {
+            route.state = RequestState::Ended;
+            route.is_unverified = true;
+        }
+        Some(route)
+    }
+}
+
+/// Applies `check` to each report, and names the report in the error.
+fn check_each<T, U>(
+    reports: impl IntoIterator<Item = T>,
+    check: impl Fn(T) -> Result<U, ApiError>,
+) -> Result<Vec<U>, ApiError> {
+    let checked = reports.into_iter().enumerate().map(|(position, report)| {
+        check(report).map_err(|error| error.within(&format!("reports[{position}]")))
+    });
+    checked.collect()
+}
+
+impl Api {
+    pub(super) async fn report(
+        &self,
+        caller: &Caller,
+        message: &v1::ReportRequest,
+    ) -> Result<v1::ReportResponse, ApiError> {
+        let count = message.reports.len();
+        if count > MAX_REPORTS {
+            return Err(ApiError::over_limit(
+                "reports",
+                "reports",
+                count,
+                MAX_REPORTS,
+            ));
+        }
+        caller.budget().expect_work(count * REPORT_WORK).await;
+        let reports = check_each(&message.reports, ReceivedReport::new)?;
+        // First, so that no mistake in the statistics keeps a reservation from ending.
+        let delivered = self.tell_schedulers(caller, &reports).await?;
+        check_each(reports.iter().copied(), ReceivedReport::check_statistics)?;
+        self.count_results(caller, &reports)?;
+        self.count_routes(caller, &reports).await;
+        delivered.map(|()| v1::ReportResponse {})
+    }
+
+    /// The outer error means that no report was recorded, and the inner one that some were over the rate limit.
+    async fn tell_schedulers(
+        &self,
+        caller: &Caller,
+        reports: &[ReceivedReport<'_>],
+    ) -> Result<Result<(), ApiError>, ApiError> {
+        let convert = |received: &ReceivedReport<'_>| {
+            let converted = received
+                .has_reservation()
+                .then(|| convert::report(received.report, received.request));
+            converted.transpose()
+        };
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        for (received, converted) in reports.iter().zip(check_each(reports, convert)?) {
+            if let Some(report) = converted {
+                let request = received.request;
+                by_name
+                    .entry((&request.tenant, &request.model))
+                    .or_default()
+                    .push(report);
+            }
+        }
+        let mut deliveries = Vec::new();
+        for ((tenant, model), reports) in by_name {
+            let key = self.model_key(caller, tenant, model)?;
+            deliveries.push(self.tell_scheduler(caller, key, reports));
+        }
+        Ok(join_all(deliveries).await.into_iter().collect())
+    }
+
+    async fn tell_scheduler(
+        &self,
+        caller: &Caller,
+        key: ModelKey,
+        reports: Vec<Report>,
+    ) -> Result<(), ApiError> {
+        if self.schedulers.of(&key).is_none() {
+            return Ok(());
+        }
+        let claimant = caller.claimant();
+        let call = SchedulerCall::Report { claimant, reports };
+        let (SchedulerReply::TooManyReports(ignored), _) =
+            self.schedulers.call(&key, call, None).await
+        else {
+            return Ok(());
+        };
+        self.access.metrics().record_refusal("rate_reports");
+        // The error has no time to retry, because a client would take that for overload, and keep its other reports back.
+        Err(ApiError::for_field(
+            ApiErrorKind::Exhausted,
+            "reports",
+            format!(
+                "{ignored} reports exceed the rate limit of {} and were ignored, the others were recorded; report each \
+                 state of a scheduled request once, and repeat it once a second",
+                caller.claimant()
+            ),
+        ))
+    }
+
+    fn count_results(
+        &self,
+        caller: &Caller,
+        reports: &[ReceivedReport<'_>],
+    ) -> Result<(), ApiError> {
+        let mut by_name = BTreeMap::<_, Vec<_>>::new();
+        for received in reports.iter().filter(|received| received.has_result()) {
+            let request = received.request;
+            by_name
+                .entry((&request.tenant, &request.model))
+                .or_default()
+                .push(*received);
+        }
+        let traffic = self.node.traffic();
+        for ((tenant, name), reports) in by_name {
+            let ModelKey { tenant, model } = self.model_key(caller, tenant, name)?;
+            let key = if traffic.has_workers(&tenant, &model) {
+                TrafficKey::of_model(&tenant, &model)
+            } else if self.is_known_tenant(caller, &tenant) {
+                TrafficKey {
+                    tenant: tenant.clone(),
+                    model: None,
+                }
+            } else {
+                continue;
+            };
+            for received in reports {
+                let is_new = traffic.add_request(&key, received.report);
+                if is_new && let Some(loss) = received.loss()? {
+                    self.node.hits().report_loss(&tenant, &model, &loss);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns false if the caller may have invented the tenant. A token that lists its tenants cannot.
+    fn is_known_tenant(&self, caller: &Caller, tenant: &str) -> bool {
+        tenant == DEFAULT_TENANT
+            || !caller.has_all_tenants()
+            || self.node.tenant_worker_count(tenant) > 0
+    }
+
+    async fn count_routes(&self, caller: &Caller, reports: &[ReceivedReport<'_>]) {
+        let mut forwarded = Vec::new();
+        for received in reports {
+            let route = received.route();
+            let Some(route) = route.filter(|route| self.may_report(caller, &route.worker)) else {
+                continue;
+            };
+            let request = received.request;
+            let sample_node = request.sample_id >> 32;
+            if request.sample_id == 0 {
+                self.count_unmatched(request, &route);
+            } else if sample_node == self.node_id() {
+                self.node.hits().report_route(route);
+            } else {
+                forwarded.push(forward_report(&self.cluster, NodeId(sample_node), route));
+            }
+        }
+        if !forwarded.is_empty() {
+            let _ = tokio::time::timeout(STATISTICS_TIMEOUT, join_all(forwarded)).await;
+        }
+    }
+
+    fn count_unmatched(&self, request: &v1::RoutedRequest, route: &RouteReport) {
+        if route.state != RequestState::Ended {
+            return;
+        }
+        let unmatched = UnmatchedRequest {
+            reason: request.unmatched.clone(),
+            prompt_tokens: route.prompt_tokens.unwrap_or(0),
+            cached_tokens: route.cached_tokens,
+        };
+        let id = (request.request_id != 0).then_some(request.request_id);
+        self.node
+            .hits()
+            .report_unmatched(&route.worker, &unmatched, id);
+    }
+
+    /// Returns false for an unknown worker, and for one of another tenant. Reports about those are ignored alike.
+    pub(super) fn may_report(&self, caller: &Caller, worker: &WorkerId) -> bool {
+        let tenant = self.node.tenant_of(worker);
+        tenant.is_some_and(|tenant| caller.can_access(&tenant))
+    }
+}

@@ -1,0 +1,428 @@
+//! The blocking form of `Schedule`, for callers that do not poll. This node polls in their place: it is the client of a
+//! wait list like any router, with one poll for all its blocked calls of a model.
+//!
+//! A poll for each call would use up the streams to the scheduling node, which the log needs too.
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use kvindex_proto::v1;
+use kvindex_scheduler::RequestId;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Notify, Semaphore, oneshot};
+use tokio::time::{Instant, sleep_until, timeout_at};
+
+use super::Schedulers;
+use super::messages::{
+    ClientKey, DecisionPoll, ModelKey, POLL_INTERVAL, SchedulerCall, SchedulerReply, Submission,
+};
+use super::requests::progress::{HashCharge, HashUse};
+
+/// The part of a caller's timeout that is kept for the last choice and its response, within the bounds below.
+const DEADLINE_MARGIN_DIVISOR: u32 = 10;
+const MIN_DEADLINE_MARGIN: Duration = Duration::from_millis(200);
+const MAX_DEADLINE_MARGIN: Duration = Duration::from_secs(1);
+/// The time that a scheduler has to end a wait by itself, before the call does it: two of its ticks.
+const DISPATCH_TIME: Duration = Duration::from_millis(100);
+/// A request that nodes have lost this often waits no longer.
+const MAX_LOSSES: u32 = 3;
+/// A model's node that has not answered for this long counts as gone. That is enough for two elections.
+const MAX_SILENCE: Duration = Duration::from_secs(2);
+/// Number of lost requests that are submitted at the same time. A whole queue at once would overload the next node.
+const CONCURRENT_RESUBMISSIONS: usize = 32;
+
+/// The calls that block at this node.
+#[derive(Debug)]
+pub(super) struct BlockedCalls {
+    pub(super) client: ClientKey,
+    resubmissions: Semaphore,
+    table: Mutex<CallTable>,
+    has_new_lists: Notify,
+}
+
+/// A request's decision. A call that gets `None` must submit its request again.
+type DecisionSender = oneshot::Sender<Option<Box<v1::ScheduleResponse>>>;
+
+#[derive(Debug, Default)]
+struct CallTable {
+    /// A request has several calls if its caller has repeated the call.
+    calls: BTreeMap<(ModelKey, RequestId), Vec<DecisionSender>>,
+    /// The wait lists that are polled, by their id.
+    lists: BTreeMap<u64, PolledList>,
+    /// The lists whose poller has not started.
+    new_lists: Vec<(ModelKey, u64)>,
+}
+
+#[derive(Debug)]
+struct PolledList {
+    model: ModelKey,
+    waiting: BTreeSet<RequestId>,
+    /// The requests whose callers have left, until a poll has told the scheduler.
+    left: BTreeSet<RequestId>,
+}
+
+/// One call's claim to a decision. Dropping it before the decision takes the request out of the queue.
+#[derive(Debug)]
+struct BlockedCall<'a> {
+    calls: &'a BlockedCalls,
+    request: (ModelKey, RequestId),
+    decision: oneshot::Receiver<Option<Box<v1::ScheduleResponse>>>,
+}
+
+impl Schedulers {
+    /// Submits a request, and returns the scheduler's last reply about it. The wait ends shortly before the caller's
+    /// `deadline`. Calls `on_wait` if the request has to wait.
+    pub(crate) async fn decide(
+        &self,
+        model: &ModelKey,
+        mut submission: Submission,
+        deadline: Option<Instant>,
+        on_wait: impl FnOnce(),
+    ) -> SchedulerReply {
+        let began = Instant::now();
+        let time_left =
+            || deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
+        let queue_timeout = within_deadline(submission.terms.queue_timeout, time_left());
+        let wait_end = began + queue_timeout + DISPATCH_TIME;
+        submission.terms.queue_timeout = queue_timeout;
+        let submit = |submission: &Submission| {
+            let call = SchedulerCall::Submit(Box::new(submission.clone()));
+            self.call(model, call, time_left().map(|left| left / 2))
+        };
+
+        let mut call = self.blocked.begin(model, submission.id);
+        let (mut reply, _) = submit(&submission).await;
+        let mut _hashes = None;
+        let waits = matches!(reply, SchedulerReply::Waiting(_));
+        if waits {
+            on_wait();
+            _hashes = self.keep_hashes(&mut submission);
+        }
+        let mut losses = 0;
+        while let SchedulerReply::Waiting(waiting) = &reply {
+            if let Ok(Some(response)) =
+                timeout_at(wait_end, call.wait_in(waiting.wait_list_id)).await
+            {
+                reply = SchedulerReply::Decided(response);
+                break;
+            }
+            losses += 1;
+            call = self.blocked.begin(model, submission.id);
+            let _permit = timeout_at(wait_end, self.blocked.resubmissions.acquire()).await;
+            // Without a timeout, the request also replaces its copy that still waits.
+            submission.terms.queue_timeout = if losses < MAX_LOSSES {
+                queue_timeout.saturating_sub(began.elapsed())
+            } else {
+                Duration::ZERO
+            };
+            (reply, _) = submit(&submission).await;
+        }
+        if let SchedulerReply::Decided(response) = &mut reply {
+            if waits {
+                // The scheduler knows only the time since the last submission.
+                response.waited_ms = response.waited_ms.max(began.elapsed().as_millis() as u32);
+            }
+            let mut table = self.blocked.table.lock();
+            table.end_wait(&call.request, Some(response));
+        }
+        reply
+    }
+
+    /// Prepares a submission for a node that has lost the request. Beyond the budget, that node gets no hashes.
+    fn keep_hashes(&self, submission: &mut Submission) -> Option<HashCharge> {
+        let prompt = submission.prompt.as_mut()?;
+        let charge = self
+            .hash_budget
+            .charge(prompt.keys.hash_count(), HashUse::Waiting);
+        if charge.is_none() {
+            submission.prompt = None;
+        }
+        charge
+    }
+
+    /// Polls the wait lists of all blocked calls. Never returns.
+    pub(super) async fn poll_for_blocked_calls(self: Arc<Self>) {
+        let mut pollers = FuturesUnordered::new();
+        loop {
+            let new_lists = std::mem::take(&mut self.blocked.table.lock().new_lists);
+            for (model, list_id) in new_lists {
+                pollers.push(self.poll_list(model, list_id));
+            }
+            tokio::select! {
+                () = self.blocked.has_new_lists.notified() => {}
+                Some(()) = pollers.next() => {}
+            }
+        }
+    }
+
+    /// Returns when the list is empty or lost.
+    async fn poll_list(&self, model: ModelKey, list_id: u64) {
+        let table = &self.blocked.table;
+        let mut acknowledged = 0;
+        let mut silence = Duration::ZERO;
+        while silence < MAX_SILENCE {
+            let began = Instant::now();
+            let left = table.lock().left(list_id);
+            let poll = DecisionPoll {
+                client: self.blocked.client,
+                list_id,
+                acknowledged,
+                left: left.clone(),
+            };
+            let decisions = match self.call(&model, SchedulerCall::Poll(poll), None).await {
+                (SchedulerReply::Decisions(polled), _) => polled.decisions,
+                (SchedulerReply::Lost, _) => break,
+                _ => {
+                    sleep_until(began + POLL_INTERVAL).await;
+                    // Bounded, so that a pause of this node is not blamed on the other.
+                    silence += began.elapsed().min(2 * POLL_INTERVAL);
+                    continue;
+                }
+            };
+            silence = Duration::ZERO;
+            let mut table = table.lock();
+            table.confirm_left(&model, list_id, &left);
+            // After decisions, one more poll acknowledges them.
+            if decisions.is_empty() && table.close_if_idle(list_id) {
+                return;
+            }
+            for decision in decisions {
+                acknowledged = decision.number;
+                let request = (model.clone(), RequestId(decision.request_id));
+                table.end_wait(&request, decision.response.as_ref());
+            }
+        }
+        table.lock().close(list_id);
+    }
+}
+
+/// Returns how long a request may wait, so that a caller with `time_left` still gets an engine.
+fn within_deadline(queue_timeout: Duration, time_left: Option<Duration>) -> Duration {
+    let Some(left) = time_left else {
+        return queue_timeout;
+    };
+    let margin = (left / DEADLINE_MARGIN_DIVISOR).clamp(MIN_DEADLINE_MARGIN, MAX_DEADLINE_MARGIN);
+    queue_timeout.min(left.saturating_sub(margin + DISPATCH_TIME))
+}
+
+impl BlockedCalls {
+    pub(super) fn new() -> Self {
+        Self {
+            client: ClientKey::of_node(),
+            resubmissions: Semaphore::new(CONCURRENT_RESUBMISSIONS),
+            table: Mutex::default(),
+            has_new_lists: Notify::new(),
+        }
+    }
+
+    /// Call it before the submission, because a poll may return the decision before the submission has its reply.
+    fn begin(&self, model: &ModelKey, id: RequestId) -> BlockedCall<'_> {
+        let (sender, decision) = oneshot::channel();
+        let request = (model.clone(), id);
+        let mut table = self.table.lock();
+        table.calls.entry(request.clone()).or_default().push(sender);
+        BlockedCall {
+            calls: self,
+            request,
+            decision,
+        }
+    }
+}
+
+impl BlockedCall<'_> {
+    /// Has a wait list polled, and returns the decision. Returns `None` if the request is lost, or all its engines have
+    /// gone.
+    async fn wait_in(&mut self, list_id: u64) -> Option<Box<v1::ScheduleResponse>> {
+        self.calls.table.lock().join(&self.request, list_id);
+        self.calls.has_new_lists.notify_one();
+        (&mut self.decision).await.ok()?
+    }
+}
+
+impl Drop for BlockedCall<'_> {
+    fn drop(&mut self) {
+        self.decision.close();
+        self.calls.table.lock().forget_closed_calls(&self.request);
+    }
+}
+
+impl CallTable {
+    fn join(&mut self, request: &(ModelKey, RequestId), list_id: u64) {
+        if !self.calls.contains_key(request) {
+            return;
+        }
+        let (model, id) = request;
+        let list = self.lists.entry(list_id).or_insert_with(|| {
+            self.new_lists.push((model.clone(), list_id));
+            PolledList {
+                model: model.clone(),
+                waiting: BTreeSet::new(),
+                left: BTreeSet::new(),
+            }
+        });
+        list.waiting.insert(*id);
+    }
+
+    fn lists_of(&mut self, model: &ModelKey) -> impl Iterator<Item = &mut PolledList> {
+        self.lists
+            .values_mut()
+            .filter(move |list| list.model == *model)
+    }
+
+    /// Wakes the calls of a request with its decision, or with `None`.
+    fn end_wait(
+        &mut self,
+        request: &(ModelKey, RequestId),
+        decision: Option<&v1::ScheduleResponse>,
+    ) {
+        for call in self.calls.remove(request).unwrap_or_default() {
+            // An error means that the caller has left in this moment.
+            let _ = call.send(decision.cloned().map(Box::new));
+        }
+        let (model, id) = request;
+        for list in self.lists_of(model) {
+            list.waiting.remove(id);
+        }
+    }
+
+    /// Lets a request leave the queue if its last call has ended without a decision.
+    fn forget_closed_calls(&mut self, request: &(ModelKey, RequestId)) {
+        let Some(calls) = self.calls.get_mut(request) else {
+            return;
+        };
+        calls.retain(|call| !call.is_closed());
+        if !calls.is_empty() {
+            return;
+        }
+        self.calls.remove(request);
+        // In each list, because the reply that names the request's list may not have arrived.
+        let (model, id) = request;
+        for list in self.lists_of(model) {
+            list.waiting.remove(id);
+            list.left.insert(*id);
+        }
+    }
+
+    /// Returns the requests that the next poll of a list gives up.
+    fn left(&mut self, list_id: u64) -> Vec<RequestId> {
+        let Some(list) = self.lists.get_mut(&list_id) else {
+            return Vec::new();
+        };
+        let has_returned = |id: &RequestId| self.calls.contains_key(&(list.model.clone(), *id));
+        let left = Vec::from_iter(list.left.iter().copied().filter(|id| !has_returned(id)));
+        list.left = left.iter().copied().collect();
+        left
+    }
+
+    /// Records that the scheduler has dropped these requests. A caller that has come back meanwhile submits again.
+    fn confirm_left(&mut self, model: &ModelKey, list_id: u64, left: &[RequestId]) {
+        for id in left {
+            self.end_wait(&(model.clone(), *id), None);
+            if let Some(list) = self.lists.get_mut(&list_id) {
+                list.left.remove(id);
+            }
+        }
+    }
+
+    /// Forgets a list if there is nothing to fetch or to tell. Returns true if it did.
+    fn close_if_idle(&mut self, list_id: u64) -> bool {
+        let is_idle = |list: &PolledList| list.waiting.is_empty() && list.left.is_empty();
+        let is_closed = self.lists.get(&list_id).is_none_or(is_idle);
+        if is_closed {
+            self.lists.remove(&list_id);
+        }
+        is_closed
+    }
+
+    /// Forgets a list that is lost. Its calls submit their requests again.
+    fn close(&mut self, list_id: u64) {
+        if let Some(list) = self.lists.remove(&list_id) {
+            for id in list.waiting {
+                self.end_wait(&(list.model.clone(), id), None);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures_util::FutureExt;
+
+    const LIST: u64 = 7;
+
+    fn model() -> ModelKey {
+        ModelKey {
+            tenant: "default".into(),
+            model: "m".into(),
+        }
+    }
+
+    #[test]
+    fn calls_share_one_poller_and_a_request_stays_until_its_last_call_ends() {
+        let calls = BlockedCalls::new();
+        let [mut first, mut repeated, mut other] =
+            [1, 1, 2].map(|id| calls.begin(&model(), RequestId(id)));
+        for call in [&mut first, &mut repeated, &mut other] {
+            assert_eq!(call.wait_in(LIST).now_or_never(), None);
+        }
+        assert_eq!(calls.table.lock().new_lists.len(), 1);
+        drop(first);
+        assert_eq!(calls.table.lock().left(LIST), []);
+
+        let decision = v1::ScheduleResponse::default();
+        calls
+            .table
+            .lock()
+            .end_wait(&repeated.request, Some(&decision));
+        assert_eq!(
+            repeated.wait_in(LIST).now_or_never(),
+            Some(Some(decision.into()))
+        );
+        drop(repeated);
+        assert!(!calls.table.lock().close_if_idle(LIST));
+
+        drop(other);
+        let mut table = calls.table.lock();
+        assert_eq!(table.left(LIST), [RequestId(2)]);
+        assert!(!table.close_if_idle(LIST));
+        table.confirm_left(&model(), LIST, &[RequestId(2)]);
+        assert!(table.close_if_idle(LIST) && table.calls.is_empty());
+    }
+
+    #[test]
+    fn caller_that_returns_while_a_poll_gives_its_request_up_submits_again() {
+        let calls = BlockedCalls::new();
+        let _ = calls
+            .begin(&model(), RequestId(1))
+            .wait_in(LIST)
+            .now_or_never();
+        let left = calls.table.lock().left(LIST);
+        let mut returned = calls.begin(&model(), RequestId(1));
+        assert_eq!(returned.wait_in(LIST).now_or_never(), None);
+        calls.table.lock().confirm_left(&model(), LIST, &left);
+        assert_eq!(returned.wait_in(LIST).now_or_never(), Some(None));
+    }
+
+    #[test]
+    fn wait_ends_before_any_deadline() {
+        let queue_timeout = Duration::from_secs(30);
+        assert_eq!(within_deadline(queue_timeout, None), queue_timeout);
+        for (left_ms, expected_ms) in [
+            (20, 0),
+            (1000, 700),
+            (5000, 4400),
+            (30_000, 28_900),
+            (60_000, 30_000),
+        ] {
+            let wait = within_deadline(queue_timeout, Some(Duration::from_millis(left_ms)));
+            assert_eq!(
+                wait,
+                Duration::from_millis(expected_ms),
+                "{left_ms} ms left"
+            );
+        }
+    }
+}
