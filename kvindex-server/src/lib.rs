@@ -10,6 +10,8 @@ pub mod config;
 mod engines;
 #[doc(hidden)]
 pub mod fuzz;
+#[cfg(test)]
+mod golden;
 pub mod hits;
 pub mod node;
 pub mod pool;

@@ -1,7 +1,7 @@
 """Rolls a cluster from this program to one with a newer version: other log entries, and other rules.
 
 By the rules of version 2, a worker loses its blocks when it is drained, which the node decides, and when its definition
-changes, which the index decides.
+changes, which the index decides. The newer program also has one more field in the calls to another node's scheduler.
 """
 
 import threading
@@ -15,6 +15,8 @@ from rig.processes import ports, until
 from rig.publisher import BLOCKS_PER_BATCH, Publisher, prompt
 
 ENGINES = 24
+# Enough models that each node schedules some.
+MODELS = [f"model-{number}" for number in range(32)]
 PUSHED_TOKENS = [1, 2, 3, 4]
 TOO_OLD = "this node is too old: its cluster has version 2, it speaks up to 1; upgrade this node"
 
@@ -25,7 +27,7 @@ def next_program():
 
 
 class Clients:
-    """Queries every node that is in service. A failed or wrong answer raises an exception."""
+    """Queries every node that is in service, and has it schedule a request. A failed or wrong answer raises an exception."""
 
     def __init__(self, nodes):
         self.serving = set(nodes)
@@ -36,6 +38,7 @@ class Clients:
         with self.lock:
             for node in self.serving:
                 assert has_first_batch(node)
+                serve_request(node, "m")
                 self.answers += 1
 
     def replace(self, node, program):
@@ -52,6 +55,14 @@ def has_first_batch(node):
         row["matched_blocks"] == BLOCKS_PER_BATCH
         for row in node.match("m", prompt(0, 0))[:1]
     )
+
+
+def serve_request(node, model):
+    request = {"prompt": {"model": model, "token_ids": prompt(0, 0)}, "queue_timeout_ms": 0}
+    choice = node.call("/v1/schedule", request)
+    assert choice["plan"], choice
+    report = {"request": choice["reservation"], "state": "ended"}
+    node.call("/v1/report", {"reports": [report]})
 
 
 def stop(node):
@@ -164,6 +175,29 @@ def test_rolling_upgrade_with_a_rollback_loses_nothing(next_program, cluster, re
             lambda: metrics(cluster, "index_entries") == [remaining] * 3,
         )
         until("the digests are equal", lambda: have_equal_digests(cluster))
+
+
+def test_old_and_new_nodes_schedule_for_each_other(next_program, cluster):
+    old, new, _ = cluster
+    stop(new)
+    new.start(program=next_program)
+    for model in MODELS:
+        old.change("/v1/workers", {"worker_id": model, "model": model, "replace": True})
+    until("the new node has all workers", lambda: len(new.workers()) == len(MODELS))
+
+    def decides_for(scheduling, called):
+        """A node that gets no reply decides by itself, so only the other node's count shows that it has understood."""
+        unforwarded = called.metric("schedule_unforwarded_total")
+        decided = scheduling.metric("schedule_requests_total")
+        for model in MODELS:
+            serve_request(called, model)
+        return (
+            scheduling.metric("schedule_requests_total") > decided
+            and called.metric("schedule_unforwarded_total") == unforwarded
+        )
+
+    until("the old node decides for the new one", lambda: decides_for(old, new))
+    until("the new node decides for the old one", lambda: decides_for(new, old))
 
 
 def test_node_that_is_too_old_says_so_and_does_not_join(next_program, cluster):

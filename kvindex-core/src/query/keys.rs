@@ -16,6 +16,10 @@ pub struct PromptKeys {
     /// As in the query.
     block_size: Option<u32>,
     form: KeyedPrompt,
+    /// For the test of upgrades: a field in `Schedule` calls between nodes that the ordinary build does not know.
+    #[cfg(kvindex_next_version)]
+    #[serde(default)]
+    added_field: u8,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -63,6 +67,8 @@ impl PromptKeys {
             tokens: query.prompt_tokens(),
             block_size: query.block_size,
             form,
+            #[cfg(kvindex_next_version)]
+            added_field: 1,
         }
     }
 

@@ -10,6 +10,9 @@
 //! | `Shard` | 2, cluster (u128), sender (u64), receiver (u64), shard (u16) |
 //!
 //! A response is the format version, then 0 and its body as msgpack, or 1 and the reason for the rejection as text.
+//!
+//! A body's fields have names, so a node skips those that it does not know. A release may therefore add a field with
+//! `#[serde(default)]`, without a new version. Log entries travel inside a body as bytes, in their own format.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use serde::Serialize;
@@ -313,7 +316,7 @@ fn new_message() -> BytesMut {
 /// values of these types.
 fn write(bytes: BytesMut, message: &impl Serialize) -> Bytes {
     let mut writer = bytes.writer();
-    let _ = rmp_serde::encode::write(&mut writer, message);
+    let _ = rmp_serde::encode::write_named(&mut writer, message);
     writer.into_inner().freeze()
 }
 

@@ -398,10 +398,10 @@ impl Cluster {
         let directory = self.directory();
         let mut calls = Vec::new();
         for (node, known) in directory.nodes() {
-            let command = HostCommand::Directory(change.clone());
+            let command = HostCommand::Directory(change.clone()).to_bytes();
             calls.push(async move {
                 if node == replica.identity().node {
-                    return Ok(self.handle_change(replica, shard, command).await);
+                    return Ok(self.handle_change(replica, shard, &command).await);
                 }
                 let request = MemberRequest::Change { shard, command };
                 self.call_member(&known.address.peer, request, DIRECTORY_TIMEOUT)

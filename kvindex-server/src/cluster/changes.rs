@@ -253,7 +253,7 @@ impl Cluster {
         }
         let request = MemberRequest::Change {
             shard,
-            command: command.clone(),
+            command: command.to_bytes(),
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
         match self.call_member(address, request, remaining).await {
@@ -325,8 +325,12 @@ impl Cluster {
         &self,
         replica: &Replica,
         shard: ShardId,
-        command: HostCommand,
+        command: &[u8],
     ) -> NodeResponse {
+        let command = match HostCommand::from_bytes(command) {
+            Ok(command) => command,
+            Err(reason) => return NodeResponse::Refused(reason),
+        };
         if replica
             .shard_status(shard)
             .is_none_or(|status| status.role != Role::Leader)

@@ -6,9 +6,9 @@ use std::collections::BTreeMap;
 use kvindex_core::command::{Batch, GapPolicy, StreamEvents};
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
-use kvindex_core::internal::replication::{ReceivedRequest, Versions};
+use kvindex_core::internal::replication::Versions;
 use kvindex_core::replication::{
-    Entry, LogPosition, NodeAddress, NodeIdentity, ShardCommand, StateMachine, StreamRange, Version,
+    Entry, LogPosition, NodeAddress, ShardCommand, StateMachine, StreamRange, Version,
 };
 use kvindex_core::{BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, StreamId};
 use serde_json::json;
@@ -16,8 +16,17 @@ use serde_json::json;
 use super::messages::{BootstrapPlan, Greeting};
 use super::*;
 use crate::config::Config;
-use crate::node::{IfDifferent, Metrics, WorkerChange, WorkerOrigin};
+use crate::golden::{self, check_messages, shaped_like};
+use crate::hits::{HitCounts, ModelTimeline, RouteReport};
+use crate::node::{
+    AgedReading, IfDifferent, Metrics, PageKey, PageOutcome, PageReading, StreamLimitError,
+    TrafficCounts, TrafficKey, TrafficSelection, WorkerChange, WorkerOrigin,
+};
+use kvindex_core::WorkerId;
 use kvindex_engines::workers::{EngineField, RankRouting, RawWorker, WorkerDefinition};
+use kvindex_proto::v1;
+use kvindex_traffic::{Step, Window};
+use std::time::{Duration, UNIX_EPOCH};
 
 /// Returns a definition with all optional fields.
 fn definition() -> WorkerDefinition {
@@ -94,143 +103,252 @@ fn address() -> NodeAddress {
     }
 }
 
-const RECEIVER: NodeIdentity = NodeIdentity {
-    cluster: ClusterId(0x1234),
-    node: NodeId(2),
-    shards: 8,
+const CLUSTER: ClusterId = ClusterId(0x1234);
+const VERSIONS: Versions = Versions {
+    oldest: Version(1),
+    newest: Version(2),
 };
 
-/// Encodes a request, and checks that its receiver decodes the same.
-fn encoded<T>(envelope: Envelope, request: &T) -> Bytes
-where
-    T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + std::fmt::Debug,
-{
-    let bytes = envelope.encode_request(request);
-    let received = ReceivedRequest::parse(&bytes).unwrap();
-    assert_eq!(received.envelope(), envelope);
-    assert_eq!(received.body_for::<T>(Some(RECEIVER)).unwrap(), *request);
-    bytes
+fn worker() -> WorkerId {
+    WorkerId::new("W").unwrap()
 }
 
-fn requests() -> Vec<Bytes> {
-    let cluster = RECEIVER.cluster;
-    let versions = Versions {
-        oldest: Version(1),
-        newest: Version(2),
-    };
-    let greeting = Greeting {
-        member: Some((cluster, NodeId(2))),
+fn stream() -> StreamId {
+    StreamId {
+        worker: worker(),
+        dp_rank: DpRank(1),
+    }
+}
+
+fn step() -> Step {
+    Step::at(UNIX_EPOCH + Duration::from_secs(1_000_000))
+}
+
+fn greeting() -> Greeting {
+    Greeting {
+        member: Some((CLUSTER, NodeId(2))),
         address: address(),
         run: 5,
         shards: 8,
         size: 3,
         led: true,
-        versions,
+        versions: VERSIONS,
         cluster_version: Some(Version(1)),
-    };
+    }
+}
+
+fn founders() -> BTreeMap<NodeId, KnownNode> {
     let known = KnownNode {
         address: address(),
         nonce: 5,
         voter: true,
     };
-    let nodes = BTreeMap::from([(NodeId(1), known)]);
-    let any_node = |request: NodeRequest| encoded(Envelope::AnyNode, &request);
-    let member = |request: MemberRequest| encoded(Envelope::Member(cluster), &request);
-    let change = |command| {
-        member(MemberRequest::Change {
-            shard: ShardId(1),
-            command,
-        })
-    };
-    let mut requests = vec![
-        any_node(NodeRequest::Hello(greeting)),
-        any_node(NodeRequest::Found(BootstrapPlan {
-            cluster,
-            shards: 8,
-            nodes: nodes.clone(),
-        })),
-        any_node(NodeRequest::Join {
-            address: address(),
-            nonce: 7,
-            versions,
-        }),
-        change(HostCommand::Checkpoint),
-        change(HostCommand::Directory(DirectoryChange::Admit {
+    [(NodeId(1), known)].into()
+}
+
+/// Log entries have these bytes, so they must not change at all.
+#[test]
+fn host_commands_version_1() {
+    let directory_changes = [
+        DirectoryChange::Admit {
             address: address(),
             nonce: 7,
             size: 3,
-            versions,
-        })),
-        change(HostCommand::Directory(DirectoryChange::Command {
-            command: super::MemberCommand::Promote(NodeId(2)),
+            versions: VERSIONS,
+        },
+        DirectoryChange::Command {
+            command: MemberCommand::Promote(NodeId(2)),
             revision: 5,
-        })),
-        change(HostCommand::Directory(DirectoryChange::Move {
+        },
+        DirectoryChange::Move {
             node: NodeId(2),
             address: address(),
-        })),
-        change(HostCommand::Directory(DirectoryChange::Found {
-            nodes,
+        },
+        DirectoryChange::Found {
+            nodes: founders(),
             version: Version(1),
-        })),
-        change(HostCommand::Directory(DirectoryChange::Upgrade {
+        },
+        DirectoryChange::Upgrade {
             version: Version(2),
             nodes: vec![NodeId(1)],
-        })),
-        member(MemberRequest::Digest {
-            shard: ShardId(1),
-            index: 3,
-        }),
-        member(MemberRequest::CanVote(NodeId(2))),
-        member(MemberRequest::Progress(super::MemberCommand::Remove(
-            NodeId(2),
-        ))),
-        member(MemberRequest::HandOver {
-            shard: ShardId(1),
-            to: NodeId(2),
-        }),
-        member(MemberRequest::Candidacies {
-            shards: [(ShardId(1), [].into())].into(),
-        }),
-        member(MemberRequest::Evict(eviction::EvictionRequest {
-            node: NodeId(2),
-            shard: ShardId(1),
-            limit: kvindex_core::internal::ShardLimit {
-                index_entries: 1 << 30,
-                tenants: [("t".to_owned(), 1 << 20)].into(),
-            },
-        })),
+        },
     ];
-    requests.extend(
-        worker_changes()
-            .into_iter()
-            .map(HostCommand::Worker)
-            .map(change),
-    );
-    requests
-}
-
-/// Set `KVINDEX_WRITE_GOLDEN=1` to write the file of a new version.
-fn assert_golden(name: &str, bytes: &[u8]) {
-    let path = format!("{}/tests/golden/{name}", env!("CARGO_MANIFEST_DIR"));
-    if std::env::var_os("KVINDEX_WRITE_GOLDEN").is_some() {
-        std::fs::write(&path, bytes).unwrap();
-    }
-    assert!(
-        std::fs::read(path).unwrap() == bytes,
-        "the format of {name} has changed"
-    );
-}
-
-/// Log entries contain host commands in the same form.
-#[test]
-fn node_messages_version_1() {
+    let mut commands = vec![HostCommand::Checkpoint];
+    commands.extend(directory_changes.map(HostCommand::Directory));
+    commands.extend(worker_changes().into_iter().map(HostCommand::Worker));
     let mut all = Vec::new();
-    for bytes in requests() {
-        all.extend_from_slice(&(bytes.len() as u32).to_le_bytes());
+    for command in commands {
+        let bytes = command.to_bytes();
+        assert_eq!(HostCommand::from_bytes(&bytes), Ok(command));
         all.extend_from_slice(&bytes);
     }
-    assert_golden("node-messages-v1.bin", &all);
+    assert_golden("host-commands-v1.bin", &all);
+}
+
+#[test]
+fn node_requests_version_1() {
+    let plan = BootstrapPlan {
+        cluster: CLUSTER,
+        shards: 8,
+        nodes: founders(),
+    };
+    let join = NodeRequest::Join {
+        address: address(),
+        nonce: 7,
+        versions: VERSIONS,
+    };
+    let requests = [
+        NodeRequest::Hello(greeting()),
+        NodeRequest::Found(plan),
+        join,
+    ];
+    check_messages("node-requests-v1.bin", &requests);
+}
+
+#[test]
+fn member_requests_version_1() {
+    let shard = ShardId(1);
+    let claim = json!({
+        "worker": "W", "tenant": "T", "cost": {"streams": 2, "descriptors": 8}, "max_descriptors": 1024,
+        "max_tenant_streams": 16,
+    });
+    let requests = [
+        MemberRequest::Change {
+            shard,
+            command: HostCommand::Checkpoint.to_bytes(),
+        },
+        MemberRequest::HandOver {
+            shard,
+            to: NodeId(2),
+        },
+        MemberRequest::Candidacies {
+            shards: [(shard, [stream()].into())].into(),
+        },
+        MemberRequest::Evict(eviction::EvictionRequest {
+            node: NodeId(2),
+            shard,
+            limit: kvindex_core::internal::ShardLimit {
+                index_entries: 1 << 30,
+                tenants: [("T".to_owned(), 1 << 20)].into(),
+            },
+        }),
+        MemberRequest::Digest { shard, index: 3 },
+        MemberRequest::Report(RouteReport {
+            sample: 9,
+            worker: worker(),
+            dp_rank: DpRank(1),
+            state: v1::RequestState::Ended,
+            is_unverified: true,
+            cached_tokens: Some(16),
+            prompt_tokens: Some(40),
+            pull_tokens: 8,
+        }),
+        MemberRequest::Hits {
+            models: vec![("T".into(), "M".into())],
+            window_ms: 60_000,
+        },
+        MemberRequest::Carried(Bytes::from_static(b"call")),
+        MemberRequest::DiskFault,
+        MemberRequest::CanVote(NodeId(2)),
+        MemberRequest::Progress(MemberCommand::Remove(NodeId(2))),
+        MemberRequest::ClaimStreams(shaped_like(&claim)),
+        MemberRequest::ReleaseStreams { ticket: 4 },
+        MemberRequest::Readings { last_id: Some(6) },
+        MemberRequest::Traffic(TrafficSelection {
+            tenants: Some(vec!["T".into()]),
+            model: Some("M".into()),
+            window: Window::ending_with(step(), 5),
+        }),
+    ];
+    check_messages("member-requests-v1.bin", &requests);
+}
+
+fn reading() -> AgedReading {
+    let page = PageKey {
+        tenant: "T".into(),
+        model: "M".into(),
+        address: "a:8000".into(),
+    };
+    AgedReading {
+        reading: PageReading {
+            id: 6,
+            page,
+            worker: worker(),
+            outcome: PageOutcome::Read(Default::default()),
+        },
+        age: Duration::from_millis(20),
+    }
+}
+
+fn traffic_counts() -> TrafficCounts {
+    let report = v1::RequestReport {
+        result: v1::RequestResult::Served.into(),
+        first_token_ms: Some(30.0),
+        prompt_tokens: Some(40),
+        cached_tokens: Some(16),
+        ..v1::RequestReport::default()
+    };
+    let mut counts = TrafficCounts::default();
+    counts.log.add_request(step(), &report);
+    counts.engines.entry("W".into()).or_default();
+    counts
+}
+
+#[test]
+fn node_responses_version_1() {
+    let connected = json!({"age": Duration::from_secs(3), "last_batch": (7, Duration::ZERO), "is_overdue": true});
+    let candidacy = leader_choice::Candidacy {
+        obstacle: Some("why".into()),
+        has_yielded: true,
+        applied: Some(9),
+        streams: [(stream(), shaped_like(&connected))].into(),
+    };
+    let timeline = ModelTimeline {
+        tenant: "T".into(),
+        model: "M".into(),
+        timeline: shaped_like(&BTreeMap::from([(1, HitCounts::default())])),
+    };
+    let too_many_streams = StreamLimitError::Tenant {
+        tenant: "T".into(),
+        streams: 17,
+        limit: 16,
+    };
+    let responses = [
+        NodeResponse::Hello(greeting()),
+        NodeResponse::Founding,
+        NodeResponse::Joined {
+            cluster: CLUSTER,
+            node: NodeId(2),
+            shards: 8,
+        },
+        NodeResponse::Changed(Bytes::from_static(b"answer")),
+        NodeResponse::Done,
+        NodeResponse::NotLeader(Some(NodeId(3))),
+        NodeResponse::Unsure("why".into()),
+        NodeResponse::Refused("why".into()),
+        NodeResponse::Removed,
+        NodeResponse::Digest {
+            from: NodeId(2),
+            digest: Some(5),
+        },
+        NodeResponse::Hits(vec![timeline]),
+        NodeResponse::Carried(Bytes::from_static(b"reply")),
+        NodeResponse::Progress(member_commands::CommandProgress::Pending("why".into())),
+        NodeResponse::Candidacies([(ShardId(1), candidacy)].into()),
+        NodeResponse::DiskFault("why".into()),
+        NodeResponse::StreamsClaimed(Ok(4)),
+        NodeResponse::StreamsClaimed(Err(too_many_streams)),
+        NodeResponse::Readings(vec![reading()]),
+        NodeResponse::Traffic(vec![(TrafficKey::of_model("T", "M"), traffic_counts())]),
+    ];
+    check_messages("node-responses-v1.bin", &responses);
+}
+
+fn assert_golden(name: &str, bytes: &[u8]) {
+    assert!(
+        golden::file(name, bytes) == bytes,
+        "the format of {name} has changed"
+    );
 }
 
 /// The index's part of a piece has its golden file in the core.
@@ -242,17 +360,8 @@ fn snapshot_header_version_1() {
         .map(|node| NodeStateMachine::new(node, 1, SnapshotContent::Full));
     let shard = ShardId(0);
     let version = Version(1);
-    let founders = [(
-        NodeId(1),
-        KnownNode {
-            address: address(),
-            nonce: 5,
-            voter: true,
-        },
-    )]
-    .into();
     let found = HostCommand::Directory(DirectoryChange::Found {
-        nodes: founders,
+        nodes: founders(),
         version,
     });
     let commands = worker_changes()

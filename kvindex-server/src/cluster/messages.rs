@@ -62,6 +62,7 @@ pub enum HostCommand {
 
 /// Request that every node accepts, also one that belongs to another cluster or to none.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 pub(crate) enum NodeRequest {
     /// Asks for the greeting of the receiver.
     Hello(Greeting),
@@ -77,12 +78,10 @@ pub(crate) enum NodeRequest {
 
 /// Request from one member of a cluster to another.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 pub(crate) enum MemberRequest {
-    /// Asks the shard's leader to propose a change.
-    Change {
-        shard: ShardId,
-        command: HostCommand,
-    },
+    /// Asks the shard's leader to propose a [`HostCommand`], which has the format of the log.
+    Change { shard: ShardId, command: Bytes },
     /// Asks the shard's leader to transfer leadership to `to`.
     HandOver { shard: ShardId, to: NodeId },
     /// Asks how well the receiver could lead some shards. Each comes with the streams whose batches do not reach the
@@ -121,6 +120,7 @@ pub(crate) enum MemberRequest {
 
 /// Reply to a [`NodeRequest`] or a [`MemberRequest`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(strum::VariantNames))]
 pub(crate) enum NodeResponse {
     Hello(Greeting),
     Founding,

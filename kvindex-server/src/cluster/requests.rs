@@ -69,7 +69,7 @@ async fn of_member(
 ) -> NodeResponse {
     match request {
         MemberRequest::Change { shard, command } => {
-            cluster.handle_change(replica, shard, command).await
+            cluster.handle_change(replica, shard, &command).await
         }
         MemberRequest::HandOver { shard, to } => {
             match leadership::transfer_on_request(cluster, replica, shard, to).await {

@@ -1,7 +1,7 @@
 //! Calls to a model's scheduler. They may travel between nodes, so they name engines and never have their numbers.
 //!
 //! Their fields travel by name, and the public API's messages as protobuf. So nodes of two releases understand each other
-//! if a new field has `#[serde(default)]`. `cluster/formats_test.rs` checks that.
+//! if a new field has `#[serde(default)]`. `formats_test.rs` checks that.
 
 use bytes::Bytes;
 use kvindex_core::internal::PromptKeys;

@@ -14,6 +14,8 @@
 
 mod blocking;
 mod fleet;
+#[cfg(test)]
+mod formats_test;
 mod forward;
 mod messages;
 mod metrics;

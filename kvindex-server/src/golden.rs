@@ -1,0 +1,118 @@
+//! Compares messages between nodes with the files in `tests/golden`, which have those of the first release.
+//!
+//! A new field with `#[serde(default)]` needs no new file: give it its default in the examples. A new kind of message
+//! does, so run the test with `KVINDEX_WRITE_GOLDEN=1`.
+#![allow(clippy::unwrap_used)]
+
+use kvindex_core::internal::replication::{decode_response, encode_response};
+use rmpv::Value;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use strum::VariantNames;
+
+/// The format version and one more byte, before the body of a response.
+const HEAD_BYTES: usize = 2;
+
+/// Returns a golden file. With `KVINDEX_WRITE_GOLDEN`, first replaces it by `current`.
+pub(crate) fn file(name: &str, current: &[u8]) -> Vec<u8> {
+    let path = format!("{}/tests/golden/{name}", env!("CARGO_MANIFEST_DIR"));
+    if std::env::var_os("KVINDEX_WRITE_GOLDEN").is_some() {
+        std::fs::write(&path, current).unwrap();
+    }
+    std::fs::read(path).unwrap()
+}
+
+/// Checks that each kind of message has an example, and that this program exchanges the examples with the release of
+/// the golden file and with a later one that has more fields.
+pub(crate) fn check_messages<T>(name: &str, examples: &[T])
+where
+    T: Serialize + DeserializeOwned + VariantNames + PartialEq + Debug,
+{
+    let bodies = Vec::from_iter(examples.iter().map(body_of));
+    let kinds = BTreeSet::from_iter(bodies.iter().map(|body| kind_of(&parse(&mut &body[..]))));
+    assert_eq!(kinds, T::VARIANTS.iter().map(ToString::to_string).collect());
+
+    let golden = file(name, &bodies.concat());
+    let mut golden = golden.as_slice();
+    for (example, body) in examples.iter().zip(&bodies) {
+        let released = parse(&mut golden);
+        let current = parse(&mut &body[..]);
+        assert!(
+            contains(&current, &released),
+            "{current} lacks a part of {released}"
+        );
+        assert_eq!(receive::<T>(&released), *example);
+        assert_eq!(receive::<T>(&with_added_fields(current)), *example);
+    }
+    assert!(golden.is_empty(), "{name} has a message without an example");
+}
+
+/// Builds a value whose fields are private from another one with the same fields.
+pub(crate) fn shaped_like<T: DeserializeOwned>(value: &impl Serialize) -> T {
+    decode_response(&encode_response(value)).unwrap()
+}
+
+fn body_of(message: &impl Serialize) -> Vec<u8> {
+    encode_response(message)[HEAD_BYTES..].to_vec()
+}
+
+fn parse(bytes: &mut &[u8]) -> Value {
+    rmpv::decode::read_value(bytes).unwrap()
+}
+
+fn receive<T: DeserializeOwned>(body: &Value) -> T {
+    let mut bytes = encode_response(&())[..HEAD_BYTES].to_vec();
+    rmpv::encode::write_value(&mut bytes, body).unwrap();
+    decode_response(&bytes).unwrap_or_else(|_| panic!("cannot read {body}"))
+}
+
+/// Returns the name of an enum's variant.
+fn kind_of(message: &Value) -> String {
+    let name = message.as_map().map_or(message, |entries| &entries[0].0);
+    name.as_str().unwrap().to_owned()
+}
+
+/// Returns true if `current` equals `released`, except that its maps may have more entries.
+fn contains(current: &Value, released: &Value) -> bool {
+    match (current, released) {
+        (Value::Map(current), Value::Map(released)) => released.iter().all(|(name, released)| {
+            let mut fields = current.iter();
+            fields.any(|(other, current)| other == name && contains(current, released))
+        }),
+        (Value::Array(current), Value::Array(released)) => {
+            let mut pairs = current.iter().zip(released);
+            current.len() == released.len()
+                && pairs.all(|(current, released)| contains(current, released))
+        }
+        _ => current == released,
+    }
+}
+
+/// Adds a field to each struct. The examples' other maps have no key that begins with a small letter.
+fn with_added_fields(value: Value) -> Value {
+    match value {
+        Value::Map(entries) => {
+            let first_key = entries.first().and_then(|(key, _)| key.as_str());
+            let is_struct = first_key.is_some_and(|key| key.starts_with(char::is_lowercase));
+            let mut entries = Vec::from_iter(
+                entries
+                    .into_iter()
+                    .map(|(key, value)| (key, with_added_fields(value))),
+            );
+            // `Duration` and `Range` are serde's own structs, which reject unknown fields.
+            let is_of_serde = ["secs", "start"].into_iter().any(|key| {
+                entries
+                    .first()
+                    .is_some_and(|(first, _)| first.as_str() == Some(key))
+            });
+            if is_struct && !is_of_serde {
+                entries.insert(0, ("added_field".into(), 1.into()));
+            }
+            Value::Map(entries)
+        }
+        Value::Array(items) => Value::Array(items.into_iter().map(with_added_fields).collect()),
+        other => other,
+    }
+}
