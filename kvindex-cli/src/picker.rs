@@ -98,7 +98,7 @@ async fn serve(args: PickerServeArgs, format: Output) -> anyhow::Result<()> {
         abort.next().await;
     };
     tokio::select! {
-        served = picker::serve(client, options, listener, admin, Box::pin(stop.next())) => served,
+        served = picker::serve(client, options, listener, admin, Box::pin(stop.next())) => Ok(served?),
         () = second_signal => Ok(()),
     }
 }

@@ -117,7 +117,7 @@ pub(crate) fn run(args: ReplayArgs, output: Output) -> anyhow::Result<ExitCode> 
         bail!("not every engine got a subscriber within {wait:?}; --wait 0 plays without waiting");
     }
     let records = publisher.recording().records.len();
-    let bar = check::progress_bar(records as u64, "event batches");
+    let bar = kvindex_demo::progress::progress_bar(records as u64, "event batches");
     let played = publisher.play_until_with(records, |pos| bar.set_position(pos as u64))?;
     bar.finish_and_clear();
     show_end(output, played, &publisher.stats())?;

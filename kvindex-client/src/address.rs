@@ -1,6 +1,6 @@
 //! Addresses of nodes. The Python client accepts the same ones; both test `testing/addresses.txt`.
 
-use crate::config::ConnectError;
+use crate::error::ConnectError;
 
 /// Port of an address that has neither a scheme nor a port.
 const DEFAULT_PORT: u16 = 9590;

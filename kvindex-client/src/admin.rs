@@ -5,8 +5,8 @@ use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
 use tonic::Streaming;
 
 use crate::calls::Retry;
+use crate::client::Client;
 use crate::error::CallError;
-use crate::routing::Client;
 
 /// A stream of index changes from one node. Created by [`Client::watch`].
 #[derive(Debug)]

@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep_until};
 use tonic::{Response, Status};
 
 use crate::balancer::{Attempt, CallChannel, Endpoint, Health, Timing};
+use crate::client::Client;
 use crate::config::Hedge;
 use crate::error::{self, CallError, Verdict};
-use crate::routing::Client;
 
 /// The query client over an endpoint's channel.
 pub(crate) type QueryClient = QueryServiceClient<CallChannel>;

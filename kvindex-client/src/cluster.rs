@@ -4,8 +4,8 @@ use kvindex_proto::v1;
 use kvindex_proto::v1::cluster_service_client::ClusterServiceClient;
 
 use crate::calls::{CallForm, Retry};
+use crate::client::Client;
 use crate::error::CallError;
-use crate::routing::Client;
 
 /// Whether a cluster's status contains a digest of each shard's part of the index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -8,7 +8,7 @@ use tonic::transport::Endpoint;
 
 use crate::address::{Scheme, server_url};
 use crate::channel::NodeChannel;
-use crate::error;
+use crate::error::{self, ConnectError};
 use crate::tls::Tls;
 use crate::token::{Bearer, Token};
 
@@ -76,50 +76,6 @@ pub struct ClientConfig {
     token: Token,
     token_file: Option<PathBuf>,
     tls: Tls,
-}
-
-/// Why a client cannot be created. An unreachable node is not such an error: the client connects at the first call, and
-/// reconnects when a connection is lost.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
-pub enum ConnectError {
-    /// No address was given.
-    #[error("servers is empty: give at least one address, such as http://127.0.0.1:9590")]
-    NoServer,
-    /// An address is invalid.
-    #[error("server address {server:?}: {reason}; it must look like http://127.0.0.1:9590")]
-    Address {
-        /// The address as given.
-        server: String,
-        /// The problem with it.
-        reason: String,
-    },
-    /// The token contains characters that an HTTP header cannot carry.
-    #[error("the token contains a line break or a control character: give the token alone")]
-    Token,
-    /// The token's file cannot be used.
-    #[error("token file {path:?} {reason}")]
-    TokenFile {
-        /// The file as given.
-        path: PathBuf,
-        /// The problem with it.
-        reason: String,
-    },
-    /// The CA, the client certificate or its key cannot be used.
-    #[error("certificates: {reason}")]
-    Certificates {
-        /// The problem with them.
-        reason: String,
-    },
-    /// A timeout, an interval or a size is zero. No call could succeed, or probes would never pause.
-    #[error("{setting} is zero: give a larger value, or keep the default")]
-    Zero {
-        /// The method of [`ClientConfig`] that has set it.
-        setting: &'static str,
-    },
-    /// There is no tokio runtime to drive the connection.
-    #[error("Client::connect must be called inside a tokio runtime")]
-    NoRuntime,
 }
 
 impl ClientConfig {

@@ -8,9 +8,8 @@ use std::collections::BTreeSet;
 use tokio::sync::watch;
 
 use crate::error::CallError;
-use crate::routing::Client;
 
-/// Why [`Client::flush`] cannot confirm that all reports were delivered. Describes the latest loss.
+/// Why [`Client::flush`](crate::Client::flush) cannot confirm that all reports were delivered. Describes the latest loss.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum FlushError {
@@ -20,47 +19,6 @@ pub enum FlushError {
     /// The task that sends reports has stopped, or too many reports waited for a slow node.
     #[error("reports were lost: they were not sent")]
     NotSent,
-}
-
-impl Client {
-    /// Waits until each report made before this call has been accepted by a node or is lost.
-    ///
-    /// The reports are those of [`served`](Self::served), [`report`](Self::report), [`announce`](Self::announce) and each
-    /// [`Reservation`](crate::Reservation), from this client and its clones.
-    /// They are sent in the background, so a process that exits at once loses them. Call this when a router shuts
-    /// down, after its last reservation is dropped:
-    ///
-    /// ```no_run
-    /// # async fn shut_down(client: kvindex_client::Client, reservation: kvindex_client::Reservation) {
-    /// drop(reservation);
-    /// if let Err(error) = client.flush().await {
-    ///     eprintln!("{error}");
-    /// }
-    /// # }
-    /// ```
-    ///
-    /// The wait always ends, because it adds no retries and ignores reports that are made after its first poll. If no
-    /// node answers, it takes about four times the [progress timeout](crate::ClientConfig::progress_timeout).
-    ///
-    /// In a cluster, the node that accepts a report may have to pass it on to another one. A failure of that second
-    /// step is not detected.
-    ///
-    /// # Errors
-    /// Returns an error if a report was lost since the previous flush returned, or since the client was created. This
-    /// includes losses before the call, and losses of later reports during the wait. The periodic renewal of an
-    /// unchanged reservation is no report, but its failure counts if it is sent together with one.
-    ///
-    /// # Cancel safety
-    /// Dropping the future changes nothing: the reports are still sent, and the next flush returns their loss.
-    pub async fn flush(&self) -> Result<(), FlushError> {
-        self.balancer().reports.hurry();
-        tokio::select! {
-            biased;
-            flushed = self.balancer().deliveries.flush() => flushed,
-            // Without its task, a round of reports would never end.
-            _ = self.failed_task() => Err(FlushError::NotSent),
-        }
-    }
 }
 
 /// The unfinished deliveries of a client, and its losses.
@@ -105,7 +63,7 @@ impl Deliveries {
         }
     }
 
-    async fn flush(&self) -> Result<(), FlushError> {
+    pub(crate) async fn flush(&self) -> Result<(), FlushError> {
         let mut changes = self.state.subscribe();
         let first_later;
         let known_losses;

@@ -4,8 +4,8 @@ use kvindex_proto::v1;
 use std::sync::atomic::Ordering;
 
 use crate::calls::{Retry, query_client};
+use crate::client::Client;
 use crate::error::CallError;
-use crate::routing::Client;
 
 impl Client {
     /// Reports that a worker has served a request. `worker` is its match for that request, and `cached_tokens` the
@@ -25,7 +25,7 @@ impl Client {
     /// # }
     /// ```
     pub fn served(&self, worker: &v1::WorkerMatch, cached_tokens: Option<u64>) {
-        self.balancer().has_routes.store(true, Ordering::Relaxed);
+        self.parts.has_routes.store(true, Ordering::Relaxed);
         let v1::WorkerMatch {
             sample_id: sample_id @ 1..,
             dp_rank,
@@ -48,7 +48,7 @@ impl Client {
     }
 
     pub(crate) fn will_report(&self) -> bool {
-        self.balancer().has_routes.load(Ordering::Relaxed)
+        self.parts.has_routes.load(Ordering::Relaxed)
     }
 
     /// Explains the hit rate of each model, for the queries of all nodes.

@@ -2,8 +2,9 @@
 
 use std::sync::Arc;
 
-use crate::config::{ClientConfig, ConnectError};
-use crate::routing::Client;
+use crate::client::Client;
+use crate::config::ClientConfig;
+use crate::error::ConnectError;
 
 pub use crate::address::{Scheme, server_url};
 pub use crate::channel::{Transport, TransportResponse};
@@ -30,5 +31,5 @@ pub fn with_server(config: ClientConfig, server: impl Into<String>) -> ClientCon
 /// Returns the number of a client's requests that wait in a node's queue.
 #[must_use]
 pub fn queued_requests(client: &Client) -> usize {
-    client.balancer().reports.queued_count()
+    client.reports().queued_count()
 }

@@ -58,11 +58,12 @@ mod answer;
 mod balancer;
 mod calls;
 mod channel;
+mod client;
 mod cluster;
 mod config;
+mod deliveries;
 mod engine_list;
 mod error;
-mod flush;
 mod hits;
 mod ids;
 #[doc(hidden)]
@@ -82,17 +83,16 @@ mod watch;
 
 pub use admin::Watcher;
 pub use answer::{Answer, UnknownReason};
+pub use client::Client;
 pub use cluster::Digests;
 pub use config::{
-    ClientConfig, ConnectError, DEFAULT_ADMIN_TIMEOUT, DEFAULT_PROBE_INTERVAL,
-    DEFAULT_ROUTING_TIMEOUT, Hedge,
+    ClientConfig, DEFAULT_ADMIN_TIMEOUT, DEFAULT_PROBE_INTERVAL, DEFAULT_ROUTING_TIMEOUT, Hedge,
 };
+pub use deliveries::FlushError;
 pub use engine_list::{EngineList, EngineSelection, ListedEngine};
-pub use error::CallError;
-pub use flush::FlushError;
+pub use error::{CallError, ConnectError};
 pub use kvindex_proto::{prost, v1};
 pub use prompt::{PromptHashes, PromptTokens};
-pub use routing::Client;
 pub use schedule::{Reservation, ScheduleError};
 pub use stats::{ClientStats, EndpointState, EndpointStats, LATENCY_BOUNDS};
 pub use watch::{Followed, ReconnectingWatcher, ResyncReason};

@@ -18,8 +18,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::balancer::{Balancer, Health};
+use crate::deliveries::{Deliveries, Delivery, FlushError};
 use crate::error::{CallError, with_timeout};
-use crate::flush::{Deliveries, Delivery};
 
 /// A reservation ends after this long without a report.
 pub(crate) const LEASE_MS: u32 = 3000;
@@ -51,7 +51,7 @@ pub(crate) enum Urgency {
 }
 
 /// The open requests of a client.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Reports {
     deliveries: Deliveries,
     table: Mutex<ReportTable>,
@@ -138,17 +138,6 @@ struct Round {
 }
 
 impl Reports {
-    pub(crate) fn new(deliveries: Deliveries) -> Self {
-        Self {
-            deliveries,
-            table: Mutex::default(),
-            has_changes: Notify::new(),
-            has_pressing_changes: Notify::new(),
-            lost: AtomicU64::new(0),
-            loss_warning: LogThrottle::default(),
-        }
-    }
-
     /// Sets the state of an open request.
     pub(crate) fn set(&self, id: u64, report: OpenReport, urgency: Urgency) {
         let mut table = self.table();
@@ -186,10 +175,11 @@ impl Reports {
         }
     }
 
-    /// Has the unsent reports sent at once, because a flush waits.
-    pub(crate) fn hurry(&self) {
+    /// Has the unsent reports sent at once, and waits for all reports so far.
+    pub(crate) async fn flush(&self) -> Result<(), FlushError> {
         self.has_changes.notify_one();
         self.has_pressing_changes.notify_one();
+        self.deliveries.flush().await
     }
 
     pub(crate) fn lost_count(&self) -> u64 {
@@ -309,22 +299,22 @@ fn repeatable(mut report: v1::RequestReport) -> Option<v1::RequestReport> {
 }
 
 /// Never returns.
-pub(crate) async fn run(balancer: Arc<Balancer>, timeout: Duration) {
+pub(crate) async fn run(reports: Arc<Reports>, balancer: Arc<Balancer>, timeout: Duration) {
     let mut renew_at = Instant::now() + RENEW_INTERVAL;
     let mut pace = Pace::new();
     loop {
-        let _ = timeout_at(renew_at, balancer.reports.has_changes.notified()).await;
+        let _ = timeout_at(renew_at, reports.has_changes.notified()).await;
         let round = if Instant::now() >= renew_at {
             renew_at = Instant::now() + RENEW_INTERVAL;
-            balancer.reports.take_all()
+            reports.take_all()
         } else {
-            balancer.reports.take_changes()
+            reports.take_changes()
         };
-        let outcome = send_all(&balancer, &round.messages, timeout).await;
+        let outcome = send_all(&reports, &balancer, &round.messages, timeout).await;
         if let Some(delivery) = round.delivery {
             delivery.finish(outcome);
         }
-        pace.pause(&balancer.reports).await;
+        pace.pause(&reports).await;
     }
 }
 
@@ -337,17 +327,17 @@ enum BatchError {
 }
 
 async fn send_all(
+    reports: &Reports,
     balancer: &Balancer,
     messages: &[v1::RequestReport],
     timeout: Duration,
 ) -> Result<(), CallError> {
     let mut outcome = Ok(());
     for (number, batch) in messages.chunks(BATCH).enumerate() {
-        match send(balancer, batch, timeout).await {
+        match send(reports, balancer, batch, timeout).await {
             Ok(()) => {}
             Err(BatchError::Rejected(error)) => outcome = Err(error),
             Err(BatchError::Unanswered(error)) => {
-                let reports = &balancer.reports;
                 let unanswered = &messages[number * BATCH..];
                 reports.keep_cancellations(unanswered);
                 // The other batches would only wait for the same nodes.
@@ -360,6 +350,7 @@ async fn send_all(
 }
 
 async fn send(
+    reports: &Reports,
     balancer: &Balancer,
     batch: &[v1::RequestReport],
     timeout: Duration,
@@ -380,18 +371,18 @@ async fn send(
         };
         tracing::debug!(server = endpoint.server, %error, "reports not delivered");
         if !verdict.is_endpoint_failure() {
-            balancer.reports.count_lost(&unsent, &error);
+            reports.count_lost(&unsent, &error);
             return Err(BatchError::Rejected(error));
         }
         if !verdict.unsent {
-            balancer.reports.count_lost(&unsent, &error);
+            reports.count_lost(&unsent, &error);
             unsent = unsent.into_iter().filter_map(repeatable).collect();
         }
         last_error = Some(error);
         tried.push(endpoint);
     }
     let error = last_error.unwrap_or_else(|| balancer.no_usable_endpoint());
-    balancer.reports.count_lost(&unsent, &error);
+    reports.count_lost(&unsent, &error);
     Err(BatchError::Unanswered(error))
 }
 
@@ -439,7 +430,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_busy_client_collects_small_changes_for_longer() {
-        let reports = Reports::new(Deliveries::default());
+        let reports = Reports::default();
         drop(reports.mark_queued());
         let pauses = pauses(&reports, &[ended(100)]).await;
         assert_eq!(pauses[..40], [PAUSE; 40]);
@@ -454,17 +445,17 @@ mod tests {
             vec![progress(v1::RequestState::Failed)],
             vec![progress(v1::RequestState::Cancelled)],
         ] {
-            let reports = Reports::new(Deliveries::default());
+            let reports = Reports::default();
             assert_eq!(pauses(&reports, &changes).await, [PAUSE; 100]);
         }
-        let reports = Reports::new(Deliveries::default());
+        let reports = Reports::default();
         let _queued = reports.mark_queued();
         assert_eq!(pauses(&reports, &[ended(100)]).await, [PAUSE; 100]);
     }
 
     #[test]
     fn generated_tokens_cause_no_message_and_go_with_the_renewal() {
-        let reports = Reports::new(Deliveries::default());
+        let reports = Reports::default();
         let output_tokens = Arc::new(AtomicU64::new(0));
         let report = OpenReport {
             progress: progress(v1::RequestState::Prefilled),
@@ -478,7 +469,7 @@ mod tests {
 
     #[test]
     fn unanswered_cancellations_go_with_the_next_renewal() {
-        let reports = Reports::new(Deliveries::default());
+        let reports = Reports::default();
         let cancelled = progress(v1::RequestState::Cancelled);
         reports.keep_cancellations(&[progress(v1::RequestState::Ended), cancelled.clone()]);
         assert_eq!(reports.take_all().messages, [cancelled]);

@@ -1,74 +1,16 @@
-//! The client and its routing calls, which end within a deadline and return no errors.
+//! The routing calls, which end within a deadline and return no errors.
 
-use std::sync::Arc;
+use crate::client::Client;
 use std::time::Duration;
 
 use kvindex_proto::v1;
 
 use crate::answer::Answer;
-use crate::balancer::{Balancer, BalancerHandle};
 use crate::calls::{QuerySize, query_client};
-use crate::channel::Transport;
-use crate::config::{ClientConfig, ConnectError};
 use crate::error::CallError;
 use crate::prompt::{PromptHashes, PromptTokens};
-use crate::stats::ClientStats;
-
-/// A client of one node or of several nodes of a cluster. Clones share the connections: create one client and clone it.
-///
-/// The [crate's first page](crate) says which call to use. The client's background tasks stop when its last clone and
-/// its last [`Reservation`](crate::Reservation) are dropped.
-#[derive(Debug, Clone)]
-pub struct Client {
-    running: Arc<BalancerHandle>,
-    pub(crate) config: Arc<ClientConfig>,
-}
 
 impl Client {
-    /// Creates a client. It connects at the first call and reconnects when a connection is lost; connecting counts
-    /// towards that call's deadline. To connect before the first routing call, make an admin call such as
-    /// [`Client::list_workers`]. With several nodes, readiness probes connect to each of them immediately.
-    ///
-    /// It starts a few tasks on the current tokio runtime, and does not wait for the network.
-    ///
-    /// ```
-    /// use kvindex_client::{Client, ClientConfig};
-    ///
-    /// # #[tokio::main(flavor = "current_thread")]
-    /// # async fn main() -> Result<(), kvindex_client::ConnectError> {
-    /// let client = Client::connect(ClientConfig::of(["127.0.0.1:9590", "127.0.0.1:9591"]))?;
-    /// assert_eq!(client.stats().endpoints.len(), 2);
-    /// # Ok(())
-    /// # }
-    /// ```
-    ///
-    /// # Errors
-    /// If no address is given or one is invalid, a limit is zero, the token file or the certificates cannot be used, or
-    /// the function is called outside of a tokio runtime. An unreachable node is not an error.
-    pub fn connect(config: ClientConfig) -> Result<Self, ConnectError> {
-        Self::start(config, None, None)
-    }
-
-    pub(crate) fn start(
-        config: ClientConfig,
-        transport: Option<&Arc<dyn Transport>>,
-        id_seed: Option<u64>,
-    ) -> Result<Self, ConnectError> {
-        config.check_limits()?;
-        let config = config.with_urls()?;
-        let running = Arc::new(BalancerHandle::start(&config, transport, id_seed)?);
-        Ok(Self {
-            running,
-            config: Arc::new(config),
-        })
-    }
-
-    /// Waits until a background task of this client has ended or panicked, and returns the task's name. The client then
-    /// no longer follows its nodes or its token file. This is a bug; a server should exit.
-    pub async fn failed_task(&self) -> &'static str {
-        self.running.tasks.failed().await.task
-    }
-
     /// Returns the length of the cached prefix of these tokens: in `workers` for the best 16, with tiers and doubts,
     /// and in `lengths` for all workers.
     ///
@@ -183,17 +125,6 @@ impl Client {
             Err(error) => error,
         };
         vec![Answer::unknown(failed); query_count]
-    }
-
-    /// Returns the statistics of this client and its clones: calls and response times for each endpoint, retries and
-    /// hedged calls, and which endpoints are excluded and why.
-    #[must_use]
-    pub fn stats(&self) -> ClientStats {
-        self.balancer().stats()
-    }
-
-    pub(crate) fn balancer(&self) -> &Balancer {
-        &self.running.balancer
     }
 }
 

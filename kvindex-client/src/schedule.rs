@@ -11,13 +11,14 @@ use tonic::metadata::MetadataMap;
 
 use crate::balancer::CallChannel;
 use crate::calls::{CallLimits, QuerySize, Retry};
+use crate::client::Client;
 use crate::engine_list::{EngineSelection, send_schedule};
 use crate::error::CallError;
 use crate::prefill_speeds::MAX_SCHEDULE_TIMEOUT;
 use crate::prompt::{PromptHashes, PromptTokens};
 use crate::pull;
 use crate::reports::{LEASE_MS, OpenReport, Urgency};
-use crate::routing::{Client, age_of_freshness};
+use crate::routing::age_of_freshness;
 use crate::waiting::{WaitEnd, poll_timeout};
 
 /// The protocol's default.
@@ -212,7 +213,7 @@ impl Client {
         let request_id = reservation.record.request_id;
         let request = v1::ScheduleRequest {
             request_id,
-            client_id: self.balancer().wait_lists.client_id,
+            client_id: self.parts.wait_lists.client_id,
             lease_ms: LEASE_MS,
             ..request
         };
@@ -238,22 +239,22 @@ impl Client {
         engines: Option<&EngineSelection>,
         headers: &HeaderMap,
     ) -> Result<v1::ScheduleResponse, CallError> {
-        let balancer = self.balancer();
+        let parts = &*self.parts;
         let routing_timeout = self.config.routing_timeout;
         let arrived = Instant::now();
         let queue_timeout_ms = request.queue_timeout_ms.unwrap_or(DEFAULT_QUEUE_TIMEOUT_MS);
         let queue_timeout = Duration::from_millis(queue_timeout_ms.into());
 
-        let mut expected = balancer
+        let mut expected = parts
             .wait_lists
             .expect_decision(request.request_id, arrived);
-        let timeout = balancer.prefill_speeds.timeout(&request, routing_timeout);
+        let timeout = parts.prefill_speeds.timeout(&request, routing_timeout);
         let mut response = self.submit(&request, engines, headers, timeout).await?;
         if is_decided(&response) {
             return Ok(response);
         }
 
-        let _queued = balancer.reports.mark_queued();
+        let _queued = self.reports().mark_queued();
         let time_limit = queue_timeout + arrived.elapsed() + poll_timeout(routing_timeout);
         let wait = async move {
             let mut losses = 0;
@@ -264,14 +265,14 @@ impl Client {
                     WaitEnd::Lost => losses += 1,
                 }
                 // The semaphore is never closed.
-                let _permit = balancer.wait_lists.resubmissions.acquire().await;
+                let _permit = parts.wait_lists.resubmissions.acquire().await;
                 let left = if losses < MAX_LOSSES {
                     queue_timeout.saturating_sub(arrived.elapsed())
                 } else {
                     Duration::ZERO
                 };
                 request.queue_timeout_ms = Some(left.as_millis() as u32);
-                expected = balancer
+                expected = parts
                     .wait_lists
                     .expect_decision(request.request_id, arrived);
                 let timeout = MAX_SCHEDULE_TIMEOUT.max(routing_timeout);
@@ -309,7 +310,7 @@ impl Client {
         let call = |channel| send_schedule(self.schedule_service(channel), make_request, engines);
         let age = |response: &v1::ScheduleResponse| age_of_freshness(response.freshness.as_ref());
         let response = self.routing_call_within(limits, call, age).await?;
-        balancer.prefill_speeds.record(request, &response);
+        self.parts.prefill_speeds.record(request, &response);
         Ok(response)
     }
 
@@ -368,7 +369,7 @@ impl Reservation {
         Self {
             client: client.clone(),
             record: v1::RoutedRequest {
-                request_id: client.balancer().ids.next(),
+                request_id: client.parts.ids.next(),
                 lease_ms: LEASE_MS,
                 ..record
             },
@@ -402,8 +403,7 @@ impl Reservation {
 
     fn publish(&self, urgency: Urgency) {
         self.client
-            .balancer()
-            .reports
+            .reports()
             .set(self.record.request_id, self.report(), urgency);
     }
 
@@ -426,10 +426,7 @@ impl Reservation {
     #[must_use]
     pub fn kv_transfer_params(&self) -> Option<String> {
         let source = self.pull.as_ref()?;
-        Some(pull::transfer_params(
-            source,
-            self.client.balancer().ids.next(),
-        ))
+        Some(pull::transfer_params(source, self.client.parts.ids.next()))
     }
 
     /// Declares that this reservation is one attempt at a request, whose result you [report](Client::report) yourself.
@@ -606,8 +603,7 @@ impl Drop for Reservation {
             });
         }
         self.client
-            .balancer()
-            .reports
+            .reports()
             .end(self.record.request_id, self.report().message());
     }
 }

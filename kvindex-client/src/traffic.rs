@@ -4,8 +4,8 @@ use kvindex_proto::v1;
 use kvindex_proto::v1::traffic_service_client::TrafficServiceClient;
 
 use crate::calls::Retry;
+use crate::client::Client;
 use crate::error::CallError;
-use crate::routing::Client;
 
 impl Client {
     /// Sends a report that no [`Reservation`](crate::Reservation) makes. Returns at once; a background task sends it
@@ -30,7 +30,7 @@ impl Client {
     /// # }
     /// ```
     pub fn report(&self, report: v1::RequestReport) {
-        self.balancer().reports.add(report);
+        self.reports().add(report);
     }
 
     /// Returns the last minutes of each model: hit rate, time to first token, errors and waiting requests.

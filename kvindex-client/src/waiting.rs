@@ -18,6 +18,7 @@ use tonic::Code;
 use crate::balancer::{Balancer, Endpoint, Health};
 use crate::config::ClientConfig;
 use crate::error::{CallError, with_timeout};
+use crate::reports::Reports;
 
 /// A node answers a poll after this time at the latest.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -220,12 +221,19 @@ impl Drop for ExpectedDecision<'_> {
 }
 
 /// Polls all wait lists of a client. Never returns.
-pub(crate) async fn run(balancer: Arc<Balancer>, config: ClientConfig) {
+pub(crate) async fn run(
+    lists: Arc<WaitLists>,
+    reports: Arc<Reports>,
+    balancer: Arc<Balancer>,
+    config: ClientConfig,
+) {
     let mut pollers = FuturesUnordered::new();
     loop {
-        let new_lists = std::mem::take(&mut balancer.wait_lists.table().new_lists);
+        let new_lists = std::mem::take(&mut lists.table().new_lists);
         for request in new_lists {
             let poller = Poller {
+                lists: &lists,
+                reports: &reports,
                 balancer: &balancer,
                 config: &config,
                 request,
@@ -234,7 +242,7 @@ pub(crate) async fn run(balancer: Arc<Balancer>, config: ClientConfig) {
             pollers.push(poller.run());
         }
         tokio::select! {
-            () = balancer.wait_lists.has_new_lists.notified() => {}
+            () = lists.has_new_lists.notified() => {}
             Some(()) = pollers.next() => {}
         }
     }
@@ -242,6 +250,8 @@ pub(crate) async fn run(balancer: Arc<Balancer>, config: ClientConfig) {
 
 /// Polls one wait list. A failed poll does not count against its node: only routing calls and probes exclude nodes.
 struct Poller<'a> {
+    lists: &'a WaitLists,
+    reports: &'a Reports,
     balancer: &'a Balancer,
     config: &'a ClientConfig,
     request: v1::PollDecisionsRequest,
@@ -252,7 +262,7 @@ struct Poller<'a> {
 impl Poller<'_> {
     /// Returns when the list is empty or lost.
     async fn run(mut self) {
-        let lists = &self.balancer.wait_lists;
+        let lists = self.lists;
         let list_id = self.request.wait_list_id;
         loop {
             let decisions = match self.next_decisions().await {
@@ -269,7 +279,7 @@ impl Poller<'_> {
                         state: v1::RequestState::Cancelled.into(),
                         ..v1::RequestReport::default()
                     };
-                    self.balancer.reports.end(request_id, cancellation);
+                    self.reports.end(request_id, cancellation);
                 }
             } else if lists.close_if_empty(list_id) {
                 return;

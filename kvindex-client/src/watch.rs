@@ -10,8 +10,8 @@ use tonic::{Code, Streaming};
 
 use crate::balancer::Endpoint;
 use crate::calls::{CallForm, Retry, query_client};
+use crate::client::Client;
 use crate::error::CallError;
-use crate::routing::Client;
 
 /// Initial pause after a failed or short watch. Doubled each time.
 const INITIAL_PAUSE: Duration = Duration::from_millis(100);

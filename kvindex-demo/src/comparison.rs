@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-use crate::check::progress_bar;
 use crate::engine::EngineOptions;
+use crate::progress::progress_bar;
 use crate::testbed::{EngineSpec, Reply, Testbed, post};
 
 const ENGINES: [&str; 4] = ["engine-0", "engine-1", "engine-2", "engine-3"];

@@ -93,7 +93,7 @@ pub fn gateway(envoy: &Path) -> BoxFuture<'_, anyhow::Result<String>> {
             ask_questions(testbed).await
         };
         let output = tokio::select! {
-            Err(error) = picker => Err(error),
+            Err(error) = picker => Err(error.into()),
             output = tokio::time::timeout(STEP_TIMEOUT, demo) => output.context("Envoy does not answer").flatten(),
         };
         envoy.kill()?;

@@ -691,6 +691,12 @@ impl Drop for Lease {
     }
 }
 
+impl From<LeaseEnd> for Refusal {
+    fn from(end: LeaseEnd) -> Self {
+        Self::new(end.reason(), end.message())
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

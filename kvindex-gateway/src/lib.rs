@@ -3,7 +3,9 @@
 //! - [`picker`]: an endpoint picker for Kubernetes gateways.
 //! - [`Router`]: a proxy for fleets without Kubernetes. The engines check credentials; it has no rate limits.
 //!
-//! Both are thin fronts on `pipeline/`, and follow these principles:
+//! Each layer imports only those to its right: `router/`, `picker/` → `pipeline/` → `fleet/` → `records/`.
+//!
+//! Both fronts are thin, and follow these principles:
 //! - **They fail open.** Without a node, a request goes to its conversation's engine, on
 //!   which all replicas agree. If the list of workers cannot be refreshed, the last one is used.
 //! - **Nothing is silent.** Each request counts as matched, estimated or not understood, with a reason.
@@ -13,7 +15,6 @@
 //!
 //! Both need a multi-threaded tokio runtime.
 
-mod access_log;
 mod block_buffer;
 mod budget;
 mod connectors;
@@ -22,6 +23,7 @@ mod headers;
 mod models;
 pub mod picker;
 mod pipeline;
+mod records;
 mod refusal;
 mod router;
 mod server;
@@ -36,5 +38,6 @@ pub use fleet::{Engine, Fleet, ProbeKey};
 pub use kvindex_resilience::Rules;
 pub use kvindex_scheduler::Policy;
 pub use pipeline::{GatewayOptions, QueueOptions, TOKENIZE_TIMEOUT};
-pub use router::{AllowedOrigins, Router, RouterOptions};
+pub use router::{AllowedOrigins, InvalidOrigins, Router, RouterOptions};
+pub use serving::ServeError;
 pub use tls::{ServingTls, read_authorities};

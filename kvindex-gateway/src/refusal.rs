@@ -8,8 +8,6 @@ use kvindex_resilience::Overloaded;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-use crate::budget::LeaseEnd;
-
 /// Maximum size of a request's body: a million tokens of text and some images.
 pub(crate) const MAX_BODY: usize = 64 << 20;
 
@@ -138,12 +136,6 @@ impl Refusal {
             return json!({"type": "error", "error": {"type": kind, "message": self.message}});
         }
         json!({"error": {"message": self.message, "type": kind, "code": self.status()}})
-    }
-}
-
-impl From<LeaseEnd> for Refusal {
-    fn from(end: LeaseEnd) -> Self {
-        Self::new(end.reason(), end.message())
     }
 }
 

@@ -1,13 +1,33 @@
 //! Ends picker and router: when they have shut down, or when one of their background tasks fails.
 
-use anyhow::anyhow;
 use kvindex_client::Client;
-use kvindex_net::Tasks;
+use kvindex_net::{Tasks, TlsError};
+use std::error::Error;
 use std::time::Duration;
 use tokio::time::timeout;
 
 /// Time limit for the last reports. A node that works takes milliseconds, and one that hangs must not delay the exit.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Why a picker or a router has not started, or has stopped by itself.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    /// The certificate or its key cannot be used.
+    #[error(transparent)]
+    Certificate(#[from] TlsError),
+    /// The certificate of [`ServingTls::SelfSigned`](crate::ServingTls::SelfSigned) cannot be created.
+    #[error("cannot create a self-signed certificate; give one in files")]
+    SelfSigned(#[source] Box<dyn Error + Send + Sync>),
+    /// The picker has a pool, and cannot find the API server.
+    #[error("no Kubernetes API server is configured; set KUBECONFIG")]
+    NoKubernetes(#[source] Box<dyn Error + Send + Sync>),
+    /// A background task has ended or panicked.
+    #[error("the background task {task:?} failed; this is a bug, please report it")]
+    Task {
+        /// The task's name.
+        task: &'static str,
+    },
+}
 
 /// Runs `serving` to its end, waits briefly for the last reports of `client`, and then aborts `tasks`.
 ///
@@ -17,7 +37,7 @@ pub(crate) async fn serve_until_failure(
     tasks: Tasks,
     client: &Client,
     serving: impl Future<Output = ()>,
-) -> anyhow::Result<()> {
+) -> Result<(), ServeError> {
     let (task, cause) = tokio::select! {
         () = serving => {
             flush_reports(client).await;
@@ -27,9 +47,7 @@ pub(crate) async fn serve_until_failure(
         failure = tasks.failed() => (failure.task, failure.cause),
     };
     tracing::error!(task, cause, "background task failed; exiting");
-    Err(anyhow!(
-        "the background task {task:?} failed; this is a bug, please report it"
-    ))
+    Err(ServeError::Task { task })
 }
 
 /// Sends the ends of the last requests. Without them, a node counts those as load until their leases expire.

@@ -1,12 +1,15 @@
 //! TLS of picker and router: the certificate that they serve, and the authorities for the engines' certificates.
 
 use kvindex_net::{ClientAuth, NetMetrics, PublicTls, Tasks, TlsError, TlsFile, TlsFiles};
+use std::error::Error;
 use std::sync::Arc;
 use tokio::net::TcpStream;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::{RootCertStore, ServerConfig, crypto};
 use tokio_rustls::{Accept, TlsAcceptor};
+
+use crate::serving::ServeError;
 
 /// Whether the port for requests uses TLS, and with which certificate. The admin port never does.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -22,10 +25,12 @@ pub enum ServingTls {
 
 impl ServingTls {
     /// Loads or creates the certificate, and adds the task that reloads it to `tasks`. Returns `None` for plain text.
-    pub(crate) fn start(&self, tasks: &mut Tasks) -> anyhow::Result<Option<Acceptor>> {
+    pub(crate) fn start(&self, tasks: &mut Tasks) -> Result<Option<Acceptor>, ServeError> {
         match self {
             Self::Plaintext => Ok(None),
-            Self::SelfSigned => Ok(Some(Acceptor::Fixed(self_signed()?))),
+            Self::SelfSigned => Ok(Some(Acceptor::Fixed(
+                self_signed().map_err(ServeError::SelfSigned)?,
+            ))),
             Self::Files(files) => {
                 let (certificate, reload) =
                     PublicTls::load(files, ClientAuth::default(), &NetMetrics::default())?;
@@ -53,7 +58,7 @@ impl Acceptor {
     }
 }
 
-fn self_signed() -> anyhow::Result<TlsAcceptor> {
+fn self_signed() -> Result<TlsAcceptor, Box<dyn Error + Send + Sync>> {
     let made = rcgen::generate_simple_self_signed(["kvindex-picker".to_owned()])?;
     let key = PrivateKeyDer::Pkcs8(made.signing_key.serialize_der().into());
     let mut config =

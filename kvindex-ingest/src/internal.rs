@@ -9,7 +9,6 @@ use tokio::runtime::Handle;
 
 use crate::service::confirmed;
 use crate::stream::Order;
-use crate::zeromq::ZeroMq;
 use crate::{CommandSink, Ingest, IngestConfig, IngestError, Resume, StreamStatus, Subscription};
 
 pub use crate::counters::{Counter, Gauge, IngestCounters};
@@ -19,25 +18,26 @@ pub use crate::link::{
     ReplayMessage,
 };
 pub use crate::profile_check::HashCheck;
+pub use crate::service::StartMode;
 pub use crate::standby::SETTLED_MS;
 pub use crate::status::{Reception, StreamStatuses};
 pub use crate::trust::evaluate::{
     ClusterDelay, EventSource, MAX_DELAY, NodeConditions, evaluate_trust,
 };
 
-/// Initial mode of a stream.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum StartMode {
-    /// Events go to the index, which is already at this position.
-    Led(Option<Resume>),
-    /// Events are only buffered, until [`IngestInternals::lead`] is called.
-    OnStandby,
-}
-
 /// The methods of an [`Ingest`] that only a cluster needs. Every node receives a stream, but only the leader of its
 /// shard proposes the events. The other nodes buffer them for a fail-over.
 #[derive(Debug, Clone, Copy)]
 pub struct IngestInternals<'a>(pub(crate) &'a Ingest);
+
+impl Ingest {
+    /// Returns the methods that only kvindex's server needs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn internal(&self) -> IngestInternals<'_> {
+        IngestInternals(self)
+    }
+}
 
 impl<'a> IngestInternals<'a> {
     /// Starts a stream's task in the given mode. Does not call [`CommandSink::validate`].
@@ -88,9 +88,7 @@ pub fn ingest_on_runtime(
     runtime: Handle,
     statuses: Arc<StreamStatuses>,
 ) -> Result<Ingest, IngestError> {
-    config.check()?;
-    let zeromq = ZeroMq::start(runtime, config.budget, Arc::clone(statuses.counters()))?;
-    Ok(Ingest::in_environment(config, zeromq, statuses))
+    Ingest::with_statuses(config, runtime, statuses)
 }
 
 /// Creates an ingest with other links than ZeroMQ's, for a simulation.

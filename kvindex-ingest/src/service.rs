@@ -13,13 +13,23 @@ use tokio::sync::{mpsc, oneshot};
 use crate::budget::Budget;
 use crate::config::IngestConfig;
 use crate::error::IngestError;
-use crate::internal::{IngestInternals, StartMode, ingest_on_runtime};
 use crate::link::Environment;
 use crate::read_tick::ReadTick;
+use crate::sequencer::Resume;
 use crate::sink::CommandSink;
 use crate::status::{SharedStatus, StreamStatus, StreamStatuses};
 use crate::stream::{self, Order, Shared, StreamTask};
 use crate::subscription::Subscription;
+use crate::zeromq::ZeroMq;
+
+/// Initial mode of a stream.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StartMode {
+    /// Events go to the index, which is already at this position.
+    Led(Option<Resume>),
+    /// Events are only buffered, until [`lead`](crate::internal::IngestInternals::lead) is called.
+    OnStandby,
+}
 
 /// Feeds a [`KvIndex`](kvindex_core::KvIndex), or another [`CommandSink`], with the events of engines.
 ///
@@ -141,7 +151,17 @@ impl Ingest {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn on_runtime(config: IngestConfig, runtime: Handle) -> Result<Self, IngestError> {
-        ingest_on_runtime(config, runtime, Arc::default())
+        Self::with_statuses(config, runtime, Arc::default())
+    }
+
+    pub(crate) fn with_statuses(
+        config: IngestConfig,
+        runtime: Handle,
+        statuses: Arc<StreamStatuses>,
+    ) -> Result<Self, IngestError> {
+        config.check()?;
+        let zeromq = ZeroMq::start(runtime, config.budget, Arc::clone(statuses.counters()))?;
+        Ok(Self::in_environment(config, zeromq, statuses))
     }
 
     pub(crate) fn in_environment(
@@ -410,13 +430,6 @@ impl Ingest {
     #[must_use]
     pub fn statuses(&self) -> Vec<(StreamId, StreamStatus)> {
         self.table.all()
-    }
-
-    /// Returns the methods that only kvindex's server needs.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn internal(&self) -> IngestInternals<'_> {
-        IngestInternals(self)
     }
 
     pub(crate) fn orders(&self, stream: &StreamId) -> Option<mpsc::UnboundedSender<Order>> {

@@ -79,6 +79,7 @@ mod beginning;
 mod candidates;
 mod choice;
 mod engine_set;
+mod error;
 mod estimate;
 #[doc(hidden)]
 pub mod internal;
@@ -98,6 +99,7 @@ mod work;
 pub use assignment::{Assignment, Decision, Placement, Reason, Submission, Target};
 pub use candidates::{Candidate, Candidates, Offer};
 pub use engine_set::{EngineId, EngineSet};
+pub use error::NoEngine;
 pub use matches::{Cached, Matches};
 pub use plan::{InvalidPlan, Plan, Pull, Step};
 pub use policy::Policy;
@@ -108,7 +110,7 @@ pub use pulls::{
 pub use reports::{Ending, EngineLoad, EngineReading, QueueLoad};
 pub use request::{DEFAULT_QUEUE_TIMEOUT, FlowId, Hint, Precedence, Request, RequestId};
 pub use role::Role;
-pub use scheduler::{NoEngine, Scheduler};
+pub use scheduler::Scheduler;
 
 /// Compiles the README's example.
 #[cfg(doctest)]

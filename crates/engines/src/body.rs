@@ -63,12 +63,28 @@ pub struct RequestBody {
     removed_transfer_key: Option<String>,
 }
 
+/// Why the JSON body of a request cannot be used. Its text never repeats the body.
+#[derive(Debug, thiserror::Error)]
+pub enum BodyError {
+    /// The body is no JSON object, or has too many fields.
+    #[error("the body is not a valid JSON object: {0}")]
+    NoObject(serde_json::Error),
+    /// The same for a field that must be an object.
+    #[error("{name}: {error}")]
+    Field {
+        /// The field.
+        name: String,
+        /// What is wrong with its value.
+        error: serde_json::Error,
+    },
+}
+
 impl RequestBody {
     /// Like [`parse_with`](Self::parse_with), with the known options.
     ///
     /// # Errors
     /// If the text is no JSON object, or has too many fields. The error never repeats the text.
-    pub fn parse(text: &Bytes) -> Result<Self, String> {
+    pub fn parse(text: &Bytes) -> Result<Self, BodyError> {
         Self::parse_with(text, &TransferOptions::default())
     }
 
@@ -76,9 +92,8 @@ impl RequestBody {
     ///
     /// # Errors
     /// If the text is no JSON object, or has too many fields. The error never repeats the text.
-    pub fn parse_with(text: &Bytes, options: &TransferOptions) -> Result<Self, String> {
-        let mut body = Self::split(text)
-            .map_err(|error| format!("the body is not a valid JSON object: {error}"))?;
+    pub fn parse_with(text: &Bytes, options: &TransferOptions) -> Result<Self, BodyError> {
+        let mut body = Self::split(text).map_err(BodyError::NoObject)?;
         body.remove_reserved(options)?;
         body.change_within(EXTRA_ARGS, |extra| extra.remove_reserved(options))?;
         // SGLang's may be a list, and have no such options.
@@ -104,7 +119,7 @@ impl RequestBody {
     }
 
     /// Removes what a client must not set from this object, but not from the objects in other fields.
-    fn remove_reserved(&mut self, options: &TransferOptions) -> Result<(), String> {
+    fn remove_reserved(&mut self, options: &TransferOptions) -> Result<(), BodyError> {
         RESERVED_FIELDS.iter().for_each(|name| self.remove(name));
         if !self.has_object(TRANSFER) {
             self.remove(TRANSFER);
@@ -126,8 +141,8 @@ impl RequestBody {
     fn change_within(
         &mut self,
         name: &str,
-        change: impl FnOnce(&mut Self) -> Result<(), String>,
-    ) -> Result<(), String> {
+        change: impl FnOnce(&mut Self) -> Result<(), BodyError>,
+    ) -> Result<(), BodyError> {
         let mut object = self.object(name)?;
         change(&mut object)?;
         if object.is_changed {
@@ -144,11 +159,14 @@ impl RequestBody {
     }
 
     /// Returns the object in a field; an empty one if the field is missing.
-    fn object(&self, name: &str) -> Result<Self, String> {
+    fn object(&self, name: &str) -> Result<Self, BodyError> {
         let object = self
             .raw(name)
             .map_or_else(|| Ok(Self::default()), Self::split);
-        object.map_err(|error| format!("{name}: {error}"))
+        object.map_err(|error| BodyError::Field {
+            name: name.to_owned(),
+            error,
+        })
     }
 
     /// Returns one of the keys that were removed from the client's [`TRANSFER`].
@@ -182,7 +200,7 @@ impl RequestBody {
     }
 
     /// Returns the options that vLLM would read. It replaces those among the extra arguments with the body's own.
-    fn transfer_options(&self) -> Result<Self, String> {
+    fn transfer_options(&self) -> Result<Self, BodyError> {
         if self.has_object(TRANSFER) {
             return self.object(TRANSFER);
         }
@@ -437,7 +455,7 @@ mod tests {
             number,
         ] {
             for body in [format!("{{\"{EXTRA_ARGS}\": {value}}}"), value] {
-                let error = RequestBody::parse(&body.into()).unwrap_err();
+                let error = RequestBody::parse(&body.into()).unwrap_err().to_string();
                 assert!(error.len() < 200, "{error:.200}");
             }
         }

@@ -7,21 +7,22 @@ use bytes::Bytes;
 use http::StatusCode;
 use kvindex_core::EngineKind;
 use kvindex_core::engine::UnsupportedEngine;
-use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_DP_RANKS, MAX_NAME_BYTES};
+use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_DP_RANKS};
 use kvindex_scheduler::Role;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Deserializer};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
+use tokio::time::timeout;
 
+use crate::answers::{is_missing_route, is_name, is_passing_failure};
 use crate::client::{EngineAddress, EngineCall, EngineError};
-use crate::event_sources::{self, EventSource, PublisherConfig};
+use crate::event_sources::{self, EventSource, EventSummary, PublisherConfig};
 use crate::load::PageLoad;
 use crate::metrics::{CacheConfig, EngineMetrics};
 use crate::models::ServedModels;
-use crate::reader::MeteredCalls;
-use crate::render::is_missing_route;
+use crate::reader::{AskedEngine, EngineReader, MeteredCalls, on_reader_thread};
 use crate::transfer_report::{ReportGap, SglangTransferInfo, TransferReport};
 use crate::workers::KvProperty;
 
@@ -213,11 +214,6 @@ fn is_not_null<'de, D: Deserializer<'de>>(value: D) -> Result<Option<bool>, D::E
     Ok(Some(Option::<String>::deserialize(value)?.is_some()))
 }
 
-/// Returns true if a worker's definition and a query may contain this text.
-pub(crate) fn is_name(text: &str) -> bool {
-    (1..=MAX_NAME_BYTES).contains(&text.len()) && !text.contains(char::is_control)
-}
-
 /// Why an engine has not described itself.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DescribeError {
@@ -241,8 +237,38 @@ pub enum DescribeError {
     TooManyNames,
 }
 
+impl EngineReader {
+    /// Asks an engine for its model's names and its adapters, with one request.
+    ///
+    /// # Errors
+    /// If the engine does not list a model within [`DESCRIBE_TIMEOUT`].
+    pub async fn list_models(&self, engine: AskedEngine) -> Result<ModelList, DescribeError> {
+        let questions = Questions(self.calls_to(engine));
+        on_reader_thread(async move {
+            let answer = timeout(DESCRIBE_TIMEOUT, questions.models()).await;
+            answer.unwrap_or(Err(DescribeError::Timeout))
+        })
+        .await
+    }
+
+    /// Asks an engine for all that it tells, with about five requests.
+    ///
+    /// # Errors
+    /// If the engine does not list a model, fails to answer a route that it has, or takes more than
+    /// [`DESCRIBE_TIMEOUT`]. So a passing failure never looks like an engine with other settings. Only the facts from
+    /// `/metrics` and about rendering may then be missing.
+    pub async fn describe(&self, engine: AskedEngine) -> Result<EngineDescription, DescribeError> {
+        let questions = Questions(self.calls_to(engine));
+        on_reader_thread(async move {
+            let answer = timeout(DESCRIBE_TIMEOUT, questions.all()).await;
+            answer.unwrap_or(Err(DescribeError::Timeout))
+        })
+        .await
+    }
+}
+
 /// The requests by which an engine is described. They have no time limit.
-pub(crate) struct Questions(pub(crate) MeteredCalls);
+struct Questions(MeteredCalls);
 
 impl Questions {
     async fn get(&self, path: &str) -> Result<(StatusCode, Bytes), EngineError> {
@@ -261,7 +287,7 @@ impl Questions {
         }
     }
 
-    pub(crate) async fn models(&self) -> Result<ModelList, DescribeError> {
+    async fn models(&self) -> Result<ModelList, DescribeError> {
         match self.get(MODELS_PATH).await? {
             (StatusCode::OK, body) => ModelList::parse(&body),
             (status @ (StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN), _) => {
@@ -271,7 +297,7 @@ impl Questions {
         }
     }
 
-    pub(crate) async fn all(&self) -> Result<EngineDescription, DescribeError> {
+    async fn all(&self) -> Result<EngineDescription, DescribeError> {
         let models = self.models().await?;
         let mut description = EngineDescription {
             kind: models.owner.filter(|owner| *owner != EngineKind::Other),
@@ -357,11 +383,6 @@ impl Questions {
     }
 }
 
-pub(crate) fn is_passing_failure(status: StatusCode) -> bool {
-    status == StatusCode::TOO_MANY_REQUESTS
-        || status.is_server_error() && status != StatusCode::NOT_IMPLEMENTED
-}
-
 /// SGLang's `/server_info`: its resolved command line, and more.
 #[derive(Deserialize)]
 struct ServerInfo {
@@ -384,16 +405,6 @@ struct ServerInfo {
     enable_cache_report: Option<bool>,
     #[serde(flatten)]
     transfer: SglangTransferInfo,
-}
-
-#[derive(Deserialize)]
-pub(crate) struct EventSummary {
-    pub(crate) endpoint_host: Option<String>,
-    pub(crate) endpoint_port_base: Option<u16>,
-    pub(crate) replay_endpoint_port_base: Option<u16>,
-    pub(crate) topic: Option<String>,
-    block_size: Option<u32>,
-    dp_size: Option<u32>,
 }
 
 impl ServerInfo {

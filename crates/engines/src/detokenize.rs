@@ -6,10 +6,10 @@
 use serde::Deserialize;
 use serde_json::json;
 
+use crate::answers::is_missing_route;
 use crate::client::EngineCall;
 use crate::large_work;
 use crate::reader::{AskedEngine, EngineReader, on_reader_thread};
-use crate::render::is_missing_route;
 
 /// Maximum size of a response: twice the largest request that is rendered, for the template and for escapes.
 const MAX_RESPONSE_BYTES: usize = 2 * crate::MAX_RENDERED_BYTES;

@@ -9,8 +9,8 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use crate::answers::is_name;
 use crate::client::{EngineAddress, EngineError};
-use crate::describe::{EventSummary, is_name};
 
 /// Both engines use it if `--kv-events-config` has no `endpoint`.
 const DEFAULT_ENDPOINT: &str = "tcp://*:5557";
@@ -179,4 +179,14 @@ pub(crate) async fn use_engine_host(
         }
     }
     Ok(())
+}
+
+#[derive(Deserialize)]
+pub(crate) struct EventSummary {
+    pub(crate) endpoint_host: Option<String>,
+    pub(crate) endpoint_port_base: Option<u16>,
+    pub(crate) replay_endpoint_port_base: Option<u16>,
+    pub(crate) topic: Option<String>,
+    pub(crate) block_size: Option<u32>,
+    pub(crate) dp_size: Option<u32>,
 }

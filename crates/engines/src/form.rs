@@ -2,6 +2,7 @@
 //!
 //! Parsers of forms differ in their corner cases. So a form is refused if an engine could read other names in it.
 
+use crate::body::BodyError;
 use bytes::Bytes;
 use memchr::memmem;
 
@@ -27,6 +28,28 @@ pub struct RequestForm {
     pub is_streamed: bool,
 }
 
+/// Why a form cannot be used. Its text never repeats the form.
+#[derive(Debug, thiserror::Error)]
+#[allow(missing_docs)] // The texts explain the variants.
+pub enum FormError {
+    #[error("content-type: a form needs one boundary")]
+    NoBoundary,
+    #[error("the form has no part with the boundary of its content-type")]
+    NoPart,
+    #[error("the limit for a form is {MAX_PARTS} parts")]
+    TooManyParts,
+    #[error(
+        "each part of a form needs one content-disposition header with one name, without escapes"
+    )]
+    InvalidPart,
+    #[error("{EXTRA_ARGS}: {0}")]
+    InvalidExtraArgs(BodyError),
+    #[error(
+        "{EXTRA_ARGS}: remove repeated keys, and those that only the gateway may set, such as most keys of kv_transfer_params"
+    )]
+    ReservedExtraArgs,
+}
+
 impl RequestForm {
     /// Returns true if a body with this `content-type` is a form.
     #[must_use]
@@ -43,15 +66,13 @@ impl RequestForm {
         content_type: &str,
         body: &Bytes,
         options: &TransferOptions,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, FormError> {
         let boundary = parameter(content_type, "boundary")
             .filter(|boundary| (1..=MAX_BOUNDARY_BYTES).contains(&boundary.len()))
-            .ok_or("content-type: a form needs one boundary")?;
+            .ok_or(FormError::NoBoundary)?;
         let mut form = Self::default();
         for part in split_parts(body, boundary)? {
-            let Part { name, value } = Part::parse(part).ok_or(
-                "each part of a form needs one content-disposition header with one name, without escapes",
-            )?;
+            let Part { name, value } = Part::parse(part).ok_or(FormError::InvalidPart)?;
             match name {
                 b"model" => form.model = short_text(value).map(str::to_owned),
                 b"stream" => form.is_streamed = short_text(value).is_some_and(is_true),
@@ -92,19 +113,18 @@ impl<'a> Part<'a> {
 }
 
 /// Returns the headers and the value of each part.
-fn split_parts<'a>(body: &'a [u8], boundary: &str) -> Result<Vec<&'a [u8]>, String> {
+fn split_parts<'a>(body: &'a [u8], boundary: &str) -> Result<Vec<&'a [u8]>, FormError> {
     let first = format!("--{boundary}\r\n");
     let next = format!("\r\n{first}");
     let last = format!("\r\n--{boundary}--");
-    let start = memmem::find(body, first.as_bytes())
-        .ok_or("the form has no part with the boundary of its content-type")?;
+    let start = memmem::find(body, first.as_bytes()).ok_or(FormError::NoPart)?;
     let mut rest = &body[start + first.len()..];
     let mut parts = Vec::new();
     while let Some(end) = memmem::find(rest, next.as_bytes()) {
         parts.push(&rest[..end]);
         rest = &rest[end + next.len()..];
         if parts.len() == MAX_PARTS {
-            return Err(format!("the limit for a form is {MAX_PARTS} parts"));
+            return Err(FormError::TooManyParts);
         }
     }
     let end = memmem::find(rest, last.as_bytes()).unwrap_or(rest.len());
@@ -166,13 +186,10 @@ fn is_true(value: &str) -> bool {
 }
 
 /// Checks the JSON text that vLLM hands to its connectors.
-fn check_extra_args(json: &Bytes, options: &TransferOptions) -> Result<(), String> {
-    let extra_args =
-        RequestBody::parse_with(json, options).map_err(|error| format!("{EXTRA_ARGS}: {error}"))?;
+fn check_extra_args(json: &Bytes, options: &TransferOptions) -> Result<(), FormError> {
+    let extra_args = RequestBody::parse_with(json, options).map_err(FormError::InvalidExtraArgs)?;
     if extra_args.is_changed() {
-        return Err(format!(
-            "{EXTRA_ARGS}: remove repeated keys, and those that only the gateway may set, such as most keys of kv_transfer_params"
-        ));
+        return Err(FormError::ReservedExtraArgs);
     }
     Ok(())
 }
@@ -188,11 +205,11 @@ mod tests {
         format!("--b\r\nContent-Disposition: form-data; {parameters}\r\n\r\n{value}\r\n")
     }
 
-    fn parse(parts: &[String]) -> Result<RequestForm, String> {
+    fn parse(parts: &[String]) -> Result<RequestForm, FormError> {
         parse_with(parts, &TransferOptions::default())
     }
 
-    fn parse_with(parts: &[String], options: &TransferOptions) -> Result<RequestForm, String> {
+    fn parse_with(parts: &[String], options: &TransferOptions) -> Result<RequestForm, FormError> {
         let body = Bytes::from(parts.concat() + "--b--\r\n");
         RequestForm::parse(CONTENT_TYPE, &body, options)
     }

@@ -23,11 +23,13 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
+mod answers;
 mod api;
 mod blind_reason;
 mod body;
 mod client;
 mod client_name;
+mod completion;
 mod demand;
 mod describe;
 mod detokenize;
@@ -47,6 +49,7 @@ mod memory;
 mod meter;
 mod metrics;
 mod models;
+mod needle;
 mod outline;
 mod parts;
 mod peer_connection;
@@ -62,15 +65,16 @@ pub mod workers;
 
 pub use api::Api;
 pub use blind_reason::BlindReason;
-pub use body::{MAX_MODEL_BYTES, RequestBody, TRANSFER};
+pub use body::{BodyError, MAX_MODEL_BYTES, RequestBody, TRANSFER};
 pub use client::{EngineAddress, EngineCall, EngineClient, EngineError};
 pub use client_name::ClientName;
+pub use completion::UnusableEvents;
 pub use demand::{Demand, Truncation, VLLM_PRIORITY_HEADER};
 pub use describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList};
 pub use detokenize::{DetokenizeError, detokenize};
 pub use event_sources::{EventSocket, EventSource};
 pub use flags::{EngineFlag, FlagState, engine_command};
-pub use form::RequestForm;
+pub use form::{FormError, RequestForm};
 pub use load::{PageLoad, RankLoad, ScheduledRank};
 pub use media::{MAX_MEDIA_REQUEST_BYTES, MediaError, MediaItem, MediaRequest, RenderedMedia};
 pub use memory::{BeginningSource, BlockHashing, KnownBeginning, PromptMemory, Renewal};
@@ -88,6 +92,6 @@ pub use prompt::{
 pub use pull_counters::PullCounters;
 pub use reader::{AskedEngine, EngineReader};
 pub use render::Renderer;
-pub use response::{EngineFault, PromptUsage, ResponsePiece, ResponseReader};
+pub use response::{ResponseEvent, ResponseReader, ResponseUsage};
 pub use transfer_options::TransferOptions;
 pub use transfer_report::{ReportGap, TransferReport, read_vllm_transfer_config};

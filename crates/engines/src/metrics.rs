@@ -15,7 +15,6 @@ use crate::client::EngineError;
 use crate::load::{PageLoad, RankLoad};
 use crate::meter::ReadMeter;
 use crate::pull_counters::PullCounters;
-use crate::transfer_report::TransferReport;
 
 const WAITING: [&str; 6] = [
     "vllm:num_requests_waiting",
@@ -46,6 +45,11 @@ const PROGRESS: [&str; 5] = [
 ];
 const SLEEP_STATE: &str = "vllm:engine_sleep_state";
 pub(crate) const CACHE_CONFIG: &str = "vllm:cache_config_info";
+pub(crate) const NIXL_SERIES: &str = "vllm:nixl_num_failed_transfers_total";
+pub(crate) const MOONCAKE_SERIES: &str = "vllm:mooncake_num_failed_transfers_total";
+pub(crate) const OFFLOADING_SERIES: &str = "vllm:kv_offload_total_bytes_total";
+/// Has one series for each tier of the `OffloadingConnector`.
+pub(crate) const TIER_SERIES: &str = "vllm:kv_offload_config_info";
 /// The counters that [`prompt_counters`] reads.
 const PROMPTS: [&str; 7] = [
     "vllm:prompt_tokens_total",
@@ -185,7 +189,7 @@ fn is_wanted(name: &[u8]) -> bool {
         &PROGRESS,
         &PROMPTS,
         &PullCounters::SERIES,
-        &TransferReport::SERIES,
+        &[NIXL_SERIES, MOONCAKE_SERIES, OFFLOADING_SERIES, TIER_SERIES],
         &[SLEEP_STATE, CACHE_CONFIG],
     ];
     lists

@@ -16,8 +16,8 @@ use crate::fields::{
     BILLING_LINE, CACHE_MARKER, CONTENT_FIELDS, SETTINGS, SYSTEM_PROMPTS, THOUGHT_FIELDS,
 };
 use crate::json::{for_each_field, for_each_item};
+use crate::needle::Needle;
 use crate::parts::{PartField, PartKind, PartList, PartText, RequestPart};
-use crate::response::Needle;
 
 /// The roles of the messages that the model has not written, as JSON.
 const CLIENT_ROLES: [&str; 4] = [r#""system""#, r#""developer""#, r#""user""#, TOOL_ROLE];

@@ -10,7 +10,6 @@ use crate::demand::Truncation;
 use crate::json::{first_items, item_at};
 use crate::outline::{MediaPosition, Outline, PromptForm};
 use crate::parts::PartField;
-use crate::render::unless_truncated;
 
 /// Maximum size of a request that is rendered, without its media: two million tokens.
 pub const MAX_RENDERED_BYTES: usize = 8 << 20;
@@ -365,6 +364,15 @@ pub(crate) fn pack(ids: &[u32]) -> Bytes {
         .collect::<Vec<_>>()
         .into_flattened()
         .into()
+}
+
+/// Refuses ids that the engine will cut. Which end it keeps depends on its tokenizer.
+pub(crate) fn unless_truncated(ids: Bytes, request: &PromptRequest) -> Result<Bytes, PromptError> {
+    if request.max_tokens.is_some_and(|max| ids.len() / 4 > max) {
+        Err(PromptError::Truncated)
+    } else {
+        Ok(ids)
+    }
 }
 
 #[cfg(test)]

@@ -13,7 +13,6 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 
 use crate::client::{EngineAddress, EngineCall, EngineClient, EngineError};
-use crate::describe::{DESCRIBE_TIMEOUT, DescribeError, EngineDescription, ModelList, Questions};
 use crate::meter::ReadMeter;
 use crate::metrics::{EngineMetrics, MetricsError, MetricsScanner};
 
@@ -78,34 +77,6 @@ impl EngineReader {
         Self {
             client: EngineClient::with_trust(trust),
         }
-    }
-
-    /// Asks an engine for its model's names and its adapters, with one request.
-    ///
-    /// # Errors
-    /// If the engine does not list a model within [`DESCRIBE_TIMEOUT`].
-    pub async fn list_models(&self, engine: AskedEngine) -> Result<ModelList, DescribeError> {
-        let questions = Questions(self.calls_to(engine));
-        on_reader_thread(async move {
-            let answer = timeout(DESCRIBE_TIMEOUT, questions.models()).await;
-            answer.unwrap_or(Err(DescribeError::Timeout))
-        })
-        .await
-    }
-
-    /// Asks an engine for all that it tells, with about five requests.
-    ///
-    /// # Errors
-    /// If the engine does not list a model, fails to answer a route that it has, or takes more than
-    /// [`DESCRIBE_TIMEOUT`]. So a passing failure never looks like an engine with other settings. Only the facts from
-    /// `/metrics` and about rendering may then be missing.
-    pub async fn describe(&self, engine: AskedEngine) -> Result<EngineDescription, DescribeError> {
-        let questions = Questions(self.calls_to(engine));
-        on_reader_thread(async move {
-            let answer = timeout(DESCRIBE_TIMEOUT, questions.all()).await;
-            answer.unwrap_or(Err(DescribeError::Timeout))
-        })
-        .await
     }
 
     /// Returns the status and the content of an engine's page of metrics.

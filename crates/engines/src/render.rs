@@ -10,11 +10,12 @@ use quick_cache::sync::Cache;
 use serde::Deserialize;
 use std::time::{Duration, Instant};
 
+use crate::answers::is_missing_route;
 use crate::api::Api;
 use crate::client::{EngineAddress, EngineCall, EngineClient, EngineError};
 use crate::large_work;
 use crate::media::{MediaError, MediaRequest, RenderedMedia};
-use crate::prompt::{IdSource, PromptError, PromptRequest, pack};
+use crate::prompt::{IdSource, PromptError, PromptRequest, pack, unless_truncated};
 use crate::reader::{AskedEngine, EngineReader, on_reader_thread};
 
 /// Maximum size of a response: four million token ids.
@@ -305,26 +306,6 @@ fn successful_body(
         Err(PromptError::Failed(format!("status {}", status.as_u16())))
     } else {
         Err(PromptError::Rejected(status.as_u16()))
-    }
-}
-
-/// An unknown model has status 404 too, but with an error in the format of the API. vLLM answers 403 on a route that
-/// needs a flag, and names the flag.
-pub(crate) fn is_missing_route(status: StatusCode, body: &[u8]) -> bool {
-    let contains = |text| String::from_utf8_lossy(body).contains(text);
-    matches!(
-        status,
-        StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED
-    ) || status == StatusCode::NOT_FOUND && !contains(r#""error""#)
-        || status == StatusCode::FORBIDDEN && contains("--enable-scale-out")
-}
-
-/// Refuses ids that the engine will cut. Which end it keeps depends on its tokenizer.
-pub(crate) fn unless_truncated(ids: Bytes, request: &PromptRequest) -> Result<Bytes, PromptError> {
-    if request.max_tokens.is_some_and(|max| ids.len() / 4 > max) {
-        Err(PromptError::Truncated)
-    } else {
-        Ok(ids)
     }
 }
 

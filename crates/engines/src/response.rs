@@ -1,183 +1,211 @@
-//! Reads an engine's response while it passes, without keeping it: its first token, its errors, its id and its usage.
+//! Reads an engine's response while it passes, without keeping it, and turns it into typed events.
 //!
-//! Generated text can contain neither a JSON key nor a line of the stream, because its quotes and line ends are escaped.
+//! A stream is split into server-sent events as in the HTML standard, 9.2.6: a line ends with CR, LF or both, and an empty
+//! line ends an event. Each event is classified by its first bytes, so its length and its text do not matter:
+//!
+//! ```text
+//! : keep-alive                        (nothing)
+//! event: response.created …           (nothing: the engine has not computed anything yet)
+//! event: response.output_item.added … FirstToken, Output { tokens: 1 }
+//! event: response.output_text.delta … Output { tokens: 1 }
+//! event: response.failed …            Error(500), End
+//! ```
 
 use http::StatusCode;
-use memchr::memmem::Finder;
-use std::sync::OnceLock;
+use memchr::memchr2;
+use std::collections::VecDeque;
 
 use crate::usage::UsageScanner;
 
-/// Number of bytes kept from the start of a response, which has its id, and from its end.
+/// Number of bytes kept from the start of a response, which has its id.
 const HEAD_BYTES: usize = 1024;
-const TAIL_BYTES: usize = 4096;
-/// Streams of Messages and Responses begin with events that an engine sends before it has computed anything.
-const OPENING_EVENTS: [&str; 2] = ["event: message_start", "event: response.created"];
-static LATER_EVENTS: [Needle; 4] = [
-    Needle::new("event: content_block"),
-    Needle::new("event: message_delta"),
-    Needle::new("event: response.output"),
-    Needle::new("event: response.completed"),
+/// Number of bytes at the start of an event that decide its kind.
+const START_BYTES: usize = 96;
+
+/// A stream begins with one of these: a comment or a field.
+const STREAM_STARTS: [&str; 5] = [":", "data:", "event:", "id:", "retry:"];
+/// The events that have a name and no token. Messages and Responses send the first ones before any computation.
+const EVENT_NAMES: [(&str, EventKind); 10] = [
+    ("message_start", EventKind::Filler),
+    ("ping", EventKind::Filler),
+    ("response.created", EventKind::Filler),
+    ("response.queued", EventKind::Filler),
+    ("response.in_progress", EventKind::Filler),
+    ("message_stop", EventKind::Last),
+    ("response.completed", EventKind::Last),
+    ("response.incomplete", EventKind::Last),
+    ("error", EventKind::Error),
+    ("response.failed", EventKind::LastError),
 ];
-/// The ends of complete streams.
-static LAST_EVENTS: [Needle; 3] = [
-    Needle::new("data: [DONE]"),
-    Needle::new("message_stop"),
-    Needle::new("response.completed"),
-];
-static END_OF_EVENT: Needle = Needle::new("\n\n");
-/// The keys of generated text.
-static TEXT_KEYS: [Needle; 2] = [Needle::new(r#""choices""#), Needle::new(r#""delta""#)];
-/// The key of an error's status.
-static CODE: Needle = Needle::new(r#""code":"#);
-/// The starts of the lines with which a stream reports an error.
-const ERROR_EVENTS: [&str; 4] = [
-    r#"data: {"error""#,
-    r#"data: {"object":"error""#,
-    "event: error",
-    "event: response.failed",
+/// The same for the events of chat and completions, by the start of their data.
+const DATA_STARTS: [(&str, EventKind); 3] = [
+    ("[DONE]", EventKind::Last),
+    (r#"{"error""#, EventKind::Error),
+    (r#"{"object":"error""#, EventKind::Error),
 ];
 
-/// A text to search for. Its searcher is built once, because that takes longer than the search of a short response.
-pub(crate) struct Needle {
-    text: &'static str,
-    finder: OnceLock<Finder<'static>>,
-}
-
-impl Needle {
-    pub(crate) const fn new(text: &'static str) -> Self {
-        Self {
-            text,
-            finder: OnceLock::new(),
-        }
-    }
-
-    fn finder(&self) -> &Finder<'static> {
-        self.finder.get_or_init(|| Finder::new(self.text))
-    }
-
-    pub(crate) fn is_in(&self, text: &[u8]) -> bool {
-        self.finder().find(text).is_some()
-    }
-}
-
-/// An answer that another engine might not have given.
+/// What a response has shown.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum EngineFault {
-    /// A server error.
-    Error,
-    /// Status 404, 429 or 503. A healthy engine sends these for an unknown model, or when its queue is full.
-    Refusal,
+pub enum ResponseEvent {
+    /// The engine has computed the prompt. It comes once, before all `Output`.
+    FirstToken,
+    /// The engine has sent a part of its answer.
+    Output {
+        /// The number of a stream's events, each of which has about one token; 0 if the body is no stream.
+        tokens: u64,
+    },
+    /// The engine's counts so far. They replace earlier ones, and never come before the first token.
+    Usage(ResponseUsage),
+    /// A stream has had the event after which a client expects no more. Other bodies end only with their connection.
+    End,
+    /// A stream has reported an error. It has the error's own status, or else the usual one for its type.
+    Error(StatusCode),
 }
 
-/// What a piece of a response shows.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ResponsePiece {
-    /// Nothing: an opening event, or a comment that keeps the connection open.
-    Filler,
-    /// The engine has computed something.
-    Output,
-    /// The stream ends with an error; `None` if the request is its cause.
-    Failure(Option<EngineFault>),
-}
-
-/// The tokens of a prompt by the engine's own count.
+/// The tokens of a request by the engine's own count.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct PromptUsage {
-    /// All tokens, also the cached ones.
+pub struct ResponseUsage {
+    /// All tokens of the prompt, also the cached ones.
     pub tokens: Option<u64>,
     /// Tokens that the engine had cached.
     pub cached: Option<u64>,
+    /// Generated tokens; `None` unless the numbers are final.
+    pub output: Option<u64>,
     /// Whether no later event can change the numbers.
     pub is_final: bool,
 }
 
-/// Follows a response with a 2xx status, in at most 10 KiB.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum EventKind {
+    Filler,
+    Token,
+    Last,
+    Error,
+    LastError,
+}
+
+/// The format is taken from the body, because a gateway need not show a picker the `content-type`.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum BodyFormat {
+    /// Too few bytes have arrived. They are in `start`.
+    #[default]
+    Unknown,
+    Events,
+    Other,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum StreamPosition {
+    #[default]
+    BetweenEvents,
+    /// In a comment between two events.
+    InComment,
+    InLine,
+    /// After a line of an event.
+    AfterLine,
+}
+
+/// Follows a response with a 2xx status, in less than 2 KiB.
+///
+/// ```
+/// use kvindex_engines::{ResponseEvent, ResponseReader};
+///
+/// let mut reader = ResponseReader::default();
+/// reader.read(b"data: {\"choices\": []}\n\ndata: [DO");
+/// assert_eq!(reader.next_event(), Some(ResponseEvent::FirstToken));
+/// assert_eq!(reader.incomplete_bytes(), 9);
+/// ```
 #[derive(Debug, Default)]
 pub struct ResponseReader {
+    format: BodyFormat,
+    position: StreamPosition,
+    /// Whether the last byte was a CR, after which an LF ends no further line.
+    follows_cr: bool,
+    /// The first bytes of the response, without comments.
     head: Vec<u8>,
-    tail: Vec<u8>,
+    /// The first bytes of the current event.
+    start: Vec<u8>,
+    incomplete_bytes: usize,
+    event_count: u64,
     has_output: bool,
-    counts: UsageScanner,
+    has_ended: bool,
+    scanner: UsageScanner,
+    /// The usage of the last [`ResponseEvent::Usage`].
+    usage: ResponseUsage,
+    unread: VecDeque<ResponseEvent>,
 }
 
-impl EngineFault {
-    /// Returns the fault that a status shows. 501 only says that engines lack a feature.
-    #[must_use]
-    pub fn of_status(status: StatusCode) -> Option<Self> {
-        match status.as_u16() {
-            404 | 429 | 503 => Some(Self::Refusal),
-            500 | 502.. => Some(Self::Error),
-            _ => None,
-        }
-    }
-
-    fn of_event(event: &str) -> Option<Self> {
-        let code = number_after(event.as_bytes(), &CODE)
-            .and_then(|code| StatusCode::from_u16(code.try_into().ok()?).ok());
-        match code {
-            Some(status) => Self::of_status(status),
-            None if event.contains("invalid_request") => None,
-            None if event.contains("overloaded") || event.contains("rate_limit") => {
-                Some(Self::Refusal)
-            }
-            None => Some(Self::Error),
-        }
+impl EventKind {
+    fn of(start: &[u8]) -> Self {
+        let value_of = |field: &[u8]| {
+            let mut lines = start.split(|byte| *byte == b'\n');
+            lines.find_map(|line| Some(line.strip_prefix(field)?.trim_ascii()))
+        };
+        let name = value_of(b"event:").unwrap_or_default();
+        let data = value_of(b"data:").unwrap_or_default();
+        let by_name = EVENT_NAMES
+            .iter()
+            .find(|(known, _)| name == known.as_bytes());
+        let by_data = || {
+            DATA_STARTS
+                .iter()
+                .find(|(known, _)| data.starts_with(known.as_bytes()))
+        };
+        by_name
+            .or_else(by_data)
+            .map_or(Self::Token, |(_, kind)| *kind)
     }
 }
 
-/// Returns the number after the last occurrence of a key.
-fn number_after(text: &[u8], key: &Needle) -> Option<u64> {
-    // Most keys are missing, and only a forward search uses vector instructions.
-    let key_start = key.finder().find_iter(text).last()?;
-    let value = text[key_start + key.text.len()..].trim_ascii_start();
-    let digits = value.split(|byte| !byte.is_ascii_digit()).next()?;
-    std::str::from_utf8(digits).ok()?.parse().ok()
+impl BodyFormat {
+    fn of(start: &[u8]) -> Self {
+        let mut starts = STREAM_STARTS.iter().map(|known| known.as_bytes());
+        if starts.clone().any(|known| start.starts_with(known)) {
+            Self::Events
+        } else if starts.any(|known| known.starts_with(start)) {
+            Self::Unknown
+        } else {
+            Self::Other
+        }
+    }
 }
 
 impl ResponseReader {
-    /// Reads the next piece of the body. O(bytes).
-    pub fn read(&mut self, piece: &[u8]) -> ResponsePiece {
-        self.counts.read(piece);
-        let end = &piece[piece.len().saturating_sub(TAIL_BYTES)..];
-        let lines = || {
-            end.split(|byte| *byte == b'\n')
-                .filter(|line| !line.trim_ascii().is_empty())
-        };
-        if end.len() == piece.len() && lines().all(|line| line.starts_with(b": ") || line == b":") {
-            return ResponsePiece::Filler;
-        }
-        self.keep(piece);
-        if lines().any(|line| {
-            ERROR_EVENTS
-                .iter()
-                .any(|event| line.starts_with(event.as_bytes()))
-        }) {
-            return ResponsePiece::Failure(EngineFault::of_event(&String::from_utf8_lossy(end)));
-        }
-        if !self.has_output {
-            let has_opening = OPENING_EVENTS
-                .iter()
-                .any(|event| self.head.starts_with(event.as_bytes()));
-            // An event's name may be split between two pieces, or stand far from the end of a large one.
-            let has_event = |event: &Needle| event.is_in(&self.tail) || event.is_in(piece);
-            self.has_output = !has_opening || LATER_EVENTS.iter().any(has_event);
-        }
-        if self.has_output {
-            ResponsePiece::Output
-        } else {
-            ResponsePiece::Filler
+    /// Reads the next piece of the body. Take what it has shown with [`next_event`](Self::next_event). O(bytes).
+    pub fn read(&mut self, piece: &[u8]) {
+        match self.format {
+            BodyFormat::Events => self.read_events(piece),
+            BodyFormat::Other => self.read_other(piece),
+            BodyFormat::Unknown => self.read_first_bytes(piece),
         }
     }
 
-    fn keep(&mut self, piece: &[u8]) {
-        self.head
-            .extend_from_slice(&piece[..piece.len().min(HEAD_BYTES - self.head.len())]);
-        self.tail
-            .extend_from_slice(&piece[piece.len().saturating_sub(TAIL_BYTES)..]);
-        if self.tail.len() > 2 * TAIL_BYTES {
-            self.tail.drain(..self.tail.len() - TAIL_BYTES);
+    /// Records that the body is over. An event that lacks its empty line counts all the same.
+    pub fn finish(&mut self) {
+        if matches!(
+            self.position,
+            StreamPosition::InLine | StreamPosition::AfterLine
+        ) {
+            self.position = StreamPosition::BetweenEvents;
+            self.end_event(&[]);
         }
+    }
+
+    /// Returns the oldest event that was not returned yet.
+    pub fn next_event(&mut self) -> Option<ResponseEvent> {
+        self.unread.pop_front()
+    }
+
+    /// Returns how many of the last bytes belong to an event or a comment that is not complete.
+    #[must_use]
+    pub fn incomplete_bytes(&self) -> usize {
+        self.incomplete_bytes
+    }
+
+    /// Returns the number of complete server-sent events so far.
+    #[must_use]
+    pub fn event_count(&self) -> u64 {
+        self.event_count
     }
 
     /// Returns the first id in the response.
@@ -193,44 +221,203 @@ impl ResponseReader {
         Some(id.into())
     }
 
-    /// Returns the number of generated tokens by the engine's own count, if a complete response has it.
-    #[must_use]
-    pub fn output_tokens(&self) -> Option<u64> {
-        if !self.usage()?.is_final {
-            return None;
+    fn read_first_bytes(&mut self, mut piece: &[u8]) {
+        if self.start.is_empty() {
+            // Blanks keep a whole response alive.
+            piece = piece.trim_ascii_start();
         }
-        self.counts.output_tokens()
+        let earlier = self.start.clone();
+        keep(&mut self.start, piece, START_BYTES);
+        self.format = BodyFormat::of(&self.start);
+        if self.format == BodyFormat::Unknown {
+            self.incomplete_bytes = self.start.len();
+            return;
+        }
+        self.start.clear();
+        self.incomplete_bytes = 0;
+        self.read(&earlier);
+        self.read(piece);
     }
 
-    /// Returns `None` if the engine has not served a prompt: a stream may have only an error, and a client may leave
-    /// before the first token.
-    #[must_use]
-    pub fn usage(&self) -> Option<PromptUsage> {
-        let Self { tail, counts, .. } = self;
-        let is_stream = END_OF_EVENT.is_in(tail);
-        let has_last_event = LAST_EVENTS.iter().any(|event| event.is_in(tail));
-        let usage = PromptUsage {
-            tokens: counts.prompt_tokens(),
-            cached: counts.cached_tokens(),
-            is_final: !is_stream || has_last_event || counts.has_last_response(),
-        };
-        let has_text = TEXT_KEYS.iter().any(|key| key.is_in(tail));
-        (self.has_output && (has_text || usage.tokens.is_some())).then_some(usage)
+    fn read_other(&mut self, piece: &[u8]) {
+        if piece.is_empty() {
+            return;
+        }
+        keep(&mut self.head, piece, HEAD_BYTES);
+        self.scanner.read(piece);
+        self.add_output(0);
+        self.add_usage();
     }
+
+    fn read_events(&mut self, piece: &[u8]) {
+        let mut event_start = 0;
+        let mut line_start = 0;
+        self.incomplete_bytes += piece.len();
+        while let Some(length) = memchr2(b'\n', b'\r', &piece[line_start..]) {
+            let line_end = line_start + length;
+            self.read_line(&piece[line_start..line_end]);
+            line_start = line_end + 1;
+            if self.read_line_end(piece[line_end]) {
+                self.end_event(&piece[event_start..line_start]);
+                event_start = line_start;
+            }
+            if self.position == StreamPosition::BetweenEvents {
+                self.incomplete_bytes = piece.len() - line_start;
+            }
+        }
+        self.read_line(&piece[line_start..]);
+        self.scanner.read(&piece[event_start..]);
+    }
+
+    /// Reads a line, or a part of one, without its end.
+    fn read_line(&mut self, text: &[u8]) {
+        let Some(first_byte) = text.first() else {
+            return;
+        };
+        self.follows_cr = false;
+        self.position = match (self.position, first_byte) {
+            (StreamPosition::BetweenEvents, b':') | (StreamPosition::InComment, _) => {
+                StreamPosition::InComment
+            }
+            _ => StreamPosition::InLine,
+        };
+        if self.position == StreamPosition::InLine {
+            keep(&mut self.start, text, START_BYTES);
+            keep(&mut self.head, text, HEAD_BYTES);
+        }
+    }
+
+    /// Reads a CR or an LF. Returns true if it ends an event.
+    fn read_line_end(&mut self, byte: u8) -> bool {
+        let follows_cr = std::mem::replace(&mut self.follows_cr, byte == b'\r');
+        if follows_cr && byte == b'\n' {
+            return false;
+        }
+        let ends_event = self.position == StreamPosition::AfterLine;
+        self.position = if self.position == StreamPosition::InLine {
+            keep(&mut self.start, b"\n", START_BYTES);
+            StreamPosition::AfterLine
+        } else {
+            StreamPosition::BetweenEvents
+        };
+        ends_event
+    }
+
+    /// Ends the current event, whose last bytes are `unscanned`.
+    fn end_event(&mut self, unscanned: &[u8]) {
+        let mut kind = EventKind::of(&self.start);
+        self.start.clear();
+        self.event_count += 1;
+        let is_error = matches!(kind, EventKind::Error | EventKind::LastError);
+        if is_error || !self.scanner.may_skip(unscanned) {
+            self.scanner.read(unscanned);
+        }
+        let error_status = self.scanner.take_error_status();
+        // A stream of Responses need not name its events.
+        if kind == EventKind::Token && self.scanner.has_last_response() {
+            kind = EventKind::Last;
+        }
+        let is_last = matches!(kind, EventKind::Last | EventKind::LastError) && !self.has_ended;
+        self.has_ended |= is_last;
+        match kind {
+            EventKind::Token => self.add_output(1),
+            EventKind::Last => self.add_output(0),
+            EventKind::Filler | EventKind::Error | EventKind::LastError => {}
+        }
+        self.add_usage();
+        if is_error {
+            self.unread.push_back(ResponseEvent::Error(error_status));
+        }
+        if is_last {
+            self.unread.push_back(ResponseEvent::End);
+        }
+    }
+
+    fn add_output(&mut self, tokens: u64) {
+        if !self.has_output {
+            self.has_output = true;
+            self.unread.push_back(ResponseEvent::FirstToken);
+        }
+        match self.unread.back_mut() {
+            Some(ResponseEvent::Output { tokens: earlier }) => *earlier += tokens,
+            _ => self.unread.push_back(ResponseEvent::Output { tokens }),
+        }
+    }
+
+    /// Adds an event if the usage has changed.
+    fn add_usage(&mut self) {
+        let is_final = self.has_ended || self.format == BodyFormat::Other;
+        let usage = ResponseUsage {
+            tokens: self.scanner.prompt_tokens(),
+            cached: self.scanner.cached_tokens(),
+            output: self.scanner.output_tokens().filter(|_| is_final),
+            is_final,
+        };
+        let has_counts = usage.tokens.or(usage.cached).or(usage.output).is_some();
+        if self.has_output && has_counts && usage != self.usage {
+            self.usage = usage;
+            self.unread.push_back(ResponseEvent::Usage(usage));
+        }
+    }
+}
+
+/// Appends as much of `bytes` as fits within `limit`.
+fn keep(kept: &mut Vec<u8>, bytes: &[u8], limit: usize) {
+    let free = limit - kept.len();
+    kept.extend_from_slice(&bytes[..bytes.len().min(free)]);
 }
 
 #[cfg(test)]
 mod tests {
-    use super::ResponsePiece::{Failure, Filler, Output};
+    #![allow(clippy::unwrap_used)]
+    use super::ResponseEvent::{End, Error, FirstToken, Output, Usage};
     use super::*;
 
-    /// Returns the reader, and what the last piece has shown.
-    fn read(pieces: &[&str]) -> (ResponseReader, Option<ResponsePiece>) {
-        let mut reader = ResponseReader::default();
-        let shown = pieces
-            .iter()
-            .fold(None, |_, piece| Some(reader.read(piece.as_bytes())));
-        (reader, shown)
+    const CREATED: &str = "event: response.created\ndata: {\"response\":{\"id\": \"resp_1\"}}\n\n";
+    const COMMENT: &str = ": keep-alive\n\n";
+    /// Its text looks like an error.
+    const TOKEN: &str = "data: {\"text\":\"\\nevent: error\"}\n\n";
+
+    /// Returns the events of a body without `Output`, and the sum of its tokens. Fails if either depends on where the
+    /// pieces end, or on the form of the line ends.
+    fn events(body: &str) -> (Vec<ResponseEvent>, u64) {
+        let read = |body: &str, size: usize| {
+            let mut reader = ResponseReader::default();
+            body.as_bytes()
+                .chunks(size)
+                .for_each(|piece| reader.read(piece));
+            reader.finish();
+            let mut shown = Vec::new();
+            let mut sum = 0;
+            while let Some(event) = reader.next_event() {
+                match event {
+                    Output { tokens } => sum += tokens,
+                    other => shown.push(other),
+                }
+            }
+            (shown, sum)
+        };
+        let whole = read(body, body.len());
+        for size in [1, 2, 7, 4096] {
+            assert_eq!(read(body, size), whole, "pieces of {size}: {body:.200}");
+            assert_eq!(
+                read(&body.replace('\n', "\r\n"), size),
+                whole,
+                "CRLF: {body:.200}"
+            );
+        }
+        whole
+    }
+
+    fn last_usage(body: &str) -> Option<ResponseUsage> {
+        events(body)
+            .0
+            .into_iter()
+            .rev()
+            .find_map(|event| match event {
+                Usage(usage) => Some(usage),
+                _ => None,
+            })
     }
 
     #[test]
@@ -238,84 +425,96 @@ mod tests {
         let start = "event: message_start\ndata: {\"usage\":{\"input_tokens\":26,\"cache_read_input_tokens\":64}}\n\n";
         let deltas = "event: content_block_delta\ndata: {\"delta\":{}}\n\n".repeat(1000);
         // SGLang echoes the tools after the usage.
-        let incomplete = format!(
-            "event: response.created\ndata: {{}}\n\nevent: response.output_item.added\ndata: {{}}\n\n\
-             event: response.incomplete\ndata: {{\"response\":{{\"usage\":{{\"input_tokens\":90,\
+        let last_response = format!(
+            "data: {{\"response\":{{\"usage\":{{\"input_tokens\":90,\
              \"input_tokens_details\":{{\"cached_tokens\":64}}}},\"tools\":\"{}\"}}}}\n\n",
             "a".repeat(10_000)
         );
-        for pieces in [
-            &[r#"{"usage":{"prompt_tokens":90,"prompt_tokens_details":{"cached_tokens": 64}}}"#][..],
-            &[r#"{"usage":{"input_tokens":90,"input_tokens_details":{"cached_tokens":64}}}"#],
-            &[
-                r#"{"usage":{"input_tokens":10,"cache_read_input_tokens":64,"cache_creation_input_tokens":16}}"#,
-            ],
-            &[
-                r#"{"text":"\"cached_tokens\":7","meta_info":{"prompt_tok"#,
-                r#"ens":90,"cached_tokens":64}}"#,
-            ],
-            &[start, &deltas, "event: message_stop\n\n"],
-            &[&incomplete],
-            // The second piece looks like a comment.
-            &[
-                r#"{"meta_info":{"cached_tokens":64,"prompt_tokens""#,
-                ": 90}}",
-            ],
+        for body in [
+            r#"{"usage":{"prompt_tokens":90,"prompt_tokens_details":{"cached_tokens": 64}}}"#,
+            r#"{"usage":{"input_tokens":90,"input_tokens_details":{"cached_tokens":64}}}"#,
+            r#"{"usage":{"input_tokens":10,"cache_read_input_tokens":64,"cache_creation_input_tokens":16}}"#,
+            r#"  {"text":"\"cached_tokens\":7","meta_info":{"prompt_tokens": 90,"cached_tokens":64}}"#,
+            &format!("{start}{deltas}event: message_stop\n\n"),
+            &format!("{CREATED}{TOKEN}event: response.incomplete\n{last_response}"),
+            &format!("{TOKEN}{last_response}"),
         ] {
-            let expected = PromptUsage {
+            let expected = ResponseUsage {
                 tokens: Some(90),
                 cached: Some(64),
+                output: None,
                 is_final: true,
             };
-            assert_eq!(read(pieces).0.usage(), Some(expected), "{}", pieces[0]);
+            assert_eq!(last_usage(body), Some(expected), "{body:.200}");
         }
         assert_eq!(
-            read(&[start]).0.usage(),
+            last_usage(start),
             None,
             "the client left before the first token"
-        );
-        assert_eq!(
-            read(&["data: {\"choices\":[]}\n\n"]).0.usage(),
-            Some(PromptUsage::default())
         );
     }
 
     #[test]
     fn only_output_counts_as_output() {
-        let created = "event: response.created\ndata: {\"response\":{\"id\": \"resp_1\"}}\n\n";
-        let token = "data: {\"text\":\"\\nevent: error\"}\n\n";
-        let comment = ": keep-alive\n\n";
-        let error = |code: u16| format!("data: {{\"error\": {{\"code\": {code}}}}}\n\n");
-        for (pieces, expected) in [
-            (&[token][..], Output),
-            (&[token, comment], Filler),
-            (&[comment, created], Filler),
+        let added = "event: response.output_item.added\n\n";
+        for (body, expected, tokens) in [
+            (format!("{COMMENT}{CREATED}event: ping\n\n"), &[][..], 0),
+            ("\n  ".to_owned(), &[], 0),
+            (format!("{TOKEN}{COMMENT}{TOKEN}"), &[FirstToken], 2),
+            (format!("{CREATED}{added}"), &[FirstToken], 1),
             (
-                &[created, "event: response.out", "put_item.added\n"],
-                Output,
+                format!("{TOKEN}id: 7\ndata:[DONE]\n\n"),
+                &[FirstToken, End],
+                1,
             ),
-            (&[&error(400)], Failure(None)),
-            (&[&error(503)], Failure(Some(EngineFault::Refusal))),
-            (
-                &[&(token.to_owned() + &error(500))],
-                Failure(Some(EngineFault::Error)),
-            ),
-            (
-                &["event: error\ndata: {\"error\":{\"type\":\"internal_error\"}}\n\n"],
-                Failure(Some(EngineFault::Error)),
-            ),
-            (
-                &["event: error\ndata: {\"error\":{\"type\":\"invalid_request_error\"}}\n\n"],
-                Failure(None),
-            ),
-            (
-                &[created, "event: response.failed\ndata: {}\n\n"],
-                Failure(Some(EngineFault::Error)),
-            ),
+            ("done: a text\n\n".to_owned(), &[FirstToken], 0),
         ] {
-            assert_eq!(read(pieces).1, Some(expected), "{pieces:?}");
+            assert_eq!(events(&body), (expected.to_vec(), tokens), "{body}");
         }
-        assert_eq!(read(&[comment, created]).0.id().as_deref(), Some("resp_1"));
+        let mut reader = ResponseReader::default();
+        reader.read(format!("{COMMENT}{CREATED}").as_bytes());
+        assert_eq!(reader.id().as_deref(), Some("resp_1"));
+    }
+
+    #[test]
+    fn error_and_its_status_are_found_in_an_event_of_any_length() {
+        for length in [0, 3_500, 4_500, 100_000] {
+            // A client's own text must not change the status.
+            let text = format!(
+                "{:?}",
+                r#""code": 401, "type": "rate_limit" "#.repeat(length / 33)
+            );
+            let failed = r#"{"response":{"error":{"code":"server_error"},"instructions":TEXT,"tools":[{"code":402}]}}"#;
+            for (name, data, status) in [
+                ("", r#"{"error": {"message": TEXT, "code": 400}}"#, 400),
+                ("", r#"{"error": {"code": 503, "message": TEXT}}"#, 503),
+                ("", r#"{"object":"error","message":TEXT,"code":429}"#, 429),
+                (
+                    "error",
+                    r#"{"error":{"type":"internal_error","message":TEXT}}"#,
+                    500,
+                ),
+                (
+                    "error",
+                    r#"{"error":{"message":TEXT,"type":"invalid_request_error"}}"#,
+                    400,
+                ),
+                (
+                    "error",
+                    r#"{"type":"error","error":{"type":"overloaded_error"}}"#,
+                    503,
+                ),
+                ("response.failed", failed, 500),
+            ] {
+                let data = data.replace("TEXT", &text);
+                let mut expected = vec![FirstToken, Error(StatusCode::from_u16(status).unwrap())];
+                expected.extend((name == "response.failed").then_some(End));
+                for end in ["\n\n", "\n", ""] {
+                    let body = format!("{TOKEN}event: {name}\ndata: {data}{end}");
+                    assert_eq!(events(&body).0, expected, "{body:.200}");
+                }
+            }
+        }
     }
 
     #[test]
@@ -323,21 +522,19 @@ mod tests {
         let chunk = "data: {\"choices\":[],\"usage\":{\"completion_tokens\":7}}\n\n";
         for (body, expected) in [
             (
-                r#"{"choices":[],"usage":{"completion_tokens":7,"completion_tokens_details":{}}}"#
-                    .to_owned(),
+                r#"{"choices":[],"usage":{"completion_tokens":7,"completion_tokens_details":{}}}"#,
                 Some(7),
             ),
-            (
-                r#"{"usage":{"input_tokens":3,"output_tokens":7}}"#.to_owned(),
-                Some(7),
-            ),
-            (r#"{"choices":[]}"#.to_owned(), None),
-            (chunk.to_owned(), None),
-            (format!("{chunk}data: [DONE]\n\n"), Some(7)),
+            (r#"{"usage":{"input_tokens":3,"output_tokens":7}}"#, Some(7)),
+            (r#"{"choices":[]}"#, None),
+            (chunk, None),
+            (&format!("{chunk}data: [DONE]\n\n"), Some(7)),
         ] {
-            let mut reader = ResponseReader::default();
-            reader.read(body.as_bytes());
-            assert_eq!(reader.output_tokens(), expected, "{body}");
+            assert_eq!(
+                last_usage(body).and_then(|usage| usage.output),
+                expected,
+                "{body}"
+            );
         }
     }
 }

@@ -17,20 +17,15 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
+use crate::answers::{is_name, is_passing_failure};
 use crate::client::{EngineAddress, EngineCall};
-use crate::describe::{is_name, is_passing_failure};
-use crate::metrics::CACHE_CONFIG;
+use crate::metrics::{CACHE_CONFIG, MOONCAKE_SERIES, NIXL_SERIES, OFFLOADING_SERIES, TIER_SERIES};
 use crate::reader::{AskedEngine, EngineReader, on_reader_thread};
 use crate::workers::{
     Connector, KvIdentity, KvProperty, RankEngineId, TransferSettings, WorkerDefinition,
 };
 
 // Counters that a connector exports from the engine's start on.
-const NIXL_SERIES: &str = "vllm:nixl_num_failed_transfers_total";
-const MOONCAKE_SERIES: &str = "vllm:mooncake_num_failed_transfers_total";
-const OFFLOADING_SERIES: &str = "vllm:kv_offload_total_bytes_total";
-/// Has one series for each tier of the `OffloadingConnector`.
-const TIER_SERIES: &str = "vllm:kv_offload_config_info";
 
 const VLLM_SETTINGS_PATH: &str = "/server_info?config_format=json";
 /// The port of vLLM's peer tier if neither its configuration nor the environment has one.
@@ -61,10 +56,6 @@ pub enum ReportGap {
 }
 
 impl TransferReport {
-    /// The series of `/metrics` that only [`Self::read_metrics`] needs.
-    pub(crate) const SERIES: [&str; 4] =
-        [NIXL_SERIES, MOONCAKE_SERIES, OFFLOADING_SERIES, TIER_SERIES];
-
     /// Returns true if the report belongs in this worker's definition. Engines without transfers add nothing to the log.
     #[must_use]
     pub fn concerns(&self, worker: &WorkerDefinition) -> bool {

@@ -1,4 +1,4 @@
-//! Finds the token counts in a response of any API, while it passes in pieces.
+//! Finds the token counts and the status of an error in a response of any API, while it passes in pieces.
 //!
 //! A search for a key's name is not enough. The counts may stand before megabytes of log probabilities, and a response
 //! may contain JSON that a client or the model has written: an echoed tool, or the input of a tool call. So the scanner
@@ -9,13 +9,15 @@
 //! {"message": {"usage": {..}}}     `message_start`
 //! {"response": {"usage": {..}}}    the last event of Responses
 //! {"meta_info": {..}}              SGLang's /generate, also as the items of a list
+//! {"error": {"code": .., "type": ..}}   also within `response`; SGLang has both fields at the top
 //! ```
 //!
 //! A stream is a series of such texts. The words between them, such as `data:`, mean nothing to the scanner.
 
+use http::StatusCode;
 use memchr::{memchr, memchr3};
 
-use crate::response::Needle;
+use crate::needle::Needle;
 
 /// The longest key that is compared. A longer string is no key of interest.
 const MAX_KEY_BYTES: usize = 32;
@@ -36,6 +38,7 @@ enum Container {
     Usage,
     /// The part of a usage that divides the prompt.
     Details,
+    Error,
 }
 
 /// What the last string means if it is a key.
@@ -45,6 +48,8 @@ enum Key {
     Other,
     Opens(Container),
     Counts(Count),
+    /// Its value is the status or the type of an error.
+    ErrorCode,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,7 +63,7 @@ enum Count {
 
 /// Where the last piece has ended.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum Position {
+enum ScanPosition {
     /// At the start of a line outside all JSON.
     #[default]
     LineStart,
@@ -72,7 +77,7 @@ enum Position {
 
 /// The numbers of one usage, or the last ones of all.
 #[derive(Debug, Clone, Copy, Default)]
-struct Counts {
+struct UsageCounts {
     input: Option<u64>,
     cached: Option<u64>,
     /// Messages leaves these two out of `input`.
@@ -84,7 +89,7 @@ struct Counts {
 /// Follows a response in less than 300 bytes.
 #[derive(Debug, Default)]
 pub(crate) struct UsageScanner {
-    position: Position,
+    position: ScanPosition,
     /// The open containers that may lead to counts; at most five.
     path: Vec<Container>,
     /// Number of open containers within the last one of `path` that lead to none.
@@ -95,14 +100,17 @@ pub(crate) struct UsageScanner {
     /// The digits since `key`.
     number: Option<u64>,
     /// The numbers of the usage that is open.
-    open: Counts,
-    found: Counts,
+    open: UsageCounts,
+    found: UsageCounts,
     has_last_response: bool,
+    /// The `code` of the last error, and the usual status for its type.
+    error_code: Option<StatusCode>,
+    error_type: Option<StatusCode>,
 }
 
 impl Key {
     fn of(text: &[u8], container: Container) -> Self {
-        use Container::{Details, Message, Response, Root, Usage};
+        use Container::{Details, Error, Message, Response, Root, Usage};
         match (container, text) {
             (Root, b"message") => Self::Opens(Message),
             (Root, b"response") => Self::Opens(Response),
@@ -113,12 +121,14 @@ impl Key {
             (Usage, b"cache_read_input_tokens") => Self::Counts(Count::CacheRead),
             (Usage, b"cache_creation_input_tokens") => Self::Counts(Count::CacheCreation),
             (Usage, b"completion_tokens" | b"output_tokens") => Self::Counts(Count::Output),
+            (Root | Response, b"error") => Self::Opens(Error),
+            (Root | Error, b"code" | b"type") => Self::ErrorCode,
             _ => Self::Other,
         }
     }
 }
 
-impl Counts {
+impl UsageCounts {
     fn set(&mut self, count: Count, number: u64) {
         let field = match count {
             Count::Input => &mut self.input,
@@ -150,23 +160,29 @@ impl Counts {
 }
 
 impl UsageScanner {
+    /// Returns true if a whole event has no counts, as nearly all of a stream. It then need not be read.
+    pub(crate) fn may_skip(&self, event: &[u8]) -> bool {
+        self.position == ScanPosition::LineStart && !USAGE_KEYS.iter().any(|key| key.is_in(event))
+    }
+
+    /// Returns the status of the error since the last call; 500 if that has told nothing.
+    pub(crate) fn take_error_status(&mut self) -> StatusCode {
+        let status = self.error_code.take().or(self.error_type.take());
+        status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR)
+    }
+
     /// Reads the next piece. O(bytes).
     pub(crate) fn read(&mut self, piece: &[u8]) {
-        // Nearly all pieces of a stream are whole events with a token, which need no closer look.
-        let has_whole_events = self.position == Position::LineStart && piece.ends_with(b"\n\n");
-        if has_whole_events && !USAGE_KEYS.iter().any(|key| key.is_in(piece)) {
-            return;
-        }
         let mut rest = piece;
         while let Some(&byte) = rest.first() {
             let used = match self.position {
-                Position::Text => self.read_text(rest),
-                Position::Comment => self.read_comment(rest),
-                Position::Escape => {
-                    self.position = Position::Text;
+                ScanPosition::Text => self.read_text(rest),
+                ScanPosition::Comment => self.read_comment(rest),
+                ScanPosition::Escape => {
+                    self.position = ScanPosition::Text;
                     1
                 }
-                Position::LineStart | Position::Structure => {
+                ScanPosition::LineStart | ScanPosition::Structure => {
                     self.read_structure(byte);
                     1
                 }
@@ -198,7 +214,7 @@ impl UsageScanner {
         let Some(end) = memchr(b'\n', bytes) else {
             return bytes.len();
         };
-        self.position = Position::LineStart;
+        self.position = ScanPosition::LineStart;
         end + 1
     }
 
@@ -211,21 +227,24 @@ impl UsageScanner {
         match bytes[end] {
             b'"' => {
                 self.keep_text(&bytes[..end]);
-                self.position = Position::Structure;
-                if let (0, Some(container)) = (self.skipped, self.path.last()) {
+                self.position = ScanPosition::Structure;
+                if self.key == Key::ErrorCode {
+                    self.error_type = status_of_type(&self.text).or(self.error_type);
+                    self.key = Key::Other;
+                } else if let (0, Some(container)) = (self.skipped, self.path.last()) {
                     self.key = Key::of(&self.text, *container);
                 }
             }
             b'\\' => {
                 // With the backslash, the string equals no key.
                 self.keep_text(&bytes[..=end]);
-                self.position = Position::Escape;
+                self.position = ScanPosition::Escape;
             }
             // JSON has no line end in a string. The next line may be a sound event.
             _ => {
                 self.path.clear();
                 self.skipped = 0;
-                self.position = Position::LineStart;
+                self.position = ScanPosition::LineStart;
             }
         }
         end + 1
@@ -240,16 +259,16 @@ impl UsageScanner {
 
     /// Reads a byte outside strings.
     fn read_structure(&mut self, byte: u8) {
-        let is_line_start = self.position == Position::LineStart;
-        self.position = Position::Structure;
+        let is_line_start = self.position == ScanPosition::LineStart;
+        self.position = ScanPosition::Structure;
         match byte {
             b'0'..=b'9' => self.add_digit(byte),
-            b':' if is_line_start => self.position = Position::Comment,
-            b'\n' if self.path.is_empty() => self.position = Position::LineStart,
+            b':' if is_line_start => self.position = ScanPosition::Comment,
+            b'\n' if self.path.is_empty() => self.position = ScanPosition::LineStart,
             b':' | b' ' | b'\t' | b'\r' | b'\n' => {}
             b'"' => {
                 self.text.clear();
-                self.position = Position::Text;
+                self.position = ScanPosition::Text;
             }
             b'{' => self.open(self.next_object()),
             b'[' => self.open(self.path.is_empty().then_some(Container::Batch)),
@@ -259,15 +278,19 @@ impl UsageScanner {
     }
 
     fn add_digit(&mut self, digit: u8) {
-        if matches!(self.key, Key::Counts(_)) {
+        if matches!(self.key, Key::Counts(_) | Key::ErrorCode) {
             let tens = self.number.unwrap_or(0).saturating_mul(10);
             self.number = Some(tens.saturating_add(u64::from(digit - b'0')));
         }
     }
 
     fn end_value(&mut self) {
-        if let (Key::Counts(count), Some(number)) = (self.key, self.number.take()) {
-            self.open.set(count, number);
+        match (self.key, self.number.take()) {
+            (Key::Counts(count), Some(number)) => self.open.set(count, number),
+            (Key::ErrorCode, Some(number)) => {
+                self.error_code = StatusCode::from_u16(number.try_into().unwrap_or(0)).ok();
+            }
+            _ => {}
         }
         self.key = Key::Other;
     }
@@ -289,7 +312,7 @@ impl UsageScanner {
             return;
         };
         if container == Container::Usage {
-            self.open = Counts::default();
+            self.open = UsageCounts::default();
         }
         self.path.push(container);
     }
@@ -303,6 +326,19 @@ impl UsageScanner {
             let has_prompt = self.open.prompt_tokens().is_some_and(|tokens| tokens > 0);
             self.has_last_response |= has_prompt && self.path.last() == Some(&Container::Response);
         }
+    }
+}
+
+/// Returns the usual status for a type of error of OpenAI or Anthropic; `None` for a server's error.
+fn status_of_type(name: &[u8]) -> Option<StatusCode> {
+    if name.starts_with(b"invalid_request") {
+        Some(StatusCode::BAD_REQUEST)
+    } else if name.starts_with(b"rate_limit") {
+        Some(StatusCode::TOO_MANY_REQUESTS)
+    } else if name.starts_with(b"overloaded") {
+        Some(StatusCode::SERVICE_UNAVAILABLE)
+    } else {
+        None
     }
 }
 

@@ -8,12 +8,14 @@ use kvindex_core::command::GapPolicy;
 use kvindex_core::worker::PodRef;
 use kvindex_core::{DpRank, EngineKind};
 
-use super::engine_pod::{EnginePod, host, no_engine};
-use super::facts::{EngineFacts, KnownFacts};
+use super::addresses::host;
+use super::engine_pod::{EnginePod, no_engine};
+use super::facts::{EngineFacts, KnownFacts, RankPorts};
+use super::labels::engine_of_label;
 use super::leaders::Leaders;
 use super::objects::Pod;
 use super::proxies::Proxies;
-use super::ranks::{PodRanks, RankPorts, ranks_of};
+use super::ranks::{PodRanks, ranks_of};
 use super::roles::{self, Stages};
 use super::transfer;
 use super::verdict::{PodReport, Verdict};
@@ -270,7 +272,7 @@ fn describe(
         .is_some_and(|flags| flags.is_sglang)
         .then_some(EngineKind::Sglang);
     let engine = match label(&keys.engine) {
-        Some(text) => roles::engine(text),
+        Some(text) => engine_of_label(text),
         None => Ok(facts.kind.or(by_flags).unwrap_or_default()),
     };
     let engine = engine.map_err(|text| Verdict::Refused {

@@ -8,12 +8,13 @@ use std::net::IpAddr;
 use kvindex_core::EngineKind;
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::addresses::{host, usable_ip};
 use super::command_line::{EngineFlags, Launch, RankLayout, SGLANG_PORT, VLLM_PORT};
 use super::facts::EngineFacts;
+use super::labels::{LLM_D_LABEL, engine_of_label};
 use super::objects::{Container, ContainerRun, ObjectName, Pod, Port};
 use super::programs::OtherProgram;
 use super::proxies;
-use super::roles::{self, LLM_D_LABEL};
 use super::verdict::Verdict;
 use crate::config::{DiscoveryConfig, PortRef};
 
@@ -106,7 +107,7 @@ impl<'a> EnginePod<'a> {
 
     /// Returns true if the pod, its labels or the answer of its server show an engine.
     pub(super) fn is_engine(&self, facts: &EngineFacts) -> bool {
-        let labelled = self.label(&self.config.labels.engine).map(roles::engine);
+        let labelled = self.label(&self.config.labels.engine).map(engine_of_label);
         let is_stated = self.declared_port.is_some() || labelled == Some(Ok(EngineKind::Other));
         is_stated || starts_engine(self.container) || facts.show_engine()
     }
@@ -228,23 +229,6 @@ impl<'a> EnginePod<'a> {
     }
 }
 
-/// Returns the pod's first usable address of the preferred family, or else its first usable address.
-pub(super) fn usable_ip(pod: &Pod, config: &DiscoveryConfig) -> Option<IpAddr> {
-    let usable = |address: &&IpAddr| {
-        let link_local = match address {
-            IpAddr::V4(v4) => v4.is_link_local(),
-            IpAddr::V6(v6) => v6.is_unicast_link_local(),
-        };
-        !address.is_unspecified() && !link_local
-    };
-    let mut addresses = pod.addresses.iter().filter(usable);
-    let first = addresses.clone().next();
-    addresses
-        .find(|address| config.family.contains(address))
-        .or(first)
-        .copied()
-}
-
 /// Returns true if the command line starts an engine that serves requests or publishes events.
 fn starts_engine(container: &Container) -> bool {
     container
@@ -342,13 +326,5 @@ fn port_text(port: &Port) -> String {
         port.number.to_string()
     } else {
         format!("{} {}", port.name, port.number)
-    }
-}
-
-/// Returns an address as the host of an endpoint.
-pub(super) fn host(address: IpAddr) -> String {
-    match address {
-        IpAddr::V4(v4) => v4.to_string(),
-        IpAddr::V6(v6) => format!("[{v6}]"),
     }
 }

@@ -8,7 +8,25 @@ use std::collections::BTreeMap;
 use kvindex_core::EngineKind;
 use kvindex_engines::{EngineAddress, EngineDescription, EventSocket};
 
-use super::ranks::RankPorts;
+/// The event ports of one rank. They are wider than a port, so that the check of the definition sees an overflow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct RankPorts {
+    pub(crate) rank: u32,
+    pub(crate) publish: u32,
+    pub(crate) replay: Option<u32>,
+}
+
+impl RankPorts {
+    /// Returns the ports of the rank that is `offset` higher.
+    pub(super) fn plus(self, offset: u32) -> Self {
+        Self {
+            rank: self.rank.saturating_add(offset),
+            publish: self.publish.saturating_add(offset),
+            replay: self.replay.map(|port| port.saturating_add(offset)),
+        }
+    }
+}
+
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_net::Endpoint;
 

@@ -15,8 +15,8 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+use crate::labels::LLM_D_LABEL;
 use crate::proxies::{self, PROXY_ROLE};
-use crate::roles::LLM_D_LABEL;
 
 /// Labels of llm-d and InferNex. They count only where a pod's worker has no role or group, or it has no worker.
 const ROLE_LABELS: [&str; 2] = [LLM_D_LABEL, proxies::ROLE_LABEL];

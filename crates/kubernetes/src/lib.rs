@@ -7,6 +7,7 @@
 //! Steps 2 and 3 are pure functions. [`survey`] lists and evaluates once, for the command line. [`InferencePool`] follows
 //! the pods behind a gateway, for the endpoint picker.
 
+mod addresses;
 mod api;
 mod command_line;
 mod condition;
@@ -17,6 +18,7 @@ mod engine_pod;
 mod engines;
 mod facts;
 mod inference_pool;
+mod labels;
 mod leaders;
 mod mooncake;
 mod nearest;

@@ -3,9 +3,9 @@
 use futures_util::future::BoxFuture;
 use kvindex_net::{Host, HostPort};
 
+use crate::addresses::usable_ip;
 use crate::api;
 use crate::config::DiscoveryConfig;
-use crate::engine_pod::usable_ip;
 use crate::objects::Pod;
 
 /// The label of the master's pod.

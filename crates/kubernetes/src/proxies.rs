@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use super::engine_pod::{host, usable_ip};
+use super::addresses::{host, usable_ip};
 use super::objects::Pod;
 use super::verdict::Verdict;
 use crate::config::DiscoveryConfig;

@@ -9,27 +9,8 @@ use kvindex_engines::workers::RankRouting;
 
 use super::command_line::RankLayout;
 use super::engine_pod::EnginePod;
-use super::facts::EngineFacts;
+use super::facts::{EngineFacts, RankPorts};
 use super::verdict::Verdict;
-
-/// The event ports of one rank. They are wider than a port, so that the check of the definition sees an overflow.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct RankPorts {
-    pub(crate) rank: u32,
-    pub(crate) publish: u32,
-    pub(crate) replay: Option<u32>,
-}
-
-impl RankPorts {
-    /// Returns the ports of the rank that is `offset` higher.
-    fn plus(self, offset: u32) -> Self {
-        Self {
-            rank: self.rank.saturating_add(offset),
-            publish: self.publish.saturating_add(offset),
-            replay: self.replay.map(|port| port.saturating_add(offset)),
-        }
-    }
-}
 
 /// The ranks of one pod.
 #[derive(Debug)]

@@ -2,13 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kvindex_core::EngineKind;
 use kvindex_scheduler::Role;
 
 use super::engine_pod::EnginePod;
+use super::labels::LLM_D_LABEL;
 
-/// The role label of llm-d and KServe.
-pub(crate) const LLM_D_LABEL: &str = "llm-d.ai/role";
 /// Labels of AIBrix, Kthena and Dynamo. Their values are free, so only `prefill` and `decode` count.
 const FREE_LABELS: [&str; 3] = [
     "role-name",
@@ -97,48 +95,4 @@ impl<'a> PodModels<'a> {
 
 fn model_by_flags<'a>(pod: &EnginePod<'a>) -> Option<&'a str> {
     pod.flags()?.names.first().map(String::as_str)
-}
-
-/// Returns the engine for a label value; an empty one means vLLM.
-///
-/// # Errors
-/// Returns the label's value if the engine is not supported.
-pub(crate) fn engine(label: &str) -> Result<EngineKind, String> {
-    let text = label.trim();
-    match text.to_ascii_lowercase().as_str() {
-        "" => Ok(EngineKind::default()),
-        // The Ascend plugin sends the same events as vLLM.
-        "vllm-ascend" => Ok(EngineKind::Vllm),
-        name => name.parse().map_err(|_| text.to_owned()),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn role_and_engine_labels_accept_known_spellings() {
-        for label in [
-            None,
-            Some(""),
-            Some("aggregated"),
-            Some("aggregate"),
-            Some("aggreagted"),
-            Some("Aggregated"),
-        ] {
-            assert_eq!(Role::parse(label), Some(Role::Aggregate), "{label:?}");
-        }
-        assert_eq!(
-            (Role::parse(Some("prefill")), Role::parse(Some("Decode"))),
-            (Some(Role::Prefill), Some(Role::Decode))
-        );
-        assert_eq!(Role::parse(Some("proxy")), None);
-        assert_eq!(engine("vLLM-Ascend"), Ok(EngineKind::Vllm));
-        assert_eq!(
-            (engine(""), engine("SGLang")),
-            (Ok(EngineKind::Vllm), Ok(EngineKind::Sglang))
-        );
-        assert_eq!(engine("mindie"), Err("mindie".into()));
-    }
 }

@@ -151,10 +151,7 @@ impl HostPort {
         match &self.host {
             Host::Ip(ip) => Ok(SocketAddr::new(*ip, self.port)),
             Host::Zoned(ip, zone) => {
-                Ok(
-                    SocketAddrV6::new(*ip, self.port, 0, super::advertise::interface_index(zone)?)
-                        .into(),
-                )
+                Ok(SocketAddrV6::new(*ip, self.port, 0, interface_index(zone)?).into())
             }
             Host::Name(name) => Err(std::io::Error::other(format!(
                 "is the name {name:?}, not an address of this machine"
@@ -309,6 +306,18 @@ impl AddressScope {
             Self::Multicast => Some("is a multicast address"),
         }
     }
+}
+
+/// Returns the number of an interface, from its name or its number.
+fn interface_index(zone: &str) -> std::io::Result<u32> {
+    if let Ok(number) = zone.parse() {
+        return Ok(number);
+    }
+    let found = if_addrs::get_if_addrs()?
+        .into_iter()
+        .find(|interface| interface.name == zone);
+    let index = found.and_then(|interface| interface.index);
+    index.ok_or_else(|| std::io::Error::other(format!("this machine has no interface {zone:?}")))
 }
 
 #[cfg(test)]

@@ -136,3 +136,15 @@ fn only_reachable_addresses_are_advertisable() {
             .is_some()
     );
 }
+
+#[test]
+fn interface_names_are_converted_to_indexes() {
+    assert_eq!(interface_index("7").unwrap(), 7);
+    assert!(interface_index("lo").is_ok());
+    assert!(
+        interface_index("nosuch0")
+            .unwrap_err()
+            .to_string()
+            .contains("nosuch0")
+    );
+}

@@ -1,7 +1,6 @@
 //! Selects the address that this node announces to others if none is configured: the source address that the kernel
 //! uses for outgoing packets, otherwise an address of an interface.
 
-use std::io;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 use super::address::{AddressScope, HostPort};
@@ -152,18 +151,6 @@ fn choose(
     })
 }
 
-/// Returns the number of an interface, from its name or its number.
-pub(super) fn interface_index(zone: &str) -> io::Result<u32> {
-    if let Ok(number) = zone.parse() {
-        return Ok(number);
-    }
-    let found = if_addrs::get_if_addrs()?
-        .into_iter()
-        .find(|interface| interface.name == zone);
-    let index = found.and_then(|interface| interface.index);
-    index.ok_or_else(|| io::Error::other(format!("this machine has no interface {zone:?}")))
-}
-
 #[cfg(test)]
 mod tests {
     #![allow(clippy::unwrap_used)]
@@ -299,17 +286,5 @@ mod tests {
                 "{own}"
             );
         }
-    }
-
-    #[test]
-    fn interface_names_are_converted_to_indexes() {
-        assert_eq!(interface_index("7").unwrap(), 7);
-        assert!(interface_index("lo").is_ok());
-        assert!(
-            interface_index("nosuch0")
-                .unwrap_err()
-                .to_string()
-                .contains("nosuch0")
-        );
     }
 }

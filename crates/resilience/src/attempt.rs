@@ -1,6 +1,6 @@
 //! One request at one engine.
 
-use crate::{EngineKey, MetricsView};
+use crate::EngineKey;
 use std::time::Duration;
 
 /// Why an attempt has failed.
@@ -21,6 +21,17 @@ pub enum Failure {
 }
 
 impl Failure {
+    /// Returns the failure that an engine's HTTP status shows; `None` for a success, and for an error that the request has
+    /// caused. 501 only says that engines lack a feature.
+    #[must_use]
+    pub fn of_status(status: u16) -> Option<Self> {
+        match status {
+            404 | 429 | 503 => Some(Self::Refused),
+            500 | 502.. => Some(Self::Error),
+            _ => None,
+        }
+    }
+
     /// Returns true if the request may be the reason why the engine has crashed or hangs.
     pub(crate) fn may_have_harmed(self) -> bool {
         matches!(self, Self::Error | Self::Broken | Self::Left)
@@ -127,4 +138,15 @@ pub enum Outcome {
         /// False if no attempt can follow, for example because the client has a part of the answer.
         may_retry: bool,
     },
+}
+
+/// Whether an engine's metrics would show work that has no output: a prefill, or an answer that is not streamed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum MetricsView {
+    /// They are recent, and have step counters or show no requests.
+    ShowsWork,
+    /// The engine answers for them without step counters or with an error, or its host refuses the connection.
+    HidesWork,
+    /// The engine does not answer for them. Only a probe tells whether more than its metrics has stopped.
+    Missing,
 }

@@ -15,13 +15,15 @@ mod breakers;
 mod condition;
 mod errors;
 mod history;
+mod ids;
 mod rules;
 mod silence;
 
 pub use admission::{Admission, Charge, Overloaded};
-pub use attempt::{Attempt, Blame, Failure, OpenAttempt, Outcome, ResponseForm, Work};
-pub use breakers::{Action, Breakers, EngineKey, GroupId, RetryTargets};
+pub use attempt::{Attempt, Blame, Failure, MetricsView, OpenAttempt, Outcome, ResponseForm, Work};
+pub use breakers::{Action, Breakers, RetryTargets};
 pub use condition::{Condition, Presence, Probe, Reason};
 pub use history::History;
+pub use ids::{EngineKey, GroupId};
 pub use rules::{PROBE_TIMEOUT, Rules, TICK};
-pub use silence::{Hang, MetricsView, Observation, Verdict};
+pub use silence::{Hang, Observation, Verdict};

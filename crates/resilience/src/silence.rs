@@ -6,7 +6,7 @@
 //! The time of a prefill is an estimate. It is enough to keep new requests away, which can be undone. Requests leave only
 //! after [`PREFILL_MARGIN`] times as long.
 
-use crate::{Blame, EngineKey, OpenAttempt, Probe, ResponseForm, Rules};
+use crate::{Blame, EngineKey, MetricsView, OpenAttempt, Probe, ResponseForm, Rules};
 use std::time::Duration;
 
 /// The time that a slow engine needs for a token at the beginning of a prompt.
@@ -20,17 +20,6 @@ const TIME_PER_CACHED_TOKEN: Duration = Duration::from_micros(50);
 /// The factor on the prefill time until requests leave. The estimate's error grows with the prompt, so no fixed time
 /// covers it. An engine that is four times slower needs over a quarter of an hour for 150,000 tokens.
 const PREFILL_MARGIN: u32 = 4;
-
-/// Whether an engine's metrics would show work that has no output: a prefill, or an answer that is not streamed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum MetricsView {
-    /// They are recent, and have step counters or show no requests.
-    ShowsWork,
-    /// The engine answers for them without step counters or with an error, or its host refuses the connection.
-    HidesWork,
-    /// The engine does not answer for them. Only a probe tells whether more than its metrics has stopped.
-    Missing,
-}
 
 /// What the caller has seen of an engine, for [`Breakers::tick`](crate::Breakers::tick).
 #[derive(Debug, Clone, Copy)]

@@ -57,7 +57,8 @@ impl ComparedRequest {
     pub(super) fn read(json: &str, api: Option<Api>) -> Result<Self, String> {
         // Two files may differ in white space and escapes.
         let json = Json::parse(json).map_err(|error| format!("is not valid JSON: {error}"))?;
-        let body = RequestBody::parse(&json.to_string().into())?;
+        let body =
+            RequestBody::parse(&json.to_string().into()).map_err(|error| error.to_string())?;
         let api = api
             .or_else(|| Api::of_body(&body))
             .ok_or("has no prompt; expected messages, prompt, input or text")?;

@@ -290,13 +290,13 @@ async fn serve(
     let draining = Notify::new();
     let mut serving = router.serve(ports.clients, ports.admin, Box::pin(draining.notified()));
     tokio::select! {
-        served = &mut serving => return served,
+        served = &mut serving => return Ok(served?),
         () = signals.next() => {}
         () = stop => {}
     }
     draining.notify_one();
     tokio::select! {
-        served = serving => served,
+        served = serving => Ok(served?),
         () = tokio::time::sleep(args.drain_delay + args.drain) => {
             eprintln!("open responses closed after the drain time of {:?}", args.drain);
             Ok(())

@@ -2,18 +2,29 @@
 
 #![allow(clippy::unwrap_used)]
 
+use super::endpoint::Readiness;
 use super::*;
 use crate::error::Verdict;
 
 const MS: Duration = Duration::from_millis(1);
 
+struct Running {
+    balancer: Arc<Balancer>,
+    _tasks: Tasks,
+}
+
 /// Returns a balancer whose endpoints are never connected to.
-fn balancer(servers: usize) -> (BalancerHandle, Vec<Arc<Endpoint>>) {
+fn balancer(servers: usize) -> (Running, Vec<Arc<Endpoint>>) {
     fastrand::seed(kvindex_testkit::seed());
     let names = (1..=servers).map(|port| format!("http://127.0.0.1:{port}"));
     // Disable probes: nothing listens on these ports.
     let config = ClientConfig::of(names).probe_interval(Duration::from_secs(3600));
-    let running = BalancerHandle::start(&config, None, None).unwrap();
+    let mut tasks = Tasks::default();
+    let balancer = Balancer::start(&config, None, &mut tasks).unwrap();
+    let running = Running {
+        balancer,
+        _tasks: tasks,
+    };
     let endpoints = running.balancer.endpoints().to_vec();
     (running, endpoints)
 }
@@ -99,7 +110,7 @@ async fn overloaded_endpoint_is_not_treated_as_fast() {
 #[tokio::test(start_paused = true)]
 async fn excluded_endpoints_are_picked_if_there_is_no_other() {
     let (running, endpoints) = balancer(3);
-    endpoints[0].record_probe(Err("reports that it is not ready".into()));
+    endpoints[0].record_probe(Readiness::NotReady);
     endpoints[1].record_call(&Verdict::stale(), MS, Timing::Measured);
     assert_eq!(
         picked(&running.balancer, Health::NotReady, 100),
@@ -148,7 +159,7 @@ async fn one_lost_probe_does_not_exclude_an_endpoint() {
         "connection refused"
     );
     break_it(&endpoints[0]);
-    endpoints[0].record_probe(Ok(()));
+    endpoints[0].record_probe(Readiness::Ready);
     assert_eq!(
         endpoints[0].health(Instant::now()),
         Health::HalfOpen,
@@ -167,7 +178,7 @@ async fn only_one_first_call_tries_a_broken_endpoint() {
     endpoints[0].record_probe_failure("no answer".into());
     break_it(&endpoints[0]);
     // A successful probe ends the pause.
-    endpoints[0].record_probe(Ok(()));
+    endpoints[0].record_probe(Readiness::Ready);
     assert_eq!(
         picked(balancer, Health::Good, 200),
         ["http://127.0.0.1:2", "http://127.0.0.1:3"]
@@ -177,7 +188,7 @@ async fn only_one_first_call_tries_a_broken_endpoint() {
         crate::stats::EndpointState::Broken
     );
     for endpoint in &endpoints[1..] {
-        endpoint.record_probe(Err("reports that it is not ready".into()));
+        endpoint.record_probe(Readiness::NotReady);
     }
     assert!(
         !balancer.should_fail_over(&endpoints[1]),
@@ -204,7 +215,7 @@ async fn successful_probes_restore_an_untried_broken_endpoint() {
     endpoint.record_probe_failure("no answer".into());
     break_it(endpoint);
     for _ in 0..3 {
-        endpoint.record_probe(Ok(()));
+        endpoint.record_probe(Readiness::Ready);
         assert_eq!(endpoint.health(Instant::now()), Health::HalfOpen);
     }
     endpoint.record_probe_failure("no answer".into());
@@ -214,7 +225,7 @@ async fn successful_probes_restore_an_untried_broken_endpoint() {
             Health::HalfOpen,
             "only consecutive probes count"
         );
-        endpoint.record_probe(Ok(()));
+        endpoint.record_probe(Readiness::Ready);
     }
     assert_eq!(endpoint.health(Instant::now()), Health::Good);
 }

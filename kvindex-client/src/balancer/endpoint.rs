@@ -42,6 +42,13 @@ pub(crate) enum Health {
     Open,
 }
 
+/// What a node has answered to a probe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Readiness {
+    Ready,
+    NotReady,
+}
+
 /// Whether a call's response time counts toward its endpoint's expected latency.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Timing {
@@ -204,8 +211,9 @@ impl Endpoint {
         }
     }
 
-    /// Records the answer to a probe: ready, or the reason why not.
-    pub(crate) fn record_probe(&self, readiness: Result<(), String>) {
+    /// Records the answer to a probe.
+    pub(crate) fn record_probe(&self, readiness: Readiness) {
+        let is_ready = readiness == Readiness::Ready;
         let now = Instant::now();
         let mut state = self.state();
         let was_not_ready = state.not_ready.is_some();
@@ -214,7 +222,7 @@ impl Endpoint {
         }
         state.failed_probes = 0;
         state.needs_probe = false;
-        state.good_probes = if readiness.is_ok() && state.breaker.is_due(now) {
+        state.good_probes = if is_ready && state.breaker.is_due(now) {
             state.good_probes + 1
         } else {
             0
@@ -223,7 +231,7 @@ impl Endpoint {
             tracing::info!(server = self.server, "node in use again: it answers probes");
             state.mean.reset();
         }
-        state.not_ready = readiness.err();
+        state.not_ready = (!is_ready).then(|| "reports that it is not ready".into());
         if state.not_ready.is_some() != was_not_ready {
             let why = state.not_ready.as_deref().unwrap_or("ready");
             tracing::info!(server = self.server, why, "node readiness changed");

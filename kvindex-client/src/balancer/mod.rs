@@ -10,7 +10,7 @@ mod resolve;
 pub(crate) use endpoint::{Attempt, CallChannel, Endpoint, Health, Timing};
 
 use kvindex_net::Tasks;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -21,14 +21,9 @@ use budget::Budget;
 use latency::LatencyWindow;
 
 use crate::channel::{NodeChannel, Transport};
-use crate::config::{ClientConfig, ConnectError};
-use crate::error::CallError;
-use crate::flush::Deliveries;
-use crate::ids::Ids;
-use crate::prefill_speeds::PrefillSpeeds;
-use crate::reports::{self, Reports};
+use crate::config::ClientConfig;
+use crate::error::{CallError, ConnectError};
 use crate::stats::ClientStats;
-use crate::waiting::{self, WaitLists};
 
 /// Retries per hundred calls, as in gRPC and Finagle clients.
 const RETRY_PERCENT: u64 = 10;
@@ -46,13 +41,6 @@ pub(crate) struct Balancer {
     pub(crate) retries: Budget,
     pub(crate) hedges: Budget,
     pub(crate) counts: Counts,
-    pub(crate) ids: Ids,
-    pub(crate) reports: Reports,
-    pub(crate) wait_lists: WaitLists,
-    pub(crate) prefill_speeds: PrefillSpeeds,
-    pub(crate) deliveries: Deliveries,
-    /// Whether the client's user reports routes, so that nodes can expect that.
-    pub(crate) has_routes: AtomicBool,
     recent: Mutex<LatencyWindow>,
 }
 
@@ -64,19 +52,13 @@ pub(crate) struct Counts {
     pub(crate) hedges_won: AtomicU64,
 }
 
-/// A balancer and its background tasks, which end when it is dropped.
-#[derive(Debug)]
-pub(crate) struct BalancerHandle {
-    pub(crate) balancer: Arc<Balancer>,
-    pub(crate) tasks: Tasks,
-}
-
-impl BalancerHandle {
+impl Balancer {
+    /// Creates the endpoints, and adds the tasks that keep them current.
     pub(crate) fn start(
         config: &ClientConfig,
         transport: Option<&Arc<dyn Transport>>,
-        id_seed: Option<u64>,
-    ) -> Result<Self, ConnectError> {
+        tasks: &mut Tasks,
+    ) -> Result<Arc<Self>, ConnectError> {
         if config.servers().is_empty() {
             return Err(ConnectError::NoServer);
         }
@@ -101,33 +83,16 @@ impl BalancerHandle {
             .iter()
             .map(endpoint)
             .collect::<Result<Vec<_>, _>>()?;
-        let ids = Ids::new(id_seed);
-        let deliveries = Deliveries::default();
-        let balancer = Arc::new(Balancer {
+        let balancer = Arc::new(Self {
             endpoints: ArcSwap::from_pointee(endpoints),
             retries: Budget::percent(RETRY_PERCENT),
             hedges: Budget::percent(HEDGE_PERCENT),
             counts: Counts::default(),
-            reports: Reports::new(deliveries.clone()),
-            wait_lists: WaitLists::new(ids.next()),
-            ids,
-            prefill_speeds: PrefillSpeeds::default(),
-            deliveries,
-            has_routes: false.into(),
             recent: Mutex::default(),
         });
-        let mut tasks = Tasks::default();
         tasks.spawn(
             "readiness probes",
             probe::run(Arc::clone(&balancer), config.probe_interval),
-        );
-        tasks.spawn(
-            "reports",
-            reports::run(Arc::clone(&balancer), config.progress_timeout),
-        );
-        tasks.spawn(
-            "polls of waiting requests",
-            waiting::run(Arc::clone(&balancer), config.clone()),
         );
         if config.every_address {
             tasks.spawn(
@@ -138,11 +103,9 @@ impl BalancerHandle {
         if let Some(path) = config.token_path() {
             tasks.spawn("token reload", bearer.watch_file(path.to_owned()));
         }
-        Ok(Self { balancer, tasks })
+        Ok(balancer)
     }
-}
 
-impl Balancer {
     pub(crate) fn endpoints(&self) -> Arc<Vec<Arc<Endpoint>>> {
         self.endpoints.load_full()
     }
@@ -243,6 +206,7 @@ impl Balancer {
         recent.p95().unwrap_or(unknown).max(MIN_HEDGE_DELAY)
     }
 
+    /// Returns the statistics of the calls, without those of reports.
     pub(crate) fn stats(&self) -> ClientStats {
         let counted = |count: &AtomicU64| count.load(Ordering::Relaxed);
         ClientStats {
@@ -259,8 +223,8 @@ impl Balancer {
             hedges: self.hedges.spent(),
             hedges_won: counted(&self.counts.hedges_won),
             hedges_refused: self.hedges.refused(),
-            open_reservations: self.reports.open_count(),
-            lost_reports: self.reports.lost_count(),
+            open_reservations: 0,
+            lost_reports: 0,
         }
     }
 }

@@ -3,11 +3,13 @@
 use std::future::poll_fn;
 use std::sync::Arc;
 use std::time::Duration;
+use tonic::codegen::StdError;
 
 use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::client::GrpcService;
 
+use super::endpoint::Readiness;
 use super::{Balancer, Endpoint};
 use crate::error;
 
@@ -39,7 +41,7 @@ pub(super) async fn run(balancer: Arc<Balancer>, interval: Duration) {
 async fn probe(endpoint: Arc<Endpoint>) {
     match tokio::time::timeout(PROBE_TIMEOUT, request_readiness(&endpoint)).await {
         Ok(Ok(readiness)) => endpoint.record_probe(readiness),
-        Ok(Err(reason)) => endpoint.record_probe_failure(reason),
+        Ok(Err(error)) => endpoint.record_probe_failure(error::root_cause(&*error)),
         Err(_) => {
             endpoint.record_probe_failure(format!(
                 "no answer to the readiness probe within {} ms",
@@ -50,23 +52,16 @@ async fn probe(endpoint: Arc<Endpoint>) {
 }
 
 /// Returns whether the node reports that it is ready.
-async fn request_readiness(endpoint: &Endpoint) -> Result<Result<(), String>, String> {
+async fn request_readiness(endpoint: &Endpoint) -> Result<Readiness, StdError> {
     let mut channel = endpoint.channel.clone();
-    let request = http::Request::get(READY)
-        .body(Body::empty())
-        .map_err(|error| error.to_string())?;
-    let broken = |error: tonic::codegen::StdError| error::root_cause(&*error);
-    poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context))
-        .await
-        .map_err(broken)?;
-    let response = GrpcService::<Body>::call(&mut channel, request)
-        .await
-        .map_err(broken)?;
+    let request = http::Request::get(READY).body(Body::empty())?;
+    poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context)).await?;
+    let response = GrpcService::<Body>::call(&mut channel, request).await?;
     // Another status may come from a proxy that does not forward this path. It does not exclude the node.
     let is_not_ready = response.status() == http::StatusCode::SERVICE_UNAVAILABLE;
     Ok(if is_not_ready {
-        Err("reports that it is not ready".into())
+        Readiness::NotReady
     } else {
-        Ok(())
+        Readiness::Ready
     })
 }

@@ -54,7 +54,7 @@ pub(super) async fn converse(node: SocketAddr) -> anyhow::Result<()> {
     let url = format!("http://{}/v1/chat/completions", listener.local_addr()?);
     let clients = (0..CLIENTS).map(|number| talk(&url, &options.model, number));
     tokio::select! {
-        served = Arc::clone(&router).serve(listener, None, Box::pin(std::future::pending())) => served,
+        served = Arc::clone(&router).serve(listener, None, Box::pin(std::future::pending())) => Ok(served?),
         _ = join_all(clients) => Ok(()),
     }
 }

@@ -17,7 +17,6 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 pub use doubts::ReportedDoubt;
-pub use play::progress_bar;
 pub use registration::register;
 use setup::DemoSetup;
 use source::Case;

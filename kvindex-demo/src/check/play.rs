@@ -1,9 +1,9 @@
 //! Plays the recording from checkpoint to checkpoint. At each one it waits until the node has applied the events, sends
 //! all queries, and compares the answers.
 
+use crate::progress::progress_bar;
 use crate::recording::{Checkpoint, Header, Query, Record};
 use anyhow::{Context, bail};
-use indicatif::{ProgressBar, ProgressStyle};
 use kvindex_client::v1;
 
 use super::ask::{self, DemoQuery, QueryMode};
@@ -227,21 +227,5 @@ impl RestartCounter {
             })
         });
         sent.collect()
-    }
-}
-
-/// Returns a progress bar on standard error, which is visible only on a terminal.
-pub fn progress_bar(total: u64, unit: &str) -> ProgressBar {
-    let bar = ProgressBar::new(total);
-    let template = [
-        "{bar:40} {human_pos}/{human_len} ",
-        unit,
-        "  {elapsed}  {msg}",
-    ]
-    .concat();
-    match ProgressStyle::with_template(&template) {
-        Ok(style) => bar.with_style(style),
-        // Happens only if the template is invalid. The default style is sufficient.
-        Err(_) => bar,
     }
 }

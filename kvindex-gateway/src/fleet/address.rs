@@ -65,7 +65,7 @@ impl AddressTable {
         if let (Err(error), None) = (&usable, known) {
             tracing::warn!(
                 address,
-                error,
+                %error,
                 "a worker's address is not usable; it gets no requests"
             );
         }
@@ -77,10 +77,25 @@ impl AddressTable {
     }
 }
 
-async fn usable_address(text: &str, form: AddressForm) -> Result<HostPort, String> {
-    let address = HostPort::parse(text).map_err(|error| format!("the address {error}"))?;
+/// Why a worker's address cannot be called.
+#[derive(Debug, thiserror::Error)]
+enum UnusableAddress {
+    #[error("the address {0}")]
+    Invalid(kvindex_net::AddressError),
+    #[error("an address with an interface cannot be used in a URL")]
+    HasInterface,
+    #[error("DNS lookup timed out")]
+    LookupTimedOut,
+    #[error("DNS lookup failed: {0}")]
+    LookupFailed(std::io::Error),
+    #[error("DNS lookup returned no address")]
+    NotFound,
+}
+
+async fn usable_address(text: &str, form: AddressForm) -> Result<HostPort, UnusableAddress> {
+    let address = HostPort::parse(text).map_err(UnusableAddress::Invalid)?;
     match (&address.host, form) {
-        (Host::Zoned(..), _) => Err("an address with an interface cannot be used in a URL".into()),
+        (Host::Zoned(..), _) => Err(UnusableAddress::HasInterface),
         (Host::Name(name), AddressForm::IpPort) => {
             resolve(name, address.port).await.map(HostPort::from)
         }
@@ -90,13 +105,11 @@ async fn usable_address(text: &str, form: AddressForm) -> Result<HostPort, Strin
 
 /// Returns the address of a name. Of several, returns the first that accepts a connection: engines often listen on only
 /// one address family.
-async fn resolve(name: &str, port: u16) -> Result<SocketAddr, String> {
+async fn resolve(name: &str, port: u16) -> Result<SocketAddr, UnusableAddress> {
     let found = timeout(TIMEOUT, lookup_host((name, port)))
         .await
-        .map_err(|_| "DNS lookup timed out")?;
-    let mut found: Vec<_> = found
-        .map_err(|error| format!("DNS lookup failed: {error}"))?
-        .collect();
+        .map_err(|_| UnusableAddress::LookupTimedOut)?;
+    let mut found: Vec<_> = found.map_err(UnusableAddress::LookupFailed)?.collect();
     found.sort();
     if found.len() > 1 {
         for address in &found {
@@ -105,10 +118,7 @@ async fn resolve(name: &str, port: u16) -> Result<SocketAddr, String> {
             }
         }
     }
-    found
-        .first()
-        .copied()
-        .ok_or_else(|| "DNS lookup returned no address".into())
+    found.first().copied().ok_or(UnusableAddress::NotFound)
 }
 
 #[cfg(test)]

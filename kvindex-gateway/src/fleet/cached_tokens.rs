@@ -4,7 +4,7 @@
 //! Messages and older releases of both engines also leave it out if it is 0. So a missing field means 0 only if the same
 //! engine has lately sent the field in the same kind of response, and never with the value 0.
 
-use kvindex_engines::{Api, PromptUsage};
+use kvindex_engines::{Api, ResponseUsage};
 use kvindex_resilience::ResponseForm;
 use parking_lot::Mutex;
 
@@ -45,14 +45,14 @@ struct GenerationReports {
 pub(crate) fn cached_tokens(
     engine: &Engine,
     kind: ResponseKind,
-    usage: PromptUsage,
+    usage: ResponseUsage,
 ) -> Option<u64> {
     let reports = &engine.state.cached_token_reports;
     reports.resolve(engine.generation, kind, usage)
 }
 
 impl CachedTokenReports {
-    fn resolve(&self, generation: u64, kind: ResponseKind, usage: PromptUsage) -> Option<u64> {
+    fn resolve(&self, generation: u64, kind: ResponseKind, usage: ResponseUsage) -> Option<u64> {
         let reports = &mut *self.0.lock();
         if reports.generation != generation {
             reports.generation = generation;
@@ -98,9 +98,10 @@ mod tests {
         api: Api::Chat,
         form: ResponseForm::Whole,
     };
-    const WITHOUT: PromptUsage = PromptUsage {
+    const WITHOUT: ResponseUsage = ResponseUsage {
         tokens: Some(90),
         cached: None,
+        output: None,
         is_final: true,
     };
 
@@ -109,7 +110,7 @@ mod tests {
         let reports = CachedTokenReports::default();
         for &number in numbers {
             let cached = Some(number);
-            let usage = PromptUsage { cached, ..WITHOUT };
+            let usage = ResponseUsage { cached, ..WITHOUT };
             assert_eq!(reports.resolve(1, kind, usage), cached);
         }
         reports
@@ -131,11 +132,11 @@ mod tests {
 
     #[test]
     fn only_a_final_usage_can_mean_a_miss() {
-        let early = PromptUsage {
+        let early = ResponseUsage {
             is_final: false,
             ..WITHOUT
         };
-        let absent = PromptUsage {
+        let absent = ResponseUsage {
             tokens: None,
             ..WITHOUT
         };

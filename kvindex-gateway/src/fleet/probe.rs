@@ -5,7 +5,8 @@
 use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use kvindex_engines::{EngineCall, EngineFault, ResponsePiece, ResponseReader};
+use kvindex_engines::{EngineCall, ResponseEvent, ResponseReader};
+use kvindex_resilience::Failure;
 use kvindex_resilience::{EngineKey, PROBE_TIMEOUT, Probe};
 use serde_json::json;
 use std::sync::Arc;
@@ -80,16 +81,24 @@ async fn has_dead_core(fleet: &Fleet, engine: &Engine) -> bool {
 }
 
 fn judge(status: StatusCode, body: &[u8]) -> Probe {
-    let fault = match ResponseReader::default().read(body) {
-        _ if status == StatusCode::NOT_FOUND => None,
-        _ if !status.is_success() => EngineFault::of_status(status),
-        ResponsePiece::Output => return Probe::Served,
-        ResponsePiece::Failure(fault) => fault,
-        ResponsePiece::Filler => None,
-    };
-    match fault {
-        Some(EngineFault::Error) => Probe::Failed,
-        Some(EngineFault::Refusal) => Probe::Refused,
-        None => Probe::Rejected,
+    let mut error = (!status.is_success()).then_some(status);
+    let mut has_output = false;
+    let mut reader = ResponseReader::default();
+    reader.read(body);
+    reader.finish();
+    while let Some(event) = reader.next_event() {
+        match event {
+            ResponseEvent::FirstToken => has_output = true,
+            ResponseEvent::Error(status) => error = error.or(Some(status)),
+            ResponseEvent::Output { .. } | ResponseEvent::Usage(_) | ResponseEvent::End => {}
+        }
+    }
+    match error.map(|status| Failure::of_status(status.as_u16())) {
+        None if has_output => Probe::Served,
+        // The engine may lack the probe's route.
+        _ if status == StatusCode::NOT_FOUND => Probe::Rejected,
+        Some(Some(Failure::Refused)) => Probe::Refused,
+        Some(Some(_)) => Probe::Failed,
+        Some(None) | None => Probe::Rejected,
     }
 }

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 
 use super::Engine;
 use super::state::LiveState;
-use crate::status::CountsByLabel;
+use crate::records::CountsByLabel;
 
 /// The breakers of a fleet.
 #[derive(Debug)]

@@ -25,9 +25,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
-use crate::access_log::{RequestEnd, RequestRecord};
 use crate::fleet::{Engine, Fleet};
 use crate::pipeline::CREDENTIAL_HEADERS;
+use crate::records::{RequestEnd, RequestRecord};
 use crate::refusal::Refusal;
 use cards::{CardList, EngineReply, KnownNames, MAX_MERGED_BYTES, ReplyContent};
 
@@ -150,7 +150,7 @@ impl ModelAnswer {
         } else if self.status.is_client_error() {
             RequestEnd::EngineRefused
         } else {
-            RequestEnd::EngineFailed
+            RequestEnd::EngineFailed(None)
         });
     }
 }

@@ -14,7 +14,6 @@ pub(crate) mod wire {
     tonic::include_proto!("envoy.service.ext_proc.v3");
 }
 
-use anyhow::Context;
 use axum::Extension;
 use axum::routing::post;
 use futures_util::future::BoxFuture;
@@ -34,7 +33,7 @@ use crate::fleet::AddressForm;
 use crate::models::ModelCatalog;
 use crate::pipeline::{GatewayOptions, Pipeline};
 use crate::server::Server;
-use crate::serving::serve_until_failure;
+use crate::serving::{ServeError, serve_until_failure};
 use crate::status::admin_server;
 use crate::tls::ServingTls;
 pub(crate) use service::PROCESS_PATH;
@@ -86,7 +85,7 @@ pub fn serve(
     listener: TcpListener,
     admin: TcpListener,
     shutdown: BoxFuture<'_, ()>,
-) -> BoxFuture<'_, anyhow::Result<()>> {
+) -> BoxFuture<'_, Result<(), ServeError>> {
     Box::pin(Picker::new(client, options).serve(listener, admin, shutdown))
 }
 
@@ -113,7 +112,7 @@ impl Picker {
         listener: TcpListener,
         admin: TcpListener,
         shutdown: BoxFuture<'_, ()>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), ServeError> {
         let (health, health_service) = tonic_health::server::health_reporter();
         health
             .set_service_status("liveness", ServingStatus::Serving)
@@ -165,12 +164,12 @@ impl Picker {
     }
 
     /// Starts the tasks that keep the fleet current. Notifies `synced` once the engines are known.
-    async fn follow_engines(&self, synced: Arc<Notify>) -> anyhow::Result<Tasks> {
+    async fn follow_engines(&self, synced: Arc<Notify>) -> Result<Tasks, ServeError> {
         let Some(pool) = self.options.pool.clone() else {
             return Ok(self.pipeline.follow_engines(move || synced.notify_one()));
         };
         let pool = InferencePool::connect(pool).await;
-        let pool = pool.context("no Kubernetes API server is configured; set KUBECONFIG")?;
+        let pool = pool.map_err(|error| ServeError::NoKubernetes(error.into()))?;
         let fleet = Arc::clone(&self.pipeline.fleet);
         let listed = Arc::new(Notify::new());
         fleet.set_pods(Vec::new());

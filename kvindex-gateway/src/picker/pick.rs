@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use super::Picker;
 use super::exchange::{Exchange, GatewayRequest};
-use crate::access_log::{REQUEST_ID, RequestRecord};
 use crate::budget::Lease;
 use crate::connectors::{HeadedRequest, for_gateway, may_repeat_pull};
 use crate::fleet::Engine;
@@ -18,8 +17,9 @@ use crate::pipeline::{
     OBJECTIVE_HEADERS, PairCaller, RequestHead, Route, RouteOptions, SESSION_HEADERS,
     flow_of_request,
 };
+use crate::records::ServedBy;
+use crate::records::{REQUEST_ID, RequestEnd, RequestRecord};
 use crate::refusal::Refusal;
-use crate::status::{PickRecord, ServedBy};
 
 /// Request header that asks for the reasons of the pick, if the options allow it.
 const EXPLAIN: &str = "x-kvindex-explain";
@@ -81,7 +81,7 @@ impl Picker {
         let (route, reservations) = pipeline
             .route(&request, &mut matched, eligible, options)
             .await?;
-        let pick = PickRecord::new(&request, &matched, &route);
+        let pick = route.pick_record(&request, &matched);
         let attempts = request.open_attempts(&pipeline.fleet.supervisor, &route);
         let mut flight =
             InFlight::begin(pipeline, &request, &matched, &route, reservations, attempts);
@@ -241,7 +241,7 @@ impl Picker {
                 }
                 match self.pipeline.fleet.all().into_iter().find(is_served) {
                     Some(engine) => pick.flight.move_to(&engine, Outcome::Cancelled),
-                    None => pick.flight.fail(Outcome::Cancelled),
+                    None => pick.flight.end_attempt(RequestEnd::Cancelled, false),
                 }
             }
         }

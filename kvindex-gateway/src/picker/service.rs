@@ -22,10 +22,10 @@ use super::messages::{self, MAX_STRUCTURE_BYTES, MessageReader};
 use super::pick::{OpenPick, flow_of, headers_to_read};
 use super::wire::ProcessingRequest;
 use super::wire::processing_request::Request as GatewayMessage;
-use crate::access_log::{REQUEST_ID, RequestEnd, RequestRecord};
 use crate::budget::Lease;
 use crate::fleet::AwaitedParty;
 use crate::models::ModelQuery;
+use crate::records::{REQUEST_ID, RequestRecord};
 use crate::refusal::Refusal;
 use crate::server::STREAM_WINDOW_BYTES;
 
@@ -180,7 +180,6 @@ impl GatewayStream {
             // If no piece has shown output, the end of the response stands for it.
             pick.flight.on_output();
             pick.flight.complete();
-            self.record.end(RequestEnd::Served);
         }
         Ok(())
     }

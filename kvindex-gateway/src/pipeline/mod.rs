@@ -8,23 +8,19 @@
 //! | have a node, or else this replica, plan the engines' steps | [`Pipeline::route`] | `route.rs` |
 //! | follow the request until its response has ended | [`InFlight::begin`] | `flight/` |
 
-mod affinity;
 mod caller;
 mod candidates;
+mod conversations;
 mod flight;
 mod length;
 mod model_names;
-mod outcome;
 mod prompt;
 mod queueing;
 mod rendering;
 mod request;
 mod route;
-mod session;
 mod short_prompts;
-mod stored_responses;
 mod transfers;
-mod turns;
 mod unknown_prefixes;
 mod waking;
 
@@ -32,19 +28,20 @@ use kvindex_client::Client;
 use kvindex_engines::{EngineAddress, TransferOptions};
 use kvindex_net::{LogThrottle, ServerTrust, Tasks};
 use kvindex_scheduler::Policy;
+use kvindex_traffic::sum_of_known;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::budget::{Budget, DEFAULT_MEMORY_BUDGET_BYTES};
 use crate::fleet::{AddressForm, Fleet, ProbeKey, Rules, probe_loop};
-use crate::status::{GatewayStatus, sample_waiting};
-use affinity::LastRoutes;
+use crate::records::{EndedRequests, GatewayStatus};
 pub(crate) use caller::CREDENTIAL_HEADERS;
 use caller::Callers;
 pub(crate) use candidates::{EligibleEngines, Retry};
-pub(crate) use flight::{InFlight, PairHalf, failure_of};
+use conversations::Conversations;
+pub(crate) use conversations::SESSION_HEADERS;
+pub(crate) use flight::{InFlight, PairHalf};
 use model_names::ModelNames;
-pub(crate) use outcome::{BlindReason, Outcome};
 #[cfg(test)]
 pub(crate) use prompt::MAX_QUERY_TOKENS;
 pub(crate) use prompt::PreparedPrompt;
@@ -56,15 +53,15 @@ pub(crate) use queueing::{
 use rendering::Rendering;
 pub(crate) use request::{ClientRequest, RequestHead};
 pub(crate) use route::{Reservations, Route, RouteOptions, RouteTarget};
-pub(crate) use session::SESSION_HEADERS;
 use short_prompts::SHORT_PROMPT_BYTES;
-use stored_responses::StoredResponses;
 pub(crate) use transfers::PairCaller;
-use turns::Turns;
 use unknown_prefixes::UnknownPrefixes;
 
 /// Default time for which a prompt waits for its token ids.
 pub const TOKENIZE_TIMEOUT: Duration = Duration::from_millis(150);
+
+/// Time between two samples of the waiting requests. The engines' metrics do not change more often.
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options that picker and router share.
 #[derive(Debug, Clone)]
@@ -129,10 +126,8 @@ pub(crate) struct Pipeline {
     options: GatewayOptions,
     pub(crate) callers: Callers,
     rendering: Arc<Rendering>,
-    last_routes: LastRoutes,
-    turns: Turns,
+    conversations: Conversations,
     model_names: Arc<ModelNames>,
-    stored_responses: StoredResponses,
     unknown_prefixes: UnknownPrefixes,
     refused_calls: LogThrottle,
     removed_transfer_keys: LogThrottle,
@@ -156,10 +151,8 @@ impl Pipeline {
             options: options.clone(),
             callers: Callers::new(),
             rendering: Rendering::new(fleet.http.clone(), options),
-            last_routes: LastRoutes::default(),
-            turns: Turns::default(),
+            conversations: Conversations::default(),
             model_names: ModelNames::new(Arc::clone(&fleet), options.tokenize_timeout),
-            stored_responses: StoredResponses::default(),
             unknown_prefixes: UnknownPrefixes::default(),
             refused_calls: LogThrottle::default(),
             removed_transfer_keys: LogThrottle::default(),
@@ -182,5 +175,19 @@ impl Pipeline {
         let samples = sample_waiting(ended, self.client.clone(), Arc::clone(&self.fleet));
         tasks.spawn("samples of waiting requests", samples);
         tasks
+    }
+}
+
+/// Samples the waiting requests for the page: this replica's in a node's queue, and all at the engines. Never returns.
+async fn sample_waiting(ended: Arc<EndedRequests>, client: Client, fleet: Arc<Fleet>) {
+    loop {
+        let in_queue = kvindex_client::internal::queued_requests(&client) as u64;
+        // An empty queue alone does not show that nothing waits.
+        let mut waiting = Some(in_queue).filter(|count| *count > 0);
+        for engine in fleet.all() {
+            waiting = sum_of_known(waiting, engine.state.measured_waiting_requests());
+        }
+        ended.traffic.set_waiting(waiting);
+        tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
 }

@@ -11,17 +11,17 @@ use prost::Message;
 use std::sync::Arc;
 
 use super::Pipeline;
-use super::affinity::{Affinity, CountedPart};
 use super::caller::Caller;
 use super::candidates::EligibleEngines;
+use super::conversations::{Affinity, CountedPart};
+use super::conversations::{Turn, TurnSender};
 use super::length::{PromptLength, most_computed_tokens};
-use super::outcome::{BlindReason, MatchedPart, OtherRequest, Outcome};
 use super::rendering::{KnownMedia, MediaCredit, MediaJob, RenderJob, Rendered};
 use super::request::ClientRequest;
 use super::route::Route;
 use super::short_prompts::outcome_without_rendering;
-use super::turns::{Turn, TurnSender};
 use crate::fleet::Engine;
+use crate::records::{BlindReason, Coverage, MatchedPart, OtherRequest};
 
 /// A query has at most this many tokens of a prompt. Sending and hashing millions would delay the queries of others.
 pub(crate) const MAX_QUERY_TOKENS: usize = 1 << 18;
@@ -33,7 +33,7 @@ const MAX_OTHER_TOKENS: u64 = 32_768;
 /// What is known about a request's prompt.
 #[derive(Debug)]
 pub(crate) struct PreparedPrompt {
-    pub(crate) outcome: Outcome,
+    pub(crate) outcome: Coverage,
     /// Length of the whole prompt. An estimate, unless it is matched.
     pub(crate) tokens: u64,
     /// Length of the longest prompt, which an engine must accept.
@@ -69,14 +69,14 @@ impl PreparedPrompt {
     /// Records why the index has not helped, unless there is an earlier reason.
     pub(super) fn set_blind(&mut self, reason: BlindReason) {
         if self.outcome.unknown().is_none() {
-            self.outcome = Outcome::Blind(reason);
+            self.outcome = Coverage::Blind(reason);
         }
     }
 
     /// Returns true if a short prompt fills no block, so that no engine caches any of it.
     fn is_below_one_block(&self) -> bool {
         let block_size = self.hashing.map_or(0, |hashing| hashing.block_size);
-        self.outcome == Outcome::TooShort && self.tokens < u64::from(block_size)
+        self.outcome == Coverage::TooShort && self.tokens < u64::from(block_size)
     }
 
     /// Records the tokens that a node expects at the chosen engine. A known beginning that this engine lacks may be out of
@@ -111,10 +111,10 @@ impl PreparedPrompt {
     }
 
     /// Adds tokens or hashes to the query, and returns the outcome.
-    fn add_rendered(&mut self, rendered: Rendered, request: &PromptRequest) -> Outcome {
+    fn add_rendered(&mut self, rendered: Rendered, request: &PromptRequest) -> Coverage {
         let query = self.query.get_or_insert_default();
         match rendered {
-            Rendered::Missing(reason) => Outcome::Blind(reason),
+            Rendered::Missing(reason) => Coverage::Blind(reason),
             Rendered::Beginning(mut known) => {
                 known
                     .hashes
@@ -130,9 +130,9 @@ impl PreparedPrompt {
                 query.sequence_hashes = known.hashes;
                 query.block_size = known.block_size;
                 self.source = Some(known.source);
-                Outcome::Partial(MatchedPart::KnownBeginning)
+                Coverage::Partial(MatchedPart::KnownBeginning)
             }
-            Rendered::Ids(ids) if ids.is_empty() => Outcome::Blind(BlindReason::TokenizerRejected),
+            Rendered::Ids(ids) if ids.is_empty() => Coverage::Blind(BlindReason::TokenizerRejected),
             Rendered::Ids(ids) => {
                 let counted = Some(ids.len() as u64 / 4);
                 self.tokens = request.estimated_tokens(counted).min(MAX_PROMPT_TOKENS);
@@ -152,7 +152,7 @@ impl PreparedPrompt {
                     .partial
                     .map(MatchedPart::from)
                     .or(is_cut.then_some(MatchedPart::FirstTokens));
-                part.map_or(Outcome::Matched, Outcome::Partial)
+                part.map_or(Coverage::Matched, Coverage::Partial)
             }
         }
     }
@@ -172,7 +172,7 @@ impl Pipeline {
             ..v1::Prompt::default()
         };
         let mut prepared = PreparedPrompt {
-            outcome: Outcome::Blind(BlindReason::NewCredential),
+            outcome: Coverage::Blind(BlindReason::NewCredential),
             tokens: MAX_OTHER_TOKENS.min(request.body_bytes as u64 / 4),
             length: PromptLength::of_body(request),
             caller: None,
@@ -192,7 +192,7 @@ impl Pipeline {
         let (prompt, caller) = match self.read_prompt(request, engines).await {
             Ok(found) => found,
             Err(reason) => {
-                prepared.outcome = Outcome::NotUnderstood(reason);
+                prepared.outcome = Coverage::NotUnderstood(reason);
                 return prepared.limited(request, engines);
             }
         };
@@ -207,9 +207,9 @@ impl Pipeline {
         let mut counted = CountedPart::default();
         // Only the engine that serves the request can put a stored response in front of its input.
         prepared.outcome = if request.names_stored_response() {
-            Outcome::Blind(BlindReason::StoredPrompt)
+            Coverage::Blind(BlindReason::StoredPrompt)
         } else if prepared.query.is_none() || engines.kind() == EngineKind::Other {
-            Outcome::Blind(BlindReason::NotIndexed)
+            Coverage::Blind(BlindReason::NotIndexed)
         } else if let Some(known) = self.known_media(request, engines, &prepared, &prompt) {
             counted = known.counted_part();
             prepared.media_credit = known.credit;
@@ -220,7 +220,7 @@ impl Pipeline {
             outcome
         } else {
             let credentials = request.credentials.clone();
-            let affinity = self.last_routes.affinity(
+            let affinity = self.conversations.affinity(
                 caller,
                 request.session,
                 &prompt,
@@ -242,7 +242,7 @@ impl Pipeline {
         prepared.turn = self.begin_turn(request, engines, &prepared, &prompt);
         // The other prompts of a batch do not continue the first one.
         if prompt.partial != Some(PartialPrompt::FirstOfBatch) && !prepared.is_below_one_block() {
-            let affinity = prepared.affinity.insert(self.last_routes.affinity(
+            let affinity = prepared.affinity.insert(self.conversations.affinity(
                 caller,
                 request.session,
                 &prompt,
@@ -304,7 +304,8 @@ impl Pipeline {
             let fitting = engines.clone().for_length(request, prepared.length);
             fitting.is_ok_and(|fitting| fitting.ranks_at(address).count() > 0)
         };
-        self.turns.begin(sender, &prompt.outline.parts, can_serve)
+        self.conversations
+            .begin_turn(sender, &prompt.outline.parts, can_serve)
     }
 
     async fn read_prompt(

@@ -8,21 +8,22 @@ use kvindex_engines::{
     VLLM_PRIORITY_HEADER, large_work,
 };
 use kvindex_net::trace::{self, Transport};
+use std::error::Error;
 use std::time::Instant;
 
 use super::Pipeline;
-use super::affinity::Destination;
 use super::caller::CREDENTIAL_HEADERS;
+use super::conversations::Destination;
+use super::conversations::SessionId;
+use super::conversations::named_response;
 use super::model_names::RequestedName;
-use super::outcome::OtherRequest;
 use super::queueing::{HeaderAuthor, TrafficClass};
-use super::session::SessionId;
-use super::stored_responses::named_response;
 use super::transfers::{PairCaller, suits_pull};
 use super::waking::wait_until_awake;
-use crate::access_log::RequestRecord;
 use crate::fleet::Engine;
 use crate::fleet::ResponseForm;
+use crate::records::OtherRequest;
+use crate::records::RequestRecord;
 use crate::refusal::{Refusal, RefusalReason};
 
 /// The ends of the paths that an engine's HTTP server answers by itself.
@@ -137,16 +138,18 @@ impl RequestHead<'_> {
             return Ok(ParsedBody::default());
         }
         self.check_encoding()?;
-        let invalid = |error: String| Refusal::new(RefusalReason::InvalidBody, error);
+        let invalid =
+            |error: &dyn Error| Refusal::new(RefusalReason::InvalidBody, error.to_string());
         if let (None, Some(form_type)) = (api_of_path, form_type) {
-            let form = RequestForm::parse(form_type, &text(), options).map_err(invalid)?;
+            let form =
+                RequestForm::parse(form_type, &text(), options).map_err(|error| invalid(&error))?;
             return Ok(ParsedBody {
                 model: form.model,
                 is_streamed: form.is_streamed,
                 ..ParsedBody::default()
             });
         }
-        let body = RequestBody::parse_with(&text(), options).map_err(invalid)?;
+        let body = RequestBody::parse_with(&text(), options).map_err(|error| invalid(&error))?;
         let api = if self.path.is_some() {
             api_of_path
         } else {
@@ -253,8 +256,8 @@ impl ClientRequest {
         }
         if let Some(id) = named_response(path, request.body.as_ref()) {
             request.owner = pipeline
-                .stored_responses
-                .find(&id, &request, &pipeline.fleet)
+                .conversations
+                .owner_of_response(&id, &request, &pipeline.fleet)
                 .await;
         }
         wait_until_awake(pipeline, &request).await;

@@ -9,15 +9,15 @@ use kvindex_scheduler::{
     Step, Target,
 };
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::Pipeline;
 use super::candidates::EligibleEngines;
-use super::outcome::{BlindReason, Outcome};
 use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
 use super::waking::wait_until_awake;
 use crate::fleet::{Engine, LocalReservation, Rank};
+use crate::records::{BlindReason, Coverage, PickRecord};
 use crate::refusal::Refusal;
 
 /// The most fallbacks that a node returns.
@@ -79,6 +79,28 @@ pub(crate) struct RouteOptions {
 }
 
 impl Route {
+    /// Returns the choice for the log, the metrics and the explaining headers.
+    pub(crate) fn pick_record(
+        &self,
+        request: &ClientRequest,
+        prompt: &PreparedPrompt,
+    ) -> PickRecord {
+        let first = self.plan.first();
+        PickRecord {
+            at: Instant::now(),
+            took: request.arrived.elapsed().saturating_sub(self.waited),
+            waited: self.waited,
+            plan: self.plan.as_ref().map(|target| target.address().to_owned()),
+            worker: first.engine.worker.clone(),
+            reason: self.reason.name(),
+            outcome: prompt.outcome,
+            tokens: prompt.tokens,
+            matched: first.scheduled.cached_tokens,
+            best_match: self.best_match,
+            queued: first.scheduled.backlog_tokens,
+        }
+    }
+
     /// Returns the tokens that the first engine need not compute if the plan works.
     pub(super) fn expected_hit(&self) -> u64 {
         self.plan.first().scheduled.cached_tokens + u64::from(self.plan.pulled_tokens())
@@ -217,7 +239,7 @@ impl Routing<'_> {
     /// Returns true if the request may come from someone without a key, who must not cost a node anything.
     fn is_from_stranger(&self) -> bool {
         let has_accepted_key = |caller| self.pipeline.callers.has_accepted_key(caller);
-        self.prompt.outcome == Outcome::Blind(BlindReason::NewCredential)
+        self.prompt.outcome == Coverage::Blind(BlindReason::NewCredential)
             && !self.prompt.caller.is_some_and(has_accepted_key)
     }
 
@@ -302,7 +324,7 @@ impl Routing<'_> {
         };
         Some(v1::ScheduleRequest {
             prompt: Some(query.clone()),
-            total_tokens: if prompt.outcome == Outcome::Matched {
+            total_tokens: if prompt.outcome == Coverage::Matched {
                 0
             } else {
                 prompt.tokens
@@ -358,7 +380,7 @@ impl Routing<'_> {
         let reservation = reservation.into_attempt();
         match response.blind() {
             // The state of the index does not matter for a prompt that it was not asked about.
-            _ if self.prompt.outcome == Outcome::TooShort => {}
+            _ if self.prompt.outcome == Coverage::TooShort => {}
             v1::BlindReason::Unspecified => {}
             v1::BlindReason::NotIndexed => self.prompt.set_blind(BlindReason::NotIndexed),
             v1::BlindReason::Suspect => self.prompt.set_blind(BlindReason::Suspect),

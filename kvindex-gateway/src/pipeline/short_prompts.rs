@@ -4,8 +4,8 @@ use kvindex_engines::{PartialPrompt, PromptRequest};
 
 use super::candidates::EligibleEngines;
 use super::length::PromptLength;
-use super::outcome::{BlindReason, Outcome};
 use super::request::ClientRequest;
+use crate::records::{BlindReason, Coverage};
 
 /// A text below this size is short by default. It has about 500 tokens, which a GPU computes in one step. Decision 0064
 /// has the numbers.
@@ -19,7 +19,7 @@ pub(super) fn outcome_without_rendering(
     prompt: &PromptRequest,
     engines: &EligibleEngines,
     short_bytes: usize,
-) -> Option<Outcome> {
+) -> Option<Coverage> {
     let needs_engine = prompt.bytes_to_render().is_some();
     if !needs_engine || prompt.outline.rendered_end().bytes >= short_bytes {
         return None;
@@ -31,7 +31,7 @@ pub(super) fn outcome_without_rendering(
     }
     // An engine may have cached the media and what follows, so this prompt is not short.
     if prompt.partial == Some(PartialPrompt::BeforeMedia) {
-        return Some(Outcome::Blind(BlindReason::Multimodal));
+        return Some(Coverage::Blind(BlindReason::Multimodal));
     }
-    Some(Outcome::TooShort)
+    Some(Coverage::TooShort)
 }

@@ -4,69 +4,23 @@
 //! when its last handle is dropped, so no way of ending can skip that or do it twice. A record never has a prompt or
 //! a credential, and of a path at most the words of a refused route. See docs/decisions/0061-ends-of-requests.md.
 
-mod metrics;
-mod route_name;
-mod traffic;
-
 use axum::http::Method;
 use kvindex_client::Client;
 use kvindex_client::v1::LostPrefix;
-use kvindex_engines::EngineFault;
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use super::metrics::ResponseMetrics;
+use super::traffic::ReplicaTraffic;
+use super::{PickRecord, RequestEnd, route_name};
 use crate::budget::Lease;
-use crate::refusal::{Refusal, RefusalReason};
-use crate::status::PickRecord;
-use metrics::ResponseMetrics;
-use traffic::ReplicaTraffic;
+use crate::refusal::Refusal;
 
 /// The header that names a request in the logs of client, gateway and engine.
 pub(crate) const REQUEST_ID: &str = "x-request-id";
 /// A longer id is replaced, so that a client cannot fill the log. A UUID has 36 bytes.
 const MAX_ID_BYTES: usize = 256;
-
-/// How a request has ended.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
-#[strum(serialize_all = "snake_case")]
-pub(crate) enum RequestEnd {
-    /// The whole answer has passed.
-    Served,
-    /// Picker or router has refused the request, or has ended it.
-    Refused(RefusalReason),
-    /// An engine has answered with an error that the request has caused.
-    EngineRefused,
-    /// The last engine has answered with an error of its own, or has stopped answering.
-    EngineFailed,
-    /// The client has left. A picker sees the same if the gateway loses the engine within a response.
-    Cancelled,
-    /// The gateway does not show the picker how responses end.
-    Unreported,
-}
-
-impl RequestEnd {
-    /// Returns the end of a request whose engine has answered with an error.
-    pub(crate) fn of_engine_error(fault: Option<EngineFault>) -> Self {
-        match fault {
-            Some(_) => Self::EngineFailed,
-            None => Self::EngineRefused,
-        }
-    }
-
-    fn name(self) -> &'static str {
-        self.into()
-    }
-
-    /// Returns why the client has got an error; `None` if it has got none.
-    fn error_reason(self) -> Option<&'static str> {
-        match self {
-            Self::Refused(reason) => Some(reason.name()),
-            Self::EngineRefused | Self::EngineFailed => Some(self.name()),
-            Self::Served | Self::Cancelled | Self::Unreported => None,
-        }
-    }
-}
 
 /// The tokens of a request by its engine's count, as far as the response has them.
 #[derive(Debug, Clone, Copy, Default)]
@@ -107,11 +61,11 @@ struct OpenRecord {
 
 /// What is known about a request. Times count from its first byte.
 #[derive(Debug, Default)]
-struct RequestFacts {
+pub(super) struct RequestFacts {
     id: String,
     api: Option<&'static str>,
     /// The model's name in the index, which no client can choose.
-    model: Option<String>,
+    pub(super) model: Option<String>,
     /// The name in the request, such as that of an adapter.
     requested_model: Option<String>,
     /// Whether no engine lists that name.
@@ -123,15 +77,15 @@ struct RequestFacts {
     /// The address of the engine of the last attempt.
     engine: Option<String>,
     /// Its worker; empty if it has none.
-    worker: String,
+    pub(super) worker: String,
     /// Whether the request asks an engine to compute.
-    computes: bool,
+    pub(super) computes: bool,
     attempts: u32,
     /// The status that the client has got.
-    status: Option<u16>,
-    first_token: Option<Duration>,
-    usage: TokenUsage,
-    loss: Option<LostPrefix>,
+    pub(super) status: Option<u16>,
+    pub(super) first_token: Option<Duration>,
+    pub(super) usage: TokenUsage,
+    pub(super) loss: Option<LostPrefix>,
     end: Option<RequestEnd>,
     /// Whether the gateway may close its stream without showing a response.
     is_response_hidden: bool,
@@ -249,7 +203,10 @@ impl RequestRecord {
 
     /// Records how the request ends. The first end counts: a stream with an error event is not served when it closes.
     pub(crate) fn end(&self, end: RequestEnd) {
-        self.0.facts.lock().end.get_or_insert(end);
+        // A record without an end counts as cancelled anyway, and a refusal may still explain why.
+        if end != RequestEnd::Cancelled {
+            self.0.facts.lock().end.get_or_insert(end);
+        }
     }
 
     /// Records that the client gets a refusal.
@@ -266,13 +223,13 @@ impl Drop for OpenRecord {
             .status
             .is_some_and(|status| facts.is_unknown_model(status));
         let end = match (facts.end, self.lease.end()) {
-            (Some(RequestEnd::EngineFailed), _) if is_misspelt => RequestEnd::EngineRefused,
-            (Some(end), _) => end,
-            (None, Some(lease_end)) => {
+            (Some(RequestEnd::EngineFailed(_)), _) if is_misspelt => RequestEnd::EngineRefused,
+            (None | Some(RequestEnd::Unreported), Some(lease_end)) => {
                 let refusal = Refusal::from(lease_end);
                 facts.status.get_or_insert(refusal.status());
                 RequestEnd::Refused(refusal.reason)
             }
+            (Some(end), _) => end,
             (None, None) if facts.is_response_hidden => RequestEnd::Unreported,
             (None, None) => RequestEnd::Cancelled,
         };
@@ -338,6 +295,6 @@ impl RequestFacts {
 }
 
 /// Returns a time in milliseconds with three decimals: a number, which tools for logs can compare.
-fn milliseconds(time: Duration) -> f64 {
+pub(super) fn milliseconds(time: Duration) -> f64 {
     time.as_micros() as f64 / 1000.0
 }

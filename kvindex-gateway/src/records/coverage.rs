@@ -5,7 +5,7 @@ use kvindex_engines::{PartialPrompt, TOO_SHORT};
 
 /// How well the gateway knows where a request's prompt is cached.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum Coverage {
     /// The index has answered for the whole prompt.
     Matched,
     /// The index has answered for a part of the prompt.
@@ -37,7 +37,7 @@ pub(crate) enum OtherRequest {
     Upgrade,
 }
 
-impl Outcome {
+impl Coverage {
     /// Returns one word for logs, headers and metrics.
     pub(crate) fn name(self) -> &'static str {
         match self {

@@ -9,9 +9,9 @@ use prometheus_client::registry::Registry;
 use std::collections::HashMap;
 use std::time::Duration;
 
+use super::RequestEnd;
+use super::access_log::RequestFacts;
 use super::traffic::result_of;
-use super::{RequestEnd, RequestFacts};
-use crate::status::CountsByLabel;
 
 /// Number of models that get series of their own, about 50 each. Series stay after their model has left.
 const MAX_MODELS: usize = 256;
@@ -22,6 +22,7 @@ const OTHER_MODELS: &str = "other";
 /// The result of the requests that the four figures leave out.
 const OTHER_REQUESTS: &str = "other";
 
+pub(crate) type CountsByLabel = Family<[(&'static str, &'static str); 1], Counter>;
 type ByModel<M> = Family<[(&'static str, String); 1], M>;
 
 /// Counts and times of the requests that have ended.

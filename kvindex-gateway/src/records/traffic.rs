@@ -6,7 +6,8 @@ use kvindex_traffic::{MAX_MINUTES, Step, TrafficLog, Window};
 use parking_lot::Mutex;
 use std::time::SystemTime;
 
-use super::{RequestEnd, RequestFacts, milliseconds};
+use super::RequestEnd;
+use super::access_log::{RequestFacts, milliseconds};
 use crate::refusal::RefusalReason;
 
 /// The last minutes of this replica's requests.
@@ -67,7 +68,7 @@ pub(super) fn result_of(facts: &RequestFacts, end: RequestEnd) -> Option<Request
         RequestEnd::Cancelled => RequestResult::Cancelled,
         RequestEnd::EngineRefused => RequestResult::Invalid,
         RequestEnd::Refused(reason) if reason.is_fault_of_request() => RequestResult::Invalid,
-        RequestEnd::EngineFailed | RequestEnd::Refused(_) => RequestResult::Failed,
+        RequestEnd::EngineFailed(_) | RequestEnd::Refused(_) => RequestResult::Failed,
         // The status of an error would have ended the request.
         RequestEnd::Unreported if facts.status.is_some() => RequestResult::Served,
         RequestEnd::Unreported => RequestResult::Unknown,

@@ -27,11 +27,16 @@ pub enum AllowedOrigins {
     Listed(Vec<String>),
 }
 
+/// A text that names no [`AllowedOrigins`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("must be *, none, or origins without a path, such as https://chat.example.com")]
+pub struct InvalidOrigins;
+
 impl FromStr for AllowedOrigins {
-    type Err = String;
+    type Err = InvalidOrigins;
 
     /// Parses `*`, `none`, or origins with commas between them.
-    fn from_str(text: &str) -> Result<Self, String> {
+    fn from_str(text: &str) -> Result<Self, InvalidOrigins> {
         match text {
             "*" => return Ok(Self::Any),
             "none" => return Ok(Self::Listed(Vec::new())),
@@ -43,10 +48,7 @@ impl FromStr for AllowedOrigins {
             !host.is_empty() && !host.contains(['/', '*'])
         };
         if !origins.iter().all(is_origin) {
-            return Err(
-                "must be *, none, or origins without a path, such as https://chat.example.com"
-                    .into(),
-            );
+            return Err(InvalidOrigins);
         }
         Ok(Self::Listed(origins))
     }

@@ -1,6 +1,4 @@
-//! Server-sent events: where they end, and the event with which each API reports an error.
-//!
-//! Source: the HTML standard, 9.2.6. A line ends with CR, LF or both, and an empty line ends an event.
+//! Lets a client get only whole server-sent events, and writes the event with which each API reports an error.
 
 use axum::body::Bytes;
 use axum::http::{HeaderMap, header};
@@ -10,16 +8,6 @@ use serde_json::{Value, json};
 /// The longest event that is kept back until it is complete. The last event of Responses repeats the whole answer, and
 /// 128,000 tokens have about 500 KiB.
 const MAX_EVENT_BYTES: usize = 1 << 20;
-/// The starts of the events after which a client expects no more.
-const LAST_EVENTS: [&str; 5] = [
-    "data: [DONE]",
-    "event: message_stop",
-    "event: response.completed",
-    "event: response.incomplete",
-    "event: response.failed",
-];
-/// Number of bytes at the start of an event that are compared with those.
-const START_BYTES: usize = 32;
 
 /// Returns true if a body with these headers consists of events, and is not compressed.
 pub(super) fn is_event_stream(headers: &HeaderMap) -> bool {
@@ -82,18 +70,6 @@ impl ErrorForm {
     }
 }
 
-/// Where a stream stands.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-enum StreamPosition {
-    #[default]
-    BetweenEvents,
-    /// In a comment between two events.
-    InComment,
-    InLine,
-    /// After a line of an event.
-    AfterLine,
-}
-
 /// Lets only whole events pass, because a client that gets half of one fails on its JSON before it reads the error.
 #[derive(Debug, Default)]
 pub(super) struct EventBuffer {
@@ -101,29 +77,16 @@ pub(super) struct EventBuffer {
     incomplete: Vec<u8>,
     /// Whether the current event is too long, so that a part of it has been passed on.
     is_overlong: bool,
-    position: StreamPosition,
-    previous_byte: u8,
-    /// The first bytes of the current event.
-    start: Vec<u8>,
-    events: u64,
-    has_last_event: bool,
 }
 
 impl EventBuffer {
-    /// Adds a piece of the stream, and returns the bytes that may pass now. A piece of whole events is not copied.
-    pub(super) fn push(&mut self, piece: &Bytes) -> Bytes {
-        let mut passing = 0;
-        for (index, &byte) in piece.iter().enumerate() {
-            self.advance(byte);
-            if self.position == StreamPosition::BetweenEvents {
-                passing = index + 1;
-                self.is_overlong = false;
-            }
+    /// Adds a piece of the stream, and returns the bytes that may pass now. `incomplete_bytes` is that of a
+    /// [`ResponseReader`](kvindex_engines::ResponseReader) that has read the piece. A piece of whole events is not copied.
+    pub(super) fn push(&mut self, piece: &Bytes, incomplete_bytes: usize) -> Bytes {
+        let mut passing = piece.len().saturating_sub(incomplete_bytes);
+        if passing > 0 {
+            self.is_overlong = false;
         }
-        let incomplete_bytes = match passing {
-            0 => self.incomplete.len() + piece.len(),
-            _ => piece.len() - passing,
-        };
         if self.is_overlong || incomplete_bytes > MAX_EVENT_BYTES {
             self.is_overlong = true;
             passing = piece.len();
@@ -145,40 +108,6 @@ impl EventBuffer {
         self.is_overlong = true;
     }
 
-    fn advance(&mut self, byte: u8) {
-        use StreamPosition::{AfterLine, BetweenEvents, InComment, InLine};
-        let previous_byte = std::mem::replace(&mut self.previous_byte, byte);
-        if previous_byte == b'\r' && byte == b'\n' {
-            return;
-        }
-        self.position = match (self.position, byte) {
-            (BetweenEvents | InComment, b'\r' | b'\n') => BetweenEvents,
-            (InLine, b'\r' | b'\n') => AfterLine,
-            (AfterLine, b'\r' | b'\n') => {
-                self.end_event();
-                BetweenEvents
-            }
-            (BetweenEvents, b':') | (InComment, _) => InComment,
-            (BetweenEvents | InLine | AfterLine, _) => InLine,
-        };
-        if self.position == InLine && self.start.len() < START_BYTES {
-            self.start.push(byte);
-        }
-    }
-
-    fn end_event(&mut self) {
-        self.has_last_event |= LAST_EVENTS
-            .iter()
-            .any(|last| self.start.starts_with(last.as_bytes()));
-        self.start.clear();
-        self.events += 1;
-    }
-
-    /// Returns true if the event that ends an answer has passed.
-    pub(super) fn has_last_event(&self) -> bool {
-        self.has_last_event
-    }
-
     pub(super) fn memory_bytes(&self) -> usize {
         self.incomplete.capacity()
     }
@@ -189,9 +118,9 @@ impl EventBuffer {
     }
 
     /// Returns the bytes that end the stream with an error, in place of an incomplete event.
-    pub(super) fn error_event(&self, form: ErrorForm, error: &Value) -> Bytes {
+    pub(super) fn error_event(&self, form: ErrorForm, error: &Value, earlier_events: u64) -> Bytes {
         let separator = if self.is_overlong { "\n\n" } else { "" };
-        format!("{separator}{}", form.event(error, self.events)).into()
+        format!("{separator}{}", form.event(error, earlier_events)).into()
     }
 }
 
@@ -200,10 +129,17 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
 
-    fn push_in_pieces(buffer: &mut EventBuffer, text: &str, size: usize) -> String {
+    use kvindex_engines::ResponseReader;
+
+    fn push_in_pieces(
+        (buffer, reader): &mut (EventBuffer, ResponseReader),
+        text: &str,
+        size: usize,
+    ) -> String {
         let mut passed = Vec::new();
         for piece in text.as_bytes().chunks(size) {
-            passed.extend(buffer.push(&Bytes::copy_from_slice(piece)));
+            reader.read(piece);
+            passed.extend(buffer.push(&Bytes::copy_from_slice(piece), reader.incomplete_bytes()));
         }
         String::from_utf8(passed).unwrap()
     }
@@ -221,31 +157,29 @@ mod tests {
             for part in parts.map(|part| part.replace('\n', line_end)) {
                 for cut in 0..=part.len() - line_end.len() {
                     for size in [1, 2, 7, 1000] {
-                        let mut buffer = EventBuffer::default();
+                        let mut stream = Default::default();
                         let sent = format!("{whole}{}", &part[..cut]);
-                        assert_eq!(push_in_pieces(&mut buffer, &sent, size), whole, "{sent:?}");
-                        assert!(!buffer.has_last_event());
-                        assert_eq!(buffer.take_rest(), part[..cut]);
+                        assert_eq!(push_in_pieces(&mut stream, &sent, size), whole, "{sent:?}");
+                        assert_eq!(stream.0.take_rest(), part[..cut]);
                     }
                 }
                 whole += &part;
             }
-            let mut buffer = EventBuffer::default();
-            assert_eq!(push_in_pieces(&mut buffer, &whole, 3), whole);
-            assert!(buffer.has_last_event());
-            assert_eq!(buffer.events, 3);
+            let mut stream = Default::default();
+            assert_eq!(push_in_pieces(&mut stream, &whole, 3), whole);
+            assert_eq!(stream.1.event_count(), 3);
         }
     }
 
     #[test]
     fn overlong_event_passes_and_is_closed_before_an_error() {
-        let mut buffer = EventBuffer::default();
-        let event = "x".repeat(MAX_EVENT_BYTES + 10_000);
-        assert_eq!(push_in_pieces(&mut buffer, &event, 4096), event);
-        assert_eq!(buffer.memory_bytes(), 0);
-        let error = |buffer: &EventBuffer| buffer.error_event(ErrorForm::Chat, &json!({}));
-        assert!(error(&buffer).starts_with(b"\n\ndata: "));
-        assert_eq!(push_in_pieces(&mut buffer, "\n\ndata", 4096), "\n\n");
-        assert!(error(&buffer).starts_with(b"data: "));
+        let mut stream = Default::default();
+        let event = format!("data: {}", "x".repeat(MAX_EVENT_BYTES + 10_000));
+        assert_eq!(push_in_pieces(&mut stream, &event, 4096), event);
+        assert_eq!(stream.0.memory_bytes(), 0);
+        let error = |buffer: &EventBuffer| buffer.error_event(ErrorForm::Chat, &json!({}), 0);
+        assert!(error(&stream.0).starts_with(b"\n\ndata: "));
+        assert_eq!(push_in_pieces(&mut stream, "\n\ndata", 4096), "\n\n");
+        assert!(error(&stream.0).starts_with(b"data: "));
     }
 }

@@ -9,10 +9,9 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use futures_util::{StreamExt, stream};
 use kvindex_engines::{
-    EngineAddress, EngineCall, EngineError, EngineFault, RequestBody, ResponsePiece, ResponseReader,
+    EngineAddress, EngineCall, EngineError, RequestBody, ResponseEvent, ResponseReader,
 };
 use kvindex_resilience::Failure;
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -23,7 +22,7 @@ use super::keep_alive::KeepAlive;
 use crate::connectors::{Dispatch, HeadedRequest, MAX_PULL_WAIT};
 use crate::fleet::ResponseForm;
 use crate::headers::{HeaderList, RANK, is_reserved};
-use crate::pipeline::{InFlight, Route, RouteTarget, failure_of};
+use crate::pipeline::{InFlight, Route, RouteTarget};
 use crate::refusal::{Refusal, RefusalReason};
 
 /// The most bytes that are kept back before the first output. Opening events and comments have far fewer.
@@ -48,7 +47,7 @@ pub(super) type Writing = Arc<oneshot::Sender<()>>;
 
 /// One attempt at a client's request.
 #[derive(Debug)]
-pub(super) struct Attempt<'a> {
+pub(super) struct Forwarding<'a> {
     pub(super) router: &'a Router,
     pub(super) route: &'a Route,
     pub(super) response_form: ResponseForm,
@@ -59,56 +58,51 @@ pub(super) struct Attempt<'a> {
     pub(super) silent_until: Instant,
 }
 
-/// A failed attempt. Its texts are for the client, so they do not name the engine.
+/// A failed attempt.
 #[derive(Debug)]
-pub(super) enum AttemptError {
-    /// The request was not sent.
-    Unreachable(String),
-    /// The engine's own error.
-    Fault(EngineFault, Response),
-    /// The connection has broken after the request was sent.
-    Broken(String),
-    /// The operator's time limit has passed.
-    TimedOut(String),
-    /// The proxy is down, or has refused the request. No engine is to blame.
-    NotProxied(Response),
-    /// No engine is to blame, and no other one would do better.
-    Final(Response),
+pub(super) struct AttemptError {
+    /// `None` if a proxy hides which engine has failed. No retry at another engine follows then.
+    pub(super) failure: Option<Failure>,
+    /// Whether the proxy is down or has refused the request, so that the router may call the engines itself.
+    pub(super) is_proxy_unusable: bool,
+    /// The status that the engine has sent; `None` if it has sent none.
+    pub(super) engine_status: Option<StatusCode>,
+    /// For the log.
+    pub(super) cause: String,
+    /// What the client gets if no retry follows. It does not name the engine.
+    pub(super) response: Box<Response>,
 }
 
 impl AttemptError {
-    /// Returns what the breakers are told; `None` if nothing counts against an engine, and no retry follows.
-    pub(super) fn failure(&self) -> Option<Failure> {
-        match self {
-            Self::Unreachable(_) => Some(Failure::NotSent),
-            Self::Fault(fault, _) => Some(failure_of(*fault)),
-            Self::Broken(_) => Some(Failure::Broken),
-            Self::TimedOut(_) => Some(Failure::TimedOut),
-            Self::NotProxied(_) | Self::Final(_) => None,
+    /// Creates the error of an engine that has sent no response.
+    pub(super) fn unanswered(failure: Failure, cause: String) -> Self {
+        let refusal = Refusal::new(RefusalReason::EngineFailed, cause.as_str());
+        Self {
+            failure: Some(failure),
+            is_proxy_unusable: false,
+            engine_status: None,
+            cause,
+            response: Box::new(refusal.into_response()),
         }
     }
-}
 
-impl fmt::Display for AttemptError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Unreachable(text) | Self::Broken(text) | Self::TimedOut(text) => {
-                f.write_str(text)
-            }
-            Self::Fault(_, response) | Self::NotProxied(response) | Self::Final(response) => {
-                write!(f, "error with status {}", response.status())
-            }
+    fn answered(failure: Option<Failure>, response: Response) -> Self {
+        Self {
+            failure,
+            is_proxy_unusable: false,
+            engine_status: Some(response.status()),
+            cause: format!("error with status {}", response.status()),
+            response: Box::new(response),
         }
     }
-}
 
-impl IntoResponse for AttemptError {
-    fn into_response(self) -> Response {
-        match self {
-            Self::Fault(_, response) | Self::NotProxied(response) | Self::Final(response) => {
-                response
-            }
-            other => Refusal::new(RefusalReason::EngineFailed, other.to_string()).into_response(),
+    /// Returns this error as that of a proxy, for which no engine is to blame.
+    fn of_proxy(self, is_proxy_unusable: bool) -> Self {
+        Self {
+            failure: None,
+            is_proxy_unusable,
+            engine_status: None,
+            ..self
         }
     }
 }
@@ -125,7 +119,7 @@ impl AsRef<[u8]> for OutgoingBody {
     }
 }
 
-impl Attempt<'_> {
+impl Forwarding<'_> {
     /// Returns the response for the client. Drops `writing`, and the request, when the last engine has its body.
     pub(super) async fn run(
         self,
@@ -171,14 +165,13 @@ impl Attempt<'_> {
         match self.exchange(&proxy, call, self.response_form).await {
             // InferNex's proxy refuses an engine that it has not discovered yet, which takes it 10 s by default.
             Ok(response) if response.status() == StatusCode::BAD_REQUEST => {
-                Err(AttemptError::NotProxied(response))
+                Err(AttemptError::answered(None, response).of_proxy(true))
             }
             Ok(response) => Ok(response),
-            Err(failure @ AttemptError::Unreachable(_)) => {
-                Err(AttemptError::NotProxied(failure.into_response()))
+            Err(error) => {
+                let is_down = error.failure == Some(Failure::NotSent);
+                Err(error.of_proxy(is_down))
             }
-            // No retry: the error does not tell which engine has failed.
-            Err(failure) => Err(AttemptError::Final(failure.into_response())),
         }
     }
 
@@ -213,7 +206,10 @@ impl Attempt<'_> {
         );
         let engine = &target.engine;
         let sent = self.exchange(&engine.address, call, form).await;
-        if let Err(AttemptError::Unreachable(_)) = sent {
+        if sent
+            .as_ref()
+            .is_err_and(|error| error.failure == Some(Failure::NotSent))
+        {
             self.router
                 .fleet()
                 .supervisor
@@ -234,7 +230,7 @@ impl Attempt<'_> {
             let (mut head, body) = http.send(address, call).await?.into_parts();
             head.headers = without_hop_by_hop(&head.headers);
             let mut rest = Body::new(body).into_data_stream();
-            let (start, fault) = if head.status.is_success() {
+            let (start, error_status) = if head.status.is_success() {
                 if form == ResponseForm::Streamed {
                     let headers = self.explained(head.headers.clone());
                     self.keep_alive.record_headers(headers, self.silent_until);
@@ -243,47 +239,59 @@ impl Attempt<'_> {
                     .await
                     .map_err(|error| EngineError::Broken(error.to_string()))?
             } else {
-                (Bytes::new(), EngineFault::of_status(head.status))
+                (Bytes::new(), Some(head.status))
             };
             let body = Body::from_stream(stream::iter([Ok(start)]).chain(rest));
-            Ok((Response::from_parts(head, body), fault))
+            let failure = error_status.and_then(|status| Failure::of_status(status.as_u16()));
+            Ok((Response::from_parts(head, body), failure))
         };
         match timeout(limit, first_output).await {
             Ok(Ok((response, None))) => Ok(response),
-            Ok(Ok((response, Some(fault)))) => Err(AttemptError::Fault(fault, response)),
-            Ok(Err(error @ EngineError::Unreachable(_))) => {
-                Err(AttemptError::Unreachable(error.to_string()))
+            Ok(Ok((response, failure))) => Err(AttemptError::answered(failure, response)),
+            Ok(Err(error @ EngineError::Unreachable(_))) => Err(AttemptError::unanswered(
+                Failure::NotSent,
+                error.to_string(),
+            )),
+            Ok(Err(error)) => Err(AttemptError::unanswered(Failure::Broken, error.to_string())),
+            Err(_) => {
+                let cause = format!("the engine gave no answer within {} s", limit.as_secs_f64());
+                Err(AttemptError::unanswered(Failure::TimedOut, cause))
             }
-            Ok(Err(error)) => Err(AttemptError::Broken(error.to_string())),
-            Err(_) => Err(AttemptError::TimedOut(format!(
-                "the engine gave no answer within {} s",
-                limit.as_secs_f64()
-            ))),
         }
     }
 }
 
-/// Returns the start of a body, and the fault if it ends in an error.
+/// Returns the start of a body, and the status of the error if it ends in one.
 async fn read_until_output(
     body: &mut BodyDataStream,
     form: ResponseForm,
     keep_alive: &KeepAlive,
-) -> Result<(Bytes, Option<EngineFault>), axum::Error> {
+) -> Result<(Bytes, Option<StatusCode>), axum::Error> {
     let mut reader = ResponseReader::default();
     let mut start = Vec::new();
-    while start.len() < MAX_KEPT_BYTES {
-        let Some(piece) = body.next().await.transpose()? else {
-            break;
-        };
-        start.extend_from_slice(&piece);
-        match reader.read(&piece) {
-            ResponsePiece::Filler if form == ResponseForm::Streamed => keep_alive.record_filler(),
-            // No comment can stand in for the blanks that keep a whole response alive.
-            ResponsePiece::Filler | ResponsePiece::Output => break,
-            ResponsePiece::Failure(fault) => return Ok((start.into(), fault)),
+    loop {
+        let piece = body.next().await.transpose()?;
+        match &piece {
+            Some(piece) => {
+                start.extend_from_slice(piece);
+                reader.read(piece);
+            }
+            None => reader.finish(),
         }
+        let mut has_output = false;
+        while let Some(event) = reader.next_event() {
+            match event {
+                ResponseEvent::Error(status) => return Ok((start.into(), Some(status))),
+                _ => has_output = true,
+            }
+        }
+        // No comment can stand in for the blanks that keep a whole response alive.
+        let may_keep_back = form == ResponseForm::Streamed && start.len() < MAX_KEPT_BYTES;
+        if has_output || piece.is_none() || !may_keep_back {
+            return Ok((start.into(), None));
+        }
+        keep_alive.record_filler();
     }
-    Ok((start.into(), None))
 }
 
 /// Returns the client's call with these fields, which then no longer keep the memory of its body.

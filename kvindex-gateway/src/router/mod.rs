@@ -28,7 +28,6 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::Notify;
 
-use crate::access_log::{REQUEST_ID, RequestRecord};
 use crate::budget::{Lease, Wait};
 use crate::connectors::infernex;
 use crate::fleet::{AddressForm, EnginesFile, Fleet};
@@ -38,12 +37,13 @@ use crate::pipeline::{
     ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, PairCaller, Pipeline,
     PreparedPrompt, RequestHead, Route, flow_of_request,
 };
+use crate::records::{REQUEST_ID, RequestRecord};
 use crate::refusal::{Refusal, RefusalReason};
 use crate::server::{CONNECTION_BYTES, Server};
-use crate::serving::serve_until_failure;
-use crate::status::{PickRecord, admin_server};
+use crate::serving::{ServeError, serve_until_failure};
+use crate::status::admin_server;
 use crate::tls::ServingTls;
-pub use cors::AllowedOrigins;
+pub use cors::{AllowedOrigins, InvalidOrigins};
 use events::ErrorForm;
 use forward::{headers_for_engine, insert};
 use keep_alive::KeepAlive;
@@ -154,7 +154,7 @@ impl Router {
         listener: TcpListener,
         admin: Option<TcpListener>,
         shutdown: BoxFuture<'_, ()>,
-    ) -> BoxFuture<'_, anyhow::Result<()>> {
+    ) -> BoxFuture<'_, Result<(), ServeError>> {
         Box::pin(self.run(listener, admin, shutdown))
     }
 
@@ -163,7 +163,7 @@ impl Router {
         listener: TcpListener,
         admin: Option<TcpListener>,
         shutdown: BoxFuture<'_, ()>,
-    ) -> anyhow::Result<()> {
+    ) -> Result<(), ServeError> {
         let mut tasks = self.follow_engines().await;
         let tls = self.options.tls.start(&mut tasks)?;
         let readiness = Readiness::new(Arc::clone(self.fleet()));
@@ -303,7 +303,7 @@ impl Router {
         if !self.options.gateway.explain_headers {
             return Vec::new();
         }
-        let mut headers = PickRecord::new(request, matched, route).headers();
+        let mut headers = route.pick_record(request, matched).headers();
         headers.extend(infernex::headers(&route.plan));
         headers
     }

@@ -8,10 +8,11 @@ use axum::http::{HeaderMap, header};
 use axum::response::Response;
 use futures_util::FutureExt;
 use kvindex_engines::{EngineCall, RequestBody};
+use kvindex_resilience::Failure;
 use std::pin::pin;
 use std::sync::Arc;
 
-use super::forward::{Attempt, AttemptError, Writing, insert, watched, with_body};
+use super::forward::{AttemptError, Forwarding, Writing, insert, watched, with_body};
 use crate::connectors::{Handover, MissingLink, PairBodies, mooncake, nixl};
 use crate::fleet::ResponseForm;
 use crate::pipeline::{InFlight, PairHalf};
@@ -25,7 +26,7 @@ enum PrefillAnswer {
     Rejected(Response),
 }
 
-impl Attempt<'_> {
+impl Forwarding<'_> {
     /// Has the prefill engine compute the prompt, and then calls the decode engine.
     pub(super) async fn call_in_sequence(
         &self,
@@ -120,9 +121,10 @@ impl Attempt<'_> {
         }
         match to_bytes(response.into_body(), MAX_BODY).await {
             Ok(body) => Ok(PrefillAnswer::Computed(body)),
-            Err(error) => Err(AttemptError::Broken(format!(
-                "the prefill engine's response is incomplete: {error}"
-            ))),
+            Err(error) => Err(AttemptError::unanswered(
+                Failure::Broken,
+                format!("the prefill engine's response is incomplete: {error}"),
+            )),
         }
     }
 

@@ -6,46 +6,16 @@
 use axum::body::{Body, BodyDataStream, Bytes};
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
-use kvindex_resilience::{Failure, Outcome};
+use kvindex_resilience::Failure;
 use std::io;
 use std::sync::Arc;
 
 use super::events::{ErrorForm, EventBuffer, is_event_stream};
-use crate::access_log::RequestEnd;
 use crate::budget::Lease;
 use crate::fleet::AwaitedParty;
 use crate::pipeline::InFlight;
+use crate::records::RequestEnd;
 use crate::refusal::{Refusal, RefusalReason};
-
-/// Why a response ends before it is complete.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Interruption {
-    /// The connection to the engine has broken.
-    ConnectionLost,
-    /// The engine has been silent for long while its peers worked.
-    EngineHangs,
-}
-
-impl Interruption {
-    fn failure(self) -> Failure {
-        match self {
-            Self::ConnectionLost => Failure::Broken,
-            Self::EngineHangs => Failure::Left,
-        }
-    }
-
-    fn refusal(self) -> Refusal {
-        let message = match self {
-            Self::ConnectionLost => {
-                "the connection to the engine broke before the answer was complete; send the request again"
-            }
-            Self::EngineHangs => {
-                "the engine stopped generating before the answer was complete; send the request again"
-            }
-        };
-        Refusal::new(RefusalReason::EngineFailed, message)
-    }
-}
 
 /// A response on its way from an engine to the client.
 struct Relay {
@@ -103,7 +73,7 @@ impl RelayState {
                 Ok(Some(piece)) => (relay.pass(piece), Self::Passing(relay)),
                 Ok(None) => (relay.finish(), Self::Ended),
                 // The client has the whole answer.
-                Err(_) if relay.has_last_event() => (relay.finish(), Self::Ended),
+                Err(_) if relay.flight.has_last_event() => (relay.finish(), Self::Ended),
                 Err(cause) => (relay.interrupt(cause), Self::BreakingOff),
             };
             if !bytes.is_empty() {
@@ -116,27 +86,22 @@ impl RelayState {
 
 impl Relay {
     /// Waits for the next piece of the engine. Returns `None` at the end of the body.
-    async fn read(&mut self) -> Result<Option<Bytes>, Interruption> {
+    async fn read(&mut self) -> Result<Option<Bytes>, Failure> {
         self.flight.wait_for(AwaitedParty::Engine);
         let signals = &self.flight.attempts().signals;
         let piece = tokio::select! {
             biased;
-            piece = self.body.next() => piece.transpose().map_err(|_| Interruption::ConnectionLost),
-            () = signals.should_end() => Err(Interruption::EngineHangs),
+            piece = self.body.next() => piece.transpose().map_err(|_| Failure::Broken),
+            () = signals.should_end() => Err(Failure::Left),
         };
         self.flight.wait_for(AwaitedParty::Client);
         piece
     }
 
-    fn has_last_event(&self) -> bool {
-        let events = self.events.as_ref();
-        events.is_some_and(EventBuffer::has_last_event)
-    }
-
     /// Returns the bytes that the client gets for a piece.
     fn pass(&mut self, piece: Bytes) -> Bytes {
+        self.flight.on_piece(&piece);
         let Some(events) = &mut self.events else {
-            self.flight.on_piece(&piece);
             return piece;
         };
         let bytes_before = events.memory_bytes();
@@ -144,48 +109,42 @@ impl Relay {
         if bytes_before > 0 && self.lease.is_budget_exceeded() {
             events.stop_keeping_event();
         }
-        let passing = events.push(&piece);
+        let passing = events.push(&piece, self.flight.response().incomplete_bytes());
         if events.memory_bytes() != bytes_before {
             self.lease.set_request_bytes(events.memory_bytes());
-        }
-        if !passing.is_empty() {
-            self.flight.on_piece(&passing);
         }
         passing
     }
 
     /// Returns the last bytes of a complete response.
     fn finish(&mut self) -> Bytes {
-        let rest = self.events.as_mut().map(EventBuffer::take_rest);
-        let rest = rest.unwrap_or_default();
-        if !rest.is_empty() {
-            self.flight.on_piece(&rest);
-        }
-        self.flight.record().end(RequestEnd::Served);
         self.flight.complete();
-        rest
+        let rest = self.events.as_mut().map(EventBuffer::take_rest);
+        rest.unwrap_or_default()
     }
 
     /// Returns the last bytes of an incomplete response: an error event, if the body can have one.
-    fn interrupt(&mut self, cause: Interruption) -> Bytes {
-        self.flight.record().end(RequestEnd::EngineFailed);
-        self.flight.fail(Outcome::Failed {
-            failure: cause.failure(),
-            may_retry: false,
-        });
+    fn interrupt(&mut self, cause: Failure) -> Bytes {
+        self.flight.end(RequestEnd::EngineFailed(Some(cause)));
         let Some(events) = &self.events else {
             return Bytes::new();
         };
-        events.error_event(self.error_form, &cause.refusal().body()["error"])
+        let what = match cause {
+            Failure::Left => "the engine stopped generating",
+            _ => "the connection to the engine broke",
+        };
+        let message = format!("{what} before the answer was complete; send the request again");
+        let body = Refusal::new(RefusalReason::EngineFailed, message).body();
+        events.error_event(
+            self.error_form,
+            &body["error"],
+            self.flight.response().event_count(),
+        )
     }
 }
 
 impl Drop for Relay {
     fn drop(&mut self) {
-        // Many clients leave after the last event, before the body ends.
-        if self.has_last_event() {
-            self.flight.complete();
-        }
         // The lease is that of the connection, which may serve further requests.
         self.lease.set_request_bytes(0);
     }

@@ -1,17 +1,16 @@
 //! Sends a request to the best engine, and to others while that fails and the breakers allow it.
 
-use axum::response::{IntoResponse, Response};
+use axum::response::Response;
 use futures_util::FutureExt;
 use kvindex_engines::RequestBody;
-use kvindex_resilience::{Failure, Outcome};
+use kvindex_resilience::Failure;
 use std::pin::pin;
 use std::sync::Arc;
 use tokio::sync::oneshot;
 
-use super::forward::{Attempt, AttemptError, Writing, insert};
+use super::forward::{AttemptError, Forwarding, Writing, insert};
 use super::relay::relay;
 use super::{Downstream, KeptRequest, Router};
-use crate::access_log::{RequestEnd, RequestRecord};
 use crate::budget::Lease;
 use crate::connectors::for_router;
 use crate::fleet::{Attempts, Condition};
@@ -19,8 +18,9 @@ use crate::pipeline::{
     EligibleEngines, InFlight, MAX_SILENCE, PairCaller, Reservations, Retry, Route, RouteOptions,
     RouteTarget,
 };
+use crate::records::ServedBy;
+use crate::records::{RequestEnd, RequestRecord};
 use crate::refusal::Refusal;
-use crate::status::{PickRecord, ServedBy};
 
 /// Engines that are chosen and reserved.
 #[derive(Debug)]
@@ -29,15 +29,12 @@ struct ReservedRoute {
     reservations: Reservations,
 }
 
-/// How an attempt has ended.
+/// An attempt without an answer for the client.
 #[derive(Debug)]
-enum AttemptEnd {
-    Answered(Response),
-    Failed(AttemptError),
-    /// The engine has answered with an error that the plan's pull may have caused.
-    FailedWithPull(AttemptError),
-    /// The engine hangs, and the request has this new route.
-    Left(Box<ReservedRoute>),
+struct FailedAttempt {
+    error: AttemptError,
+    /// The engines of the retry; `None` if there is none.
+    next: Option<Box<ReservedRoute>>,
 }
 
 impl Router {
@@ -48,47 +45,27 @@ impl Router {
     ) -> Result<Response, Refusal> {
         let mut next = self.route(&mut kept, None).await?;
         let status = &self.pipeline.status;
-        status.record_pick(PickRecord::new(&kept.request, &kept.matched, &next.route));
+        status.record_pick(next.route.pick_record(&kept.request, &kept.matched));
         let attempts = kept
             .request
             .open_attempts(&self.fleet().supervisor, &next.route);
         let mut kept = Some(kept);
         let mut served_by = ServedBy::Pick;
         loop {
-            let (failure, error) = match self.attempt(&mut kept, next, &attempts, downstream).await
-            {
-                AttemptEnd::Answered(response) => {
+            let failed = match self.attempt(&mut kept, next, &attempts, downstream).await {
+                Ok(response) => {
                     status.count_served(served_by);
                     return Ok(response);
                 }
-                AttemptEnd::Left(reserved) => {
-                    next = *reserved;
-                    served_by = ServedBy::Fallback;
-                    continue;
-                }
-                AttemptEnd::Failed(AttemptError::NotProxied(response)) => {
-                    let Some(reserved) = self.route_without_proxy(&mut kept).await else {
-                        downstream.record.end(RequestEnd::EngineFailed);
-                        return Ok(response);
-                    };
-                    next = reserved;
-                    served_by = ServedBy::Fallback;
-                    continue;
-                }
-                AttemptEnd::Failed(error) => (error.failure(), error),
-                AttemptEnd::FailedWithPull(error) => {
-                    if let Some(kept) = &mut kept {
-                        kept.request.forgo_pulls();
-                    }
-                    // No engine has tried the request as the client has sent it, so the retry costs no budget.
-                    (Some(Failure::NotSent), error)
-                }
+                Err(failed) => failed,
             };
-            let Some(reserved) = self.route_retry(&mut kept, &attempts, failure).await else {
-                downstream.record.end(RequestEnd::EngineFailed);
-                return Ok(error.into_response());
+            let Some(reserved) = failed.next else {
+                downstream
+                    .record
+                    .end(RequestEnd::EngineFailed(failed.error.failure));
+                return Ok(*failed.error.response);
             };
-            next = reserved;
+            next = *reserved;
             served_by = ServedBy::Fallback;
         }
     }
@@ -128,6 +105,18 @@ impl Router {
         Some(reserved)
     }
 
+    /// Chooses the engines after an error that a pull may have caused. No engine has tried the request as the client has
+    /// sent it, so this costs no budget.
+    async fn route_without_pull(
+        &self,
+        kept: &mut Option<KeptRequest>,
+        attempts: &Arc<Attempts>,
+    ) -> Option<ReservedRoute> {
+        kept.as_mut()?.request.forgo_pulls();
+        self.route_retry(kept, attempts, Some(Failure::NotSent))
+            .await
+    }
+
     /// Chooses the engines of a retry, and pays for it. Returns `None` if the request gets no retry.
     async fn route_retry(
         &self,
@@ -149,14 +138,14 @@ impl Router {
         Some(reserved)
     }
 
-    /// Sends the request along one route.
+    /// Sends the request along one route. If that fails, chooses the route of the retry.
     async fn attempt(
         &self,
         kept: &mut Option<KeptRequest>,
         reserved: ReservedRoute,
         attempts: &Arc<Attempts>,
         downstream: Downstream<'_>,
-    ) -> AttemptEnd {
+    ) -> Result<Response, FailedAttempt> {
         let ReservedRoute {
             route,
             reservations,
@@ -188,7 +177,7 @@ impl Router {
         lease.set_request_bytes(copies * call.body.len() + overhead + matched.memory_bytes());
         lease.wait_for_engine(&route.plan.responder().engine.state.progress);
         let call = call.clone();
-        let attempt = Attempt {
+        let attempt = Forwarding {
             router: self,
             route,
             response_form: request.response_form(),
@@ -198,27 +187,36 @@ impl Router {
         };
         let followed = &mut flight;
         let send = move |writing| attempt.run(followed, call, dispatch, writing);
-        match self.run_attempt(send, route, kept, attempts, lease).await {
-            AttemptEnd::Answered(mut response) => {
+        let mut failed = match self.run_attempt(send, route, kept, attempts, lease).await {
+            Ok(mut response) => {
                 if !flight.on_status(response.status()) {
-                    return AttemptEnd::Answered(response);
+                    return Ok(response);
                 }
                 for (name, value) in explanation {
                     insert(response.headers_mut(), name, &value);
                 }
-                AttemptEnd::Answered(relay(response, flight, downstream.error_form, lease))
+                return Ok(relay(response, flight, downstream.error_form, lease));
             }
-            end => {
-                record_failure(&mut flight, &end, kept.as_ref(), downstream.record);
-                keep_alive.record_failure();
-                match end {
-                    AttemptEnd::Failed(error) if flight.has_failed_pull() => {
-                        AttemptEnd::FailedWithPull(error)
-                    }
-                    end => end,
-                }
-            }
+            Err(failed) => failed,
+        };
+        end_failed_attempt(
+            &mut flight,
+            &failed.error,
+            kept.is_some(),
+            downstream.record,
+        );
+        keep_alive.record_failure();
+        if failed.next.is_none() {
+            let next = if failed.error.is_proxy_unusable {
+                self.route_without_proxy(kept).await
+            } else if flight.has_failed_pull() {
+                self.route_without_pull(kept, attempts).await
+            } else {
+                self.route_retry(kept, attempts, failed.error.failure).await
+            };
+            failed.next = next.map(Box::new);
         }
+        Err(failed)
     }
 
     /// Waits for an attempt's first output, or until its engine hangs and the request has another route. Drops the kept
@@ -230,7 +228,7 @@ impl Router {
         kept: &mut Option<KeptRequest>,
         attempts: &Arc<Attempts>,
         lease: &Lease,
-    ) -> AttemptEnd {
+    ) -> Result<Response, FailedAttempt> {
         // Another pair would use the same proxy.
         let may_leave = kept
             .as_ref()
@@ -263,43 +261,32 @@ impl Router {
         tokio::select! {
             // First, because a failure to connect drops the body too.
             biased;
-            result = running => result.map_or_else(AttemptEnd::Failed, AttemptEnd::Answered),
-            reserved = leaving => AttemptEnd::Left(reserved),
+            result = running => result.map_err(|error| FailedAttempt { error, next: None }),
+            reserved = leaving => Err(FailedAttempt {
+                error: AttemptError::unanswered(Failure::Left, "the engine hangs".to_owned()),
+                next: Some(reserved),
+            }),
         }
     }
 }
 
 /// Logs an attempt that has no answer, and ends it.
-fn record_failure(
+fn end_failed_attempt(
     flight: &mut InFlight,
-    end: &AttemptEnd,
-    kept: Option<&KeptRequest>,
+    error: &AttemptError,
+    is_body_kept: bool,
     record: &RequestRecord,
 ) {
-    let (failure, cause) = match end {
-        AttemptEnd::Answered(_) => return,
-        AttemptEnd::Failed(error) | AttemptEnd::FailedWithPull(error) => {
-            (error.failure(), error.to_string())
-        }
-        AttemptEnd::Left(_) => (Some(Failure::Left), "the engine hangs".to_owned()),
-    };
-    let is_body_kept = kept.is_some();
     // The access log has such a request, and no operator needs to act on it.
-    let is_client_error = matches!(
-        end,
-        AttemptEnd::Failed(AttemptError::Fault(_, response)) if record.is_unknown_model(response.status().as_u16())
-    );
+    let is_client_error = error
+        .engine_status
+        .is_some_and(|status| record.is_unknown_model(status.as_u16()));
     if !is_client_error && let Some(engine) = flight.awaited_engine() {
         let address = &engine.address.authority;
-        tracing::warn!(engine = address, worker = engine.worker, is_body_kept, error = %cause, "forwarding failed");
+        tracing::warn!(engine = address, worker = engine.worker, is_body_kept, error = %error.cause, "forwarding failed");
     }
-    let outcome = failure.map_or(Outcome::Cancelled, |failure| Outcome::Failed {
-        failure,
-        may_retry: is_body_kept,
-    });
-    if let AttemptEnd::Failed(AttemptError::Fault(_, response)) = end {
-        flight.fail_with_status(outcome, response.status());
-    } else {
-        flight.fail(outcome);
+    if let Some(status) = error.engine_status {
+        flight.on_failed_status(status);
     }
+    flight.end_attempt(RequestEnd::EngineFailed(error.failure), is_body_kept);
 }

@@ -7,9 +7,9 @@ use kvindex_traffic::{Headline, MAX_MINUTES, NOT_MEASURED, headlines, time_text}
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::PickRecord;
 use crate::fleet::Engine;
 use crate::pipeline::Pipeline;
+use crate::records::PickRecord;
 
 /// What this page adds to the style of a node's page.
 const STYLE: &str = ".figures{display:grid;grid-template-columns:repeat(auto-fit,minmax(165px,1fr));gap:.75rem}\

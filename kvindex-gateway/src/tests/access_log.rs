@@ -14,8 +14,8 @@ use super::ext_proc::{
     GatewayConnection, Stream, request_headers, request_piece, response_headers,
 };
 use super::rig::{FRONTS, Front, PATH, Rig, WRONG_KEY, gateway_options, prompt, with};
-use crate::access_log::REQUEST_ID;
 use crate::budget::IDLE_TIMEOUT;
+use crate::records::REQUEST_ID;
 
 const EVENT_STREAM: (&str, &str) = ("content-type", "text/event-stream; charset=utf-8");
 const TOKEN: &str = "data: {\"choices\":[{\"text\":\"a\"}]}\n\n";

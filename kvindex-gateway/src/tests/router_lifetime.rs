@@ -1,5 +1,6 @@
 //! A router's start and end: its readiness, and its saved list of engines.
 
+use crate::ServeError;
 use kvindex_client::{Client, ClientConfig, v1};
 use kvindex_testkit::engine::ScriptedEngine;
 use kvindex_testkit::http::Request;
@@ -22,7 +23,7 @@ struct Replica {
     fleet: Arc<Fleet>,
     /// Dropping it starts the shutdown.
     running: Option<oneshot::Sender<()>>,
-    served: JoinHandle<anyhow::Result<()>>,
+    served: JoinHandle<Result<(), ServeError>>,
 }
 
 impl Replica {

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use crate::assignment::{Assignment, Reason, Target};
 use crate::engine_set::{EngineId, EngineSet};
+use crate::error::NoEngine;
 use crate::estimate::{
     AnswerJob, Batch, Cost, CostModel, Estimator, FleetMeans, PromptJob, duration,
 };
@@ -24,7 +25,6 @@ use crate::queue::{
 };
 use crate::request::Hint;
 use crate::role::Role;
-use crate::scheduler::NoEngine;
 use crate::work::{TRANSFER_SHARE, Work};
 pub(crate) use other_policies::OtherPolicies;
 use pulls::{Holders, PricedPull};

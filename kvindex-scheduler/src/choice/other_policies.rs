@@ -6,10 +6,10 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::usable::Usable;
 use crate::candidates::Candidates;
 use crate::engine_set::{EngineId, EngineSet};
+use crate::error::NoEngine;
 use crate::ledger::Ledger;
 use crate::policy::Policy;
 use crate::queue::Pending;
-use crate::scheduler::NoEngine;
 
 /// Number of prompts from which the borders of the length buckets are computed.
 const RECENT_PROMPTS: usize = 256;

@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use crate::candidates::{Candidates, Offer};
 use crate::engine_set::EngineSet;
+use crate::error::NoEngine;
 use crate::ledger::Ledger;
 use crate::queue::Pending;
-use crate::scheduler::NoEngine;
 
 #[derive(Debug, Default)]
 pub(super) struct Usable {

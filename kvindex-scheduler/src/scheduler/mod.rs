@@ -3,7 +3,6 @@
 mod dispatch;
 mod pulls;
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,6 +10,7 @@ use crate::assignment::{Decision, Placement, Submission};
 use crate::candidates::Offer;
 use crate::choice::{Choice, OtherPolicies, Shortlister, Situation};
 use crate::engine_set::{EngineId, EngineSet};
+use crate::error::NoEngine;
 use crate::estimate::{Estimator, duration};
 use crate::ledger::{Flight, Ledger, Origin, Output};
 use crate::matches::Cached;
@@ -30,19 +30,6 @@ const MAX_RETRY_AFTER: Duration = Duration::from_secs(60);
 const MAX_SEQUENCES: u32 = 16_384;
 /// More tokens each second than any engine generates for one sequence. Bounds what a caller can claim.
 const MAX_TOKENS_PER_SECOND: f64 = 5000.0;
-
-/// None of a request's candidates can generate a response: all are excluded, unavailable, removed, or prefill engines.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct NoEngine;
-
-impl fmt::Display for NoEngine {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("none of the engines for this request can decode: offer an aggregate or decode engine that is available")
-    }
-}
-
-impl std::error::Error for NoEngine {}
 
 /// The engines of one model, their requests in flight, and the requests that wait for them.
 ///

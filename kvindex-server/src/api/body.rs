@@ -176,8 +176,8 @@ pub(super) fn parse_tokenize(
     bytes: &Bytes,
     limits: &ApiLimits,
 ) -> Result<v1::TokenizeRequest, ApiError> {
-    let mut fields =
-        RequestBody::parse(bytes).map_err(|error| ApiError::new(ApiErrorKind::Invalid, error))?;
+    let mut fields = RequestBody::parse(bytes)
+        .map_err(|error| ApiError::new(ApiErrorKind::Invalid, error.to_string()))?;
     let request = match fields.raw("request") {
         Some(json) if json.starts_with(b"{") => String::from_utf8_lossy(json).into_owned(),
         _ => return parse_bounded(bytes, limits),

@@ -407,13 +407,13 @@ fn read_body(request: &v1::TokenizeRequest) -> Result<(EngineApi, RequestBody), 
             ));
         }
     };
-    let mut body =
-        RequestBody::parse(&json.into()).map_err(|error| ApiError::invalid("request", error))?;
+    let mut body = RequestBody::parse(&json.into())
+        .map_err(|error| ApiError::invalid("request", error.to_string()))?;
     check_fields(&body)?;
     if let Some(arguments) = body.raw("chat_template_kwargs") {
         // Engines take a template from here too.
         let invalid = |error| ApiError::invalid("request.chat_template_kwargs", error);
-        check_fields(&RequestBody::parse(arguments).map_err(invalid)?)?;
+        check_fields(&RequestBody::parse(arguments).map_err(|error| invalid(error.to_string()))?)?;
     }
     if !request.model.is_empty() {
         body.set("model", json!(request.model).to_string());

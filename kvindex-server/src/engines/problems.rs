@@ -5,7 +5,8 @@ use kvindex_engines::{EngineDescription, EngineFlag, EventSource, FlagState, Rep
 use kvindex_scheduler::Role;
 
 use crate::node::{EngineProblem, PageOutcome};
-use kvindex_engines::workers::{EngineField, PairFault, UnusableEvents, WorkerDefinition};
+use kvindex_engines::UnusableEvents;
+use kvindex_engines::workers::{EngineField, PairFault, WorkerDefinition};
 
 const REGISTER_AGAIN: &str =
     "correct the worker's definition; `kvindex register HOST:PORT` takes it from the engine";

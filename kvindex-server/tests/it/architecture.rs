@@ -1,8 +1,35 @@
-//! ARCHITECTURE.md names files that exist, and the modules of this crate and of the core depend on each other in one
-//! direction.
+//! ARCHITECTURE.md names files that exist, types have distinct names, and the modules of each crate depend on each other
+//! in one direction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+
+fn root() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
+}
+
+/// Returns the `src` folders of `kvindex-*` and `crates/*`.
+fn product_sources() -> Vec<PathBuf> {
+    let folders_in = |folder: PathBuf| {
+        std::fs::read_dir(folder)
+            .unwrap()
+            .map(|entry| entry.unwrap().path())
+    };
+    let is_product = |folder: &PathBuf| {
+        folder
+            .file_name()
+            .unwrap()
+            .to_str()
+            .unwrap()
+            .starts_with("kvindex-")
+    };
+    let crates = folders_in(root())
+        .filter(is_product)
+        .chain(folders_in(root().join("crates")));
+    let sources = Vec::from_iter(crates.map(|folder| folder.join("src")));
+    assert!(sources.len() >= 14, "{sources:?}");
+    sources
+}
 
 /// Returns the files in the first column of every table below a heading that names a folder.
 fn named_files(page: &str) -> Vec<PathBuf> {
@@ -41,7 +68,7 @@ fn named_files(page: &str) -> Vec<PathBuf> {
 
 #[test]
 fn every_file_in_architecture_md_exists() {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let root = root();
     let files = named_files(&std::fs::read_to_string(root.join("ARCHITECTURE.md")).unwrap());
     let missing: Vec<_> = files
         .iter()
@@ -59,7 +86,7 @@ fn read_types(folder: &Path, types: &mut BTreeMap<String, Vec<PathBuf>>) {
     for entry in std::fs::read_dir(folder).unwrap() {
         let path = entry.unwrap().path();
         let file = path.file_name().unwrap().to_str().unwrap();
-        if path.is_dir() {
+        if path.is_dir() && file != "tests" {
             read_types(&path, types);
         } else if file.ends_with(".rs") && !file.ends_with("_test.rs") && file != "tests.rs" {
             for line in std::fs::read_to_string(&path).unwrap().lines() {
@@ -78,34 +105,37 @@ fn read_types(folder: &Path, types: &mut BTreeMap<String, Vec<PathBuf>>) {
     }
 }
 
+fn assert_distinct_types(sources: &[PathBuf], same_meaning: &[&str]) {
+    let mut types = BTreeMap::new();
+    for source in sources {
+        read_types(source, &mut types);
+    }
+    assert!(!types.is_empty(), "{sources:?}");
+    types.retain(|name, files| files.len() > 1 && !same_meaning.contains(&name.as_str()));
+    assert!(types.is_empty(), "{types:#?}");
+}
+
 #[test]
 fn no_crate_has_two_types_with_one_name() {
-    for folder in [
-        "kvindex-core",
-        "kvindex-server",
-        "kvindex-client",
-        "kvindex-cli",
-        "kvindex-gateway",
-        "kvindex-ingest",
-        "kvindex-demo",
-        "kvindex-scheduler",
-        "crates/engines",
-        "crates/kubernetes",
-        "crates/net",
-        "crates/resilience",
-    ] {
-        let mut types = BTreeMap::new();
-        read_types(
-            &Path::new(env!("CARGO_MANIFEST_DIR"))
-                .join("..")
-                .join(folder)
-                .join("src"),
-            &mut types,
-        );
-        assert!(types.len() > 10, "{folder}: {types:?}");
-        types.retain(|_, files| files.len() > 1);
-        assert!(types.is_empty(), "{types:#?}");
+    for source in product_sources() {
+        assert_distinct_types(&[source], &[]);
     }
+}
+
+#[test]
+fn types_on_the_request_path_share_a_name_only_if_they_mean_the_same() {
+    let sources = [
+        "kvindex-gateway/src",
+        "kvindex-client/src",
+        "kvindex-scheduler/src",
+        "kvindex-server/src/schedule",
+        "crates/engines/src",
+        "crates/resilience/src",
+        "crates/traffic/src",
+    ];
+    // A client has a breaker for each node, and a gateway for each engine.
+    let same_meaning = ["Breaker", "BreakerState", "Readme"];
+    assert_distinct_types(&sources.map(|source| root().join(source)), &same_meaning);
 }
 
 /// Top-level modules, each with those that it imports.
@@ -128,7 +158,7 @@ fn read_imports(
             read_imports(&path, parent, depth + 1, Some(module), imports);
         } else if path.extension().is_some_and(|end| end == "rs")
             && !name.ends_with("_test")
-            && !["lib", "mod"].contains(&module)
+            && !["lib", "main", "mod", "tests"].contains(&module)
         {
             let text = std::fs::read_to_string(&path).unwrap();
             let code = text.split("\nmod tests {").next().unwrap().lines();
@@ -180,51 +210,73 @@ fn cycle(mut imports: Imports) -> Option<Vec<String>> {
     }
 }
 
-#[test]
-fn modules_do_not_import_each_other() {
+/// Returns the module of each item that a crate's root exports.
+fn exporting_modules(source: &Path) -> BTreeMap<String, String> {
+    let text = std::fs::read_to_string(source.join("lib.rs")).unwrap_or_default();
+    let mut modules = BTreeMap::new();
+    for export in text.split("\npub use ").skip(1) {
+        let path = export.split(';').next().unwrap();
+        let mut names = path.split(|c: char| c != '_' && !c.is_alphanumeric());
+        let module = names.next().unwrap();
+        modules.extend(names.map(|item| (item.to_owned(), module.to_owned())));
+    }
+    modules
+}
+
+/// Returns the imports among a crate's top-level modules, also those by way of the crate's root.
+fn imports_of_crate(source: &Path) -> Imports {
+    let mut named = Imports::new();
+    read_imports(source, "crate::", 0, None, &mut named);
+    let exporters = exporting_modules(source);
+    let module_of = |name: &String| {
+        let module = if named.contains_key(name) {
+            name
+        } else {
+            exporters.get(name)?
+        };
+        named.contains_key(module).then(|| module.clone())
+    };
     let mut imports = Imports::new();
-    read_imports(
-        &Path::new(env!("CARGO_MANIFEST_DIR")).join("src"),
-        "crate::",
-        0,
-        None,
-        &mut imports,
-    );
-    // An item that lib.rs exports hides the module that it comes from.
-    let unknown: Vec<_> = imports
-        .values()
-        .flatten()
-        .filter(|name| !imports.contains_key(*name))
-        .collect();
-    assert!(
-        unknown.is_empty(),
-        "import these from their modules, not from the crate's root: {unknown:?}"
-    );
-    assert_eq!(
-        cycle(imports.clone()),
-        None,
-        "each module imports the next, and the last imports the first"
-    );
-    imports.get_mut("node").unwrap().insert("api".into());
-    assert!(cycle(imports).is_some(), "api imports node");
+    for (module, names) in &named {
+        let others = names
+            .iter()
+            .filter_map(module_of)
+            .filter(|other| other != module);
+        imports.insert(module.clone(), others.collect());
+    }
+    imports
 }
 
 #[test]
-fn modules_of_the_command_line_do_not_import_each_other() {
-    let mut imports = Imports::new();
-    read_imports(
-        &Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-cli/src"),
-        "crate::",
-        0,
-        None,
-        &mut imports,
-    );
-    assert!(imports["command"].contains("serve"), "{imports:?}");
-    assert_eq!(
-        cycle(imports),
-        None,
-        "each module imports the next, and the last imports the first"
-    );
+fn modules_of_no_crate_import_each_other() {
+    for source in product_sources() {
+        assert_eq!(
+            cycle(imports_of_crate(&source)),
+            None,
+            "in {source:?}, each module imports the next, and the last imports the first"
+        );
+    }
+}
+
+#[test]
+fn gateway_has_layers() {
+    let imports = imports_of_crate(&root().join("kvindex-gateway/src"));
+    // With these imports, any arrow in the other direction is a cycle.
+    for (upper, lower) in [
+        ("router", "pipeline"),
+        ("picker", "pipeline"),
+        ("pipeline", "fleet"),
+        ("fleet", "records"),
+    ] {
+        assert!(
+            imports[upper].contains(lower),
+            "{upper} imports {:?}",
+            imports[upper]
+        );
+        let mut reversed = imports.clone();
+        reversed.get_mut(lower).unwrap().insert(upper.into());
+        assert!(cycle(reversed).is_some());
+    }
 }
 
 #[test]

@@ -13,7 +13,7 @@ mod pairs;
 mod pull_key;
 mod ranks;
 mod shared_endpoints;
-mod sources;
+pub(crate) mod sources;
 mod transfer;
 
 use serde::{Deserialize, Serialize};
@@ -28,7 +28,7 @@ use kvindex_core::{DpRank, EngineKind, WorkerId, WorkerSpec};
 
 pub use choice::Choice;
 pub use connector::Connector;
-pub use from_engine::{EngineField, UnusableEvents};
+pub use from_engine::EngineField;
 pub use hash_profile::RawHashProfile;
 pub use identity::{KvIdentity, KvProperty};
 pub use kv_groups::{RawGroup, RawGroupKind};
@@ -339,7 +339,7 @@ fn parse_address(text: &str) -> Result<HostPort, FieldError> {
 }
 
 impl WorkerDefinition {
-    fn check_hash_profile(&self) -> Result<(), FieldError> {
+    pub(crate) fn check_hash_profile(&self) -> Result<(), FieldError> {
         self.hash_profile
             .as_ref()
             .map(|profile| profile.resolve(&self.spec))

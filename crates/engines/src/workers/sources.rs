@@ -54,7 +54,7 @@ impl EndpointRole {
 ///
 /// # Errors
 /// Returns an error for the first field that is malformed, or that repeats the rank or endpoint of an earlier stream.
-pub(super) fn from_streams(streams: &[RawStream]) -> Result<Vec<StreamSource>, FieldError> {
+pub(crate) fn from_streams(streams: &[RawStream]) -> Result<Vec<StreamSource>, FieldError> {
     let mut ranks = BTreeSet::new();
     let mut taken = BTreeMap::new();
     let mut sources = Vec::with_capacity(streams.len());

@@ -14,7 +14,7 @@ use strum::VariantArray;
 
 use super::pull_key::{self, NoPulls, PullKey};
 use super::{Connector, FieldError, KvIdentity, KvProperty, RawWorker, WorkerDefinition};
-use crate::describe::is_name;
+use crate::answers::is_name;
 
 /// The port on which SGLang and vLLM's `MooncakeConnector` serve their bootstrap unless they are given another.
 pub const DEFAULT_BOOTSTRAP_PORT: u16 = 8998;

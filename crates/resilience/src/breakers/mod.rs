@@ -6,18 +6,10 @@ mod watching;
 pub use requests::RetryTargets;
 
 use crate::breaker::{Breaker, Peers};
-use crate::{Condition, Hang, Presence, Rules};
+use crate::{Condition, EngineKey, GroupId, Hang, Presence, Rules};
 use kvindex_scheduler::Role;
 use std::collections::BTreeMap;
 use std::time::Duration;
-
-/// Identifies an engine in [`Breakers`]. A key is never used again, and calls with a removed one change no engine.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct EngineKey(u64);
-
-/// Identifies a group: the engines of one model.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct GroupId(pub u32);
 
 /// What the caller of [`Breakers`] has to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

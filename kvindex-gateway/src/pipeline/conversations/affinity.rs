@@ -14,11 +14,11 @@ use kvindex_scheduler::Hint;
 use quick_cache::sync::Cache;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::caller::Caller;
-use super::candidates::EligibleEngines;
 use super::session::SessionId;
 use super::turns::Turn;
 use crate::fleet::Rank;
+use crate::pipeline::caller::Caller;
+use crate::pipeline::candidates::EligibleEngines;
 
 /// Number of remembered keys. A conversation has about four at a time, or six with a session id.
 const REMEMBERED: usize = 1 << 18;
@@ -26,11 +26,11 @@ const REMEMBERED: usize = 1 << 18;
 const MAX_LOOKUPS: usize = 4096;
 
 /// An engine's address, and the value of the rank header.
-pub(super) type Destination = (String, Option<u32>);
+pub(crate) type Destination = (String, Option<u32>);
 
 /// Where this replica has sent requests, by their caller and the hashes of their leading parts.
 #[derive(Debug)]
-pub(super) struct LastRoutes {
+pub(crate) struct LastRoutes {
     destinations: Cache<(Caller, u64), Destination>,
     /// For a key of `destinations`, the hash of the last request whose longest remembered beginning it was.
     continuations: Cache<(Caller, u64), u64>,
@@ -47,29 +47,29 @@ struct Continuation {
 
 /// A beginning whose tokens are known, so that only the rest of a request is estimated from its bytes. Empty by default.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct CountedPart {
-    pub(super) bytes: usize,
-    pub(super) tokens: u64,
+pub(crate) struct CountedPart {
+    pub(crate) bytes: usize,
+    pub(crate) tokens: u64,
 }
 
 /// What a request's outline says about its place.
 #[derive(Debug, Clone)]
-pub(super) struct Affinity {
+pub(crate) struct Affinity {
     caller: Caller,
     /// The keys under which the route is remembered.
     keys: Vec<u64>,
     /// Where the longest remembered beginning went, and its tokens.
     last: Option<(Destination, u64)>,
     /// Equal for all turns.
-    pub(super) conversation: u64,
+    pub(crate) conversation: u64,
     has_history: bool,
     continuation: Option<Continuation>,
     /// Whether a node's last turn of the conversation tells nothing more: this replica has sent the previous turn, or
     /// there is none, or the last one may be another branch's.
-    pub(super) outranks_node: bool,
+    pub(crate) outranks_node: bool,
     /// The bytes before a fork after which the request has turns that this replica has not sent. Only the index knows
     /// their engine.
-    pub(super) unseen_branch: Option<usize>,
+    pub(crate) unseen_branch: Option<usize>,
 }
 
 impl Default for LastRoutes {
@@ -83,7 +83,7 @@ impl Default for LastRoutes {
 }
 
 impl LastRoutes {
-    pub(super) fn affinity(
+    pub(crate) fn affinity(
         &self,
         caller: Caller,
         session: Option<SessionId>,
@@ -149,7 +149,7 @@ impl LastRoutes {
         earlier.is_some_and(|request| request != continuation.request)
     }
 
-    pub(super) fn record(&self, affinity: &Affinity, destination: &Destination) {
+    pub(crate) fn record(&self, affinity: &Affinity, destination: &Destination) {
         let caller = affinity.caller;
         for key in &affinity.keys {
             self.destinations
@@ -180,19 +180,19 @@ impl CountedPart {
 
 impl Affinity {
     /// Expects the prompt's `tokens` at `destination`, whatever is remembered.
-    pub(super) fn follow(&mut self, destination: Destination, tokens: u64) {
+    pub(crate) fn follow(&mut self, destination: Destination, tokens: u64) {
         self.last = Some((destination, tokens));
     }
 
     /// Expects the unchanged beginning of a turn at its previous turn's engine, if a change has hidden all its keys.
-    pub(super) fn follow_changed_turn(&mut self, turn: &Turn) {
+    pub(crate) fn follow_changed_turn(&mut self, turn: &Turn) {
         if self.last.is_none() {
             self.last = turn.unchanged_beginning();
         }
     }
 
     /// Returns where the longest remembered beginning went, and its tokens.
-    pub(super) fn last_rank<'a>(&self, engines: &'a EligibleEngines) -> Option<(&'a Rank, u64)> {
+    pub(crate) fn last_rank<'a>(&self, engines: &'a EligibleEngines) -> Option<(&'a Rank, u64)> {
         let ((address, header), tokens) = self.last.as_ref()?;
         // A request without the header may have gone to any rank.
         let mut ranks = engines.ranks_at(address);
@@ -201,7 +201,7 @@ impl Affinity {
     }
 
     /// Returns the hint for this replica's own scheduler. The whole prompt has `tokens`.
-    pub(super) fn hint(&self, engines: &EligibleEngines, tokens: u64) -> Option<Hint> {
+    pub(crate) fn hint(&self, engines: &EligibleEngines, tokens: u64) -> Option<Hint> {
         if let Some((rank, tokens)) = self.last_rank(engines) {
             return Some(Hint::Sent(rank.id, tokens as u32));
         }

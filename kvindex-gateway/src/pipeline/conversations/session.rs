@@ -4,7 +4,7 @@ use axum::http::HeaderMap;
 use kvindex_engines::RequestBody;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
-use super::caller::Caller;
+use crate::pipeline::caller::Caller;
 
 /// The headers with a session id. The first usable one counts, and otherwise [`SESSION_FIELD`].
 pub(crate) const SESSION_HEADERS: [&str; 2] = ["x-session-id", "session-id"];
@@ -15,11 +15,11 @@ const MAX_ID_BYTES: usize = 1024;
 
 /// A hash of a session id. The id itself is not kept, so it cannot reach a log or a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct SessionId(u64);
+pub(crate) struct SessionId(u64);
 
 impl SessionId {
     /// Returns a request's id. One that is empty, too long or no string counts as missing.
-    pub(super) fn read(headers: &HeaderMap, body: Option<&RequestBody>) -> Option<Self> {
+    pub(crate) fn read(headers: &HeaderMap, body: Option<&RequestBody>) -> Option<Self> {
         let in_header = SESSION_HEADERS
             .into_iter()
             .find_map(|name| Self::new(headers.get(name)?.as_bytes()));
@@ -40,7 +40,7 @@ impl SessionId {
     }
 
     /// Returns the key that a hash of an outline has within this session of `caller`. It is equal in all replicas.
-    pub(super) fn key(self, caller: Caller, outline_hash: u64) -> u64 {
+    pub(crate) fn key(self, caller: Caller, outline_hash: u64) -> u64 {
         let parts = [self.0, outline_hash].map(u64::to_le_bytes);
         xxh3_64_with_seed(parts.as_flattened(), caller.scope)
     }

@@ -12,8 +12,8 @@ use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use super::affinity::Destination;
-use super::request::ClientRequest;
 use crate::fleet::{Condition, Engine, Fleet};
+use crate::pipeline::request::ClientRequest;
 
 /// Number of remembered responses. They take about 50 MiB.
 const REMEMBERED: usize = 1 << 18;
@@ -27,7 +27,7 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
-pub(super) struct StoredResponses {
+pub(crate) struct StoredResponses {
     owners: Cache<String, Destination>,
     searches: Semaphore,
 }
@@ -42,7 +42,7 @@ impl Default for StoredResponses {
 }
 
 /// Returns the id in `previous_response_id`, or in a path such as `/v1/responses/ID/cancel`.
-pub(super) fn named_response(path: Option<&str>, body: Option<&RequestBody>) -> Option<String> {
+pub(crate) fn named_response(path: Option<&str>, body: Option<&RequestBody>) -> Option<String> {
     let in_path = path.and_then(|path| {
         path.split('?')
             .next()?
@@ -69,14 +69,14 @@ fn is_valid(id: &str) -> bool {
 }
 
 impl StoredResponses {
-    pub(super) fn record(&self, id: &str, owner: Destination) {
+    pub(crate) fn record(&self, id: &str, owner: Destination) {
         if is_valid(id) {
             self.owners.insert(id.into(), owner);
         }
     }
 
     /// Returns the engine that has a response. The engines get the request's credential.
-    pub(super) async fn find(
+    pub(crate) async fn find(
         &self,
         id: &str,
         request: &ClientRequest,

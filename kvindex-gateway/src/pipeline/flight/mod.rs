@@ -2,31 +2,32 @@
 //!
 //! The request counts as load, and its prompt as cached. Its response tells whether the engines work, and what the
 //! schedulers are told. Nothing of a prompt is remembered unless an engine accepts it.
+//!
+//! Every way of ending goes through [`InFlight::end_attempt`], with one [`RequestEnd`].
 
 mod stage;
 mod transfers;
 
 use axum::http::StatusCode;
 use kvindex_client::{Reservation, v1};
-use kvindex_engines::{Api, EngineFault, PromptUsage, RequestBody, ResponsePiece, ResponseReader};
-use kvindex_resilience::{Blame, Failure, Outcome, Work};
+use kvindex_engines::{Api, RequestBody, ResponseEvent, ResponseReader, ResponseUsage};
+use kvindex_resilience::{Blame, Outcome, Work};
 use kvindex_scheduler::{Ending, Placement, Plan, Request};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use super::Pipeline;
-use super::affinity::{Affinity, Destination};
 use super::caller::Caller;
+use super::conversations::{Affinity, Destination};
+use super::conversations::{RankKnowledge, TurnAttempt};
 use super::model_names::RequestedName;
 use super::prompt::PreparedPrompt;
 use super::request::ClientRequest;
 use super::route::{Reservations, Route, RouteTarget};
-use super::turns::{RankKnowledge, TurnAttempt};
-use crate::access_log::{RequestEnd, RequestRecord, TokenUsage};
 use crate::fleet::{
     Attempts, AwaitedParty, Effort, Engine, ResponseForm, ResponseKind, Supervisor, cached_tokens,
 };
-use crate::status::PickRecord;
+use crate::records::{RequestEnd, RequestRecord, TokenUsage};
 use stage::Stage;
 pub(crate) use transfers::PairHalf;
 use transfers::PullProgress;
@@ -49,13 +50,16 @@ pub(crate) struct InFlight {
     requested_name: Option<RequestedName>,
     /// `None` once an engine has accepted or refused the request.
     unconfirmed: Option<Unconfirmed>,
-    /// `None` once the request has failed.
+    /// `None` once the attempt has ended.
     reservations: Option<Reservations>,
     /// Whether the prompt is at the reserved rank. The hit statistics check only such requests.
     is_rank_known: bool,
     response: ResponseReader,
-    /// The response's usage, in which `cached` is the prompt's hit. Only known after [`Self::record_response`].
-    usage: Option<PromptUsage>,
+    /// The engine's own counts; `None` before its first token.
+    usage: Option<ResponseUsage>,
+    has_last_event: bool,
+    /// Whether the request has its [`RequestEnd`].
+    has_ended: bool,
     /// Events of a stream, each of which has about one token.
     events: u64,
     /// When the local scheduler was last told their number.
@@ -69,7 +73,7 @@ pub(crate) struct InFlight {
     usage_source: Option<Arc<Engine>>,
     /// The usage of a prefill engine's response, once that has arrived. A decode engine may count all that it has
     /// received as cached.
-    prefill_usage: Option<PromptUsage>,
+    prefill_usage: Option<ResponseUsage>,
     /// Whether the response has an id that later requests may name, until that id is known.
     awaits_id: bool,
     turn: Option<TurnAttempt>,
@@ -157,7 +161,7 @@ impl InFlight {
             .iter_mut()
             .for_each(|shared| shared.set_arrival(request.arrived));
         let record = request.record.clone();
-        record.set_pick(PickRecord::new(request, matched, route));
+        record.set_pick(route.pick_record(request, matched));
         record.set_model(first.engine.model.indexed.clone());
         if request
             .requested_name
@@ -188,6 +192,8 @@ impl InFlight {
             is_rank_known: !first.engine.has_ranks() || is_direct && first.rank.is_some(),
             response: ResponseReader::default(),
             usage: None,
+            has_last_event: false,
+            has_ended: false,
             events: 0,
             events_recorded: Instant::now(),
             has_output: false,
@@ -216,11 +222,6 @@ impl InFlight {
         Some(body)
     }
 
-    /// Returns the request's record for the access log.
-    pub(crate) fn record(&self) -> &RequestRecord {
-        &self.record
-    }
-
     pub(crate) fn attempts(&self) -> &Attempts {
         &self.attempts
     }
@@ -240,9 +241,10 @@ impl InFlight {
         let is_accepted = status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS;
         if is_accepted {
             self.confirm();
+        } else if self.is_missing_route(status) {
+            self.end(RequestEnd::EngineRefused);
         } else {
-            let fault = EngineFault::of_status(status).filter(|_| !self.is_missing_route(status));
-            self.on_engine_error(fault);
+            self.end(RequestEnd::of_engine_error(status));
         }
         is_accepted
     }
@@ -255,15 +257,6 @@ impl InFlight {
     /// Returns true if a healthy engine may lack the request's route.
     pub(crate) fn may_lack_route(&self) -> bool {
         self.api.is_none()
-    }
-
-    /// Records that the client gets an engine's error, as a status or as an event.
-    fn on_engine_error(&mut self, fault: Option<EngineFault>) {
-        self.record.end(RequestEnd::of_engine_error(fault));
-        self.fail(fault.map_or(Outcome::Cancelled, |fault| Outcome::Failed {
-            failure: failure_of(fault),
-            may_retry: false,
-        }));
     }
 
     /// Learns from a status whether the engine that has sent it serves the request's name.
@@ -288,55 +281,76 @@ impl InFlight {
                 .take()
                 .map(|record| self.pipeline.client.announce(record).into_attempt());
         }
-        if let Some(affinity) = &unconfirmed.affinity {
-            self.pipeline
-                .last_routes
-                .record(affinity, &unconfirmed.prefill);
-        }
-        if let Some(turn) = &mut self.turn {
-            self.pipeline.turns.accept(turn, unconfirmed.prefill);
-        }
+        let conversations = &self.pipeline.conversations;
+        conversations.record_prompt(
+            unconfirmed.affinity.as_ref(),
+            self.turn.as_mut(),
+            unconfirmed.prefill,
+        );
     }
 
     /// Reads a piece of an accepted response.
     pub(crate) fn on_piece(&mut self, piece: &[u8]) {
-        match self.response.read(piece) {
-            ResponsePiece::Filler => {}
-            ResponsePiece::Output => {
-                self.count_events(piece);
-                self.on_output();
-            }
-            ResponsePiece::Failure(fault) => self.on_engine_error(fault),
-        }
+        self.response.read(piece);
+        self.handle_events();
         if self.awaits_id
             && let (Some(id), Some(stage)) = (self.response.id(), self.stages.last())
         {
             self.pipeline
-                .stored_responses
-                .record(&id, stage.destination());
+                .conversations
+                .record_response(&id, stage.destination());
             self.awaits_id = false;
         }
     }
 
-    /// Counts the events of a stream, and reports the first one and their number.
-    fn count_events(&mut self, piece: &[u8]) {
-        let Some(Reservations { local, shared, .. }) = self
-            .reservations
-            .as_mut()
-            .filter(|_| self.prompt.form == ResponseForm::Streamed)
-        else {
-            return;
-        };
-        if !self.has_output {
+    pub(crate) fn response(&self) -> &ResponseReader {
+        &self.response
+    }
+
+    /// Returns true if a stream has had the event after which its client expects no more.
+    pub(crate) fn has_last_event(&self) -> bool {
+        self.has_last_event
+    }
+
+    fn handle_events(&mut self) {
+        while let Some(event) = self.response.next_event() {
+            match event {
+                ResponseEvent::FirstToken => self.on_first_token(),
+                ResponseEvent::Output { tokens } => {
+                    self.count_tokens(tokens);
+                    self.on_output();
+                }
+                ResponseEvent::Usage(usage) => self.usage = Some(usage),
+                ResponseEvent::End => self.has_last_event = true,
+                ResponseEvent::Error(status) => self.end(RequestEnd::of_engine_error(status)),
+            }
+        }
+    }
+
+    fn on_first_token(&mut self) {
+        // At other routes, only a usage shows that an engine has served a prompt.
+        if self.api.is_some() {
+            self.usage.get_or_insert_default();
+        }
+        if self.prompt.form == ResponseForm::Streamed
+            && let Some(Reservations { local, shared, .. }) = &mut self.reservations
+        {
             self.record.mark_first_token();
             local.end_prefill();
             shared.iter_mut().for_each(Reservation::first_token);
         }
-        self.events += piece.windows(2).filter(|pair| pair == b"\n\n").count() as u64;
+    }
+
+    /// Adds the tokens of a stream, and tells the schedulers their number.
+    fn count_tokens(&mut self, tokens: u64) {
+        let Some(Reservations { local, shared, .. }) = &self.reservations else {
+            return;
+        };
+        self.events += tokens;
         if let Some(shared) = shared {
             shared.set_output_tokens(self.events);
         }
-        if self.events_recorded.elapsed() >= OUTPUT_INTERVAL {
+        if tokens > 0 && self.events_recorded.elapsed() >= OUTPUT_INTERVAL {
             local.record_output(self.events);
             self.events_recorded = Instant::now();
         }
@@ -381,14 +395,55 @@ impl InFlight {
     pub(crate) fn end_hidden_response(&mut self) {
         if self.stages.last().is_some_and(Stage::is_in_service) {
             self.on_output();
-            self.complete();
         }
+        self.end(RequestEnd::Unreported);
     }
 
-    /// Records that the whole response has arrived. A client that leaves earlier proves nothing about the engine.
+    /// Records that the whole response has arrived.
     pub(crate) fn complete(&mut self) {
-        if self.has_output {
-            self.end_stages(Outcome::Served);
+        self.response.finish();
+        self.handle_events();
+        self.end(RequestEnd::Served);
+    }
+
+    /// Ends the request. The first end counts: a stream with an error event is not served when it closes.
+    pub(crate) fn end(&mut self, end: RequestEnd) {
+        if self.has_ended {
+            return;
+        }
+        self.has_ended = true;
+        self.record_usage();
+        self.record_loss();
+        self.record.end(end);
+        self.end_attempt(end, false);
+    }
+
+    /// Ends the request at these engines, and tells the breakers and both schedulers. With `may_retry`, another attempt
+    /// may follow.
+    pub(crate) fn end_attempt(&mut self, end: RequestEnd, may_retry: bool) {
+        let was_accepted = self.unconfirmed.take().is_none();
+        let outcome = match end.for_breakers(may_retry) {
+            // Only an engine that has sent output has proven that it works.
+            Outcome::Served if !self.has_output => Outcome::Cancelled,
+            outcome => outcome,
+        };
+        self.report_culprit(outcome);
+        let of_breakers = self.end_stages(outcome);
+        // An engine that has accepted the prompt has it in its cache, even if the client leaves.
+        let is_cached = was_accepted && !end.is_error();
+        self.release(if is_cached {
+            Ending::Served
+        } else {
+            of_breakers
+        });
+    }
+
+    /// Records the status with which an engine has failed the attempt. A missing route counts for the limits on retries,
+    /// but does not make the schedulers avoid the engine.
+    pub(crate) fn on_failed_status(&mut self, status: StatusCode) {
+        self.record_name_status(status);
+        if self.is_missing_route(status) {
+            self.effort = Effort::Lookup;
         }
     }
 
@@ -462,24 +517,6 @@ impl InFlight {
         }
     }
 
-    /// Ends the request at these engines without a complete answer.
-    pub(crate) fn fail(&mut self, outcome: Outcome) {
-        self.report_culprit(outcome);
-        let ending = self.end_stages(outcome);
-        self.release(ending);
-        self.unconfirmed = None;
-    }
-
-    /// Like [`fail`](Self::fail), after an engine has answered with `status`. A missing route counts for the limits on
-    /// retries, but does not make the schedulers avoid the engine.
-    pub(crate) fn fail_with_status(&mut self, outcome: Outcome, status: StatusCode) {
-        self.record_name_status(status);
-        if self.is_missing_route(status) {
-            self.release(Ending::Cancelled);
-        }
-        self.fail(outcome);
-    }
-
     #[deny(clippy::wildcard_enum_match_arm)]
     fn release(&mut self, ending: Ending) {
         let Some(Reservations {
@@ -489,7 +526,10 @@ impl InFlight {
             return;
         };
         local.ending = ending;
-        let output_tokens = self.response.output_tokens().unwrap_or(self.events);
+        let output_tokens = self
+            .usage
+            .and_then(|usage| usage.output)
+            .unwrap_or(self.events);
         if output_tokens > 0 {
             local.record_output(output_tokens);
         }
@@ -506,7 +546,7 @@ impl InFlight {
     }
 
     /// Returns the prompt's hit according to the response's usage.
-    fn resolve_hit(&self, usage: PromptUsage, form: ResponseForm) -> Option<u64> {
+    fn resolve_hit(&self, usage: ResponseUsage, form: ResponseForm) -> Option<u64> {
         let engine = self.usage_source.as_ref()?;
         let Some(api) = self.api else {
             return usage.cached;
@@ -514,9 +554,9 @@ impl InFlight {
         cached_tokens(engine, ResponseKind { api, form }, usage)
     }
 
-    /// Adds what the response has shown to the request's record.
-    fn record_response(&mut self) {
-        let Some(mut usage) = self.response.usage() else {
+    /// Replaces the usage's `cached` with the prompt's hit, and adds the usage to the request's record.
+    fn record_usage(&mut self) {
+        let Some(mut usage) = self.usage else {
             return;
         };
         if let Some(of_prefill) = self.prefill_usage {
@@ -529,13 +569,8 @@ impl InFlight {
         self.record.set_usage(TokenUsage {
             prompt: usage.tokens,
             cached: usage.cached,
-            output: self.response.output_tokens(),
+            output: usage.output,
         });
-        // Many clients leave after the last event, before the body ends.
-        if self.events > 0 && usage.is_final {
-            self.record.end(RequestEnd::Served);
-            self.complete();
-        }
     }
 
     /// Adds to the request's record what it has lost of its previous turn. Needs the record's usage.
@@ -579,21 +614,14 @@ impl InFlight {
 
 impl Drop for InFlight {
     fn drop(&mut self) {
-        self.record_response();
-        self.record_loss();
-        self.end_stages(Outcome::Cancelled);
-        self.release(if self.unconfirmed.is_none() {
-            Ending::Served
+        if self.reservations.is_none() {
+            return;
+        }
+        // Many clients leave after the last event, before the body ends.
+        self.end(if self.has_last_event {
+            RequestEnd::Served
         } else {
-            Ending::Cancelled
+            RequestEnd::Cancelled
         });
-    }
-}
-
-/// Returns what an engine's fault means for the breakers.
-pub(crate) fn failure_of(fault: EngineFault) -> Failure {
-    match fault {
-        EngineFault::Error => Failure::Error,
-        EngineFault::Refusal => Failure::Refused,
     }
 }

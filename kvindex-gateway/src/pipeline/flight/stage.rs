@@ -5,7 +5,7 @@ use kvindex_scheduler::Ending;
 use std::sync::Arc;
 
 use crate::fleet::{Attempts, Condition, Effort, Engine, LoadGuard};
-use crate::pipeline::affinity::Destination;
+use crate::pipeline::conversations::Destination;
 
 /// One engine's part in a request.
 #[derive(Debug)]

@@ -1,7 +1,7 @@
 //! The part of a request's flight in which blocks move between engines: a pull, and the two halves of a pair.
 
 use kvindex_client::Reservation;
-use kvindex_engines::ResponseReader;
+use kvindex_engines::{ResponseEvent, ResponseReader, ResponseUsage};
 use kvindex_resilience::{Blame, Failure, Outcome, ResponseForm};
 use std::sync::Arc;
 
@@ -95,7 +95,12 @@ impl InFlight {
     pub(crate) fn record_prefill_response(&mut self, body: &[u8]) {
         let mut response = ResponseReader::default();
         response.read(body);
-        let mut usage = response.usage().unwrap_or_default();
+        let mut usage = ResponseUsage::default();
+        while let Some(event) = response.next_event() {
+            if let ResponseEvent::Usage(shown) = event {
+                usage = shown;
+            }
+        }
         usage.cached = self.resolve_hit(usage, ResponseForm::Whole);
         self.prefill_usage = Some(usage);
         if let Some(tokens) = usage.cached {

@@ -17,8 +17,8 @@ use tokio::time::{sleep, timeout};
 
 use super::media_credit::MediaCredit;
 use super::{CALL_OVERHEAD, OVERTIME, OpenCall, Rendering, Tokenizer};
-use crate::pipeline::affinity::CountedPart;
 use crate::pipeline::candidates::EligibleEngines;
+use crate::pipeline::conversations::CountedPart;
 
 /// Open calls with media at one engine. Its own requests may wait behind each of them, and with a single one, the second of
 /// two conversations that begin together would not be rendered.

@@ -25,9 +25,9 @@ use tokio::time::{sleep, timeout};
 
 use super::GatewayOptions;
 use super::candidates::EligibleEngines;
-use super::outcome::BlindReason;
 use crate::budget::Budget;
 use crate::fleet::{Engine, LiveState};
+use crate::records::BlindReason;
 pub(super) use media::{KnownMedia, MediaJob};
 pub(super) use media_credit::MediaCredit;
 use media_credit::MediaCredits;

@@ -8,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 
 use super::TokenCount;
 use super::keys::TurnKey;
-use crate::pipeline::affinity::Destination;
+use crate::pipeline::conversations::affinity::Destination;
 
 /// Memory for all turns: about 7,000 conversations of 50 parts.
 const MAX_BYTES: usize = 32 << 20;

@@ -22,12 +22,12 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use super::affinity::Destination;
-use super::caller::Caller;
-use super::outcome::{MatchedPart, Outcome};
-use super::prompt::PreparedPrompt;
-use super::route::Route;
 use super::session::SessionId;
-use crate::access_log::TokenUsage;
+use crate::pipeline::caller::Caller;
+use crate::pipeline::prompt::PreparedPrompt;
+use crate::pipeline::route::Route;
+use crate::records::TokenUsage;
+use crate::records::{Coverage, MatchedPart};
 use cause::{IndexAnswer, TurnLocation, TurnPair};
 use keys::{Anchor, TurnScope, bytes_of, dialogue, last_answer};
 use memory::{SentTurn, TurnMemory};
@@ -42,22 +42,22 @@ enum TokenCount {
 
 /// The turns that this replica has sent.
 #[derive(Debug, Default)]
-pub(super) struct Turns {
+pub(crate) struct Turns {
     memory: TurnMemory,
     next_number: AtomicU64,
 }
 
 /// The sender of a request.
 #[derive(Debug, Clone)]
-pub(super) struct TurnSender {
-    pub(super) caller: Caller,
-    pub(super) session: Option<SessionId>,
-    pub(super) client: ClientName,
+pub(crate) struct TurnSender {
+    pub(crate) caller: Caller,
+    pub(crate) session: Option<SessionId>,
+    pub(crate) client: ClientName,
 }
 
 /// A request with messages. All its attempts share this value.
 #[derive(Debug)]
-pub(super) struct Turn {
+pub(crate) struct Turn {
     credential: FlowId,
     scope: TurnScope,
     client: ClientName,
@@ -79,7 +79,7 @@ struct EarlierTurn {
 
 /// One attempt to send a [`Turn`].
 #[derive(Debug)]
-pub(super) struct TurnAttempt {
+pub(crate) struct TurnAttempt {
     turn: Arc<Turn>,
     chosen: Destination,
     expected_length: TokenCount,
@@ -91,7 +91,7 @@ pub(super) struct TurnAttempt {
 
 /// Whether the gateway knows which data-parallel rank has computed a prompt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum RankKnowledge {
+pub(crate) enum RankKnowledge {
     Known,
     ChosenByEngine,
 }
@@ -107,7 +107,7 @@ impl TokenCount {
 impl Turns {
     /// Finds the previous turn of a request; returns `None` if the request has no messages. `can_serve` tells whether the
     /// engine at an address could serve the request. O(parts).
-    pub(super) fn begin(
+    pub(crate) fn begin(
         &self,
         sender: TurnSender,
         parts: &Arc<[RequestPart]>,
@@ -159,7 +159,7 @@ impl Turns {
     }
 
     /// Remembers a turn that the engine at `destination` has accepted. O(parts).
-    pub(super) fn accept(&self, attempt: &mut TurnAttempt, destination: Destination) {
+    pub(crate) fn accept(&self, attempt: &mut TurnAttempt, destination: Destination) {
         let turn = &attempt.turn;
         let has_events = attempt.index.is_some_and(|index| index.chosen.is_some());
         let sent = Arc::new(SentTurn {
@@ -185,7 +185,7 @@ impl Turn {
     }
 
     /// Returns the engine of the previous turn, and an estimate of the tokens before the first change. O(parts).
-    pub(super) fn unchanged_beginning(&self) -> Option<(Destination, u64)> {
+    pub(crate) fn unchanged_beginning(&self) -> Option<(Destination, u64)> {
         let sent = &self.certain_previous()?.sent;
         let bytes = changes(&sent.parts, &self.parts).first()?.bytes_before;
         let tokens =
@@ -196,16 +196,16 @@ impl Turn {
 
 impl TurnAttempt {
     /// Returns the attempt along `route`; `None` if the request is no turn.
-    pub(super) fn along(route: &Route, prompt: &PreparedPrompt) -> Option<Self> {
+    pub(crate) fn along(route: &Route, prompt: &PreparedPrompt) -> Option<Self> {
         let first = route.plan.first();
         let chosen = (first.address().to_owned(), first.rank);
         let mut attempt = Self::new(prompt.turn.clone()?, chosen, prompt.tokens);
-        if prompt.outcome == Outcome::Matched {
+        if prompt.outcome == Coverage::Matched {
             attempt.expected_length = TokenCount::Counted(prompt.tokens);
         }
         if matches!(
             prompt.outcome,
-            Outcome::Matched | Outcome::Partial(MatchedPart::KnownBeginning)
+            Coverage::Matched | Coverage::Partial(MatchedPart::KnownBeginning)
         ) {
             // Without events, the size is only a default.
             attempt.block_tokens = prompt.hashing.map(|hashing| hashing.block_size.into());
@@ -256,7 +256,7 @@ impl TurnAttempt {
     }
 
     /// Records that an engine has computed the prompt. Returns what the turn has lost of its previous turn.
-    pub(super) fn end(self, usage: TokenUsage, rank: RankKnowledge) -> Option<v1::LostPrefix> {
+    pub(crate) fn end(self, usage: TokenUsage, rank: RankKnowledge) -> Option<v1::LostPrefix> {
         let sent = self.sent.as_ref()?;
         if let Some(tokens) = usage.prompt {
             sent.counted_tokens.get_or_init(|| tokens);

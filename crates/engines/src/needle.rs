@@ -1,0 +1,27 @@
+//! Searches bytes for a fixed text.
+
+use memchr::memmem::Finder;
+use std::sync::OnceLock;
+
+/// A text to search for. Its searcher is built once, because that takes longer than the search of a short response.
+pub(crate) struct Needle {
+    text: &'static str,
+    finder: OnceLock<Finder<'static>>,
+}
+
+impl Needle {
+    pub(crate) const fn new(text: &'static str) -> Self {
+        Self {
+            text,
+            finder: OnceLock::new(),
+        }
+    }
+
+    fn finder(&self) -> &Finder<'static> {
+        self.finder.get_or_init(|| Finder::new(self.text))
+    }
+
+    pub(crate) fn is_in(&self, text: &[u8]) -> bool {
+        self.finder().find(text).is_some()
+    }
+}

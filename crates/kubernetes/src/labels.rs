@@ -1,0 +1,51 @@
+//! The labels by which existing deployments name a pod's role and engine.
+
+use kvindex_core::EngineKind;
+
+/// The role label of llm-d and KServe.
+pub(crate) const LLM_D_LABEL: &str = "llm-d.ai/role";
+
+/// Returns the engine for a label value; an empty one means vLLM.
+///
+/// # Errors
+/// Returns the label's value if the engine is not supported.
+pub(crate) fn engine_of_label(label: &str) -> Result<EngineKind, String> {
+    let text = label.trim();
+    match text.to_ascii_lowercase().as_str() {
+        "" => Ok(EngineKind::default()),
+        // The Ascend plugin sends the same events as vLLM.
+        "vllm-ascend" => Ok(EngineKind::Vllm),
+        name => name.parse().map_err(|_| text.to_owned()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use kvindex_scheduler::Role;
+
+    #[test]
+    fn role_and_engine_labels_accept_known_spellings() {
+        for label in [
+            None,
+            Some(""),
+            Some("aggregated"),
+            Some("aggregate"),
+            Some("aggreagted"),
+            Some("Aggregated"),
+        ] {
+            assert_eq!(Role::parse(label), Some(Role::Aggregate), "{label:?}");
+        }
+        assert_eq!(
+            (Role::parse(Some("prefill")), Role::parse(Some("Decode"))),
+            (Some(Role::Prefill), Some(Role::Decode))
+        );
+        assert_eq!(Role::parse(Some("proxy")), None);
+        assert_eq!(engine_of_label("vLLM-Ascend"), Ok(EngineKind::Vllm));
+        assert_eq!(
+            (engine_of_label(""), engine_of_label("SGLang")),
+            (Ok(EngineKind::Vllm), Ok(EngineKind::Sglang))
+        );
+        assert_eq!(engine_of_label("mindie"), Err("mindie".into()));
+    }
+}

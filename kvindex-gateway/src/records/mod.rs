@@ -1,0 +1,18 @@
+//! What a gateway writes down about its requests: the access log, the metrics, and the reports for the nodes' screens.
+//! It is the lowest layer, and knows neither engines nor the pipeline.
+
+mod access_log;
+mod counters;
+mod coverage;
+mod end;
+mod metrics;
+mod pick;
+mod route_name;
+mod traffic;
+
+pub(crate) use access_log::{EndedRequests, REQUEST_ID, RequestRecord, TokenUsage};
+pub(crate) use counters::{GatewayStatus, ServedBy};
+pub(crate) use coverage::{BlindReason, Coverage, MatchedPart, OtherRequest};
+pub(crate) use end::RequestEnd;
+pub(crate) use metrics::CountsByLabel;
+pub(crate) use pick::PickRecord;
