@@ -29,7 +29,7 @@ def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__)
     for name in "address", "events", "model", "model-folder", "chat-template":
         parser.add_argument(f"--{name}", required=True)
-    for name in "block-size", "blocks", "longest-request", "step-tokens", "places":
+    for name in "block-size", "blocks", "longest-request", "step-tokens", "slots":
         parser.add_argument(f"--{name}", required=True, type=int)
     return parser.parse_args()
 
@@ -40,7 +40,7 @@ def runtime_config(engine):
     config.total_kv_blocks = engine.blocks
     config.context_length = engine.longest_request
     config.max_num_batched_tokens = engine.step_tokens
-    config.max_num_seqs = engine.places
+    config.max_num_seqs = engine.slots
     config.enable_local_indexer = True
     config.kv_event_publishing_enabled = True
     return config

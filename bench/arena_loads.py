@@ -22,7 +22,7 @@ class Fleet:
     cache_tokens: int
     step_tokens: int
     # The most requests that run at once. A load needs more clients than this to fill an engine.
-    places: int = 16
+    slots: int = 16
     engines: int = 4
 
     @property
@@ -39,7 +39,7 @@ class Fleet:
             *("--num-gpu-blocks-override", self.blocks),
             *("--max-model-len", self.longest_request),
             *("--max-num-batched-tokens", self.step_tokens),
-            *("--max-num-seqs", self.places),
+            *("--max-num-seqs", self.slots),
         ]
         env = {"VLLM_ALLOW_LONG_MAX_MODEL_LEN": 1}
         engines = [
@@ -96,7 +96,7 @@ LOADS = {
         fleet=Fleet(cache_tokens=131_072, step_tokens=8192),
         tokens_per_second=16_000,
     ),
-    # An answer takes about 10 s and a pause 2.5 s, so the clients need 61 of the fleet's 64 places on average.
+    # An answer takes about 10 s and a pause 2.5 s, so the clients need 61 of the fleet's 64 slots on average.
     # The slow step keeps the streams at 1,100 chunks a second, which two cores can forward.
     "long answers": Load(
         system_prompt=4000,

@@ -143,7 +143,7 @@ class Dynamo(Router):
             *("--blocks", fleet.blocks),
             *("--longest-request", fleet.longest_request),
             *("--step-tokens", fleet.step_tokens),
-            *("--places", fleet.places),
+            *("--slots", fleet.slots),
             env=env,
         )
 

@@ -19,7 +19,7 @@ pub(crate) struct MatchArgs {
     /// Show only workers with at least this many matched blocks
     #[arg(long, value_name = "N", default_value_t = 0, help_heading = "Filter")]
     min_blocks: u32,
-    /// Also show the best prefill and decode worker of each prefill-decode group
+    /// Also show the best prefill and decode worker of each P/D group
     #[arg(long, help_heading = "Filter")]
     rollup: bool,
     #[command(flatten)]

@@ -90,7 +90,7 @@ pub(crate) struct FilterArgs {
     /// Show only workers with this role: prefill, decode or aggregate
     #[arg(long)]
     pub(crate) role: Option<String>,
-    /// Show only workers of this prefill-decode group
+    /// Show only workers of this P/D group
     #[arg(long)]
     pub(crate) group: Option<String>,
     /// Show only workers with this label; repeatable

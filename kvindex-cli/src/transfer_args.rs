@@ -2,7 +2,7 @@
 
 use clap::Args;
 use kvindex_client::v1;
-use kvindex_engines::workers::{Choice, RawWorker};
+use kvindex_engines::workers::{RawWorker, WrittenChoice};
 use std::num::NonZeroU16;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
@@ -44,7 +44,7 @@ impl KvTransferArgs {
             weights: self.weights.clone().unwrap_or_default(),
             shared_store: self.shared_store.clone().unwrap_or_default(),
             peer_port: port_field(self.peer_port),
-            connector: Choice::from(self.connector.unwrap_or_default().name()),
+            connector: WrittenChoice::from(self.connector.unwrap_or_default().name()),
             bootstrap_port: port_field(self.bootstrap_port),
             ..RawWorker::default()
         }

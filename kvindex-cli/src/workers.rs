@@ -31,7 +31,7 @@ pub(crate) struct RegisterArgs {
     /// Addresses of the engines' APIs, also as `https://HOST:PORT`; or a unique ID of one worker, with --address or --model
     #[arg(value_name = "HOST:PORT", required = true)]
     workers: Vec<String>,
-    /// Model name, as used in queries [default: the engine's first name]
+    /// Model name, as used in queries [default: the first one that the engine lists]
     #[arg(long)]
     model: Option<String>,
     /// Tenant of the worker [default: default]
@@ -52,7 +52,7 @@ pub(crate) struct RegisterArgs {
     /// Role of the worker: prefill, decode or aggregate
     #[arg(long)]
     role: Option<String>,
-    /// Prefill-decode group of the worker
+    /// P/D group of the worker
     #[arg(long)]
     group: Option<String>,
     /// Label that queries can filter by; repeatable

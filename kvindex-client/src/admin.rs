@@ -4,7 +4,7 @@ use kvindex_proto::v1;
 use kvindex_proto::v1::ingest_service_client::IngestServiceClient;
 use tonic::Streaming;
 
-use crate::calls::Retry;
+use crate::calls::RetryRule;
 use crate::client::Client;
 use crate::error::CallError;
 
@@ -75,7 +75,7 @@ impl Client {
                     .await
             }
         };
-        self.admin(Retry::Always, call).await
+        self.admin(RetryRule::Always, call).await
     }
 
     /// Converts a request or a text to the prompt for a query, with one of the model's engines.
@@ -110,7 +110,7 @@ impl Client {
                     .await
             }
         };
-        self.admin(Retry::Always, call).await
+        self.admin(RetryRule::Always, call).await
     }
 
     /// Returns the registered workers with their event streams.
@@ -142,7 +142,7 @@ impl Client {
                     .await
             }
         };
-        self.admin(Retry::Always, call).await
+        self.admin(RetryRule::Always, call).await
     }
 
     /// Returns the prefixes that the node was queried for most often.
@@ -162,7 +162,7 @@ impl Client {
                     .await
             }
         };
-        self.admin(Retry::Always, call).await
+        self.admin(RetryRule::Always, call).await
     }
 
     /// Registers a worker. Registering the same definition again succeeds, so the call is retried at another node if
@@ -190,7 +190,7 @@ impl Client {
             let request = request.clone();
             async move { IngestServiceClient::new(channel).register(request).await }
         };
-        self.admin(Retry::Always, call).await
+        self.admin(RetryRule::Always, call).await
     }
 
     /// Removes a worker and all its blocks from the index. Returns false if the worker was not registered.
@@ -216,7 +216,7 @@ impl Client {
             async move { IngestServiceClient::new(channel).unregister(request).await }
         };
         // A retry of a call that took effect would return false.
-        Ok(self.admin(Retry::IfUnsent, call).await?.removed)
+        Ok(self.admin(RetryRule::IfUnsent, call).await?.removed)
     }
 
     /// Removes all blocks of a worker whose engine dropped its cache without an event. Returns their number.
@@ -241,7 +241,7 @@ impl Client {
             async move { IngestServiceClient::new(channel).clear(request).await }
         };
         // A retry would also remove blocks that were stored in the meantime.
-        Ok(self.admin(Retry::IfUnsent, call).await?.blocks)
+        Ok(self.admin(RetryRule::IfUnsent, call).await?.blocks)
     }
 
     /// Tells routers to send no new requests to a worker. Its blocks stay in the index. Returns false if it was drained
@@ -285,7 +285,7 @@ impl Client {
             async move { IngestServiceClient::new(channel).drain(request).await }
         };
         // A retry of a call that took effect would return false.
-        Ok(self.admin(Retry::IfUnsent, call).await?.changed)
+        Ok(self.admin(RetryRule::IfUnsent, call).await?.changed)
     }
 
     /// Publishes one event batch of an engine that has no ZeroMQ publisher. A batch is applied exactly once, so the
@@ -322,7 +322,7 @@ impl Client {
             let request = request.clone();
             async move { IngestServiceClient::new(channel).publish(request).await }
         };
-        self.admin(Retry::Always, call).await
+        self.admin(RetryRule::Always, call).await
     }
 
     /// Watches the changes of one node, starting when this call returns. The stream ends with the node;

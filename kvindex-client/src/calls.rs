@@ -12,10 +12,10 @@ use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use tokio::time::{Instant, sleep_until};
 use tonic::{Response, Status};
 
-use crate::balancer::{Attempt, CallChannel, Endpoint, Health, Timing};
+use crate::balancer::{CallChannel, Endpoint, EndpointHealth, PendingCall, Timing};
 use crate::client::Client;
 use crate::config::Hedge;
-use crate::error::{self, CallError, Verdict};
+use crate::error::{self, CallError, CallVerdict};
 
 /// The query client over an endpoint's channel.
 pub(crate) type QueryClient = QueryServiceClient<CallChannel>;
@@ -84,7 +84,7 @@ pub(crate) enum CallForm {
 
 /// Whether an admin call may be made again after it failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Retry {
+pub(crate) enum RetryRule {
     /// The call is idempotent.
     Always,
     /// Retry only if the call was never sent: a repeated call would return another result.
@@ -168,7 +168,7 @@ impl Client {
                 () = &mut hedge, if may_hedge => {
                     may_hedge = false;
                     let may_call = tried.len() < MAX_ATTEMPTS;
-                    let other = balancer.pick(Health::Good, &tried).filter(|_| may_call && balancer.hedges.spend());
+                    let other = balancer.pick(EndpointHealth::Good, &tried).filter(|_| may_call && balancer.hedges.spend());
                     if let Some(other) = other {
                         hedged = Some(Arc::clone(&other));
                         tried.push(Arc::clone(&other));
@@ -214,9 +214,9 @@ impl Client {
             }
             // With a stale answer at hand, only an up-to-date endpoint is worth a retry.
             let worst = if stale.is_some() {
-                Health::Good
+                EndpointHealth::Good
             } else {
-                Health::Behind
+                EndpointHealth::Behind
             };
             let may_retry = tried.len() < MAX_ATTEMPTS && Instant::now() < deadline;
             let other = balancer
@@ -241,7 +241,7 @@ impl Client {
         deadline: Instant,
     ) -> (
         Arc<Endpoint>,
-        Result<CheckedAnswer<T>, (CallError, Verdict)>,
+        Result<CheckedAnswer<T>, (CallError, CallVerdict)>,
     )
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -259,9 +259,9 @@ impl Client {
                     .max_age
                     .is_some_and(|max_age| age(&answer).is_none_or(|age| age > max_age));
                 let verdict = if is_stale {
-                    Verdict::stale()
+                    CallVerdict::stale()
                 } else {
-                    Verdict::answered()
+                    CallVerdict::answered()
                 };
                 let took = attempt.end(&verdict);
                 if size == QuerySize::Ordinary {
@@ -272,7 +272,7 @@ impl Client {
             Err((error, mut verdict)) => {
                 verdict.tolerated_pause = limits.tolerated_pause;
                 if size == QuerySize::Large && matches!(error, CallError::TimedOut { .. }) {
-                    attempt.end(&Verdict::cancelled());
+                    attempt.end(&CallVerdict::cancelled());
                     endpoint.request_probe();
                 } else {
                     attempt.end(&verdict);
@@ -302,7 +302,7 @@ impl Client {
     /// repeated.
     pub(crate) async fn admin<T, F>(
         &self,
-        retry: Retry,
+        retry: RetryRule,
         call: impl Fn(CallChannel) -> F,
     ) -> Result<T, CallError>
     where
@@ -317,7 +317,7 @@ impl Client {
     /// opening it.
     pub(crate) async fn admin_at<T, F>(
         &self,
-        retry: Retry,
+        retry: RetryRule,
         form: CallForm,
         call: impl Fn(CallChannel) -> F,
     ) -> Result<(T, Arc<Endpoint>), CallError>
@@ -332,22 +332,23 @@ impl Client {
         let deadline = Instant::now() + time_limit;
         let mut tried: Vec<Arc<Endpoint>> = Vec::new();
         let mut last = None;
-        while let Some(endpoint) = balancer.pick(Health::Open, &tried) {
+        while let Some(endpoint) = balancer.pick(EndpointHealth::Open, &tried) {
             tried.push(Arc::clone(&endpoint));
             let left = deadline.saturating_duration_since(Instant::now());
             // Use half of the remaining time, so that another node can be tried if this one does not respond.
-            let is_last = retry == Retry::IfUnsent || tried.len() == balancer.endpoints().len();
+            let is_last = retry == RetryRule::IfUnsent || tried.len() == balancer.endpoints().len();
             let timeout = if is_last { left } else { left / 2 };
             let channel = endpoint.call_channel((form != CallForm::Stream).then_some(timeout));
-            let attempt: Attempt = endpoint.begin(Timing::Ignored);
+            let attempt: PendingCall = endpoint.begin(Timing::Ignored);
             match error::with_timeout(timeout, call(channel)).await {
                 Ok(answer) => {
-                    attempt.end(&Verdict::answered());
+                    attempt.end(&CallVerdict::answered());
                     return Ok((answer, endpoint));
                 }
                 Err((error, verdict)) => {
                     attempt.end(&verdict);
-                    let again = verdict.unsent || (retry == Retry::Always && error.is_retryable());
+                    let again =
+                        verdict.unsent || (retry == RetryRule::Always && error.is_retryable());
                     last = Some(error);
                     if !again || Instant::now() >= deadline {
                         break;

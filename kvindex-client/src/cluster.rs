@@ -3,7 +3,7 @@
 use kvindex_proto::v1;
 use kvindex_proto::v1::cluster_service_client::ClusterServiceClient;
 
-use crate::calls::{CallForm, Retry};
+use crate::calls::{CallForm, RetryRule};
 use crate::client::Client;
 use crate::error::CallError;
 
@@ -68,7 +68,7 @@ impl Client {
                 .cluster_status(request)
                 .await
         };
-        self.admin(Retry::Always, call).await
+        self.admin(RetryRule::Always, call).await
     }
 
     /// Removes a node permanently. Its id is never reused. Returns when the node has left all shards, so that it can be
@@ -96,7 +96,7 @@ impl Client {
                 .await
         };
         // A retry at another node would use up the time, and hide what is pending.
-        self.admin_at(Retry::IfUnsent, CallForm::MemberChange, call)
+        self.admin_at(RetryRule::IfUnsent, CallForm::MemberChange, call)
             .await
             .map(|_| ())
     }
@@ -139,7 +139,7 @@ impl Client {
     async fn set_voter(&self, request: v1::SetVoterRequest) -> Result<(), CallError> {
         let call =
             |channel| async move { ClusterServiceClient::new(channel).set_voter(request).await };
-        self.admin_at(Retry::IfUnsent, CallForm::MemberChange, call)
+        self.admin_at(RetryRule::IfUnsent, CallForm::MemberChange, call)
             .await
             .map(|_| ())
     }
@@ -163,6 +163,6 @@ impl Client {
         let request = v1::HandOverRequest { shard, node_id };
         let call =
             |channel| async move { ClusterServiceClient::new(channel).hand_over(request).await };
-        self.admin(Retry::Always, call).await.map(|_| ())
+        self.admin(RetryRule::Always, call).await.map(|_| ())
     }
 }

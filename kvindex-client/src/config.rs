@@ -10,7 +10,7 @@ use crate::address::{Scheme, server_url};
 use crate::channel::NodeChannel;
 use crate::error::{self, ConnectError};
 use crate::tls::Tls;
-use crate::token::{Bearer, Token};
+use crate::token::{Bearer, Token, TokenFileError};
 
 /// Default timeout of routing calls. A later answer costs more latency than it saves.
 pub const DEFAULT_ROUTING_TIMEOUT: Duration = Duration::from_millis(20);
@@ -205,9 +205,9 @@ impl ClientConfig {
         let Some(path) = &self.token_file else {
             return self.token.bearer().ok_or(ConnectError::Token);
         };
-        let unusable = |reason: String| ConnectError::TokenFile {
+        let unusable = |error: TokenFileError| ConnectError::TokenFile {
             path: path.clone(),
-            reason,
+            reason: error.to_string(),
         };
         Token::read(path)
             .map_err(unusable)?
@@ -323,7 +323,7 @@ impl ClientConfig {
         let tls = self
             .tls
             .config(named.uri())
-            .map_err(|reason| refuse(&reason))?;
+            .ok_or_else(|| refuse("https needs the CA that signed the node's certificate"))?;
         let unusable = |error| ConnectError::Certificates {
             reason: error::root_cause(&error),
         };

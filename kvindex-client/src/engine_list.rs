@@ -18,7 +18,7 @@ pub struct ListedEngine<'a> {
     pub dp_rank: Option<u32>,
     /// Its role, unless it is registered with one.
     pub role: Option<&'a str>,
-    /// Its prefill-decode group, unless it is registered with one.
+    /// Its P/D group, unless it is registered with one.
     pub pd_group: Option<&'a str>,
 }
 
@@ -48,7 +48,7 @@ impl<'a> ListedEngine<'a> {
         self
     }
 
-    /// Sets the prefill-decode group. A registered group outranks it.
+    /// Sets the P/D group. A registered group outranks it.
     #[must_use]
     pub fn with_pd_group(mut self, group: impl Into<Option<&'a str>>) -> Self {
         self.pd_group = group.into();

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use tonic::{Code, Status};
 
-use crate::stats::Outcome;
+use crate::stats::CallOutcome;
 
 /// Why a call to a node failed.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -92,8 +92,8 @@ pub(crate) fn root_cause(error: &(dyn Error + 'static)) -> String {
 
 /// The outcome of a call, as recorded for its endpoint.
 #[derive(Debug, Clone)]
-pub(crate) struct Verdict {
-    pub(crate) outcome: Outcome,
+pub(crate) struct CallVerdict {
+    pub(crate) outcome: CallOutcome,
     /// The error message.
     pub(crate) text: String,
     /// True if the call was never sent and so had no effect.
@@ -104,10 +104,10 @@ pub(crate) struct Verdict {
     pub(crate) tolerated_pause: Duration,
 }
 
-impl Verdict {
+impl CallVerdict {
     pub(crate) fn answered() -> Self {
         Self {
-            outcome: Outcome::Answered,
+            outcome: CallOutcome::Answered,
             text: String::new(),
             unsent: false,
             penalty: Duration::ZERO,
@@ -117,21 +117,21 @@ impl Verdict {
 
     pub(crate) fn cancelled() -> Self {
         Self {
-            outcome: Outcome::Cancelled,
+            outcome: CallOutcome::Cancelled,
             ..Self::answered()
         }
     }
 
     pub(crate) fn stale() -> Self {
         Self {
-            outcome: Outcome::Stale,
+            outcome: CallOutcome::Stale,
             ..Self::answered()
         }
     }
 
     pub(crate) fn timed_out() -> Self {
         Self {
-            outcome: Outcome::TimedOut,
+            outcome: CallOutcome::TimedOut,
             text: "no answer in time".into(),
             ..Self::answered()
         }
@@ -144,16 +144,16 @@ impl Verdict {
         let is_overloaded =
             code == Code::ResourceExhausted && status.metadata().contains_key(PUSHBACK);
         let outcome = match error {
-            CallError::TimedOut { .. } => Outcome::TimedOut,
-            CallError::Unreachable { .. } => Outcome::Unavailable,
-            CallError::Refused { .. } if is_overloaded => Outcome::Overloaded,
+            CallError::TimedOut { .. } => CallOutcome::TimedOut,
+            CallError::Unreachable { .. } => CallOutcome::Unavailable,
+            CallError::Refused { .. } if is_overloaded => CallOutcome::Overloaded,
             CallError::Refused { code, .. } => match code {
                 Code::Unavailable
                 | Code::Aborted
                 | Code::Internal
                 | Code::Unknown
-                | Code::DataLoss => Outcome::Unavailable,
-                _ => Outcome::Refused,
+                | Code::DataLoss => CallOutcome::Unavailable,
+                _ => CallOutcome::Refused,
             },
         };
         Self {
@@ -169,7 +169,7 @@ impl Verdict {
     pub(crate) fn is_endpoint_failure(&self) -> bool {
         matches!(
             self.outcome,
-            Outcome::Unavailable | Outcome::Overloaded | Outcome::TimedOut
+            CallOutcome::Unavailable | CallOutcome::Overloaded | CallOutcome::TimedOut
         )
     }
 }
@@ -186,19 +186,19 @@ fn has_cause<E: Error + 'static>(status: &Status) -> bool {
 pub(crate) async fn with_timeout<T>(
     after: Duration,
     call: impl Future<Output = Result<tonic::Response<T>, Status>>,
-) -> Result<T, (CallError, Verdict)> {
+) -> Result<T, (CallError, CallVerdict)> {
     match tokio::time::timeout(after, call).await {
         Ok(Ok(response)) => Ok(response.into_inner()),
         // The transport has the same timeout and may fire first.
         Ok(Err(status)) if has_cause::<tonic::TimeoutExpired>(&status) => {
-            Err((CallError::TimedOut { after }, Verdict::timed_out()))
+            Err((CallError::TimedOut { after }, CallVerdict::timed_out()))
         }
         Ok(Err(status)) => {
             let error = CallError::from_status(&status);
-            let verdict = Verdict::of(&status, &error, after);
+            let verdict = CallVerdict::of(&status, &error, after);
             Err((error, verdict))
         }
-        Err(_) => Err((CallError::TimedOut { after }, Verdict::timed_out())),
+        Err(_) => Err((CallError::TimedOut { after }, CallVerdict::timed_out())),
     }
 }
 

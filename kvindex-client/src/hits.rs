@@ -3,7 +3,7 @@
 use kvindex_proto::v1;
 use std::sync::atomic::Ordering;
 
-use crate::calls::{Retry, query_client};
+use crate::calls::{RetryRule, query_client};
 use crate::client::Client;
 use crate::error::CallError;
 
@@ -72,6 +72,6 @@ impl Client {
             let request = request.clone();
             async move { query_client(channel, max_bytes).hits(request).await }
         };
-        self.admin(Retry::Always, call).await
+        self.admin(RetryRule::Always, call).await
     }
 }

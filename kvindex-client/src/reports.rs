@@ -17,7 +17,7 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use crate::balancer::{Balancer, Health};
+use crate::balancer::{Balancer, EndpointHealth};
 use crate::deliveries::{Deliveries, Delivery, FlushError};
 use crate::error::{CallError, with_timeout};
 
@@ -42,7 +42,7 @@ const MAX_UNANSWERED_CANCELLATIONS: usize = BATCH;
 
 /// When the state of an open request is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Urgency {
+pub(crate) enum SendTime {
     /// With the next batch.
     Now,
     /// The node that has chosen the engine knows the state. If it only stood in for the scheduling node, the renewal
@@ -139,9 +139,9 @@ struct Round {
 
 impl Reports {
     /// Sets the state of an open request.
-    pub(crate) fn set(&self, id: u64, report: OpenReport, urgency: Urgency) {
+    pub(crate) fn set(&self, id: u64, report: OpenReport, urgency: SendTime) {
         let mut table = self.table();
-        if urgency == Urgency::Now {
+        if urgency == SendTime::Now {
             table.changed.insert(id);
             self.request_round(&mut table, &report.progress);
         }
@@ -160,14 +160,14 @@ impl Reports {
         let mut table = self.table();
         if table.ended.len() >= MAX_UNSENT {
             drop(table);
-            // An unfinished delivery tells the next flush.
+            // Begin a delivery and drop it unfinished, so that the next `flush` reports this loss.
             drop(self.deliveries.begin());
             return self.count_lost(&[report], &"too many reports wait for a slow node");
         }
         table
             .delivery
             .get_or_insert_with(|| self.deliveries.begin());
-        // Only screens depend on a result, so it waits for the next batch that is sent anyway.
+        // A report without a state only feeds the statistics, so it waits for the next batch that is sent anyway.
         let has_state = report.state() != v1::RequestState::Unspecified;
         table.ended.push(report);
         if has_state || table.ended.len() >= BATCH {
@@ -340,7 +340,7 @@ async fn send_all(
             Err(BatchError::Unanswered(error)) => {
                 let unanswered = &messages[number * BATCH..];
                 reports.keep_cancellations(unanswered);
-                // The other batches would only wait for the same nodes.
+                // Do not send the remaining batches: they would wait for the same nodes that have not answered.
                 reports.count_lost(&unanswered[batch.len()..], &error);
                 return Err(error);
             }
@@ -360,7 +360,7 @@ async fn send(
     let mut last_error = None;
     while tried.len() < ATTEMPTS
         && !unsent.is_empty()
-        && let Some(endpoint) = balancer.pick(Health::Open, &tried)
+        && let Some(endpoint) = balancer.pick(EndpointHealth::Open, &tried)
     {
         let mut service = ScheduleServiceClient::new(endpoint.call_channel(Some(timeout)));
         let call = service.report(v1::ReportRequest {
@@ -371,7 +371,17 @@ async fn send(
         };
         tracing::debug!(server = endpoint.server, %error, "reports not delivered");
         if !verdict.is_endpoint_failure() {
-            reports.count_lost(&unsent, &error);
+            // The rate limit applies only to states for the scheduler. The node has counted the rest.
+            let is_over_rate = matches!(
+                error,
+                CallError::Refused {
+                    code: tonic::Code::ResourceExhausted,
+                    ..
+                }
+            );
+            if !is_over_rate {
+                reports.count_lost(&unsent, &error);
+            }
             return Err(BatchError::Rejected(error));
         }
         if !verdict.unsent {
@@ -461,7 +471,7 @@ mod tests {
             progress: progress(v1::RequestState::Prefilled),
             output_tokens: Arc::clone(&output_tokens),
         };
-        reports.set(1, report, Urgency::WithNextRenewal);
+        reports.set(1, report, SendTime::WithNextRenewal);
         output_tokens.store(7, Ordering::Relaxed);
         assert!(reports.take_changes().messages.is_empty());
         assert_eq!(reports.take_all().messages[0].output_tokens, 7);

@@ -10,14 +10,14 @@ use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 
 use crate::balancer::CallChannel;
-use crate::calls::{CallLimits, QuerySize, Retry};
+use crate::calls::{CallLimits, QuerySize, RetryRule};
 use crate::client::Client;
 use crate::engine_list::{EngineSelection, send_schedule};
 use crate::error::CallError;
 use crate::prefill_speeds::MAX_SCHEDULE_TIMEOUT;
 use crate::prompt::{PromptHashes, PromptTokens};
 use crate::pull;
-use crate::reports::{LEASE_MS, OpenReport, Urgency};
+use crate::reports::{LEASE_MS, OpenReport, SendTime};
 use crate::routing::age_of_freshness;
 use crate::waiting::{WaitEnd, poll_timeout};
 
@@ -25,7 +25,8 @@ use crate::waiting::{WaitEnd, poll_timeout};
 const DEFAULT_QUEUE_TIMEOUT_MS: u32 = 30_000;
 /// A request that nodes have lost this often waits no longer, so that its prompt is sent a bounded number of times.
 const MAX_LOSSES: u32 = 3;
-/// A shorter pause does not exclude a node. It costs the short prompts their answers, but the long ones still get theirs.
+/// A node that pauses for less than this is not excluded. The calls for short prompts time out during such a pause, but
+/// those for long prompts have more time and still succeed.
 const TOLERATED_PAUSE: Duration = Duration::from_millis(250);
 
 /// Why [`Client::schedule`] has returned no engine.
@@ -228,7 +229,7 @@ impl Client {
             ..response.reservation.clone().unwrap_or_default()
         };
         reservation.pull = response.pull().cloned();
-        reservation.open(Urgency::WithNextRenewal);
+        reservation.open(SendTime::WithNextRenewal);
         Ok((response, reservation))
     }
 
@@ -335,7 +336,7 @@ impl Client {
     /// ```
     pub fn announce(&self, record: v1::RoutedRequest) -> Reservation {
         let mut reservation = Reservation::new(self, record);
-        reservation.open(Urgency::Now);
+        reservation.open(SendTime::Now);
         reservation
     }
 
@@ -352,7 +353,7 @@ impl Client {
             let request = request.clone();
             async move { service.schedule_status(request).await }
         };
-        self.admin(Retry::Always, call).await
+        self.admin(RetryRule::Always, call).await
     }
 
     fn schedule_service(&self, channel: CallChannel) -> ScheduleServiceClient<CallChannel> {
@@ -385,7 +386,7 @@ impl Reservation {
         }
     }
 
-    fn open(&mut self, urgency: Urgency) {
+    fn open(&mut self, urgency: SendTime) {
         self.ending = v1::RequestState::Ended;
         self.has_result = true;
         self.publish(urgency);
@@ -401,7 +402,7 @@ impl Reservation {
         }
     }
 
-    fn publish(&self, urgency: Urgency) {
+    fn publish(&self, urgency: SendTime) {
         self.client
             .reports()
             .set(self.record.request_id, self.report(), urgency);
@@ -474,8 +475,8 @@ impl Reservation {
     /// # }
     /// ```
     pub fn first_token(&mut self) {
-        if self.progress.first_token_ms.is_none() {
-            self.progress.first_token_ms = Some(self.elapsed_ms());
+        if self.progress.ttft_ms.is_none() {
+            self.progress.ttft_ms = Some(self.elapsed_ms());
             self.prefilled();
         }
     }
@@ -491,7 +492,7 @@ impl Reservation {
     /// ```
     pub fn prefilled(&mut self) {
         self.progress.state = v1::RequestState::Prefilled.into();
-        self.publish(Urgency::Now);
+        self.publish(SendTime::Now);
     }
 
     /// Sets the `cached_tokens` from the response of a pair's prefill engine. Call it before [`prefilled`](Self::prefilled).
@@ -536,11 +537,11 @@ impl Reservation {
         let plan = self.record.plan.clone();
         change(&mut self.record);
         self.record.request_id = request_id;
-        // The source may not suit another engine, whose weights may differ.
+        // A changed plan loses its pull, because the new engine's weights may differ from those of the source.
         if self.record.plan != plan {
             self.pull = None;
         }
-        self.publish(Urgency::Now);
+        self.publish(SendTime::Now);
     }
 
     /// Ends the request, with its response's `cached_tokens` for [`Client::hits`] and its number of generated tokens.
@@ -553,9 +554,9 @@ impl Reservation {
     /// # }
     /// ```
     pub fn end(mut self, cached_tokens: Option<u64>, output_tokens: u64) {
-        let first_token_ms = self.progress.first_token_ms.filter(|_| output_tokens > 1);
-        self.progress.token_ms = first_token_ms
-            .map(|first| (self.elapsed_ms() - first).max(0.0) / (output_tokens - 1) as f64);
+        let ttft_ms = self.progress.ttft_ms.filter(|_| output_tokens > 1);
+        self.progress.token_ms =
+            ttft_ms.map(|first| (self.elapsed_ms() - first).max(0.0) / (output_tokens - 1) as f64);
         self.progress.cached_tokens = self.progress.cached_tokens.or(cached_tokens);
         self.output_tokens
             .fetch_max(output_tokens, Ordering::Relaxed);

@@ -108,7 +108,7 @@ pub enum EndpointState {
 
 /// The outcome of a call to one endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Outcome {
+pub(crate) enum CallOutcome {
     Answered,
     Stale,
     TimedOut,
@@ -119,9 +119,9 @@ pub(crate) enum Outcome {
 }
 
 impl EndpointStats {
-    pub(crate) fn count(&mut self, outcome: Outcome, took: Duration) {
+    pub(crate) fn count(&mut self, outcome: CallOutcome, took: Duration) {
         match outcome {
-            Outcome::Answered => {
+            CallOutcome::Answered => {
                 self.answered += 1;
                 self.latency_sum += took;
                 let bucket = LATENCY_BOUNDS
@@ -132,12 +132,12 @@ impl EndpointStats {
                     *count += 1;
                 }
             }
-            Outcome::Stale => self.stale += 1,
-            Outcome::TimedOut => self.timed_out += 1,
-            Outcome::Unavailable => self.unavailable += 1,
-            Outcome::Overloaded => self.overloaded += 1,
-            Outcome::Refused => self.refused += 1,
-            Outcome::Cancelled => self.cancelled += 1,
+            CallOutcome::Stale => self.stale += 1,
+            CallOutcome::TimedOut => self.timed_out += 1,
+            CallOutcome::Unavailable => self.unavailable += 1,
+            CallOutcome::Overloaded => self.overloaded += 1,
+            CallOutcome::Refused => self.refused += 1,
+            CallOutcome::Cancelled => self.cancelled += 1,
         }
     }
 }
@@ -149,10 +149,10 @@ mod tests {
     #[test]
     fn answers_are_counted_by_latency() {
         let mut stats = EndpointStats::default();
-        stats.count(Outcome::Answered, Duration::from_micros(250));
-        stats.count(Outcome::Answered, Duration::from_micros(251));
-        stats.count(Outcome::Answered, Duration::from_secs(60));
-        stats.count(Outcome::TimedOut, Duration::from_secs(60));
+        stats.count(CallOutcome::Answered, Duration::from_micros(250));
+        stats.count(CallOutcome::Answered, Duration::from_micros(251));
+        stats.count(CallOutcome::Answered, Duration::from_secs(60));
+        stats.count(CallOutcome::TimedOut, Duration::from_secs(60));
         assert_eq!(stats.buckets, [1, 1, 0, 0, 0, 0, 0, 0, 0, 0, 1]);
         assert_eq!((stats.answered, stats.timed_out), (3, 1));
         assert_eq!(

@@ -31,12 +31,9 @@ impl Tls {
         *self == Self::default()
     }
 
-    /// Returns the TLS configuration for an `https` address.
-    pub(crate) fn config(&self, uri: &Uri) -> Result<ClientTlsConfig, String> {
-        let ca = self
-            .ca
-            .as_ref()
-            .ok_or("https needs the CA that signed the node's certificate")?;
+    /// Returns the TLS configuration for an `https` address; `None` without a CA.
+    pub(crate) fn config(&self, uri: &Uri) -> Option<ClientTlsConfig> {
+        let ca = self.ca.as_ref()?;
         // IPv6 addresses have brackets in a URI but not in a certificate.
         let host = uri
             .host()
@@ -50,7 +47,7 @@ impl Tls {
         if let Some((certificate, key)) = &self.identity {
             config = config.identity(Identity::from_pem(certificate, key));
         }
-        Ok(config)
+        Some(config)
     }
 }
 

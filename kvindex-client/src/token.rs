@@ -17,17 +17,25 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 #[derive(Clone, Default, PartialEq, Eq)]
 pub(crate) struct Token(Option<String>);
 
+/// Why a file has no token. Each text continues the file's name.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TokenFileError {
+    #[error("cannot be read: {0}")]
+    Unreadable(#[from] std::io::Error),
+    #[error("is empty")]
+    Empty,
+}
+
 impl Token {
     pub(crate) fn new(secret: impl Into<String>) -> Self {
         Self(Some(secret.into()))
     }
 
     /// Reads a token from a file.
-    pub(crate) fn read(path: &Path) -> Result<Self, String> {
-        let text =
-            std::fs::read_to_string(path).map_err(|error| format!("cannot be read: {error}"))?;
+    pub(crate) fn read(path: &Path) -> Result<Self, TokenFileError> {
+        let text = std::fs::read_to_string(path)?;
         if text.trim().is_empty() {
-            return Err("is empty".into());
+            return Err(TokenFileError::Empty);
         }
         Ok(Self::new(text))
     }
@@ -90,7 +98,7 @@ impl Bearer {
                     tracing::warn!(path = %path.display(), "token file ignored: line break or control character in it");
                 }
                 Err(reason) => {
-                    tracing::warn!(path = %path.display(), reason, "token file ignored");
+                    tracing::warn!(path = %path.display(), %reason, "token file ignored");
                 }
             }
         }

@@ -3,7 +3,7 @@
 use kvindex_proto::v1;
 use kvindex_proto::v1::traffic_service_client::TrafficServiceClient;
 
-use crate::calls::Retry;
+use crate::calls::RetryRule;
 use crate::client::Client;
 use crate::error::CallError;
 
@@ -56,6 +56,6 @@ impl Client {
             let request = request.clone();
             async move { service.traffic(request).await }
         };
-        self.admin(Retry::Always, call).await
+        self.admin(RetryRule::Always, call).await
     }
 }

@@ -15,7 +15,7 @@ use tokio::sync::{Notify, Semaphore, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tonic::Code;
 
-use crate::balancer::{Balancer, Endpoint, Health};
+use crate::balancer::{Balancer, Endpoint, EndpointHealth};
 use crate::config::ClientConfig;
 use crate::error::{CallError, with_timeout};
 use crate::reports::Reports;
@@ -270,7 +270,7 @@ impl Poller<'_> {
                 Err(end) => return lists.close(list_id, &end),
             };
             if let Some(last) = decisions.last() {
-                // The next poll acknowledges them, even if no request is left.
+                // The next poll acknowledges these decisions. It is sent even if no request waits any more.
                 self.request.acknowledged = last.number;
                 for reservation in lists.deliver(decisions) {
                     let request_id = reservation.request_id;
@@ -298,9 +298,9 @@ impl Poller<'_> {
         let mut down = Vec::new();
         loop {
             let endpoint = self.last_endpoint.take();
-            let endpoint = endpoint.or_else(|| balancer.pick(Health::Good, &tried));
-            let endpoint = endpoint.or_else(|| balancer.pick(Health::Open, &silent));
-            let endpoint = endpoint.or_else(|| balancer.pick(Health::Open, &down));
+            let endpoint = endpoint.or_else(|| balancer.pick(EndpointHealth::Good, &tried));
+            let endpoint = endpoint.or_else(|| balancer.pick(EndpointHealth::Open, &silent));
+            let endpoint = endpoint.or_else(|| balancer.pick(EndpointHealth::Open, &down));
             let endpoint =
                 endpoint.ok_or_else(|| WaitEnd::Failed(balancer.no_usable_endpoint()))?;
             let began = Instant::now();
@@ -339,8 +339,8 @@ impl Poller<'_> {
                     silence += began.elapsed().min(2 * POLL_INTERVAL);
                 }
             }
-            if silence >= MAX_SILENCE || balancer.pick(Health::Open, &down).is_none() {
-                let has_other_node = balancer.pick(Health::Open, &silent).is_some();
+            if silence >= MAX_SILENCE || balancer.pick(EndpointHealth::Open, &down).is_none() {
+                let has_other_node = balancer.pick(EndpointHealth::Open, &silent).is_some();
                 return Err(if has_other_node {
                     WaitEnd::Lost
                 } else {

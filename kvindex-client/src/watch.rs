@@ -9,7 +9,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Code, Streaming};
 
 use crate::balancer::Endpoint;
-use crate::calls::{CallForm, Retry, query_client};
+use crate::calls::{CallForm, RetryRule, query_client};
 use crate::client::Client;
 use crate::error::CallError;
 
@@ -224,6 +224,7 @@ impl Client {
             let request = request.clone();
             async move { query_client(channel, max_bytes).watch(request).await }
         };
-        self.admin_at(Retry::Always, CallForm::Stream, call).await
+        self.admin_at(RetryRule::Always, CallForm::Stream, call)
+            .await
     }
 }

@@ -62,7 +62,7 @@ pub struct WorkerSpec {
     pub service: Option<String>,
     /// `prefill`, `decode` or `aggregate`.
     pub role: Option<String>,
-    /// Name of the prefill-decode group that the worker belongs to.
+    /// Name of the P/D group that the worker belongs to.
     pub pd_group: Option<String>,
     /// Arbitrary labels that queries can filter by.
     pub labels: BTreeMap<String, String>,

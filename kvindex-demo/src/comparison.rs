@@ -33,7 +33,7 @@ pub struct RoutingComparison {
 
 #[derive(Debug, Default)]
 struct Totals {
-    first_token: Duration,
+    ttft: Duration,
     prompt_tokens: u64,
     cached_tokens: u64,
 }
@@ -145,7 +145,7 @@ impl Totals {
         };
         self.prompt_tokens += count("/usage/prompt_tokens")?;
         self.cached_tokens += count("/usage/prompt_tokens_details/cached_tokens")?;
-        self.first_token += reply.chunks[0].0;
+        self.ttft += reply.chunks[0].0;
         Ok(())
     }
 }
@@ -163,7 +163,7 @@ impl fmt::Display for RoutingComparison {
             ("kvindex", &self.scheduler),
         ] {
             let hits = 100 * totals.cached_tokens / totals.prompt_tokens.max(1);
-            let mean_ms = (totals.first_token / (CONVERSATIONS * TURNS)).as_millis();
+            let mean_ms = (totals.ttft / (CONVERSATIONS * TURNS)).as_millis();
             writeln!(f, " {name:<11}  {hits:>8} %  {mean_ms:>21} ms")?;
         }
         Ok(())

@@ -28,7 +28,7 @@ pub struct EngineSpec {
     pub id: &'static str,
     /// The role; `None` for an engine that runs both stages.
     pub role: Option<&'static str>,
-    /// The prefill-decode group.
+    /// The P/D group.
     pub group: Option<&'static str>,
 }
 

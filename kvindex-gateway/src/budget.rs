@@ -162,11 +162,11 @@ struct LeaseEntry {
     accepted_streams: usize,
     /// Set while the holder has an accepted request. A connection's charge is for the flow of its first accepted stream.
     charge: Option<Charge>,
-    signal: Arc<EndSignal>,
+    signal: Arc<LeaseEndSignal>,
 }
 
 #[derive(Debug, Default)]
-struct EndSignal {
+struct LeaseEndSignal {
     end: OnceLock<LeaseEnd>,
     waker: AtomicWaker,
 }
@@ -176,7 +176,7 @@ struct EndSignal {
 pub(crate) struct Lease {
     budget: Arc<Budget>,
     id: u64,
-    signal: Arc<EndSignal>,
+    signal: Arc<LeaseEndSignal>,
 }
 
 impl Budget {
@@ -253,7 +253,7 @@ impl Budget {
         base: usize,
         connection: Option<u64>,
     ) -> Lease {
-        let signal = Arc::<EndSignal>::default();
+        let signal = Arc::<LeaseEndSignal>::default();
         let entry = LeaseEntry {
             base,
             overhead: 0,
@@ -710,7 +710,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn newcomer_displaces_open_uploads_of_any_size() {
+    async fn new_request_displaces_open_uploads_of_any_size() {
         for size in [10, 1000, 50_000] {
             let budget = Budget::new(100_000);
             let uploads: Vec<_> = (0..100_000 / size).map(|_| budget.lease(size)).collect();
@@ -719,14 +719,14 @@ mod tests {
             uploads
                 .iter()
                 .for_each(|upload| upload.set_request_bytes(0));
-            let newcomer = budget.lease(10);
-            newcomer.set_request_bytes(4990);
+            let new_request = budget.lease(10);
+            new_request.set_request_bytes(4990);
             assert_eq!(
-                (newcomer.end(), ended(&uploads)),
+                (new_request.end(), ended(&uploads)),
                 (None, 5000_usize.div_ceil(size)),
                 "{size}"
             );
-            drop((uploads, newcomer));
+            drop((uploads, new_request));
             assert_eq!(budget.used_bytes(), 0);
         }
     }
@@ -766,9 +766,9 @@ mod tests {
         large.add_unread(5000);
         small.set_request_bytes(5000);
         let token_ids = budget.accepted_lease(FLOW, 5000);
-        let newcomer = budget.lease(10);
-        assert_eq!(newcomer.accept(FLOW, 0), Err(Overloaded));
-        assert_eq!(ended(&[small, large, token_ids, newcomer]), 0);
+        let new_request = budget.lease(10);
+        assert_eq!(new_request.accept(FLOW, 0), Err(Overloaded));
+        assert_eq!(ended(&[small, large, token_ids, new_request]), 0);
         assert_eq!(budget.table.lock().admission.accepted_bytes(), 0);
     }
 

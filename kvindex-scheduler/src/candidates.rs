@@ -75,7 +75,7 @@ pub struct Candidate {
     pub engine: EngineId,
     /// Its role. A decode engine whose group has no prefill engine serves whole requests.
     pub role: Role,
-    /// Its prefill-decode group. Engines without one form a group too.
+    /// Its P/D group. Engines without one form a group too.
     pub group: Option<Arc<str>>,
 }
 
@@ -97,7 +97,7 @@ impl Candidate {
         self
     }
 
-    /// Sets the prefill-decode group. Both engines of a pair are in one group.
+    /// Sets the P/D group. Both engines of a pair are in one group.
     #[must_use]
     pub fn with_group(mut self, group: impl Into<Option<Arc<str>>>) -> Self {
         self.group = group.into();

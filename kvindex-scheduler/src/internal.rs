@@ -2,8 +2,8 @@
 
 use crate::candidates::Candidates;
 
-pub use crate::beginning::{
-    LONG_PROMPT_TOKENS, PartRelation, RenderTime, RenderedPart, least_match_of_beginning,
+pub use crate::known_prefix::{
+    LONG_PROMPT_TOKENS, PartRelation, RenderTime, RenderedPart, least_match_of_prefix,
 };
 
 /// Returns the bytes that `candidates` has allocated.

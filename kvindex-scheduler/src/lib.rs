@@ -47,7 +47,7 @@
 //! | a request arrives | [`submit`](Scheduler::submit) |
 //! | its first token arrives | [`end_prefill`](Scheduler::end_prefill) |
 //! | it ends, for any reason | [`finish`](Scheduler::finish) |
-//! | you have read an engine's metrics | [`record_reading`](Scheduler::record_reading) |
+//! | you have read an engine's metrics | [`record_scrape`](Scheduler::record_scrape) |
 //! | every second; every 50 ms while requests wait | [`tick`](Scheduler::tick) |
 //! | after any of these, while requests wait | [`dispatch`](Scheduler::dispatch) |
 //!
@@ -75,7 +75,6 @@
 #![forbid(unsafe_code)]
 
 mod assignment;
-mod beginning;
 mod candidates;
 mod choice;
 mod engine_set;
@@ -83,6 +82,7 @@ mod error;
 mod estimate;
 #[doc(hidden)]
 pub mod internal;
+mod known_prefix;
 mod ledger;
 mod matches;
 mod plan;
@@ -107,7 +107,7 @@ pub use prefix::Prefix;
 pub use pulls::{
     Connection, ConnectionOutcome, HostPrefixes, PeerStatus, PeerTier, PullOutcome, PullReport,
 };
-pub use reports::{Ending, EngineLoad, EngineReading, QueueLoad};
+pub use reports::{Ending, EngineLoad, EngineScrape, QueueLoad};
 pub use request::{DEFAULT_QUEUE_TIMEOUT, FlowId, Hint, Precedence, Request, RequestId};
 pub use role::Role;
 pub use scheduler::Scheduler;

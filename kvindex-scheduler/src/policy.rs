@@ -22,11 +22,11 @@ pub enum Policy {
     /// By cached prefix and load.
     #[default]
     Cost,
-    /// Any engine, or any pair of a prefill-decode group. A baseline for measurements.
+    /// Any engine, or any pair of a P/D group. A baseline for measurements.
     Random,
-    /// Each engine in turn, or each pair of a prefill-decode group. A baseline for measurements.
+    /// Each engine in turn, or each pair of a P/D group. A baseline for measurements.
     RoundRobin,
-    /// Each prefill-decode group gets a range of prompt lengths, in the order of the groups' names: the last one gets
+    /// Each P/D group gets a range of prompt lengths, in the order of the groups' names: the last one gets
     /// the longest prompts. Within the group, the cost decides.
     LengthBuckets,
 }

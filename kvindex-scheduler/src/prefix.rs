@@ -1,4 +1,4 @@
-//! A small sample of a prompt's block hashes, to find the common beginning of two prompts.
+//! A small sample of a prompt's block hashes, to find the common prefix of two prompts.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ const ANCHORS_PER_DOUBLING: usize = 4;
 /// The end of a prompt may have this many blocks of the template that the next turn lacks.
 pub(crate) const TEMPLATE_BLOCKS: u32 = 2;
 
-/// The beginning of a prompt. Common lengths are exact up to 128 blocks, and at most 1.6 % too short beyond. 100,000
+/// The prefix of a prompt. Common lengths are exact up to 128 blocks, and at most 1.6 % too short beyond. 100,000
 /// tokens take 4 KiB.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Prefix {
@@ -79,7 +79,7 @@ impl Prefix {
         (blocks_of(samples) as u32).saturating_mul(self.block_size)
     }
 
-    /// Returns the length of the longest common beginning with any of `others` in tokens, but at least `known`. One
+    /// Returns the length of the longest common prefix with any of `others` in tokens, but at least `known`. One
     /// comparison for each prompt that has no more.
     pub(crate) fn longest_common<'a>(
         &self,

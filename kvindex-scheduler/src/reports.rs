@@ -17,10 +17,10 @@ pub enum Ending {
     Failed,
 }
 
-/// The load in one page of an engine's metrics.
+/// The load in one scrape of an engine's metrics.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
 #[non_exhaustive]
-pub struct EngineReading {
+pub struct EngineScrape {
     /// Sequences that the engine is computing.
     pub running: u32,
     /// Sequences in the engine's own queue.
@@ -32,7 +32,7 @@ pub struct EngineReading {
     pub pulled_tokens: Option<u64>,
 }
 
-impl EngineReading {
+impl EngineScrape {
     /// Sets the number of sequences that the engine is computing.
     #[must_use]
     pub fn with_running(mut self, sequences: u32) -> Self {
@@ -81,8 +81,8 @@ pub struct EngineLoad {
     /// Tokens of its recent conversations.
     pub context_tokens: u64,
     /// The most sequences that it runs at once; `None` until that is learnt.
-    pub places: Option<u32>,
-    /// The share of its places or of its KV cache that is in use, whichever is larger. Above 1, requests wait there.
+    pub batch_slots: Option<u32>,
+    /// The share of its batch slots or of its KV cache that is in use, whichever is larger. Above 1, requests wait there.
     pub occupancy: f64,
     /// How many times longer it takes for a prompt than the usual engine.
     pub slowness: f64,

@@ -36,9 +36,9 @@ pub struct FlowId(pub u64);
 pub struct Request {
     /// Length of the whole prompt in tokens, or of all its prompts together. It may be an estimate.
     pub tokens: u32,
-    /// Length of the beginning that the index has answered for.
+    /// Length of the prefix that the index has answered for.
     pub known_tokens: u32,
-    /// That beginning, to compare it with other prompts.
+    /// That prefix, to compare it with other prompts.
     pub prefix: Prefix,
     /// The number of answers that the engine generates: prompts × choices. It counts as that many requests.
     pub sequences: u32,
@@ -115,14 +115,14 @@ impl Request {
         }
     }
 
-    /// Sets the length of the beginning that the index has answered for.
+    /// Sets the length of the prefix that the index has answered for.
     #[must_use]
     pub fn with_known_tokens(mut self, tokens: u32) -> Self {
         self.known_tokens = tokens;
         self
     }
 
-    /// Sets the block hashes of that beginning. The scheduler then finds prompts in flight that begin alike.
+    /// Sets the block hashes of that prefix. The scheduler then finds prompts in flight that begin alike.
     #[must_use]
     pub fn with_prefix(mut self, prefix: Prefix) -> Self {
         self.prefix = prefix;

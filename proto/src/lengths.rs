@@ -49,7 +49,7 @@ impl MatchLength {
 
 impl StreamLength<'_> {
     /// Returns the match as a row, as the client's `served` takes it. The row has no description of the
-    /// worker and no doubts, and of the tiers only the prefix on the device.
+    /// worker and no doubts, and of the tiers only a prefix on the device.
     #[must_use]
     pub fn to_match(&self) -> WorkerMatch {
         let MatchLength {

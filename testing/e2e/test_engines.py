@@ -841,7 +841,7 @@ def ask_until_known(deployment, front, path, body):
     def ask():
         deployment.observer.catch_up()
         outcome, *result = deployment.ask(front, path, body)
-        return outcome == "estimated: known_beginning" and result
+        return outcome == "estimated: known_prefix" and result
 
     return until("the front knows the images", ask)
 
@@ -872,7 +872,7 @@ def test_a_conversation_with_an_image_returns_to_its_engine(engine):
 
     body["messages"] += [message("assistant", "Grey."), message("user", text(1, 40))]
     outcome, matched, second = deployment.ask("router", path, body)
-    assert outcome == "estimated: known_beginning"
+    assert outcome == "estimated: known_prefix"
     assert matched == prompt_tokens(answer) // BLOCK_SIZE * BLOCK_SIZE
     assert_equals_cached_tokens(matched, second)
 

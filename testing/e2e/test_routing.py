@@ -257,7 +257,7 @@ def test_a_long_conversation_stays_on_its_engine(fleet, path, replicas, record):
     with hits_compared(fleet.node, fleet.engines, record):
         rounds = converse(fleet, path, replicas)
         assert_turns_hit([turn for turns in rounds[1:] for turn in turns], record)
-    assert {turn.reason for turn in rounds[-1]} == {"known_beginning"}, (
+    assert {turn.reason for turn in rounds[-1]} == {"known_prefix"}, (
         "a long turn does not wait for a tokenizer"
     )
 

@@ -1,4 +1,4 @@
-"""The router with a real prefill-decode pair of SGLang. Mooncake moves the KV over TCP.
+"""The router with a real P/D pair of SGLang. Mooncake moves the KV over TCP.
 
 The weights are random, but equal in all engines, so a pair must answer like one engine alone.
 """

@@ -499,7 +499,7 @@ def test_empty_figures_say_what_to_do_next(browser, node):
     assert browser.console_errors("status of 429", "status of 503") == []
 
 
-def test_pulls_are_shown_with_their_plans_and_a_resting_source(browser, node):
+def test_pulls_are_shown_with_their_plans_and_a_source_in_cooldown(browser, node):
     prompt = list(range(4096))
     request = {
         "prompt": {"model": "llama", "token_ids": prompt},
@@ -539,14 +539,14 @@ def test_pulls_are_shown_with_their_plans_and_a_resting_source(browser, node):
         browser.wait_for("#hit-models", "pulled from another worker")
 
         until("a pull fails", lambda: pull(cached_tokens=0))
-        browser.wait_for("#pull-engines", "rests for")
+        browser.wait_for("#pull-engines", "in cooldown for")
         browser.set_size(390, 844)
         until(
             "the page fits a phone",
             lambda: browser.run("return document.documentElement.scrollWidth") <= 390,
         )
         browser.set_size(1200, 900)
-        assert "resting sources: engine-0" in node.command("top", "--once").stdout
+        assert "sources in cooldown: engine-0" in node.command("top", "--once").stdout
         metrics = web.call(node.address, "/metrics")
     for outcome in "done", "failed":
         labels = f'tenant="default",model="llama",outcome="{outcome}"'

@@ -1,4 +1,4 @@
-"""KV that moves between real vLLM servers: pulls, prefill-decode pairs, and the replacement of engines.
+"""KV that moves between real vLLM servers: pulls, P/D pairs, and the replacement of engines.
 
 An answer of these engines depends on all KV of its prompt. So a transfer is right if the answer equals that of an engine
 that has computed the whole prompt itself.
@@ -302,7 +302,7 @@ def test_engines_with_other_weights_do_not_pull_from_each_other(peers):
     assert fleet.peer_status(other)["peers"] == 0
 
 
-# Prefill-decode pairs
+# P/D pairs
 
 
 @pytest.fixture
@@ -502,7 +502,7 @@ def test_a_failed_source_fails_no_request_and_is_not_named_again(peers, fault):
     if fault == "frozen":
         source.signal_core(signal.SIGCONT)
         until("the source is well", lambda: fleet.peer_status(source)["is_source"])
-        assert fleet.peer_status(source)["rest_ms"]
+        assert fleet.peer_status(source)["cooldown_ms"]
     later = ask(fleet.router, second)
     assert later.steps == []
     assert (answer.text, later.text) == (alone(puller, first), alone(puller, second))

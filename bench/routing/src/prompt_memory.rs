@@ -32,7 +32,7 @@ pub(crate) struct PromptMemory {
     ends: HashSet<u64>,
     /// The dialogues with a rendered turn.
     dialogues: HashSet<Dialogue>,
-    /// The last blocks of the beginnings that an engine has lacked.
+    /// The last blocks of the prefixes that an engine has lacked.
     missed: HashSet<u64>,
     /// By a turn's last block.
     routes: HashMap<(Dialogue, u64), Hint>,
@@ -89,8 +89,8 @@ impl PromptMemory {
         self.dialogues.insert(Dialogue::of(request));
     }
 
-    pub(crate) fn record_missed(&mut self, beginning: &[u64]) {
-        self.missed.extend(beginning.last());
+    pub(crate) fn record_missed(&mut self, prefix: &[u64]) {
+        self.missed.extend(prefix.last());
     }
 
     pub(crate) fn record_route(&mut self, request: &Request, engine: EngineId) {

@@ -45,8 +45,8 @@ pub(crate) struct Conditions {
     pub(crate) usage: Usage,
     /// The size that an engine tells for its cache ÷ the tokens that fit into it.
     pub(crate) told_cache: Option<f64>,
-    /// Age of a reading in seconds, when the scheduler gets it.
-    pub(crate) reading_age_s: f64,
+    /// Age of a scrape in seconds, when the scheduler gets it.
+    pub(crate) scrape_age_s: f64,
     /// Seconds from an event to the index.
     pub(crate) event_lag_s: f64,
     /// Seconds that a report takes.
@@ -64,7 +64,7 @@ impl Default for Conditions {
             telemetry: Telemetry::RequestsAndMemory,
             usage: Usage::WithCachedTokens,
             told_cache: Some(1.0),
-            reading_age_s: 0.1,
+            scrape_age_s: 0.1,
             event_lag_s: EVENT_LAG_S,
             report_s: 0.001,
             hop_token_s: 1e-6,

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use foldhash::HashMap;
 use kvindex_demo::model::{EngineModel, Metrics, Stages};
-use kvindex_scheduler::internal::least_match_of_beginning;
+use kvindex_scheduler::internal::least_match_of_prefix;
 use kvindex_scheduler::{
     self as scheduler, Cached, Candidate, Candidates, DEFAULT_QUEUE_TIMEOUT, Decision, Ending,
-    EngineId, EngineReading, EngineSet, FlowId, Hint, HostPrefixes, Matches, Offer, PeerTier,
+    EngineId, EngineScrape, EngineSet, FlowId, Hint, HostPrefixes, Matches, Offer, PeerTier,
     Precedence, Prefix, Reason, RequestId, Role, Scheduler,
 };
 
@@ -23,9 +23,9 @@ use crate::scenario::{EngineChange, FleetChange, Publishers, Scenario, Telemetry
 use crate::setup::Routing;
 use crate::trace::Request;
 
-/// Seconds between two ticks, two readings of metrics, and two reports of a stream's tokens.
+/// Seconds between two ticks, two scrapes of metrics, and two reports of a stream's tokens.
 const TICK_S: f64 = 0.05;
-const READING_S: f64 = 1.0;
+const SCRAPE_S: f64 = 1.0;
 const OUTPUT_S: f64 = 1.0;
 /// Seconds between two batches of reports of a replica.
 const REPORT_PAUSE_S: f64 = 0.005;
@@ -48,16 +48,16 @@ pub(crate) struct ScheduledRouter<'a> {
     /// By request: the number of its blocks that the index is asked about.
     known_blocks: Vec<usize>,
     ticks: Timer,
-    reading_timer: Timer,
+    scrape_timer: Timer,
     output_timer: Timer,
-    readings: Option<Readings>,
+    scrapes: Option<Scrapes>,
     /// The number of requests that have arrived and not ended.
     open: usize,
     routed: Vec<Routed>,
 }
 
 /// The metrics of all engines, on their way to the schedulers.
-struct Readings {
+struct Scrapes {
     arrive_at: f64,
     metrics: Vec<Metrics>,
 }
@@ -101,9 +101,9 @@ impl<'a> ScheduledRouter<'a> {
             prefills: Vec::new(),
             known_blocks: vec![0; scenario.requests.len()],
             ticks: Timer::new(TICK_S),
-            reading_timer: Timer::new(READING_S),
+            scrape_timer: Timer::new(SCRAPE_S),
             output_timer: Timer::new(OUTPUT_S),
-            readings: None,
+            scrapes: None,
             open: 0,
             routed: Vec::new(),
         }
@@ -267,7 +267,7 @@ impl<'a> ScheduledRouter<'a> {
             memory.record_route(request, engine);
             let known = &request.blocks[..self.known_blocks[request.number]];
             let block_tokens = self.scenario.block_tokens() as u32;
-            let least = least_match_of_beginning(known.len() as u32 * block_tokens, block_tokens);
+            let least = least_match_of_prefix(known.len() as u32 * block_tokens, block_tokens);
             let expected = first.cached.all + assignment.plan.pulled_tokens();
             if is_indexed && known.len() < request.blocks.len() && expected < least {
                 memory.record_missed(known);
@@ -352,20 +352,20 @@ impl<'a> ScheduledRouter<'a> {
         }
     }
 
-    fn deliver_readings(&mut self, now: Duration, readings: &Readings) {
+    fn deliver_scrapes(&mut self, now: Duration, scrapes: &Scrapes) {
         let telemetry = self.scenario.conditions.telemetry;
         if telemetry == Telemetry::None {
             return;
         }
         let ranks = self.scenario.conditions.ranks_per_address;
-        for (of_address, first) in readings.metrics.chunks(ranks).zip((0..).step_by(ranks)) {
+        for (of_address, first) in scrapes.metrics.chunks(ranks).zip((0..).step_by(ranks)) {
             let engines = Vec::from_iter((first..).take(of_address.len()).map(EngineId));
             // A decode engine counts what it gets from a prefill engine as pulled, so a node ignores its counter.
             let role = self.scenario.fleet[first as usize].role;
             let counts_pulls = self.scenario.has_host_tiers() && role != Role::Decode;
             let each = || of_address.iter();
             let usage = each().map(|rank| rank.usage).sum::<f64>() / of_address.len() as f64;
-            let reading = EngineReading::default()
+            let scrape = EngineScrape::default()
                 .with_pulled_tokens(
                     counts_pulls.then(|| each().map(|rank| rank.pulls.tokens).sum()),
                 )
@@ -373,7 +373,7 @@ impl<'a> ScheduledRouter<'a> {
                 .with_waiting(each().map(|rank| rank.waiting as u32).sum())
                 .with_kv_usage((telemetry == Telemetry::RequestsAndMemory).then_some(usage));
             for scheduler in &mut self.schedulers {
-                scheduler.record_reading(now, &engines, reading);
+                scheduler.record_scrape(now, &engines, scrape);
             }
         }
     }
@@ -443,20 +443,20 @@ impl Router for ScheduledRouter<'_> {
         if self.output_timer.has_fired(world.now) {
             self.report_outputs(world);
         }
-        if self.readings.is_none() && self.reading_timer.has_fired(world.now) {
-            self.readings = Some(Readings {
-                arrive_at: world.now + self.scenario.conditions.reading_age_s,
+        if self.scrapes.is_none() && self.scrape_timer.has_fired(world.now) {
+            self.scrapes = Some(Scrapes {
+                arrive_at: world.now + self.scenario.conditions.scrape_age_s,
                 metrics: world.engines[..world.joined]
                     .iter()
                     .map(EngineModel::metrics)
                     .collect(),
             });
         }
-        if let Some(readings) = self
-            .readings
-            .take_if(|readings| readings.arrive_at <= world.now)
+        if let Some(scrapes) = self
+            .scrapes
+            .take_if(|scrapes| scrapes.arrive_at <= world.now)
         {
-            self.deliver_readings(world.time(), &readings);
+            self.deliver_scrapes(world.time(), &scrapes);
             has_news = true;
         }
         if self.ticks.has_fired(world.now) {
@@ -473,9 +473,9 @@ impl Router for ScheduledRouter<'_> {
             return f64::INFINITY;
         }
         let mut next = self
-            .readings
+            .scrapes
             .as_ref()
-            .map_or(self.reading_timer.next, |readings| readings.arrive_at);
+            .map_or(self.scrape_timer.next, |scrapes| scrapes.arrive_at);
         // Without waiting requests, prefills and connections, a tick can wait for the next change of the world.
         let has_waiting = self.schedulers[0].queue_load().requests > 0;
         if has_waiting || !self.prefills.is_empty() || self.scenario.has_host_tiers() {

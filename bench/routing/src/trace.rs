@@ -35,7 +35,7 @@ pub struct Request {
     pub blocks: Vec<u64>,
     /// Its session. The turns of a session are neighbours, and each follows the answer to the one before.
     pub session: Option<u64>,
-    /// The key that a gateway would derive from the prompt's beginning.
+    /// The key that a gateway would derive from the prompt's prefix.
     pub conversation: u64,
     /// Whether an earlier request has the same key.
     pub has_history: bool,

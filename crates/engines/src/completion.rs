@@ -62,7 +62,7 @@ impl WorkerDefinition {
             let spec = &mut completed.spec;
             match field {
                 EngineField::Model => {
-                    spec.model = told.models.first_name().unwrap_or_default().into();
+                    spec.model = told.models.model_name().unwrap_or_default().into();
                 }
                 EngineField::Engine => spec.engine = told.kind.unwrap_or(self.kind_if_untold()),
                 EngineField::EngineVersion => spec.engine_version.clone_from(&told.version),

@@ -32,7 +32,7 @@ const LIMIT_FIELDS: [&str; 4] = [
 /// let body = RequestBody::parse(&r#"{"prompt": ["a", "b"], "n": 3, "max_tokens": 50}"#.into())?;
 /// let demand = Demand::read(Some(Api::Completions), &body);
 /// assert_eq!((demand.sequences, demand.max_output_tokens), (6, Some(50)));
-/// # Ok::<(), String>(())
+/// # Ok::<(), kvindex_engines::BodyError>(())
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Demand {

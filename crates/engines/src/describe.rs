@@ -19,7 +19,7 @@ use tokio::time::timeout;
 use crate::answers::{is_missing_route, is_name, is_passing_failure};
 use crate::client::{EngineAddress, EngineCall, EngineError};
 use crate::event_sources::{self, EventSource, EventSummary, PublisherConfig};
-use crate::load::PageLoad;
+use crate::load::ScrapedLoad;
 use crate::metrics::{CacheConfig, EngineMetrics};
 use crate::models::ServedModels;
 use crate::reader::{AskedEngine, EngineReader, MeteredCalls, on_reader_thread};
@@ -109,9 +109,9 @@ pub struct ModelList {
 }
 
 impl ModelList {
-    /// Returns the first name of the base model.
+    /// Returns the name of the base model, not an alias.
     #[must_use]
-    pub fn first_name(&self) -> Option<&str> {
+    pub fn model_name(&self) -> Option<&str> {
         self.served.names.first().map(String::as_str)
     }
 
@@ -480,7 +480,7 @@ impl EngineDescription {
 }
 
 /// Returns the ranks in the labels of vLLM's gauges. One server has consecutive ranks, so other numbers tell nothing.
-fn ranks_in_metrics(load: &PageLoad) -> Option<Vec<u32>> {
+fn ranks_in_metrics(load: &ScrapedLoad) -> Option<Vec<u32>> {
     let labels = load.ranks().iter().map(|load| load.rank);
     let labelled = labels.collect::<Option<Vec<u32>>>()?;
     let range = *labelled.first()?..labelled.last()?.checked_add(1)?;

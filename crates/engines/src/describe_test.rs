@@ -161,7 +161,7 @@ async fn model_of_sglang_keeps_its_name_when_the_weights_are_updated() {
         "/server_info": {"dp_size": 1, "served_model_name": "llama"},
     });
     assert_eq!(
-        described(routes).await.unwrap().models.first_name(),
+        described(routes).await.unwrap().models.model_name(),
         Some("llama")
     );
 }

@@ -9,7 +9,7 @@
 //! 1. [`RequestBody::parse`] splits the JSON into fields, and [`select_model`] finds the engines that serve its model.
 //! 2. [`PromptRequest::read`] finds the prompt in the request, and hashes its leading parts into an [`Outline`].
 //! 3. [`Renderer::token_ids`] has an engine render the request. The engine is the authority: this crate has no
-//!    tokenizer and no chat template. [`PromptMemory`] remembers the result, for requests with the same beginning.
+//!    tokenizer and no chat template. [`PromptMemory`] remembers the result, for requests with the same prefix.
 //!
 //! These token ids end before the request's first image. [`MediaRequest`] and [`Renderer::media`] go on from there.
 //!
@@ -75,9 +75,9 @@ pub use detokenize::{DetokenizeError, detokenize};
 pub use event_sources::{EventSocket, EventSource};
 pub use flags::{EngineFlag, FlagState, engine_command};
 pub use form::{FormError, RequestForm};
-pub use load::{PageLoad, RankLoad, ScheduledRank};
+pub use load::{RankLoad, ScheduledRank, ScrapedLoad};
 pub use media::{MAX_MEDIA_REQUEST_BYTES, MediaError, MediaItem, MediaRequest, RenderedMedia};
-pub use memory::{BeginningSource, BlockHashing, KnownBeginning, PromptMemory, Renewal};
+pub use memory::{BlockHashing, KnownPrefix, PrefixSource, PromptMemory, Renewal};
 pub use meter::ReadMeter;
 pub use metrics::{EngineMetrics, MetricsError, PromptCounters};
 pub use models::{

@@ -1,24 +1,24 @@
-//! The load in an engine's page of metrics, rank by rank, and the ranks of a scheduler that it belongs to.
+//! The load in a scrape of an engine's metrics, rank by rank, and the ranks of a scheduler that it belongs to.
 //!
-//! A reading corrects a scheduler's ledger, so a rank must never get the reading of another one. For example, behind
+//! A scrape corrects a scheduler's ledger, so a rank must never get the scrape of another one. For example, behind
 //! an address with the ranks 4 and 5:
 //!
-//! | the page has | readings |
+//! | the scrape has | the scheduler gets |
 //! |---|---|
 //! | the ranks 4 and 5, or 0 and 1 | one for each rank |
 //! | only rank 5 | one for rank 5; rank 4 is unknown |
 //! | no ranks, or more than two | one for both together |
 
-use kvindex_scheduler::{EngineId, EngineReading};
+use kvindex_scheduler::{EngineId, EngineScrape};
 use serde::{Deserialize, Serialize};
 
 /// The load of one data-parallel rank, or of a whole engine.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize)]
 pub struct RankLoad {
-    /// The rank's number in the page; `None` for a whole engine.
+    /// The rank's number in the scrape; `None` for a whole engine.
     pub rank: Option<u32>,
     /// Its gauges.
-    pub reading: EngineReading,
+    pub scrape: EngineScrape,
 }
 
 /// A rank behind an engine's address.
@@ -30,11 +30,11 @@ pub struct ScheduledRank {
     pub engine: EngineId,
 }
 
-/// The ranks for which a page has both the running and the waiting requests. It is empty if the load is unknown.
+/// The ranks for which a scrape has both the running and the waiting requests. It is empty if the load is unknown.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub struct PageLoad(Vec<RankLoad>);
+pub struct ScrapedLoad(Vec<RankLoad>);
 
-impl FromIterator<RankLoad> for PageLoad {
+impl FromIterator<RankLoad> for ScrapedLoad {
     fn from_iter<I: IntoIterator<Item = RankLoad>>(ranks: I) -> Self {
         let mut ranks = Vec::from_iter(ranks);
         ranks.sort_by_key(|load| load.rank);
@@ -42,7 +42,7 @@ impl FromIterator<RankLoad> for PageLoad {
     }
 }
 
-impl PageLoad {
+impl ScrapedLoad {
     /// Returns the ranks, by their numbers.
     #[must_use]
     pub fn ranks(&self) -> &[RankLoad] {
@@ -52,19 +52,16 @@ impl PageLoad {
     /// Adds up the ranks if there are more than `registered`, so that an engine cannot choose the size of this value.
     pub fn limit_to(&mut self, registered: usize) {
         if self.0.len() > registered {
-            let reading = self.total();
-            self.0 = vec![RankLoad {
-                rank: None,
-                reading,
-            }];
+            let scrape = self.total();
+            self.0 = vec![RankLoad { rank: None, scrape }];
         }
     }
 
-    /// Calls `record` with each reading and its engines. `ranks` are all ranks behind the page's address.
-    pub fn for_each_reading(
+    /// Calls `record` with each scrape and its engines. `ranks` are all ranks behind the metrics endpoint.
+    pub fn for_each_scrape(
         &self,
         mut ranks: Vec<ScheduledRank>,
-        mut record: impl FnMut(&[EngineId], EngineReading),
+        mut record: impl FnMut(&[EngineId], EngineScrape),
     ) {
         if self.0.is_empty() || ranks.is_empty() {
             return;
@@ -77,24 +74,24 @@ impl PageLoad {
         } else if self.0.len() == ranks.len() {
             // An engine may count its own ranks from 0.
             for (rank, load) in ranks.iter().zip(&self.0) {
-                record(&[rank.engine], load.reading);
+                record(&[rank.engine], load.scrape);
             }
         } else {
             for load in &self.0 {
                 let found = ranks.binary_search_by_key(&load.rank, |rank| Some(rank.dp_rank));
                 if let Ok(position) = found {
-                    record(&[ranks[position].engine], load.reading);
+                    record(&[ranks[position].engine], load.scrape);
                 }
             }
         }
     }
 
-    fn total(&self) -> EngineReading {
-        let readings = || self.0.iter().map(|load| load.reading);
-        let running = readings().map(|reading| reading.running);
-        let waiting = readings().map(|reading| reading.waiting);
-        let usage: Option<f64> = readings().map(|reading| reading.kv_usage).sum();
-        EngineReading::default()
+    fn total(&self) -> EngineScrape {
+        let scrapes = || self.0.iter().map(|load| load.scrape);
+        let running = scrapes().map(|scrape| scrape.running);
+        let waiting = scrapes().map(|scrape| scrape.waiting);
+        let usage: Option<f64> = scrapes().map(|scrape| scrape.kv_usage).sum();
+        EngineScrape::default()
             .with_running(running.fold(0, u32::saturating_add))
             .with_waiting(waiting.fold(0, u32::saturating_add))
             .with_kv_usage(usage.map(|sum| sum / self.0.len() as f64))
@@ -107,33 +104,33 @@ mod tests {
     use kvindex_scheduler::Scheduler;
     use std::time::Duration;
 
-    /// Each rank of the page runs as many requests as its number, and a whole engine 100.
-    fn page(ranks: &[Option<u32>]) -> PageLoad {
+    /// Each rank of the scrape runs as many requests as its number, and a whole engine 100.
+    fn page(ranks: &[Option<u32>]) -> ScrapedLoad {
         let load = |rank: &Option<u32>| RankLoad {
             rank: *rank,
-            reading: EngineReading::default().with_running(rank.unwrap_or(100)),
+            scrape: EngineScrape::default().with_running(rank.unwrap_or(100)),
         };
         ranks.iter().map(load).collect()
     }
 
-    /// Returns `ranks=running` for each reading of an address with the ranks 4 and 5.
-    fn readings(page: &PageLoad) -> String {
+    /// Returns `ranks=running` for each scrape of an address with the ranks 4 and 5.
+    fn scrapes(page: &ScrapedLoad) -> String {
         let mut scheduler = Scheduler::default();
         let ranks = [5, 4].map(|dp_rank| ScheduledRank {
             dp_rank,
             engine: scheduler.add_engine(Duration::ZERO),
         });
         let mut seen = Vec::new();
-        page.for_each_reading(ranks.to_vec(), |engines, reading| {
+        page.for_each_scrape(ranks.to_vec(), |engines, scrape| {
             let named = ranks.iter().filter(|rank| engines.contains(&rank.engine));
             let names: String = named.map(|rank| rank.dp_rank.to_string()).collect();
-            seen.push(format!("{names}={}", reading.running));
+            seen.push(format!("{names}={}", scrape.running));
         });
         seen.join(" ")
     }
 
     #[test]
-    fn no_rank_gets_the_reading_of_another_one() {
+    fn no_rank_gets_the_scrape_of_another_one() {
         for (ranks, expected) in [
             (&[Some(5), Some(4)][..], "4=4 5=5"),
             (&[Some(0), Some(1)], "4=0 5=1"),
@@ -144,10 +141,10 @@ mod tests {
             (&[], ""),
         ] {
             let mut page = page(ranks);
-            assert_eq!(readings(&page), expected, "{ranks:?}");
+            assert_eq!(scrapes(&page), expected, "{ranks:?}");
             page.limit_to(2);
             assert!(page.ranks().len() <= 2);
-            assert_eq!(readings(&page), expected, "{ranks:?}, limited");
+            assert_eq!(scrapes(&page), expected, "{ranks:?}, limited");
         }
     }
 }

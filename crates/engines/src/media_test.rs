@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::prompt::pack;
 use crate::{
-    Api, BlockHashing, EngineAddress, EngineClient, KnownBeginning, MediaError, MediaItem,
+    Api, BlockHashing, EngineAddress, EngineClient, KnownPrefix, MediaError, MediaItem,
     MediaRequest, PromptError, PromptMemory, PromptRequest, RenderedMedia, Renderer, RequestBody,
 };
 
@@ -115,7 +115,7 @@ fn memory_of(request: &Value) -> PromptMemory {
     memory
 }
 
-fn recall(memory: &PromptMemory, request: &Value) -> Option<KnownBeginning> {
+fn recall(memory: &PromptMemory, request: &Value) -> Option<KnownPrefix> {
     memory.recall_media(1, &prompt_of(request).outline, hashing())
 }
 

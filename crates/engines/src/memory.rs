@@ -1,4 +1,4 @@
-//! Remembers the block hashes of rendered prompts, so that a request with a known beginning needs no tokenizer.
+//! Remembers the block hashes of rendered prompts, so that a request with a known prefix needs no tokenizer.
 //!
 //! A prompt's hashes are stored once, under the key of its whole request. Keys of its leading parts refer to it. The
 //! engine does not say at which token a part ends, so that position is estimated from the bytes of text, unless a rendered
@@ -27,7 +27,7 @@ const MAX_HASH_BYTES: u64 = 128 << 20;
 /// Memory of a prompt besides its hashes.
 const PROMPT_OVERHEAD: u64 = 256;
 /// Number of keys of leading parts. They take about 64 MiB. A prompt of 100,000 tokens has about 100.
-const MAX_BEGINNINGS: usize = 1 << 20;
+const MAX_PREFIXES: usize = 1 << 20;
 /// Stored keys are this fraction of their position apart, and at least [`MIN_DISTANCE`] bytes.
 const KEY_SPACING: usize = 64;
 const MIN_DISTANCE: usize = 1024;
@@ -41,10 +41,10 @@ pub struct BlockHashing {
     pub scheme: HashScheme,
 }
 
-/// The beginning of a request, as it was rendered for an earlier one. It is an estimate: a template may render an
+/// The prefix of a request, as it was rendered for an earlier one. It is an estimate: a template may render an
 /// earlier turn differently once another one follows.
 #[derive(Debug, Clone)]
-pub struct KnownBeginning {
+pub struct KnownPrefix {
     /// Sequence hashes of its blocks.
     pub hashes: Vec<u64>,
     /// Tokens per block.
@@ -53,23 +53,23 @@ pub struct KnownBeginning {
     pub text_bytes: usize,
     /// Estimate of the whole prompt's tokens.
     pub total_tokens: u64,
-    /// A number of tokens that the whole prompt hardly exceeds: each byte after the beginning counts as one.
+    /// A number of tokens that the whole prompt hardly exceeds: each byte after the prefix counts as one.
     pub most_tokens: u64,
     /// When the request should be rendered, if it is long.
     pub render_time: RenderTime,
     /// The prompt that has it.
-    pub source: BeginningSource,
+    pub source: PrefixSource,
 }
 
-/// The remembered prompt from which a [`KnownBeginning`] was taken.
+/// The remembered prompt from which a [`KnownPrefix`] was taken.
 #[derive(Debug, Clone)]
-pub struct BeginningSource(Arc<RenderedPrompt>);
+pub struct PrefixSource(Arc<RenderedPrompt>);
 
-/// Exists while a request is being rendered to replace a [`BeginningSource`], so that concurrent requests are not.
+/// Exists while a request is being rendered to replace a [`PrefixSource`], so that concurrent requests are not.
 #[derive(Debug)]
 pub struct Renewal(Arc<RenderedPrompt>);
 
-/// The key of a prompt or a beginning in the caches.
+/// The key of a prompt or a prefix in the caches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct ScopedKey {
     scope: u64,
@@ -91,7 +91,7 @@ struct RenderedPrompt {
     text_bytes: usize,
     /// Set if it was rendered with its media.
     media: Option<MediaMap>,
-    /// Whether an engine that has served a request with its beginning has lacked that.
+    /// Whether an engine that has served a request with its prefix has lacked that.
     was_missed: AtomicBool,
     /// Whether a [`Renewal`] exists.
     is_being_renewed: AtomicBool,
@@ -99,7 +99,7 @@ struct RenderedPrompt {
 
 /// A leading part of rendered requests.
 #[derive(Debug, Clone, Copy)]
-struct Beginning {
+struct RememberedPrefix {
     /// The key of the last prompt that had it.
     prompt: u64,
     /// The tokens of a request that ended there. Other parts may be an opening that many conversations share.
@@ -122,25 +122,25 @@ impl Weighter<ScopedKey, Arc<RenderedPrompt>> for ByBytes {
 #[derive(Debug)]
 pub struct PromptMemory {
     prompts: Cache<ScopedKey, Arc<RenderedPrompt>, ByBytes>,
-    beginnings: Cache<ScopedKey, Beginning>,
+    prefixes: Cache<ScopedKey, RememberedPrefix>,
 }
 
 impl Default for PromptMemory {
     fn default() -> Self {
         Self {
             prompts: Cache::with_weighter(16_384, MAX_HASH_BYTES, ByBytes),
-            beginnings: Cache::new(MAX_BEGINNINGS),
+            prefixes: Cache::new(MAX_PREFIXES),
         }
     }
 }
 
-impl BeginningSource {
-    /// Records that the engine of a request has lacked the beginning. The next request that has it is then rendered.
+impl PrefixSource {
+    /// Records that the engine of a request has lacked the prefix. The next request that has it is then rendered.
     pub fn record_missed(&self) {
         self.0.was_missed.store(true, Relaxed);
     }
 
-    /// Returns the right to render a request with the beginning; `None` while another request has it.
+    /// Returns the right to render a request with the prefix; `None` while another request has it.
     #[must_use]
     pub fn renew(&self) -> Option<Renewal> {
         if self.0.is_being_renewed.swap(true, Relaxed) {
@@ -276,15 +276,15 @@ impl PromptMemory {
             }
             let is_landmark = [outline.first_turn, end].contains(key) || outline.ends_media(*key);
             if is_spaced || is_earlier_turn || is_landmark {
-                let known = self.beginnings.get(&ScopedKey::new(scope, key.hash));
+                let known = self.prefixes.get(&ScopedKey::new(scope, key.hash));
                 let request_tokens = if *key == end {
                     u32::try_from(prompt.tokens).ok()
                 } else {
                     known.and_then(|known| known.request_tokens)
                 };
-                self.beginnings.insert(
+                self.prefixes.insert(
                     ScopedKey::new(scope, key.hash),
-                    Beginning {
+                    RememberedPrefix {
                         prompt: end.hash,
                         request_tokens,
                     },
@@ -293,19 +293,19 @@ impl PromptMemory {
         }
     }
 
-    /// Returns the longest known beginning of a request that ends before its first media. O(keys + blocks).
+    /// Returns the longest known prefix of a request that ends before its first media. O(keys + blocks).
     #[must_use]
     pub fn recall(
         &self,
         scope: u64,
         outline: &Outline,
         hashing: BlockHashing,
-    ) -> Option<KnownBeginning> {
+    ) -> Option<KnownPrefix> {
         let lengths = 0..=outline.rendered_end().bytes;
         self.recall_within(scope, outline, hashing, &lengths)
     }
 
-    /// Returns the longest known beginning of a request that includes its first media. No request waits for media, so
+    /// Returns the longest known prefix of a request that includes its first media. No request waits for media, so
     /// its render time is never [`RenderTime::Now`]. O(keys + blocks).
     #[must_use]
     pub fn recall_media(
@@ -313,7 +313,7 @@ impl PromptMemory {
         scope: u64,
         outline: &Outline,
         hashing: BlockHashing,
-    ) -> Option<KnownBeginning> {
+    ) -> Option<KnownPrefix> {
         let end = outline.embedded_end();
         let lengths = outline.embedded.first()?.end.bytes..=end.bytes;
         let mut known = self.recall_within(scope, outline, hashing, &lengths)?;
@@ -327,27 +327,27 @@ impl PromptMemory {
         Some(known)
     }
 
-    /// Returns the longest known beginning with one of these `lengths`, in bytes. An engine renders up to the largest.
+    /// Returns the longest known prefix with one of these `lengths`, in bytes. An engine renders up to the largest.
     fn recall_within(
         &self,
         scope: u64,
         outline: &Outline,
         hashing: BlockHashing,
         lengths: &RangeInclusive<usize>,
-    ) -> Option<KnownBeginning> {
+    ) -> Option<KnownPrefix> {
         let rendered_bytes = *lengths.end();
         let longest_first = outline.keys.iter().rev();
         let mut keys = longest_first.filter(|key| lengths.contains(&key.bytes));
-        let (known_bytes, beginning, prompt) = keys.find_map(|key| {
-            let beginning = self.beginnings.get(&ScopedKey::new(scope, key.hash))?;
-            let prompt = self.prompts.get(&ScopedKey::new(scope, beginning.prompt))?;
-            (prompt.hashing == hashing).then_some((key.bytes, beginning, prompt))
+        let (known_bytes, prefix, prompt) = keys.find_map(|key| {
+            let prefix = self.prefixes.get(&ScopedKey::new(scope, key.hash))?;
+            let prompt = self.prompts.get(&ScopedKey::new(scope, prefix.prompt))?;
+            (prompt.hashing == hashing).then_some((key.bytes, prefix, prompt))
         })?;
         let is_own =
             !outline.has_history || known_bytes >= outline.first_turn.bytes.min(rendered_bytes);
         let relation = if !is_own {
             PartRelation::Opening
-        } else if outline.has_history && beginning.request_tokens.is_some() {
+        } else if outline.has_history && prefix.request_tokens.is_some() {
             PartRelation::EarlierTurn
         } else {
             PartRelation::Other
@@ -364,26 +364,26 @@ impl PromptMemory {
         } else {
             part.render_time()
         };
-        let counted = beginning.request_tokens.map(|tokens| tokens as usize);
+        let counted = prefix.request_tokens.map(|tokens| tokens as usize);
         let estimate = match &prompt.media {
             Some(media) => prompt.estimate_with_media(media, outline, known_bytes, counted),
             None => prompt.estimate(outline, known_bytes, counted),
         };
-        (estimate.blocks > 0).then(|| KnownBeginning {
+        (estimate.blocks > 0).then(|| KnownPrefix {
             most_tokens: estimate.most_tokens as u64,
             hashes: prompt.hashes[..estimate.blocks].to_vec(),
             block_size: hashing.block_size,
             text_bytes: known_bytes,
             total_tokens: estimate.total_tokens as u64,
             render_time,
-            source: BeginningSource(Arc::clone(&prompt)),
+            source: PrefixSource(Arc::clone(&prompt)),
         })
     }
 }
 
-/// The lengths of a request that shares its beginning with a [`RenderedPrompt`]. See [`KnownBeginning`].
+/// The lengths of a request that shares its beginning with a [`RenderedPrompt`]. See [`KnownPrefix`].
 struct LengthEstimate {
-    /// Blocks of the shared beginning.
+    /// Blocks of the shared prefix.
     blocks: usize,
     total_tokens: usize,
     most_tokens: usize,

@@ -1,18 +1,18 @@
-//! Reads an engine's `/metrics`, a page in Prometheus' text format. The names are those of vLLM, SGLang and
+//! Reads an engine's `/metrics`, which has Prometheus' text format. The names are those of vLLM, SGLang and
 //! TensorRT-LLM.
 //!
-//! A page is read as it arrives, and only the few lines that kvindex uses are kept.
+//! A scrape is read as it arrives, and only the few lines that kvindex uses are kept.
 
 use http::StatusCode;
 use kvindex_net::{MetricSample, metric_samples};
-use kvindex_scheduler::EngineReading;
+use kvindex_scheduler::EngineScrape;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use crate::client::EngineError;
-use crate::load::{PageLoad, RankLoad};
+use crate::load::{RankLoad, ScrapedLoad};
 use crate::meter::ReadMeter;
 use crate::pull_counters::PullCounters;
 
@@ -63,9 +63,9 @@ const PROMPTS: [&str; 7] = [
 /// More requests than any engine holds. Keeps costs from overflowing.
 const MAX_REQUESTS: f64 = 100_000.0;
 
-/// Maximum size of a page: about 150 ranks of vLLM.
-const MAX_PAGE_BYTES: usize = 16 << 20;
-/// Maximum lines of a page. A rank of vLLM has about 600.
+/// Maximum size of a scrape: about 150 ranks of vLLM.
+const MAX_SCRAPE_BYTES: usize = 16 << 20;
+/// Maximum lines of a scrape. A rank of vLLM has about 600.
 const MAX_LINES: usize = 1 << 17;
 /// Maximum size of the lines that are kept. A rank of vLLM has about 3 KiB.
 const MAX_KEPT_BYTES: usize = 1 << 20;
@@ -78,25 +78,25 @@ const LINE_WORK: Duration = Duration::from_nanos(100);
 /// Estimated time for parsing a byte that is kept.
 const KEPT_BYTE_WORK: Duration = Duration::from_nanos(20);
 
-/// Why an engine's page of metrics was not read.
+/// Why an engine's metrics were not read.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum MetricsError {
     /// The request has no complete response.
     #[error(transparent)]
     Call(#[from] EngineError),
-    /// The page exceeds a limit.
+    /// The scrape exceeds a limit.
     #[error(
-        "the page exceeds {} MiB or {MAX_LINES} lines, or its series that kvindex uses exceed {} MiB",
-        MAX_PAGE_BYTES >> 20,
+        "the scrape exceeds {} MiB or {MAX_LINES} lines, or its series that kvindex uses exceed {} MiB",
+        MAX_SCRAPE_BYTES >> 20,
         MAX_KEPT_BYTES >> 20
     )]
     TooLarge,
-    /// The page was not complete within this time.
-    #[error("the page did not arrive within {0:?}")]
+    /// The scrape was not complete within this time.
+    #[error("the scrape did not arrive within {0:?}")]
     Timeout(Duration),
 }
 
-/// Keeps the lines of a page that kvindex uses, while the page arrives in pieces.
+/// Keeps the lines of a scrape that kvindex uses, while the scrape arrives in pieces.
 pub(crate) struct MetricsScanner<'a> {
     meter: &'a ReadMeter,
     /// The kept lines, followed by the start of the current line.
@@ -126,7 +126,7 @@ impl<'a> MetricsScanner<'a> {
         }
     }
 
-    /// Reads the next bytes of the page. O(bytes).
+    /// Reads the next bytes of the scrape. O(bytes).
     pub(crate) fn push(&mut self, chunk: &[u8]) -> Result<(), MetricsError> {
         let lines_before = self.lines;
         let kept_before = self.kept.len();
@@ -144,7 +144,9 @@ impl<'a> MetricsScanner<'a> {
         self.meter.charge(LINE_WORK, self.lines - lines_before);
         self.meter
             .charge(KEPT_BYTE_WORK, self.kept.len().saturating_sub(kept_before));
-        if self.bytes > MAX_PAGE_BYTES || self.lines > MAX_LINES || self.kept.len() > MAX_KEPT_BYTES
+        if self.bytes > MAX_SCRAPE_BYTES
+            || self.lines > MAX_LINES
+            || self.kept.len() > MAX_KEPT_BYTES
         {
             return Err(MetricsError::TooLarge);
         }
@@ -215,12 +217,12 @@ pub struct EngineMetrics {
     /// Requests in prefill or decode.
     pub running: Option<u64>,
     /// The same rank by rank, as far as it may correct a scheduler.
-    pub load: PageLoad,
+    pub load: ScrapedLoad,
     /// Whether the gauges may keep their values after the last request has ended. SGLang's do, for up to 30 s.
     pub has_lazy_gauges: bool,
     /// Whether the engine sleeps. It then accepts requests, and holds them until it wakes up.
     pub is_asleep: bool,
-    /// A value that differs between two pages if the engine has computed anything in between.
+    /// A value that differs between two scrapes if the engine has computed anything in between.
     pub progress: Option<u64>,
     /// The prompt tokens of all its requests.
     pub prompts: Option<PromptCounters>,
@@ -229,7 +231,7 @@ pub struct EngineMetrics {
 }
 
 impl EngineMetrics {
-    /// The path of the page.
+    /// The path of the metrics endpoint.
     pub const PATH: &str = "/metrics";
 
     /// Returns true if a response with this status says that the engine has no metrics. llama.cpp answers with 501.
@@ -254,12 +256,12 @@ impl EngineMetrics {
             Some(u64::from(requests(sum)))
         };
         let load = running.iter().filter_map(|(label, running)| {
-            let reading = EngineReading::default()
+            let scrape = EngineScrape::default()
                 .with_running(requests(*running))
                 .with_waiting(requests(*waiting.get(label)?))
                 .with_kv_usage(kv_usage.get(label).map(|usage| usage.min(1.0)));
             let rank = label.and_then(|number| number.parse().ok());
-            Some(RankLoad { rank, reading })
+            Some(RankLoad { rank, scrape })
         });
         let sleeps = |sample: &MetricSample<'_>| {
             sample.label("sleep_state") == Some("awake") && sample.value() == Some(0.0)
@@ -279,7 +281,7 @@ impl EngineMetrics {
         }
     }
 
-    /// Corrects the load of lazy gauges by what the engine has computed since the `previous` page.
+    /// Corrects the load of lazy gauges by what the engine has computed since the `previous` scrape.
     ///
     /// If that is nothing, gauges that show work describe the past, and the load is unknown. Otherwise a rank that works
     /// has a request, although SGLang counts none while it computes a prompt in chunks.
@@ -289,18 +291,18 @@ impl EngineMetrics {
         }
         let ranks = self.load.ranks();
         let shows_work = |load: &RankLoad| {
-            let reading = load.reading;
-            reading.running > 0 || reading.waiting > 0 || reading.kv_usage > Some(0.0)
+            let scrape = load.scrape;
+            scrape.running > 0 || scrape.waiting > 0 || scrape.kv_usage > Some(0.0)
         };
         if self.progress == previous.progress {
             if ranks.iter().any(shows_work) {
-                self.load = PageLoad::default();
+                self.load = ScrapedLoad::default();
             }
             return;
         }
         let corrected = ranks.iter().copied().map(|mut load| {
             if ranks.len() == 1 || shows_work(&load) {
-                load.reading.running = load.reading.running.max(1);
+                load.scrape.running = load.scrape.running.max(1);
             }
             load
         });
@@ -373,7 +375,7 @@ fn prompt_counters(samples: &[MetricSample<'_>]) -> Option<PromptCounters> {
     Some(PromptCounters { tokens, cached })
 }
 
-/// The label that tells the data-parallel ranks of a page apart.
+/// The label that tells the data-parallel ranks of a scrape apart.
 type RankLabel<'a> = Option<&'a str>;
 
 /// Adds up the gauges of each data-parallel rank. The other series of a gauge repeat its value, as tensor-parallel
@@ -456,7 +458,7 @@ mod tests {
     #[test]
     fn page_above_a_limit_is_refused() {
         for page in [
-            "x".repeat(MAX_PAGE_BYTES + 1),
+            "x".repeat(MAX_SCRAPE_BYTES + 1),
             " \n".repeat(MAX_LINES + 1),
             "vllm:num_requests_waiting 1\n".repeat(MAX_KEPT_BYTES / 20),
             format!("vllm:num_requests_waiting{}", "{".repeat(MAX_KEPT_BYTES)),
@@ -492,11 +494,11 @@ mod tests {
             "vllm:num_requests_waiting 0\nvllm:kv_cache_usage_perc 0",
             "vllm:num_requests_running NaN\nvllm:num_requests_waiting 0",
         ] {
-            assert_eq!(read_page(page).load, PageLoad::default(), "{page}");
+            assert_eq!(read_page(page).load, ScrapedLoad::default(), "{page}");
         }
         let load = |rank, running, kv_usage| RankLoad {
             rank: Some(rank),
-            reading: EngineReading::default()
+            scrape: EngineScrape::default()
                 .with_running(running)
                 .with_waiting(1)
                 .with_kv_usage(kv_usage),
@@ -535,7 +537,7 @@ sglang:token_usage{dp_rank="10"} 0.5"#,
         ] {
             metrics.correct_lazy_gauges(&page(24, 7));
             let load = metrics.load.ranks().first();
-            assert_eq!(load.map(|load| load.reading.running), expected);
+            assert_eq!(load.map(|load| load.scrape.running), expected);
         }
     }
 

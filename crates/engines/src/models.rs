@@ -1,4 +1,4 @@
-//! Finds the engines that serve a request's `model`, which may be a second name or a LoRA adapter.
+//! Finds the engines that serve a request's `model`, which may be an alias or a LoRA adapter.
 
 use kvindex_core::EngineKind;
 use std::cmp::Reverse;

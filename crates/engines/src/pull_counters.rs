@@ -33,7 +33,7 @@ impl PullCounters {
     /// The series that [`Self::parse`] reads.
     pub(crate) const SERIES: [&str; 4] = [TIERS, CACHED_BY_SOURCE, TRANSFERS, TRANSFER_SECONDS];
 
-    /// Returns the counters of a page; `None` unless the engine has a peer tier.
+    /// Returns the counters of a scrape; `None` unless the engine has a peer tier.
     pub(crate) fn parse(samples: &[MetricSample<'_>]) -> Option<Self> {
         if !samples.iter().any(is_of_peer_tier) {
             return None;
@@ -57,8 +57,8 @@ impl PullCounters {
         })
     }
 
-    /// Returns the increase since an `earlier` reading. If a counter has fallen, the engine has restarted, and all of
-    /// this reading is new.
+    /// Returns the increase since an `earlier` scrape. If a counter has fallen, the engine has restarted, and all of
+    /// this scrape is new.
     #[must_use]
     pub fn since(self, earlier: Self) -> Self {
         self.checked_sub(earlier).unwrap_or(self)
@@ -90,12 +90,12 @@ mod tests {
 
     #[test]
     fn increase_survives_a_restart() {
-        let reading = |tokens, transfers| PullCounters {
+        let scrape = |tokens, transfers| PullCounters {
             tokens,
             transfers,
             ..PullCounters::default()
         };
-        assert_eq!(reading(900, 5).since(reading(500, 3)), reading(400, 2));
-        assert_eq!(reading(900, 1).since(reading(500, 3)), reading(900, 1));
+        assert_eq!(scrape(900, 5).since(scrape(500, 3)), scrape(400, 2));
+        assert_eq!(scrape(900, 1).since(scrape(500, 3)), scrape(900, 1));
     }
 }

@@ -79,10 +79,10 @@ impl EngineReader {
         }
     }
 
-    /// Returns the status and the content of an engine's page of metrics.
+    /// Returns the status and the content of an engine's metrics endpoint.
     ///
     /// # Errors
-    /// If the page exceeds a limit, or is not complete within `time_limit`. An error status is no error.
+    /// If the scrape exceeds a limit, or is not complete within `time_limit`. An error status is no error.
     pub async fn metrics(
         &self,
         engine: AskedEngine,
@@ -180,7 +180,7 @@ impl MeteredCalls {
         Ok((response.status, body.into()))
     }
 
-    /// Returns the status of the page of metrics, and those of its lines that kvindex uses.
+    /// Returns the status of the metrics endpoint, and those of its lines that kvindex uses.
     pub(crate) async fn wanted_metrics(&self) -> Result<(StatusCode, String), MetricsError> {
         let mut response = self.send(EngineCall::get(EngineMetrics::PATH)).await?;
         let mut scanner = MetricsScanner::new(&self.engine.meter);

@@ -6,7 +6,7 @@ use kvindex_testkit::engine::{Json, ScriptedEngine};
 use serde_json::json;
 
 use super::*;
-use crate::workers::{Choice, RawWorker};
+use crate::workers::{RawWorker, WrittenChoice};
 
 /// Long enough for a machine that stalls.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
@@ -87,7 +87,7 @@ async fn completed(engine: &ScriptedEngine) -> TransferReport {
     let written = RawWorker {
         address: Some(engine.address().to_string()),
         role: Some("prefill".into()),
-        connector: Choice::Known(Connector::Mooncake),
+        connector: WrittenChoice::Known(Connector::Mooncake),
         bootstrap_port: engine.address().port().into(),
         ..RawWorker::default()
     };

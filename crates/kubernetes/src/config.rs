@@ -145,7 +145,7 @@ pub struct LabelKeys {
     pub model: String,
     /// Role: aggregate, prefill or decode.
     pub role: String,
-    /// Prefill-decode group.
+    /// P/D group.
     pub group: String,
     /// Number of data-parallel ranks in the pod.
     pub dp_size: String,

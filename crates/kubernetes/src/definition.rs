@@ -20,7 +20,7 @@ use super::roles::{self, Stages};
 use super::transfer;
 use super::verdict::{PodReport, Verdict};
 use kvindex_engines::workers::{
-    Choice, FieldError, RankRouting, RawStream, RawWorker, WorkerDefinition,
+    FieldError, RankRouting, RawStream, RawWorker, WorkerDefinition, WrittenChoice,
 };
 use kvindex_net::Endpoint;
 
@@ -298,7 +298,7 @@ fn describe(
     Ok(RawWorker {
         model: model.to_owned(),
         tenant: pod.config.tenant.clone(),
-        engine: Choice::Known(engine),
+        engine: WrittenChoice::Known(engine),
         engine_version: facts.version,
         pod: Some(PodRef {
             namespace: name.namespace.clone(),

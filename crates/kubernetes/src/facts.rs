@@ -65,7 +65,7 @@ impl EngineFacts {
         Self {
             kind: description.kind,
             version: description.version.clone(),
-            model: description.models.first_name().map(str::to_owned),
+            model: description.models.model_name().map(str::to_owned),
             role: description.role.map(|role| role.name().to_owned()),
             ranks: description.ranks.clone(),
             publishers: publishers.collect(),

@@ -43,7 +43,7 @@ pub struct PoolPod {
     pub ports: Vec<u16>,
     /// The role in its labels.
     pub role: Option<Role>,
-    /// The prefill-decode group in its labels.
+    /// The P/D group in its labels.
     pub group: Option<String>,
     /// Whether the pod is no engine, but the proxy that calls the pairs of its group.
     pub is_proxy: bool,

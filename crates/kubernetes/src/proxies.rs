@@ -1,4 +1,4 @@
-//! Finds the proxies of InferNex's prefill-decode groups. Its decode pods have no sidecar: each group has one more pod,
+//! Finds the proxies of InferNex's P/D groups. Its decode pods have no sidecar: each group has one more pod,
 //! which calls both engines of a pair.
 
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
 //! What a pod says about its engine's transfers: its labels, and its command line.
 
-use kvindex_engines::workers::{Choice, RawWorker, TransferSettings, WorkerDefinition};
+use kvindex_engines::workers::{RawWorker, TransferSettings, WorkerDefinition, WrittenChoice};
 
 use super::engine_pod::EnginePod;
 use super::objects::Pod;
@@ -48,8 +48,8 @@ pub(super) fn state_labels(
     worker.bootstrap_port = port(BOOTSTRAP_PORT_LABEL);
     worker.weights = label(WEIGHTS_LABEL).unwrap_or_default().to_owned();
     worker.shared_store = label(SHARED_STORE_LABEL).unwrap_or_default().to_owned();
-    match Choice::from(label(CONNECTOR_LABEL).unwrap_or_default()) {
-        Choice::Unknown(_) => {
+    match WrittenChoice::from(label(CONNECTOR_LABEL).unwrap_or_default()) {
+        WrittenChoice::Unknown(_) => {
             notes.push(format!("{CONNECTOR_LABEL} is no connector, and is ignored"));
         }
         connector => worker.connector = connector,

@@ -59,7 +59,7 @@ pub enum Verdict {
         /// The part that the pod runs.
         reason: String,
     },
-    /// The pod is the proxy that calls the pairs of a prefill-decode group.
+    /// The pod is the proxy that calls the pairs of a P/D group.
     Proxy {
         /// The group.
         reason: String,

@@ -61,7 +61,7 @@ pub enum ResponseForm {
 
 /// What an engine has to do for a request.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Work {
+pub struct AttemptWork {
     /// How the engine responds.
     pub form: ResponseForm,
     /// Prompt tokens that the engine has to compute.
@@ -76,7 +76,7 @@ pub struct Work {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct OpenAttempt {
     /// What the engine has to do.
-    pub work: Work,
+    pub work: AttemptWork,
     /// When the request was sent.
     pub sent_at: Duration,
     /// True once the engine has sent a part of the answer. Headers and comments do not count.

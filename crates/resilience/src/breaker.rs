@@ -1,17 +1,18 @@
-//! The state of one engine.
+//! The circuit breaker of one engine. While it is closed, the engine serves. While it is open, the engine is ejected.
+//! While it is half-open, the engine gets one *trial* request at a time.
 //!
 //! | from | event | to |
 //! | --- | --- | --- |
-//! | serving, on trial | a probe fails, or ends while the errors show a fault | out for errors |
-//! | serving, on trial | it is silent while a peer works | out as stalled |
-//! | out | after a pause, a probe is answered | on trial |
-//! | out as stalled | it works | serving |
-//! | on trial | a request succeeds | serving |
-//! | on trial | a confirmed or lone error | out, with a longer pause |
+//! | closed, half-open | a probe fails, or ends while the errors show a fault | open for errors |
+//! | closed, half-open | the engine is silent while a peer works | open as stalled |
+//! | open | after a pause, a probe is answered | half-open |
+//! | open as stalled | the engine works | closed |
+//! | half-open | a request succeeds | closed |
+//! | half-open | a confirmed or lone error | open, with a longer pause |
 
 use crate::errors::{Evidence, Flows, Run, Successes, UnsettledError};
 use crate::silence::Silence;
-use crate::{Blame, Condition, GroupId, Presence, Probe, Reason, Rules, TICK};
+use crate::{Blame, Condition, EjectionReason, GroupId, Presence, Probe, Rules, TICK};
 use kvindex_scheduler::FlowId;
 use std::time::Duration;
 
@@ -20,22 +21,22 @@ const MAX_PAUSE: Duration = Duration::from_secs(30);
 
 /// Identifies the engines that can take each other's requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Peers {
+pub(crate) struct PeerGroup {
     pub(crate) group: GroupId,
     /// False for prefill engines.
     pub(crate) responds: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
-    Serving,
-    Out {
+enum BreakerState {
+    Closed,
+    Open {
         since: Duration,
-        reason: Reason,
+        reason: EjectionReason,
         trial_at: Duration,
     },
-    OnTrial {
-        reason: Reason,
+    HalfOpen {
+        reason: EjectionReason,
     },
 }
 
@@ -50,8 +51,8 @@ pub(crate) struct Probing {
 
 #[derive(Debug)]
 pub(crate) struct Breaker {
-    pub(crate) peers: Peers,
-    standing: Standing,
+    pub(crate) peers: PeerGroup,
+    state: BreakerState,
     /// Ejections since the last success.
     ejections: u32,
     presence: Presence,
@@ -73,10 +74,10 @@ pub(crate) struct Breaker {
 }
 
 impl Breaker {
-    pub(crate) fn new(peers: Peers) -> Self {
+    pub(crate) fn new(peers: PeerGroup) -> Self {
         Self {
             peers,
-            standing: Standing::Serving,
+            state: BreakerState::Closed,
             ejections: 0,
             presence: Presence::Up,
             presence_since: Duration::ZERO,
@@ -98,23 +99,23 @@ impl Breaker {
         let is_avoided = self.silence.is_silent(rules)
             && self.silence.probes_prove_nothing()
             && self.silence.is_attributable();
-        match (self.presence, self.standing) {
+        match (self.presence, self.state) {
             (Presence::Unreachable, _) => Condition::Unreachable,
             (Presence::Asleep, _) => Condition::Asleep,
-            (_, Standing::Out { since, reason, .. }) => Condition::Out { since, reason },
-            (Presence::StaleMetrics, _) => Condition::Out {
+            (_, BreakerState::Open { since, reason, .. }) => Condition::Open { since, reason },
+            (Presence::StaleMetrics, _) => Condition::Open {
                 since: self.presence_since,
-                reason: Reason::StaleMetrics,
+                reason: EjectionReason::StaleMetrics,
             },
-            (_, Standing::OnTrial { .. }) => Condition::OnTrial,
-            (_, Standing::Serving) if is_avoided => Condition::Avoided,
-            (_, Standing::Serving) => Condition::Ready,
+            (_, BreakerState::HalfOpen { .. }) => Condition::HalfOpen,
+            (_, BreakerState::Closed) if is_avoided => Condition::Avoided,
+            (_, BreakerState::Closed) => Condition::Ready,
         }
     }
 
     /// Returns true if the engine is reachable, awake and not ejected for errors or silence.
     pub(crate) fn is_in_service(&self) -> bool {
-        self.is_present() && !matches!(self.standing, Standing::Out { .. })
+        self.is_present() && !matches!(self.state, BreakerState::Open { .. })
     }
 
     fn is_present(&self) -> bool {
@@ -125,7 +126,7 @@ impl Breaker {
     pub(crate) fn takes_requests(&self) -> bool {
         match self.condition {
             Condition::Ready => true,
-            Condition::OnTrial => self.open_trials == 0 || self.answering_since.is_some(),
+            Condition::HalfOpen => self.open_trials == 0 || self.answering_since.is_some(),
             _ => false,
         }
     }
@@ -135,15 +136,15 @@ impl Breaker {
         self.failed_flows.is_at_most_one_besides(flow)
     }
 
-    pub(crate) fn is_on_trial(&self) -> bool {
-        matches!(self.standing, Standing::OnTrial { .. })
+    pub(crate) fn is_half_open(&self) -> bool {
+        matches!(self.state, BreakerState::HalfOpen { .. })
     }
 
     pub(crate) fn set_presence(&mut self, now: Duration, presence: Presence) {
         if presence != self.presence {
             self.presence = presence;
             self.presence_since = now;
-            // It may have restarted with other options.
+            // Forget the last probe: the engine may have restarted with other options.
             self.probing.last_result = None;
         }
     }
@@ -151,10 +152,10 @@ impl Breaker {
     pub(crate) fn record_work(&mut self, worked_at: Duration) {
         self.worked_at = self.worked_at.max(Some(worked_at));
         self.silence = Silence::default();
-        if let Standing::Out { reason, .. } | Standing::OnTrial { reason } = self.standing
-            && reason == Reason::Stalled
+        if let BreakerState::Open { reason, .. } | BreakerState::HalfOpen { reason } = self.state
+            && reason == EjectionReason::Stalled
         {
-            self.standing = Standing::Serving;
+            self.state = BreakerState::Closed;
         }
     }
 
@@ -164,8 +165,8 @@ impl Breaker {
         self.failed_flows = Flows::Empty;
         self.run.clear();
         self.probing.is_wanted = false;
-        if !matches!(self.standing, Standing::Out { .. }) {
-            self.standing = Standing::Serving;
+        if !matches!(self.state, BreakerState::Open { .. }) {
+            self.state = BreakerState::Closed;
             self.ejections = 0;
         }
     }
@@ -180,21 +181,21 @@ impl Breaker {
         if error.run != self.run.number {
             return;
         }
-        if error.is_trial && self.is_on_trial() {
-            self.eject(now, Reason::Errors);
+        if error.is_trial && self.is_half_open() {
+            self.eject(now, EjectionReason::Errors);
             return;
         }
         self.run.add(now, evidence, flow);
         self.probing.is_wanted = true;
     }
 
-    /// Ejects the engine unless it is out already. The pauses before a trial are 0, 1, 3, 7, 15 and 30 s.
-    pub(crate) fn eject(&mut self, now: Duration, reason: Reason) {
-        if matches!(self.standing, Standing::Out { .. }) {
+    /// Ejects the engine unless its breaker is open. The pauses before a trial are 0, 1, 3, 7, 15 and 30 s.
+    pub(crate) fn eject(&mut self, now: Duration, reason: EjectionReason) {
+        if matches!(self.state, BreakerState::Open { .. }) {
             return;
         }
         let pause = Duration::from_secs((1 << self.ejections.min(8)) - 1).min(MAX_PAUSE);
-        self.standing = Standing::Out {
+        self.state = BreakerState::Open {
             since: now,
             reason,
             trial_at: now + pause,
@@ -203,11 +204,11 @@ impl Breaker {
         self.run.clear();
     }
 
-    /// Puts an engine that has answered a probe on trial, if it is out and its pause is over.
+    /// Makes an open breaker half-open if its pause is over. The engine has answered a probe.
     pub(crate) fn offer_trial(&mut self, now: Duration, rules: &Rules) {
-        let Standing::Out {
+        let BreakerState::Open {
             reason, trial_at, ..
-        } = self.standing
+        } = self.state
         else {
             return;
         };
@@ -218,7 +219,7 @@ impl Breaker {
             && self.silence.waiting == Some(Blame::Own)
             && is_before_deadline;
         if now >= trial_at && !is_being_tested {
-            self.standing = Standing::OnTrial { reason };
+            self.state = BreakerState::HalfOpen { reason };
             self.silence = Silence::default();
             self.run.clear();
         }
@@ -235,9 +236,9 @@ impl Breaker {
         if silence.is_silent(rules) && !silence.probes_prove_nothing() {
             return true;
         }
-        match self.standing {
-            Standing::Out { trial_at, .. } => now >= trial_at,
-            Standing::Serving | Standing::OnTrial { .. } => self.probing.is_wanted,
+        match self.state {
+            BreakerState::Open { trial_at, .. } => now >= trial_at,
+            BreakerState::Closed | BreakerState::HalfOpen { .. } => self.probing.is_wanted,
         }
     }
 }

@@ -34,9 +34,9 @@ pub enum Presence {
     Unreachable,
 }
 
-/// Why an engine is out.
+/// Why an engine is ejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Reason {
+pub enum EjectionReason {
     /// It fails probes, or requests that its peers serve.
     Errors,
     /// It is silent while a peer works.
@@ -51,15 +51,15 @@ pub enum Condition {
     /// It gets requests.
     Ready,
     /// It is back from an ejection, and gets one request at a time, unless it is generating an answer.
-    OnTrial,
+    HalfOpen,
     /// It is silent, and probes prove nothing. New requests go to its peers, to show whether those work.
     Avoided,
     /// It is ejected. The cause may also be the network, so at most half of the engines are kept out.
-    Out {
+    Open {
         /// The time of the ejection.
         since: Duration,
         /// The evidence.
-        reason: Reason,
+        reason: EjectionReason,
     },
     /// Its metrics show that it sleeps.
     Asleep,
@@ -76,12 +76,12 @@ impl Condition {
     pub fn name(self) -> &'static str {
         match self {
             Self::Ready => "ready",
-            Self::OnTrial => "on_trial",
+            Self::HalfOpen => "half_open",
             Self::Avoided => "avoided",
-            Self::Out { reason, .. } => match reason {
-                Reason::Errors => "errors",
-                Reason::Stalled => "stalled",
-                Reason::StaleMetrics => "stale_metrics",
+            Self::Open { reason, .. } => match reason {
+                EjectionReason::Errors => "errors",
+                EjectionReason::Stalled => "stalled",
+                EjectionReason::StaleMetrics => "stale_metrics",
             },
             Self::Asleep => "asleep",
             Self::Unreachable => "unreachable",

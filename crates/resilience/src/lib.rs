@@ -20,9 +20,11 @@ mod rules;
 mod silence;
 
 pub use admission::{Admission, Charge, Overloaded};
-pub use attempt::{Attempt, Blame, Failure, MetricsView, OpenAttempt, Outcome, ResponseForm, Work};
+pub use attempt::{
+    Attempt, AttemptWork, Blame, Failure, MetricsView, OpenAttempt, Outcome, ResponseForm,
+};
 pub use breakers::{Action, Breakers, RetryTargets};
-pub use condition::{Condition, Presence, Probe, Reason};
+pub use condition::{Condition, EjectionReason, Presence, Probe};
 pub use history::History;
 pub use ids::{EngineKey, GroupId};
 pub use rules::{PROBE_TIMEOUT, Rules, TICK};

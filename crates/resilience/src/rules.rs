@@ -12,7 +12,7 @@ pub const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 /// show that the rule is needed.
 #[derive(Debug, Clone, Copy, PartialEq)]
 pub struct Rules {
-    /// The time that requests wait at an engine, besides their prefill, until it is silent. 2 s covers two readings of
+    /// The time that requests wait at an engine, besides their prefill, until it is silent. 2 s covers two scrapes of
     /// its metrics.
     pub stall: Duration,
     /// The time that an engine is silent while a peer works, until it is ejected. 4 s is longer than a peer's last work

@@ -26,7 +26,7 @@ const PREFILL_MARGIN: u32 = 4;
 pub struct Observation<'a> {
     /// The engine.
     pub engine: EngineKey,
-    /// The time of its last output, or of the last reading with changed step counters, whichever is later. A reading
+    /// The time of its last output, or of the last scrape with changed step counters, whichever is later. A scrape
     /// counts with the time when it was taken. `None`, or a time that was reported before, means no new work.
     pub worked_at: Option<Duration>,
     /// What its metrics can show.
@@ -100,7 +100,8 @@ impl Silence {
             {
                 self.waiting = Some(blame);
             }
-            // A prompt delays the others even if its own answer would not show.
+            // Count the prefill of every open attempt, even one whose own silence proves nothing, because that prefill
+            // delays the other attempts.
             let needed = prefill_time(attempt, observation.metrics);
             self.prefill_time = self.prefill_time.max(needed);
         }

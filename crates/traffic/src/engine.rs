@@ -3,8 +3,8 @@
 use kvindex_proto::v1;
 use serde::{Deserialize, Serialize};
 
-use crate::log::{TokenSums, first_token_ms, is_error};
-use crate::steps::{Step, StepRing, Window};
+use crate::log::{TokenSums, is_error, ttft_ms};
+use crate::steps::{StepRing, TimeStep, Window};
 
 /// What one engine did in some time.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Serialize, Deserialize)]
@@ -15,8 +15,8 @@ pub struct EngineSums {
     pub errors: u64,
     /// Prompt tokens by its own counters.
     pub tokens: TokenSums,
-    first_token_requests: u64,
-    first_token_sum_ms: f64,
+    ttft_requests: u64,
+    ttft_sum_ms: f64,
 }
 
 impl EngineSums {
@@ -24,15 +24,15 @@ impl EngineSums {
     pub fn add_requests(&mut self, other: &Self) {
         self.requests += other.requests;
         self.errors += other.errors;
-        self.first_token_requests += other.first_token_requests;
-        self.first_token_sum_ms += other.first_token_sum_ms;
+        self.ttft_requests += other.ttft_requests;
+        self.ttft_sum_ms += other.ttft_sum_ms;
     }
 
     /// Returns the mean time to first token; `None` if no request was streamed.
     #[must_use]
-    pub fn first_token_mean_ms(&self) -> Option<f64> {
-        let requests = self.first_token_requests;
-        (requests > 0).then(|| self.first_token_sum_ms / requests as f64)
+    pub fn ttft_mean_ms(&self) -> Option<f64> {
+        let requests = self.ttft_requests;
+        (requests > 0).then(|| self.ttft_sum_ms / requests as f64)
     }
 }
 
@@ -42,20 +42,20 @@ pub struct EngineLog(StepRing<EngineSums>);
 
 impl EngineLog {
     /// Counts a request that has ended at the engine.
-    pub fn add_request(&mut self, step: Step, request: &v1::RequestReport) {
+    pub fn add_request(&mut self, step: TimeStep, request: &v1::RequestReport) {
         let sums = self.0.at(step);
         sums.requests += 1;
         if is_error(request) {
             sums.errors += 1;
         }
-        if let Some(time_ms) = first_token_ms(request) {
-            sums.first_token_requests += 1;
-            sums.first_token_sum_ms += time_ms;
+        if let Some(time_ms) = ttft_ms(request) {
+            sums.ttft_requests += 1;
+            sums.ttft_sum_ms += time_ms;
         }
     }
 
     /// Adds the increase of the engine's own counters.
-    pub fn add_tokens(&mut self, step: Step, increase: TokenSums) {
+    pub fn add_tokens(&mut self, step: TimeStep, increase: TokenSums) {
         self.0.at(step).tokens.merge(increase);
     }
 

@@ -31,7 +31,7 @@ pub fn headlines(series: &v1::TrafficSeries) -> [Headline; 4] {
     let summary = series.summary.unwrap_or_default();
     [
         hit_rate(series, &summary),
-        first_token(series, &summary),
+        ttft(series, &summary),
         errors(series, &summary),
         waiting(series, &summary),
     ]
@@ -90,22 +90,19 @@ fn hit_rate(series: &v1::TrafficSeries, summary: &v1::TrafficFigures) -> Headlin
     }
 }
 
-fn first_token(series: &v1::TrafficSeries, summary: &v1::TrafficFigures) -> Headline {
-    let note = if summary.first_token_requests > 0 {
-        let p95 = time_text(summary.first_token_p95_ms);
-        format!(
-            "median; p95 {p95}; {} streams",
-            summary.first_token_requests
-        )
+fn ttft(series: &v1::TrafficSeries, summary: &v1::TrafficFigures) -> Headline {
+    let note = if summary.ttft_requests > 0 {
+        let p95 = time_text(summary.ttft_p95_ms);
+        format!("median; p95 {p95}; {} streams", summary.ttft_requests)
     } else if summary.requests > 0 {
         "measured only in streams".to_owned()
     } else {
         "no requests".to_owned()
     };
-    let curve = Curve::new(series, f64::MIN_POSITIVE, |step| step.first_token_p50_ms);
+    let curve = Curve::new(series, f64::MIN_POSITIVE, |step| step.ttft_p50_ms);
     Headline {
         name: "time to first token",
-        value: time_text(summary.first_token_p50_ms),
+        value: time_text(summary.ttft_p50_ms),
         note,
         plot: curve.heights(),
         scale: curve.scale(time_text),
@@ -261,18 +258,18 @@ mod tests {
 
     #[test]
     fn plot_has_gaps_and_names_its_scale() {
-        let step = |first_token_p50_ms| v1::TrafficFigures {
-            first_token_p50_ms,
+        let step = |ttft_p50_ms| v1::TrafficFigures {
+            ttft_p50_ms,
             ..v1::TrafficFigures::default()
         };
         let series = v1::TrafficSeries {
             steps: [Some(500.0), None, Some(2000.0)].map(step).to_vec(),
             ..v1::TrafficSeries::default()
         };
-        let [hit_rate, first_token, ..] = headlines(&series);
-        assert_eq!(first_token.plot, [Some(0.25), None, Some(1.0)]);
+        let [hit_rate, ttft, ..] = headlines(&series);
+        assert_eq!(ttft.plot, [Some(0.25), None, Some(1.0)]);
         assert_eq!(
-            (first_token.scale.as_str(), hit_rate.scale.as_str()),
+            (ttft.scale.as_str(), hit_rate.scale.as_str()),
             ("2.0 s", "")
         );
     }

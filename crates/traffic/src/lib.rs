@@ -27,4 +27,4 @@ pub use headline::{
 };
 pub use log::{TokenSums, TrafficLog, TrafficSum, sum_of_known};
 pub use sources::{MAX_DIFFERENCE, MIN_SHOWN_SHARE, SourceComparison};
-pub use steps::{MAX_MINUTES, STEP_MS, Step, Window};
+pub use steps::{MAX_MINUTES, STEP_MS, TimeStep, Window};

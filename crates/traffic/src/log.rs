@@ -4,7 +4,7 @@ use kvindex_proto::v1::{self, HitRateOrigin, RequestResult};
 use serde::{Deserialize, Serialize};
 
 use crate::sources::SourceComparison;
-use crate::steps::{Step, StepRing, Window};
+use crate::steps::{StepRing, TimeStep, Window};
 use crate::times::TimeHistogram;
 
 /// A usage with more prompt tokens is invented, and would outweigh all true ones.
@@ -47,9 +47,9 @@ fn share(part: u64, whole: u64) -> Option<f64> {
 }
 
 /// Returns a request's time to first token, if it has one that can be true.
-pub(crate) fn first_token_ms(request: &v1::RequestReport) -> Option<f64> {
+pub(crate) fn ttft_ms(request: &v1::RequestReport) -> Option<f64> {
     let is_possible = |time_ms: &f64| (0.0..=MAX_FIRST_TOKEN_MS).contains(time_ms);
-    request.first_token_ms.filter(is_possible)
+    request.ttft_ms.filter(is_possible)
 }
 
 /// Returns the length of a request's prompt; `None` if the report has only an estimate.
@@ -78,7 +78,7 @@ struct RequestCounts {
     errors: u64,
     invalid: u64,
     cancelled: u64,
-    first_token: TimeHistogram,
+    ttft: TimeHistogram,
     with_usage: u64,
     usage: TokenSums,
     /// Prompt tokens of the responses that did not tell their hit.
@@ -100,8 +100,8 @@ impl RequestCounts {
         if request.result() == RequestResult::Cancelled {
             self.cancelled += 1;
         }
-        if let Some(time_ms) = first_token_ms(request) {
-            self.first_token.add(time_ms);
+        if let Some(time_ms) = ttft_ms(request) {
+            self.ttft.add(time_ms);
         }
         if let Some(usage) = TokenSums::of_usage(request) {
             self.with_usage += 1;
@@ -119,7 +119,7 @@ impl RequestCounts {
         self.errors += other.errors;
         self.invalid += other.invalid;
         self.cancelled += other.cancelled;
-        self.first_token.merge(&other.first_token);
+        self.ttft.merge(&other.ttft);
         self.with_usage += other.with_usage;
         self.usage.merge(other.usage);
         self.unmeasured_tokens += other.unmeasured_tokens;
@@ -144,17 +144,17 @@ pub struct TrafficLog {
 
 impl TrafficLog {
     /// Counts a request that has ended. Ignores those of its numbers that cannot be true.
-    pub fn add_request(&mut self, step: Step, request: &v1::RequestReport) {
+    pub fn add_request(&mut self, step: TimeStep, request: &v1::RequestReport) {
         self.steps.at(step).requests.add(request);
     }
 
     /// Adds the increase of an engine's own counters.
-    pub fn add_engine_tokens(&mut self, step: Step, increase: TokenSums) {
+    pub fn add_engine_tokens(&mut self, step: TimeStep, increase: TokenSums) {
         self.steps.at(step).engine_tokens.merge(increase);
     }
 
     /// Records how many requests wait now; `None` if that is unknown.
-    pub fn set_waiting(&mut self, step: Step, waiting: Option<u64>) {
+    pub fn set_waiting(&mut self, step: TimeStep, waiting: Option<u64>) {
         self.waiting_now = waiting;
         if waiting.is_some() {
             let counts = self.steps.at(step);
@@ -164,7 +164,7 @@ impl TrafficLog {
 
     /// Adds another node's log of the same model.
     ///
-    /// Each request is reported to one node, so requests are added. Every node has all readings of the engines, so
+    /// Each request is reported to one node, so requests are added. Every node has all scrapes of the engines, so
     /// their tokens are not. Only one node has the queue, so the number of waiting requests is the highest of any node.
     pub fn add_node(&mut self, other: &Self, window: Window) {
         for (step, theirs) in other.steps.within(window) {
@@ -238,9 +238,9 @@ impl RatedCounts {
         v1::TrafficFigures {
             hit_rate: self.tokens.hit_rate(),
             prompt_tokens: self.tokens.prompt,
-            first_token_p50_ms: requests.first_token.percentile_ms(50),
-            first_token_p95_ms: requests.first_token.percentile_ms(95),
-            first_token_requests: requests.first_token.count(),
+            ttft_p50_ms: requests.ttft.percentile_ms(50),
+            ttft_p95_ms: requests.ttft.percentile_ms(95),
+            ttft_requests: requests.ttft.count(),
             requests: requests.all,
             errors: requests.errors,
             invalid_requests: requests.invalid,

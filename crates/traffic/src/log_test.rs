@@ -3,8 +3,8 @@
 
 use super::*;
 
-const NOW: Step = Step(1000);
-const BEFORE: Step = Step(999);
+const NOW: TimeStep = TimeStep(1000);
+const BEFORE: TimeStep = TimeStep(999);
 
 fn window() -> Window {
     Window::ending_with(NOW, 1)
@@ -83,13 +83,13 @@ fn impossible_numbers_are_ignored() {
     log.add_request(NOW, &with_usage(u64::MAX, 0));
     for time_ms in [-1.0, f64::NAN, f64::INFINITY, f64::MAX] {
         let request = v1::RequestReport {
-            first_token_ms: Some(time_ms),
+            ttft_ms: Some(time_ms),
             ..ended(RequestResult::Served)
         };
         log.add_request(NOW, &request);
     }
     let figures = summary(&log);
-    assert_eq!((figures.hit_rate, figures.first_token_requests), (None, 0));
+    assert_eq!((figures.hit_rate, figures.ttft_requests), (None, 0));
 
     log.add_engine_tokens(NOW, tokens(10, u64::MAX));
     log.add_engine_tokens(NOW, tokens(10, u64::MAX));
@@ -164,7 +164,7 @@ fn nodes_add_their_requests_but_not_what_they_all_see() {
 #[test]
 fn step_keeps_its_peak_of_waiting_requests_and_old_steps_leave() {
     let mut log = TrafficLog::default();
-    log.add_request(Step(994), &ended(RequestResult::Failed));
+    log.add_request(TimeStep(994), &ended(RequestResult::Failed));
     for waiting in [3, 9, 1] {
         log.set_waiting(NOW, Some(waiting));
     }

@@ -14,9 +14,9 @@ const KEPT_STEPS: u64 = MAX_MINUTES as u64 * STEPS_PER_MINUTE;
 
 /// A step, counted from the Unix epoch, so that the steps of different nodes can be added up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Step(pub(crate) u64);
+pub struct TimeStep(pub(crate) u64);
 
-impl Step {
+impl TimeStep {
     /// Returns the step that contains `time`.
     #[must_use]
     pub fn at(time: SystemTime) -> Self {
@@ -28,17 +28,17 @@ impl Step {
 /// Some consecutive steps.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Window {
-    first: Step,
-    last: Step,
+    first: TimeStep,
+    last: TimeStep,
 }
 
 impl Window {
     /// Returns the steps of some minutes, of 1 to [`MAX_MINUTES`], that end with `last`.
     #[must_use]
-    pub fn ending_with(last: Step, minutes: u32) -> Self {
+    pub fn ending_with(last: TimeStep, minutes: u32) -> Self {
         let steps = u64::from(minutes.clamp(1, MAX_MINUTES)) * STEPS_PER_MINUTE;
         Self {
-            first: Step(last.0.saturating_sub(steps - 1)),
+            first: TimeStep(last.0.saturating_sub(steps - 1)),
             last,
         }
     }
@@ -49,23 +49,23 @@ impl Window {
         self.first.0 * STEP_MS
     }
 
-    pub(crate) fn steps(self) -> impl Iterator<Item = Step> {
-        (self.first.0..=self.last.0).map(Step)
+    pub(crate) fn steps(self) -> impl Iterator<Item = TimeStep> {
+        (self.first.0..=self.last.0).map(TimeStep)
     }
 
-    fn contains(self, step: Step) -> bool {
+    fn contains(self, step: TimeStep) -> bool {
         (self.first..=self.last).contains(&step)
     }
 }
 
 /// A value for each of the recent steps in which something has happened.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct StepRing<T>(BTreeMap<Step, T>);
+pub(crate) struct StepRing<T>(BTreeMap<TimeStep, T>);
 
 impl<T: Default> StepRing<T> {
     /// Returns the value of a step. A new step displaces those that are far from it, in both directions, because a
     /// clock may be set back.
-    pub(crate) fn at(&mut self, step: Step) -> &mut T {
+    pub(crate) fn at(&mut self, step: TimeStep) -> &mut T {
         if !self.0.contains_key(&step) {
             self.0
                 .retain(|kept, _| kept.0.abs_diff(step.0) < KEPT_STEPS);
@@ -73,12 +73,12 @@ impl<T: Default> StepRing<T> {
         self.0.entry(step).or_default()
     }
 
-    pub(crate) fn get(&self, step: Step) -> Option<&T> {
+    pub(crate) fn get(&self, step: TimeStep) -> Option<&T> {
         self.0.get(&step)
     }
 
     /// Returns the values within a window, oldest first.
-    pub(crate) fn within(&self, window: Window) -> impl Iterator<Item = (Step, &T)> {
+    pub(crate) fn within(&self, window: Window) -> impl Iterator<Item = (TimeStep, &T)> {
         let values = self.0.iter().map(|(step, value)| (*step, value));
         values.filter(move |(step, _)| window.contains(*step))
     }
@@ -92,7 +92,7 @@ mod tests {
     fn ring_stays_small_however_the_clock_moves() {
         let mut ring = StepRing::<u32>::default();
         for step in (1000..1500).chain((0..1500).rev()).chain([u64::MAX, 7]) {
-            *ring.at(Step(step)) += 1;
+            *ring.at(TimeStep(step)) += 1;
             assert!(ring.0.len() as u64 <= 2 * KEPT_STEPS);
         }
     }
@@ -101,12 +101,15 @@ mod tests {
     fn ring_keeps_the_longest_window_also_after_a_late_count() {
         let mut ring = StepRing::<u32>::default();
         for step in (1000..1099).chain([1100, 1099]) {
-            *ring.at(Step(step)) += 1;
+            *ring.at(TimeStep(step)) += 1;
         }
-        let window = Window::ending_with(Step(1100), MAX_MINUTES);
+        let window = Window::ending_with(TimeStep(1100), MAX_MINUTES);
         assert_eq!(ring.within(window).count(), 60);
         assert_eq!(window.steps().count(), 60);
         assert_eq!(window.start_ms(), 1041 * STEP_MS);
-        assert_eq!(ring.within(Window::ending_with(Step(1100), 1)).count(), 6);
+        assert_eq!(
+            ring.within(Window::ending_with(TimeStep(1100), 1)).count(),
+            6
+        );
     }
 }

@@ -5,7 +5,7 @@ service:
   port: 8080
 config:
   discovery:
-    # The engines, and the proxy of each prefill-decode group.
+    # The engines, and the proxy of each P/D group.
     pod_selector: openfuyao.com/pdRole
   compat:
     dialects: [infernex]

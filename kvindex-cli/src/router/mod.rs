@@ -34,7 +34,7 @@ const MAX_ANSWER_AGE: Duration = Duration::from_secs(2);
 /// Flags that picker and router share.
 #[derive(Debug, Args)]
 pub(crate) struct GatewayArgs {
-    /// How engines are chosen: cost, random, round_robin, or length_buckets for prefill-decode groups
+    /// How engines are chosen: cost, random, round_robin, or length_buckets for P/D groups
     #[arg(long, value_name = "NAME", default_value = "cost")]
     policy: Policy,
     /// Time for which a request may wait in the queue for a free engine; a stream waits at most 25s; with 0 none waits
@@ -289,7 +289,7 @@ struct SimulatedEngineArgs {
     /// Role: prefill, decode or aggregate
     #[arg(long)]
     role: Option<String>,
-    /// Prefill-decode group
+    /// P/D group
     #[arg(long)]
     group: Option<String>,
     /// Cache capacity in blocks of 16 tokens

@@ -38,7 +38,7 @@ pub(super) struct RouterServeArgs {
     /// Address for health checks, and the router's own metrics and page [default: none]
     #[arg(long, value_name = "ADDR")]
     admin_listen: Option<SocketAddr>,
-    /// InferNex's proxy, for prefill-decode groups in which discovery has found none; it gets the chosen pair in
+    /// InferNex's proxy, for P/D groups in which discovery has found none; it gets the chosen pair in
     /// headers. Without a proxy the router calls both engines itself
     #[arg(long, value_name = "HOST:PORT", value_parser = HostPort::parse)]
     proxy: Option<HostPort>,

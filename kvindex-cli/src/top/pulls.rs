@@ -18,7 +18,7 @@ pub(super) struct PullTotals {
     /// An estimate; `None` if no pull was timed.
     mean_ms: Option<f64>,
     /// The workers that are no sources at the moment, because a pull from them has failed or was slow.
-    resting: Vec<String>,
+    in_cooldown: Vec<String>,
 }
 
 impl PullTotals {
@@ -42,16 +42,16 @@ impl PullTotals {
         }
         totals.mean_ms = (timed > 0).then(|| total_ms / timed as f64);
         for engine in models.iter().flat_map(|model| &model.engines) {
-            if engine.peer.is_some_and(|peer| peer.rest_ms.is_some()) {
-                totals.resting.push(engine.worker_id.clone());
+            if engine.peer.is_some_and(|peer| peer.cooldown_ms.is_some()) {
+                totals.in_cooldown.push(engine.worker_id.clone());
             }
         }
         // The ranks of a worker follow each other.
-        totals.resting.dedup();
+        totals.in_cooldown.dedup();
         Some(totals)
     }
 
-    /// Returns a line about the counts, and one about resting sources if there are any.
+    /// Returns a line about the counts, and one about sources in cooldown if there are any.
     pub(super) fn lines(&self) -> Vec<String> {
         let mut parts = vec![
             format!("{} done", count(self.done)),
@@ -69,9 +69,9 @@ impl PullTotals {
             None => String::new(),
         };
         let mut lines = vec![format!("{outcomes}   {tokens} tokens{time}")];
-        if !self.resting.is_empty() {
-            let names = self.resting.join(", ");
-            lines.push(format!("resting sources: {}", printable::name(&names)));
+        if !self.in_cooldown.is_empty() {
+            let names = self.in_cooldown.join(", ");
+            lines.push(format!("sources in cooldown: {}", printable::name(&names)));
         }
         lines
     }

@@ -27,7 +27,7 @@ const TRIAL_TIMEOUT: Duration = Duration::from_secs(1);
 enum BreakerState {
     Closed,
     Open { until: Instant },
-    Trial { until: Instant },
+    HalfOpen { until: Instant },
 }
 
 /// The breaker's state and counters.
@@ -61,7 +61,7 @@ impl Breaker {
     pub(crate) fn remaining_pause(&self, now: Instant) -> Option<Duration> {
         match self.state {
             BreakerState::Closed => None,
-            BreakerState::Open { until } | BreakerState::Trial { until } => until
+            BreakerState::Open { until } | BreakerState::HalfOpen { until } => until
                 .checked_duration_since(now)
                 .filter(|left| !left.is_zero()),
         }
@@ -75,7 +75,7 @@ impl Breaker {
     /// Records the start of a call. The first call after a pause is the trial; no other call is made until it ends.
     pub(crate) fn begin(&mut self, now: Instant) {
         if self.is_due(now) {
-            self.state = BreakerState::Trial {
+            self.state = BreakerState::HalfOpen {
                 until: now + TRIAL_TIMEOUT,
             };
         }
@@ -103,7 +103,7 @@ impl Breaker {
             {
                 self.open(now);
             }
-            BreakerState::Trial { .. } => {
+            BreakerState::HalfOpen { .. } => {
                 self.pause = (self.pause * 2).min(MAX_PAUSE);
                 self.open(now);
             }

@@ -12,7 +12,7 @@ const RESERVE: u64 = 10;
 
 /// A token bucket: ordinary calls fill it, extra calls empty it.
 #[derive(Debug)]
-pub(crate) struct Budget {
+pub(crate) struct CallBudget {
     /// Amount added by an ordinary call.
     share: u64,
     left: AtomicU64,
@@ -20,7 +20,7 @@ pub(crate) struct Budget {
     refused: AtomicU64,
 }
 
-impl Budget {
+impl CallBudget {
     /// Creates a budget of `percent` extra calls per hundred ordinary calls.
     pub(crate) fn percent(percent: u64) -> Self {
         Self {
@@ -69,7 +69,7 @@ mod tests {
 
     #[test]
     fn extra_calls_are_limited_to_a_percentage_plus_reserve() {
-        let budget = Budget::percent(10);
+        let budget = CallBudget::percent(10);
         let mut extra = 0;
         for _ in 0..1_000 {
             budget.earn();
@@ -81,7 +81,7 @@ mod tests {
 
     #[test]
     fn saved_budget_is_bounded() {
-        let budget = Budget::percent(5);
+        let budget = CallBudget::percent(5);
         (0..100_000).for_each(|_| budget.earn());
         assert_eq!((0..100).filter(|_| budget.spend()).count() as u64, RESERVE);
     }

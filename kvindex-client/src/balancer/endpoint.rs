@@ -11,8 +11,8 @@ use tonic::service::interceptor::InterceptedService;
 use super::breaker::Breaker;
 use super::latency::PeakEwma;
 use crate::channel::NodeChannel;
-use crate::error::Verdict;
-use crate::stats::{EndpointState, EndpointStats, Outcome};
+use crate::error::CallVerdict;
+use crate::stats::{CallOutcome, EndpointState, EndpointStats};
 use crate::token::{Bearer, CallHeaders};
 
 /// A connection that adds the headers of a call.
@@ -30,7 +30,7 @@ const STALE_EXCLUSION: Duration = Duration::from_secs(1);
 
 /// How usable an endpoint is. Earlier variants are preferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Health {
+pub(crate) enum EndpointHealth {
     Good,
     /// Its answers were older than the configured maximum age.
     Behind,
@@ -44,7 +44,7 @@ pub(crate) enum Health {
 
 /// What a node has answered to a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Readiness {
+pub(crate) enum ProbeAnswer {
     Ready,
     NotReady,
 }
@@ -135,7 +135,7 @@ impl Endpoint {
         )
     }
 
-    pub(crate) fn health(&self, now: Instant) -> Health {
+    pub(crate) fn health(&self, now: Instant) -> EndpointHealth {
         self.state().health(now)
     }
 
@@ -150,12 +150,12 @@ impl Endpoint {
         self.state().exclusion_reason(now)
     }
 
-    /// Starts a call. If [`Attempt::end`] is not called, the call counts as cancelled.
-    pub(crate) fn begin(self: &Arc<Self>, timing: Timing) -> Attempt {
+    /// Starts a call. If [`PendingCall::end`] is not called, the call counts as cancelled.
+    pub(crate) fn begin(self: &Arc<Self>, timing: Timing) -> PendingCall {
         let now = Instant::now();
         self.outstanding.fetch_add(1, Ordering::Relaxed);
         self.state().breaker.begin(now);
-        Attempt {
+        PendingCall {
             endpoint: Arc::clone(self),
             began: now,
             timing,
@@ -164,18 +164,18 @@ impl Endpoint {
     }
 
     /// Records the outcome of a call.
-    pub(crate) fn record_call(&self, verdict: &Verdict, took: Duration, timing: Timing) {
+    pub(crate) fn record_call(&self, verdict: &CallVerdict, took: Duration, timing: Timing) {
         let now = Instant::now();
         let mut state = self.state();
         state.counts.count(verdict.outcome, took);
         match verdict.outcome {
-            Outcome::Cancelled if timing == Timing::Measured => {
+            CallOutcome::Cancelled if timing == Timing::Measured => {
                 state.mean.observe_at_least(took, now);
             }
-            Outcome::Cancelled => {}
-            Outcome::TimedOut | Outcome::Unavailable => {
+            CallOutcome::Cancelled => {}
+            CallOutcome::TimedOut | CallOutcome::Unavailable => {
                 state.last_failure.clone_from(&verdict.text);
-                let is_pause = verdict.outcome == Outcome::TimedOut
+                let is_pause = verdict.outcome == CallOutcome::TimedOut
                     && now < *state.first_timeout.get_or_insert(now) + verdict.tolerated_pause;
                 if !is_pause && state.breaker.record_failure(now) {
                     tracing::info!(
@@ -188,7 +188,10 @@ impl Endpoint {
                     state.mean.observe_at_least(took, now);
                 }
             }
-            Outcome::Answered | Outcome::Stale | Outcome::Refused | Outcome::Overloaded => {
+            CallOutcome::Answered
+            | CallOutcome::Stale
+            | CallOutcome::Refused
+            | CallOutcome::Overloaded => {
                 state.first_timeout = None;
                 if state.breaker.record_success(now) {
                     tracing::info!(server = self.server, "node in use again");
@@ -196,7 +199,7 @@ impl Endpoint {
                     state.mean.reset();
                 }
                 // An overloaded node refuses calls quickly. It must not look like the fastest one.
-                let penalty = if verdict.outcome == Outcome::Overloaded {
+                let penalty = if verdict.outcome == CallOutcome::Overloaded {
                     verdict.penalty
                 } else {
                     Duration::ZERO
@@ -206,14 +209,14 @@ impl Endpoint {
                 }
             }
         }
-        if verdict.outcome == Outcome::Stale {
+        if verdict.outcome == CallOutcome::Stale {
             state.behind_until = Some(now + STALE_EXCLUSION);
         }
     }
 
     /// Records the answer to a probe.
-    pub(crate) fn record_probe(&self, readiness: Readiness) {
-        let is_ready = readiness == Readiness::Ready;
+    pub(crate) fn record_probe(&self, readiness: ProbeAnswer) {
+        let is_ready = readiness == ProbeAnswer::Ready;
         let now = Instant::now();
         let mut state = self.state();
         let was_not_ready = state.not_ready.is_some();
@@ -274,10 +277,10 @@ impl Endpoint {
         stats.latency = state.mean.mean();
         stats.exclusion_reason = state.exclusion_reason(now);
         stats.state = match state.health(now) {
-            Health::Good => EndpointState::Active,
-            Health::Behind => EndpointState::Behind,
-            Health::NotReady => EndpointState::NotReady,
-            Health::HalfOpen | Health::Open => EndpointState::Broken,
+            EndpointHealth::Good => EndpointState::Active,
+            EndpointHealth::Behind => EndpointState::Behind,
+            EndpointHealth::NotReady => EndpointState::NotReady,
+            EndpointHealth::HalfOpen | EndpointHealth::Open => EndpointState::Broken,
         };
         stats
     }
@@ -289,29 +292,29 @@ impl Endpoint {
 }
 
 impl EndpointInner {
-    fn health(&self, now: Instant) -> Health {
+    fn health(&self, now: Instant) -> EndpointHealth {
         match (&self.not_ready, self.behind_until) {
-            _ if self.breaker.remaining_pause(now).is_some() => Health::Open,
-            (Some(_), _) => Health::NotReady,
+            _ if self.breaker.remaining_pause(now).is_some() => EndpointHealth::Open,
+            (Some(_), _) => EndpointHealth::NotReady,
             // State from before the failure is outdated.
-            _ if !self.breaker.is_closed() => Health::HalfOpen,
-            (None, Some(until)) if now < until => Health::Behind,
-            (None, _) => Health::Good,
+            _ if !self.breaker.is_closed() => EndpointHealth::HalfOpen,
+            (None, Some(until)) if now < until => EndpointHealth::Behind,
+            (None, _) => EndpointHealth::Good,
         }
     }
 
     fn exclusion_reason(&self, now: Instant) -> Option<String> {
         let reason = match self.health(now) {
-            Health::Good => return None,
-            Health::Behind => "its answers were older than max_age".into(),
-            Health::NotReady => self.not_ready.clone().unwrap_or_default(),
-            Health::HalfOpen => {
+            EndpointHealth::Good => return None,
+            EndpointHealth::Behind => "its answers were older than max_age".into(),
+            EndpointHealth::NotReady => self.not_ready.clone().unwrap_or_default(),
+            EndpointHealth::HalfOpen => {
                 format!(
                     "calls to it fail ({}); the next call tries it again",
                     self.last_failure
                 )
             }
-            Health::Open => {
+            EndpointHealth::Open => {
                 let left = self
                     .breaker
                     .remaining_pause(now)
@@ -329,16 +332,16 @@ impl EndpointInner {
 
 /// A call in flight.
 #[derive(Debug)]
-pub(crate) struct Attempt {
+pub(crate) struct PendingCall {
     pub(crate) endpoint: Arc<Endpoint>,
     began: Instant,
     timing: Timing,
     ended: bool,
 }
 
-impl Attempt {
+impl PendingCall {
     /// Records the outcome and returns how long the call took.
-    pub(crate) fn end(mut self, verdict: &Verdict) -> Duration {
+    pub(crate) fn end(mut self, verdict: &CallVerdict) -> Duration {
         let took = self.began.elapsed();
         self.ended = true;
         self.endpoint.record_call(verdict, took, self.timing);
@@ -346,12 +349,12 @@ impl Attempt {
     }
 }
 
-impl Drop for Attempt {
+impl Drop for PendingCall {
     fn drop(&mut self) {
         self.endpoint.outstanding.fetch_sub(1, Ordering::Relaxed);
         if !self.ended {
             self.endpoint
-                .record_call(&Verdict::cancelled(), self.began.elapsed(), self.timing);
+                .record_call(&CallVerdict::cancelled(), self.began.elapsed(), self.timing);
         }
     }
 }

@@ -7,7 +7,7 @@ mod latency;
 mod probe;
 mod resolve;
 
-pub(crate) use endpoint::{Attempt, CallChannel, Endpoint, Health, Timing};
+pub(crate) use endpoint::{CallChannel, Endpoint, EndpointHealth, PendingCall, Timing};
 
 use kvindex_net::Tasks;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use tokio::time::Instant;
 
-use budget::Budget;
+use budget::CallBudget;
 use latency::LatencyWindow;
 
 use crate::channel::{NodeChannel, Transport};
@@ -38,8 +38,8 @@ const MIN_HEDGE_DELAY: Duration = Duration::from_millis(1);
 #[derive(Debug)]
 pub(crate) struct Balancer {
     endpoints: ArcSwap<Vec<Arc<Endpoint>>>,
-    pub(crate) retries: Budget,
-    pub(crate) hedges: Budget,
+    pub(crate) retries: CallBudget,
+    pub(crate) hedges: CallBudget,
     pub(crate) counts: Counts,
     recent: Mutex<LatencyWindow>,
 }
@@ -85,8 +85,8 @@ impl Balancer {
             .collect::<Result<Vec<_>, _>>()?;
         let balancer = Arc::new(Self {
             endpoints: ArcSwap::from_pointee(endpoints),
-            retries: Budget::percent(RETRY_PERCENT),
-            hedges: Budget::percent(HEDGE_PERCENT),
+            retries: CallBudget::percent(RETRY_PERCENT),
+            hedges: CallBudget::percent(HEDGE_PERCENT),
             counts: Counts::default(),
             recent: Mutex::default(),
         });
@@ -122,22 +122,26 @@ impl Balancer {
             .endpoints
             .load()
             .iter()
-            .find(|endpoint| endpoint.health(now) == Health::HalfOpen)
+            .find(|endpoint| endpoint.health(now) == EndpointHealth::HalfOpen)
             .map(Arc::clone);
-        due.or_else(|| self.pick(Health::NotReady, &[]))
+        due.or_else(|| self.pick(EndpointHealth::NotReady, &[]))
     }
 
     /// Returns an endpoint of the best available health, no worse than `worst` and not in `tried`.
     ///
     /// Draws two endpoints and returns the one with the lower cost. If all clients chose the overall best one, they
     /// would overload it together.
-    pub(crate) fn pick(&self, worst: Health, tried: &[Arc<Endpoint>]) -> Option<Arc<Endpoint>> {
+    pub(crate) fn pick(
+        &self,
+        worst: EndpointHealth,
+        tried: &[Arc<Endpoint>],
+    ) -> Option<Arc<Endpoint>> {
         let now = Instant::now();
         let endpoints = self.endpoints.load();
         let untried = endpoints
             .iter()
             .filter(|endpoint| !tried.iter().any(|one| Arc::ptr_eq(one, endpoint)));
-        let mut ranked: Vec<(Health, &Arc<Endpoint>)> = untried
+        let mut ranked: Vec<(EndpointHealth, &Arc<Endpoint>)> = untried
             .map(|endpoint| (endpoint.health(now), endpoint))
             .filter(|(health, _)| *health <= worst)
             .collect();
@@ -159,7 +163,10 @@ impl Balancer {
     pub(crate) fn are_all_down(&self) -> bool {
         let now = Instant::now();
         let is_down = |endpoint: &Arc<Endpoint>| {
-            matches!(endpoint.health(now), Health::NotReady | Health::Open)
+            matches!(
+                endpoint.health(now),
+                EndpointHealth::NotReady | EndpointHealth::Open
+            )
         };
         self.endpoints.load().iter().all(is_down)
     }
@@ -168,7 +175,7 @@ impl Balancer {
     pub(crate) fn should_fail_over(&self, endpoint: &Arc<Endpoint>) -> bool {
         let now = Instant::now();
         let here = endpoint.health(now);
-        here >= Health::NotReady
+        here >= EndpointHealth::NotReady
             && self
                 .endpoints
                 .load()

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tonic::body::Body;
 use tonic::client::GrpcService;
 
-use super::endpoint::Readiness;
+use super::endpoint::ProbeAnswer;
 use super::{Balancer, Endpoint};
 use crate::error;
 
@@ -52,7 +52,7 @@ async fn probe(endpoint: Arc<Endpoint>) {
 }
 
 /// Returns whether the node reports that it is ready.
-async fn request_readiness(endpoint: &Endpoint) -> Result<Readiness, StdError> {
+async fn request_readiness(endpoint: &Endpoint) -> Result<ProbeAnswer, StdError> {
     let mut channel = endpoint.channel.clone();
     let request = http::Request::get(READY).body(Body::empty())?;
     poll_fn(|context| GrpcService::<Body>::poll_ready(&mut channel, context)).await?;
@@ -60,8 +60,8 @@ async fn request_readiness(endpoint: &Endpoint) -> Result<Readiness, StdError> {
     // Another status may come from a proxy that does not forward this path. It does not exclude the node.
     let is_not_ready = response.status() == http::StatusCode::SERVICE_UNAVAILABLE;
     Ok(if is_not_ready {
-        Readiness::NotReady
+        ProbeAnswer::NotReady
     } else {
-        Readiness::Ready
+        ProbeAnswer::Ready
     })
 }

@@ -67,7 +67,7 @@ async fn callers_share_matches_prompts_in_flight_and_statistics() {
     open[0].first_token();
     one.flush().await.unwrap();
     let model = status(&one).await.remove(0);
-    assert!(model.engines[1].first_token_ms.is_some(), "{model:?}");
+    assert!(model.engines[1].ttft_ms.is_some(), "{model:?}");
     assert_eq!(requests(&model), [1, 2]);
     assert_eq!(model.decisions.len(), 3);
     open.clear();

@@ -174,7 +174,7 @@ pub struct Filter<'a> {
     pub candidates: &'a [&'a str],
     /// Accepted role.
     pub role: Option<&'a str>,
-    /// Accepted prefill-decode group.
+    /// Accepted P/D group.
     pub pd_group: Option<&'a str>,
     /// Labels that a worker must all have.
     pub labels: &'a [(&'a str, &'a str)],
@@ -189,7 +189,7 @@ impl<'a> Filter<'a> {
         with_candidates(candidates: &'a [&'a str]),
         /// Accepts only the workers that were registered with this [role](crate::WorkerSpec::role).
         with_role(role: Option<&'a str>),
-        /// Accepts only the workers of this [prefill-decode group](crate::WorkerSpec::pd_group).
+        /// Accepts only the workers of this [P/D group](crate::WorkerSpec::pd_group).
         with_pd_group(pd_group: Option<&'a str>),
         /// Accepts only the workers that have all of these [labels](crate::WorkerSpec::labels), each given as key and
         /// value.

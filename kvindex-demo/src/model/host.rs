@@ -8,9 +8,9 @@
 //! |---|---|---|
 //! | *pull* from the source's host tier into this one | 30 to 90 | nothing |
 //! | *load* from this host tier to the device | 10 to 90 | its memory on the device |
-//! | prefill | 90 to 100 | also a place |
+//! | prefill | 90 to 100 | also a batch slot |
 //!
-//! Each stage begins with a step that has a place and tokens to spare. Later requests pass in the meantime, so a long
+//! Each stage begins with a step that has a batch slot and tokens to spare. Later requests pass in the meantime, so a long
 //! prompt that starts during a pull or a load delays the prefill.
 
 use std::collections::VecDeque;

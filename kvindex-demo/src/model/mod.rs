@@ -445,9 +445,9 @@ impl EngineModel {
     }
 
     /// Starts the first request that waits for no pull or load, and the pulls and loads of those before it. Returns
-    /// false if there is none, or no place or memory for it.
+    /// false if there is none, or no batch slot or memory for it.
     fn admit(&mut self, now: f64) -> bool {
-        if self.running() >= self.spec.places {
+        if self.running() >= self.spec.slots {
             return false;
         }
         if let Some(load) = self

@@ -132,9 +132,9 @@ fn first_token(request: usize) -> EngineEvent {
 }
 
 #[test]
-fn request_waits_for_a_place() {
+fn request_waits_for_a_slot() {
     let spec = ModelSpec {
-        places: 1,
+        slots: 1,
         ..ModelSpec::new(100, 512, Stages::PrefillAndDecode)
     };
     let seen = run(spec, &[request(0, 1024, 11, 0), request(1, 1024, 2, 50)]);

@@ -48,8 +48,8 @@ pub struct ModelSpec {
     /// When an answer gets its memory.
     pub answer_memory: AnswerMemory,
     /// The most requests that run at once.
-    pub places: usize,
-    /// The most tokens in a step. It must exceed `places`.
+    pub slots: usize,
+    /// The most tokens in a step. It must exceed `slots`.
     pub step_tokens: u64,
     /// Seconds of an empty step.
     pub step_s: f64,
@@ -73,7 +73,7 @@ impl ModelSpec {
             block_tokens,
             stages,
             answer_memory: AnswerMemory::Reserved,
-            places: 256,
+            slots: 256,
             step_tokens: 8192,
             step_s: 0.012,
             token_s: 55e-6,

@@ -1,7 +1,7 @@
 //! One request's account with the breakers.
 
 use kvindex_resilience::{
-    Attempt, Breakers, Failure, History, OpenAttempt, Outcome, RetryTargets, Verdict, Work,
+    Attempt, AttemptWork, Breakers, Failure, History, OpenAttempt, Outcome, RetryTargets, Verdict,
 };
 use kvindex_scheduler::{Ending, FlowId};
 use parking_lot::Mutex;
@@ -51,7 +51,7 @@ impl Attempts {
     }
 
     /// Records that the request is sent to the engine of `load`. Returns `None` if that has no breaker.
-    pub(crate) fn begin(&self, load: &LoadGuard, work: Work) -> Option<Attempt> {
+    pub(crate) fn begin(&self, load: &LoadGuard, work: AttemptWork) -> Option<Attempt> {
         let key = load.engine_key()?;
         Some(self.with_history(|breakers, now, history| {
             load.record_sent(OpenAttempt {

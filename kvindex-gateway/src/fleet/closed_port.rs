@@ -8,7 +8,7 @@ pub(super) fn is_closed_port(error: &EngineError) -> bool {
     let EngineError::Unreachable(cause) = error else {
         return false;
     };
-    // The error has only the text of the operating system.
+    // Compare texts, because `EngineError` keeps only the operating system's message, not its `ErrorKind`.
     let refused = ErrorKind::ConnectionRefused.to_string();
     cause.to_lowercase().contains(&refused)
 }

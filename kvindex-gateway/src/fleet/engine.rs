@@ -27,7 +27,7 @@ pub struct Engine {
     /// Where the engine serves HTTP.
     pub address: EngineAddress,
     /// The registered address at which a node reads the metrics of exactly these ranks; `None` if there is none.
-    pub(super) page_address: Option<String>,
+    pub(super) metrics_address: Option<String>,
     pub(crate) model: EngineModel,
     pub(crate) role: Role,
     /// Whether the worker's definition has a role. A pod's label counts only otherwise.
@@ -101,7 +101,7 @@ impl Engine {
                 authority,
                 is_https: worker.https,
             },
-            page_address: None,
+            metrics_address: None,
             model: EngineModel {
                 indexed: Some(worker.model.clone()).filter(|model| !model.is_empty()),
                 kind,
@@ -254,8 +254,8 @@ pub(super) fn of_workers<'a>(
                     ..Engine::new(worker, address.to_string())
                 };
             }
-            engine.page_address = Some(registered.clone());
-            // The engine may give a request to any of its ranks.
+            engine.metrics_address = Some(registered.clone());
+            // One drained worker drains the whole address, because the engine may give a request to any of its ranks.
             engine.is_drained |= worker.drained;
             engine.ranks.extend(rank.map(|rank| EngineRank {
                 worker: worker.worker_id.clone(),
@@ -295,15 +295,15 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> {
                 // The pool has a port for each rank.
                 ([only], _) if only.ranks.len() == addresses.len() => Engine {
                     ranks: vec![only.ranks[i].clone()],
-                    page_address: if only.has_ranks() {
+                    metrics_address: if only.has_ranks() {
                         None
                     } else {
-                        only.page_address.clone()
+                        only.metrics_address.clone()
                     },
                     ..(*only).clone()
                 },
                 (_, Some(engine)) => (*engine).clone(),
-                // A sidecar, with one port or with one for each of the engine's.
+                // A sidecar serves the pool's ports: either a single port, or one for each port of the engine.
                 ([only], None) if addresses.len() == 1 => (*only).clone(),
                 (all, None) if all.len() == addresses.len() && find(&pod.uid).is_some() => {
                     all[i].clone()
@@ -320,7 +320,7 @@ pub(super) fn of_pods(pods: &[PoolPod], registered: &[Engine]) -> Vec<Engine> {
             if engine.group.is_none() {
                 engine.group = pod.group.as_deref().map(Arc::from);
             }
-            // A gateway sends requests only to pods of its pool.
+            // Use only a proxy that is in the pool, because a gateway sends requests only to the pods of its pool.
             engine.proxy = proxies.get(&pod.group).cloned();
             engines.push(engine);
         }

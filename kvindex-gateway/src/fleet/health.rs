@@ -1,7 +1,7 @@
 //! Decides whether an engine is reachable, awake, and has fresh metrics: a state machine without socket and clock.
 //!
-//! The metrics come from a node. What a node cannot read is no evidence against the engine: this process then reads
-//! them itself, which is a *scrape*. Only a scrape makes an engine unreachable or its metrics stale.
+//! The metrics usually come from a node's scrape. If that fails, it is no evidence against the engine, and the gateway
+//! scrapes the engine itself. Only the gateway's own scrape makes an engine unreachable or its metrics stale.
 
 use kvindex_engines::EngineMetrics;
 use kvindex_resilience::{MetricsView, Presence};
@@ -9,16 +9,17 @@ use std::time::{Duration, Instant};
 
 /// Age at which metrics are stale.
 const STALE_TIME: Duration = Duration::from_secs(5);
-/// Age up to which a node's reading replaces scrapes. It is usually below 2.3 s: a second until the next reading, a
+/// Age up to which a node's scrape replaces the gateway's own. It is usually below 2.3 s: a second until the next scrape, a
 /// quarter until another node has that, and a second until this process asks again.
-const MAX_READING_AGE: Duration = Duration::from_secs(3);
-/// Time limit of a scrape if the last page is older than that, so that waiting for a node does not hide a hanging engine.
+const MAX_SCRAPE_AGE: Duration = Duration::from_secs(3);
+/// Time limit of the gateway's own scrape if the last metrics are older than [`MAX_SCRAPE_AGE`]. It is short, so that
+/// the time spent waiting for a node does not delay the detection of a hanging engine.
 const LATE_SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of a call for an engine's metrics.
 #[derive(Debug, Clone)]
 pub(super) enum Scrape {
-    /// An engine without metrics answers with an empty page.
+    /// An engine without metrics answers with an empty body.
     Answered(EngineMetrics),
     /// The host has refused the connection. The engine may be finishing its requests before it exits.
     NotListening,
@@ -31,21 +32,21 @@ pub(super) enum Scrape {
 
 /// A node's attempt to read an engine's metrics.
 #[derive(Debug, Clone)]
-pub(super) struct NodeReading {
+pub(super) struct NodeScrape {
     pub(super) id: u64,
     pub(super) taken_at: Instant,
     /// `None` if the node could not read them.
     pub(super) metrics: Option<EngineMetrics>,
 }
 
-/// What follows from a node's reading.
+/// What follows from a node's scrape.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum ReadingUse {
+pub(super) enum ScrapeUse {
     /// It has the newest metrics.
     Newest,
     /// It is known already, or older than what is known.
     Outdated,
-    /// It is the first that has failed, so a scrape should begin at once.
+    /// It is the node's first failed scrape, so the gateway should scrape the engine itself at once.
     ScrapeNow,
 }
 
@@ -53,11 +54,11 @@ pub(super) enum ReadingUse {
 pub(super) struct Health {
     /// The last metrics, and their time.
     metrics: Option<(EngineMetrics, Instant)>,
-    /// The newest reading of a node.
-    node_reading: Option<NodeReading>,
-    /// The time of the last reading whose step counters had changed.
+    /// The newest scrape of a node.
+    node_scrape: Option<NodeScrape>,
+    /// The time of the last scrape whose step counters had changed.
     stepped_at: Option<Instant>,
-    /// Whether the last scrape has ended with an error of an engine whose host answers.
+    /// Whether the gateway's own last scrape has failed although the engine's host answers.
     has_failed_scrape: bool,
     is_stale: bool,
     is_unreachable: bool,
@@ -81,55 +82,56 @@ impl Health {
         self.stepped_at
     }
 
-    /// Records that the engine accepts no connection. It is out until it answers a scrape.
+    /// Records that the engine accepts no connection. It is unreachable until it answers the gateway's own scrape.
     pub(super) fn record_unreachable(&mut self) {
         self.is_unreachable = true;
     }
 
-    /// Returns the last metrics, from a node or a scrape.
+    /// Returns the last metrics, from a node's scrape or the gateway's own.
     pub(super) fn metrics(&self) -> Option<&EngineMetrics> {
         self.metrics.as_ref().map(|(metrics, _)| metrics)
     }
 
-    /// Returns true unless a node's reading tells all that a scrape would.
+    /// Returns true unless a node's scrape tells all that the gateway's own would.
     pub(super) fn needs_scrape(&self, now: Instant) -> bool {
         self.is_unreachable || !self.is_read_by_node(now)
     }
 
     /// Returns the time limit of a scrape that begins now.
     pub(super) fn scrape_timeout(&self, now: Instant) -> Duration {
-        if !self.is_stale && self.has_metrics_older_than(MAX_READING_AGE, now) {
+        if !self.is_stale && self.has_metrics_older_than(MAX_SCRAPE_AGE, now) {
             LATE_SCRAPE_TIMEOUT
         } else {
             STALE_TIME
         }
     }
 
-    pub(super) fn record_node_reading(&mut self, reading: NodeReading, now: Instant) -> ReadingUse {
-        let taken_at = reading.taken_at;
-        if let Some(known) = &self.node_reading
-            && (known.id == reading.id || known.taken_at > taken_at)
+    pub(super) fn record_node_scrape(&mut self, scrape: NodeScrape, now: Instant) -> ScrapeUse {
+        let taken_at = scrape.taken_at;
+        if let Some(known) = &self.node_scrape
+            && (known.id == scrape.id || known.taken_at > taken_at)
         {
-            return ReadingUse::Outdated;
+            return ScrapeUse::Outdated;
         }
         let was_read = self.is_read_by_node(now);
-        let metrics = reading.metrics.clone();
-        self.node_reading = Some(reading);
+        let metrics = scrape.metrics.clone();
+        self.node_scrape = Some(scrape);
         let has_newer_scrape = self.metrics.as_ref().is_some_and(|(_, at)| *at > taken_at);
         match metrics {
             Some(metrics) if !has_newer_scrape => {
                 self.record_metrics(metrics, taken_at);
-                ReadingUse::Newest
+                ScrapeUse::Newest
             }
-            None if was_read => ReadingUse::ScrapeNow,
-            _ => ReadingUse::Outdated,
+            None if was_read => ScrapeUse::ScrapeNow,
+            _ => ScrapeUse::Outdated,
         }
     }
 
     pub(super) fn record_scrape(&mut self, scrape: Scrape, now: Instant) {
         self.is_unreachable = matches!(scrape, Scrape::NotListening | Scrape::Unreachable);
         self.has_failed_scrape = matches!(scrape, Scrape::NotListening | Scrape::Failed);
-        // An engine that has never answered may speak another protocol.
+        // A failed scrape makes the metrics stale only if the engine has answered before. An engine that has never
+        // answered may speak another protocol.
         let is_old = self.has_metrics_older_than(STALE_TIME, now);
         match scrape {
             Scrape::Answered(metrics) => self.record_metrics(metrics, now),
@@ -152,9 +154,9 @@ impl Health {
     }
 
     fn is_read_by_node(&self, now: Instant) -> bool {
-        let reading = self.node_reading.as_ref();
-        reading.is_some_and(|reading| {
-            reading.metrics.is_some() && now < reading.taken_at + MAX_READING_AGE
+        let scrape = self.node_scrape.as_ref();
+        scrape.is_some_and(|scrape| {
+            scrape.metrics.is_some() && now < scrape.taken_at + MAX_SCRAPE_AGE
         })
     }
 
@@ -166,7 +168,7 @@ impl Health {
 
     /// Returns whether the metrics would show work that has no output. Old ones show nothing.
     pub(super) fn metrics_view(&self, now: Instant) -> MetricsView {
-        let is_old = self.has_metrics_older_than(MAX_READING_AGE, now);
+        let is_old = self.has_metrics_older_than(MAX_SCRAPE_AGE, now);
         let has_no_requests =
             |metrics: &EngineMetrics| metrics.running == Some(0) && metrics.waiting < Some(1);
         match self.metrics() {
@@ -216,20 +218,20 @@ mod tests {
             let mut health = Health::default();
             let mut now = Instant::now();
             for scrape in pages.clone() {
-                now += MAX_READING_AGE;
+                now += MAX_SCRAPE_AGE;
                 health.record_scrape(scrape, now);
             }
             assert_eq!(health.metrics_view(now), expected, "{pages:?}");
         }
     }
 
-    /// Returns a reading that was taken at this second, which is also its progress.
-    fn reading(start: Instant, second: u32) -> NodeReading {
+    /// Returns a scrape that was taken at this second, which is also its progress.
+    fn scrape(start: Instant, second: u32) -> NodeScrape {
         let metrics = EngineMetrics {
             progress: Some(second.into()),
             ..EngineMetrics::default()
         };
-        NodeReading {
+        NodeScrape {
             id: second.into(),
             taken_at: start + second * SECOND,
             metrics: Some(metrics),
@@ -237,21 +239,21 @@ mod tests {
     }
 
     #[test]
-    fn only_a_recent_and_successful_reading_replaces_scrapes() {
+    fn only_a_recent_and_successful_node_scrape_replaces_own_scrapes() {
         let mut health = Health::default();
         let start = Instant::now();
         assert!(health.needs_scrape(start));
-        health.record_node_reading(reading(start, 0), start);
+        health.record_node_scrape(scrape(start, 0), start);
         assert!(!health.needs_scrape(start + 2 * SECOND));
-        assert!(health.needs_scrape(start + MAX_READING_AGE));
+        assert!(health.needs_scrape(start + MAX_SCRAPE_AGE));
 
-        for (second, expected) in [(1, ReadingUse::ScrapeNow), (20, ReadingUse::Outdated)] {
-            let failed = NodeReading {
+        for (second, expected) in [(1, ScrapeUse::ScrapeNow), (20, ScrapeUse::Outdated)] {
+            let failed = NodeScrape {
                 metrics: None,
-                ..reading(start, second)
+                ..scrape(start, second)
             };
             let now = failed.taken_at;
-            assert_eq!(health.record_node_reading(failed, now), expected);
+            assert_eq!(health.record_node_scrape(failed, now), expected);
             assert!(health.needs_scrape(now));
             assert_eq!(health.presence(), Presence::Up);
         }
@@ -262,7 +264,7 @@ mod tests {
         let mut health = Health::default();
         let start = Instant::now();
         health.record_unreachable();
-        health.record_node_reading(reading(start, 0), start);
+        health.record_node_scrape(scrape(start, 0), start);
         assert_eq!(health.presence(), Presence::Unreachable);
         assert!(health.needs_scrape(start));
         health.record_scrape(page(0, None), start);
@@ -271,23 +273,23 @@ mod tests {
     }
 
     #[test]
-    fn repeated_or_older_reading_is_no_sign_of_progress() {
+    fn repeated_or_older_scrape_is_no_sign_of_progress() {
         let mut health = Health::default();
         let start = Instant::now();
         let now = start + 6 * SECOND;
-        let newest = health.record_node_reading(reading(start, 2), now);
-        assert_eq!(newest, ReadingUse::Newest);
-        let repeated = NodeReading {
+        let newest = health.record_node_scrape(scrape(start, 2), now);
+        assert_eq!(newest, ScrapeUse::Newest);
+        let repeated = NodeScrape {
             taken_at: now,
-            ..reading(start, 2)
+            ..scrape(start, 2)
         };
         health.record_scrape(page(0, Some(2)), start + 5 * SECOND);
-        for outdated in [repeated, reading(start, 1), reading(start, 4)] {
-            let used = health.record_node_reading(outdated, now);
-            assert_eq!(used, ReadingUse::Outdated);
+        for outdated in [repeated, scrape(start, 1), scrape(start, 4)] {
+            let used = health.record_node_scrape(outdated, now);
+            assert_eq!(used, ScrapeUse::Outdated);
             assert_eq!(health.stepped_at, None);
         }
-        health.record_node_reading(reading(start, 6), now);
+        health.record_node_scrape(scrape(start, 6), now);
         assert_eq!(health.stepped_at, Some(now));
     }
 
@@ -295,14 +297,14 @@ mod tests {
     fn page_that_stops_coming_is_stale_as_soon_as_without_a_node() {
         let mut health = Health::default();
         let start = Instant::now();
-        health.record_node_reading(reading(start, 0), start);
-        let scrape_begins = start + MAX_READING_AGE;
+        health.record_node_scrape(scrape(start, 0), start);
+        let scrape_begins = start + MAX_SCRAPE_AGE;
         let scrape_ends = scrape_begins + health.scrape_timeout(scrape_begins);
         assert!(scrape_ends <= start + SECOND + STALE_TIME);
         health.record_scrape(Scrape::TimedOut, scrape_ends);
         assert_eq!(health.presence(), Presence::StaleMetrics);
         assert_eq!(health.scrape_timeout(scrape_ends), STALE_TIME);
-        health.record_node_reading(reading(start, 7), start + 8 * SECOND);
+        health.record_node_scrape(scrape(start, 7), start + 8 * SECOND);
         assert_eq!(health.presence(), Presence::Up);
     }
 

@@ -1,7 +1,7 @@
 //! This replica's own scheduler. It knows the requests of this replica and the engines' metrics, and chooses when no node
 //! does. No request waits in its queue, but it refuses sheddable ones.
 
-use kvindex_engines::{PageLoad, ScheduledRank};
+use kvindex_engines::{ScheduledRank, ScrapedLoad};
 use kvindex_scheduler::{
     Decision, Ending, EngineId, Offer, Placement, Request, RequestId, Scheduler,
 };
@@ -101,11 +101,11 @@ impl LocalScheduler {
     }
 
     /// Records the load that an engine has published.
-    pub(super) fn record_load(&self, engine: &Engine, load: &PageLoad) {
+    pub(super) fn record_load(&self, engine: &Engine, load: &ScrapedLoad) {
         let ranks = self.ranks_of(engine);
         self.with_scheduler(|scheduler, now| {
-            load.for_each_reading(ranks, |engines, reading| {
-                scheduler.record_reading(now, engines, reading);
+            load.for_each_scrape(ranks, |engines, scrape| {
+                scheduler.record_scrape(now, engines, scrape);
             });
         });
     }

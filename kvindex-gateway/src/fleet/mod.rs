@@ -319,7 +319,8 @@ impl FleetState {
                 .entry(engine.address.authority.clone())
                 .or_insert_with(|| Arc::new(Engine::with_new_state(engine)));
             engine.state = Arc::clone(&before.state);
-            // A node that has just started has not asked the engine yet.
+            // Keep the known model names if the new list has none: a node that has just started has not asked the
+            // engine yet.
             let was_told_by_node = engine.worker == before.worker && !before.has_own_list;
             if engine.model.served.is_none() && was_told_by_node {
                 engine.model.served.clone_from(&before.model.served);

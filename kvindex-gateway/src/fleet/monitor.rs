@@ -1,10 +1,10 @@
 //! Watches the engines. Their metrics, which include the requests of other replicas, come
-//! from a node with the list of workers. This process reads only those for which no node has a recent reading.
+//! from a node with the list of workers. This process reads only those for which no node has a recent scrape.
 
 use kvindex_client::v1;
 use kvindex_engines::{EngineError, EngineMetrics, MetricsError, RankLoad};
 use kvindex_resilience::TICK;
-use kvindex_scheduler::EngineReading;
+use kvindex_scheduler::EngineScrape;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,7 +12,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep_until, timeout};
 
 use super::closed_port::is_closed_port;
-use super::health::{NodeReading, ReadingUse, Scrape};
+use super::health::{NodeScrape, Scrape, ScrapeUse};
 use super::{Engine, Fleet};
 
 impl Fleet {
@@ -42,34 +42,35 @@ impl Fleet {
         }
     }
 
-    /// Takes over the readings of a node, which was asked for them at `asked_at`.
+    /// Takes over the scrapes of a node, which was asked for them at `asked_at`.
     pub(super) fn record_engine_states(&self, states: &[v1::EngineState], asked_at: Instant) {
-        let by_page: HashMap<_, _> = states
+        let by_target: HashMap<_, _> = states
             .iter()
             .map(|state| ((state.model.as_str(), state.address.as_str()), state))
             .collect();
         let engines = self.all();
         for engine in &engines {
-            let (Some(model), Some(address)) = (&engine.model.indexed, &engine.page_address) else {
+            let (Some(model), Some(address)) = (&engine.model.indexed, &engine.metrics_address)
+            else {
                 continue;
             };
-            let state = by_page.get(&(model.as_str(), address.as_str()));
-            let Some(reading) = state.and_then(|state| node_reading(state, asked_at)) else {
+            let state = by_target.get(&(model.as_str(), address.as_str()));
+            let Some(scrape) = state.and_then(|state| node_scrape(state, asked_at)) else {
                 continue;
             };
-            let load = reading.metrics.as_ref().map(|metrics| metrics.load.clone());
+            let load = scrape.metrics.as_ref().map(|metrics| metrics.load.clone());
             let used = engine
                 .state
                 .health
                 .lock()
-                .record_node_reading(reading, Instant::now());
+                .record_node_scrape(scrape, Instant::now());
             self.supervisor.update_presence(&engine.state);
             match used {
-                ReadingUse::Newest => self
+                ScrapeUse::Newest => self
                     .scheduler
                     .record_load(engine, &load.unwrap_or_default()),
-                ReadingUse::ScrapeNow => engine.state.node_failed.notify_waiters(),
-                ReadingUse::Outdated => {}
+                ScrapeUse::ScrapeNow => engine.state.node_failed.notify_waiters(),
+                ScrapeUse::Outdated => {}
             }
         }
     }
@@ -114,11 +115,11 @@ impl Fleet {
     }
 }
 
-/// Returns `None` if the reading is older than this machine's clock.
-fn node_reading(state: &v1::EngineState, asked_at: Instant) -> Option<NodeReading> {
+/// Returns `None` if the scrape is older than this machine's clock.
+fn node_scrape(state: &v1::EngineState, asked_at: Instant) -> Option<NodeScrape> {
     let rank_load = |gauges: &v1::RankGauges| RankLoad {
         rank: gauges.rank,
-        reading: EngineReading::default()
+        scrape: EngineScrape::default()
             .with_running(gauges.running)
             .with_waiting(gauges.waiting)
             .with_kv_usage(gauges.kv_usage),
@@ -131,8 +132,8 @@ fn node_reading(state: &v1::EngineState, asked_at: Instant) -> Option<NodeReadin
         progress: state.progress,
         ..EngineMetrics::default()
     });
-    Some(NodeReading {
-        id: state.reading_id,
+    Some(NodeScrape {
+        id: state.scrape_id,
         taken_at: asked_at.checked_sub(Duration::from_millis(state.age_ms))?,
         metrics,
     })

@@ -147,7 +147,7 @@ impl FleetSnapshot {
             model.is_none() || indexed.is_none() || indexed == model || others.contains(rank.id)
         };
         let mut ranks = Vec::from_iter(self.ranks.iter().flatten().filter(may_have_model));
-        // All replicas then have the same list, and a node keeps it once.
+        // Sort the ranks, so that all replicas send the same list and a node keeps it only once.
         ranks.sort_by_key(|rank| (rank.name.clone(), rank.dp_rank));
         let listed = ranks.iter().map(|rank| {
             ListedEngine::new(&rank.name)
@@ -214,7 +214,7 @@ impl FleetSnapshot {
         if selected.listing == NameListing::Adapter && selected.model.is_some() {
             allowed.retain(|numbered| {
                 let model = &numbered.engine.model;
-                // SGLang would answer with the base model.
+                // Only vLLM loads an adapter on demand. SGLang would answer with the base model.
                 let could_load = model.kind == EngineKind::Vllm && model.indexed == selected.model;
                 could_load || selection.ranks.contains(numbered.ids[0])
             });

@@ -27,7 +27,7 @@ pub(crate) struct LiveState {
     pub(crate) progress: Arc<LastProgress>,
     /// Notified when the node can no longer read the metrics.
     pub(super) node_failed: Notify,
-    /// Spaces the scrapes of an engine whose page is costly.
+    /// Spaces the scrapes of an engine whose metrics are costly to read.
     pub(crate) read_meter: Arc<ReadMeter>,
     /// Locked during a scrape.
     pub(super) scraping: tokio::sync::Mutex<()>,
@@ -53,7 +53,7 @@ pub(crate) struct RenderLoad {
     pub(crate) with_media: usize,
 }
 
-/// An engine's breaker, with a copy of its condition, so that reading that needs no lock of the whole fleet.
+/// An engine's breaker, with a copy of its condition, so that reading it needs no lock of the whole fleet.
 #[derive(Debug, Clone, Copy)]
 struct KnownBreaker {
     key: EngineKey,

@@ -105,7 +105,7 @@ impl Supervisor {
         self.state.lock().breakers.excluded(&keys)
     }
 
-    /// Records that an engine accepts no connection. It is out until it answers a scrape.
+    /// Records that an engine accepts no connection. It is unreachable until it answers the gateway's own scrape.
     pub(crate) fn record_unreachable(&self, engine: &LiveState) {
         engine.health.lock().record_unreachable();
         self.update_presence(engine);
@@ -128,8 +128,8 @@ impl Supervisor {
             let mut activity = engine.state.take_activity();
             let may_prefill = activity.open.iter().any(|attempt| !attempt.has_output);
             if may_prefill && engine.model.kind == EngineKind::Other {
-                // Such a server often runs on a CPU, and no metrics tell its slow prefill from a hang. While it computes
-                // one prompt, its other answers may pause too.
+                // Ignore the silence of a server other than vLLM or SGLang while it has a prompt to compute. It often
+                // runs on a CPU, where a prefill may pause all answers, and no metrics tell that from a hang.
                 activity.open.clear();
             }
             activities.push((key, activity));
@@ -181,7 +181,7 @@ impl Supervisor {
         let address = &engine.address.authority;
         let worker = &engine.worker;
         match condition {
-            Condition::Out { .. } | Condition::Unreachable => {
+            Condition::Open { .. } | Condition::Unreachable => {
                 tracing::warn!(engine = address, worker, reason = name, "engine ejected");
                 self.ejections.get_or_create(&[("reason", name)]).inc();
             }
@@ -199,11 +199,11 @@ impl Supervisor {
                     "engine sleeps; it gets no requests"
                 );
             }
-            Condition::OnTrial => {
+            Condition::HalfOpen => {
                 tracing::info!(
                     engine = address,
                     worker,
-                    "engine answered a probe; it is on trial"
+                    "engine answered a probe; its breaker is half-open"
                 );
             }
             Condition::Ready => tracing::info!(engine = address, worker, "engine is back"),

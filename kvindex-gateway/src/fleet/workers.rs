@@ -220,7 +220,8 @@ impl WorkerList {
                     outdated.insert(shard);
                     continue;
                 }
-                // A node that is not cut off would have this entry by now, so the log itself has gone back.
+                // A node that is not cut off would have reached the known position by now. So the shard's log has gone
+                // back, as after a restore from a backup.
                 restored.insert(shard);
             }
             cluster

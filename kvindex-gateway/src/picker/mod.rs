@@ -183,7 +183,8 @@ impl Picker {
             pool_of_objectives.watch_objectives(&update).await;
         });
         tasks.spawn("InferencePool watch", async move {
-            // Without their workers, the pods would get requests for models that they do not serve.
+            // Wait for the index's workers first. Without them, pods would get requests for models that they do not
+            // serve.
             let _ = tokio::time::timeout(FIRST_LIST_TIMEOUT, first_list.notified()).await;
             let update = move |pods| {
                 fleet.set_pods(pods);

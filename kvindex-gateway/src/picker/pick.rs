@@ -85,7 +85,7 @@ impl Picker {
         let attempts = request.open_attempts(&pipeline.fleet.supervisor, &route);
         let mut flight =
             InFlight::begin(pipeline, &request, &matched, &route, reservations, attempts);
-        // The gateway retries without asking, so the budget applies now.
+        // Check the retry budget now, because the gateway retries at the fallbacks without asking the picker.
         let fallbacks = possible_fallbacks(&route);
         let retry_targets = if fallbacks.is_empty() {
             None
@@ -213,8 +213,8 @@ impl Picker {
             }
             Some(position) => {
                 status.count_served(ServedBy::Fallback);
-                // The gateway tries the engines in order, and does not tell their status. One with a queue may be full,
-                // and any may lack a rare route.
+                // A fallback has answered, so the engines before it have failed, with a status that the gateway does
+                // not tell. Count a refusal, not an error, if the engine may be full or lack the route.
                 for step in pick.destinations[..=position].windows(2) {
                     let has_queue = step[0].state.waiting_requests() > 0;
                     let failure = if has_queue || pick.flight.may_lack_route() {

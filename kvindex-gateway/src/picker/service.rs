@@ -1,7 +1,7 @@
 //! The `ext_proc` service: connects each gRPC stream to an [`Exchange`].
 //!
 //! A stream's task stops reading while its output waits, so HTTP/2's flow control slows the gateway down for that stream
-//! alone. Otherwise a response that arrives faster than the gateway takes it back would pile up here.
+//! alone. Otherwise a response that arrives faster than the gateway takes it back would accumulate here.
 
 use axum::Extension;
 use axum::body::{Body, Bytes};

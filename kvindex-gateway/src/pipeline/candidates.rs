@@ -148,7 +148,8 @@ impl EligibleEngines {
         if self.ranks.is_empty() {
             return Err(Refusal::nothing_decodes());
         }
-        // Their status 400 would tell the client never to send this request again.
+        // Without a prefill engine, leave out the decode engines that cannot compute a prompt. They would answer with
+        // status 400, which tells the client never to send this request again.
         if !needing_prefill.is_empty() && !self.has_prefill_engine() {
             self.ranks = self.ranks.difference(&needing_prefill);
             if self.ranks.is_empty() {
@@ -212,7 +213,8 @@ impl EligibleEngines {
                 .iter()
                 .any(|numbered| numbered.engine.role.responds())
             {
-                // The limit on ejections must hold among these engines.
+                // Apply the breakers again to the engines that accept this length, so that ejections cannot exclude all
+                // of them.
                 self.ranks = ranks_of(accepting);
                 self = self.without_unusable(request)?;
             }

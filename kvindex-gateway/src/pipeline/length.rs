@@ -8,7 +8,7 @@ use super::request::ClientRequest;
 /// Bounds of the tokens that an engine must accept for a request's longest prompt.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct PromptLength {
-    /// The tokens that have been counted, of the prompt or its beginning; `None` if the length is only estimated, or an
+    /// The tokens that have been counted, of the prompt or its prefix; `None` if the length is only estimated, or an
     /// engine may cut the prompt to fit.
     pub(super) counted: Option<u64>,
     /// A number that the prompt hardly exceeds.

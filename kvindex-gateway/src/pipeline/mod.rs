@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | find the API, the model and the stored response that the request names | [`ClientRequest::read`] | `request.rs` |
 //! | find the engines that can serve it | [`EligibleEngines::find`] | `candidates.rs` |
-//! | get its token ids or its known beginning | [`Pipeline::prepare_prompt`] | `prompt.rs` |
+//! | get its token ids or its known prefix | [`Pipeline::prepare_prompt`] | `prompt.rs` |
 //! | have a node, or else this replica, plan the engines' steps | [`Pipeline::route`] | `route.rs` |
 //! | follow the request until its response has ended | [`InFlight::begin`] | `flight/` |
 
@@ -178,11 +178,13 @@ impl Pipeline {
     }
 }
 
-/// Samples the waiting requests for the page: this replica's in a node's queue, and all at the engines. Never returns.
+/// Samples the waiting requests for the status page: this replica's in a node's queue, and all at the engines. Never
+/// returns.
 async fn sample_waiting(ended: Arc<EndedRequests>, client: Client, fleet: Arc<Fleet>) {
     loop {
         let in_queue = kvindex_client::internal::queued_requests(&client) as u64;
-        // An empty queue alone does not show that nothing waits.
+        // With an empty queue, the count is unknown until an engine's metrics tell it: requests may wait at the
+        // engines.
         let mut waiting = Some(in_queue).filter(|count| *count > 0);
         for engine in fleet.all() {
             waiting = sum_of_known(waiting, engine.state.measured_waiting_requests());

@@ -137,7 +137,8 @@ impl ModelNames {
         if listing == NameListing::Unlisted
             && !matches!(self.finding(name), Some(Finding::AcceptedUnlisted { .. }))
         {
-            // It may wait for a reading that had begun before it, and then for its own.
+            // Allow twice the time: the request may first wait for a read of the lists that began before it arrived,
+            // and then for its own.
             let fresh = timeout(2 * self.reading_time, self.fresh_reading(name));
             reading = fresh.await.ok().flatten();
             listing = self.listing(name);
@@ -346,7 +347,7 @@ impl RequestedName {
 fn is_usable(engine: &Engine) -> bool {
     let is_working = matches!(
         engine.state.condition(),
-        Condition::Ready | Condition::OnTrial
+        Condition::Ready | Condition::HalfOpen
     );
     is_working && !engine.is_withdrawn()
 }

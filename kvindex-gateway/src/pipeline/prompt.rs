@@ -1,12 +1,10 @@
-//! Turns a request into the prompt that the index is asked about: its token ids, or its known beginning.
+//! Turns a request into the prompt that the index is asked about: its token ids, or its known prefix.
 
 use bytes::Bytes;
 use kvindex_client::v1;
 use kvindex_core::EngineKind;
-use kvindex_engines::{
-    Api, BeginningSource, BlockHashing, PartialPrompt, PromptRequest, large_work,
-};
-use kvindex_scheduler::internal::least_match_of_beginning;
+use kvindex_engines::{Api, BlockHashing, PartialPrompt, PrefixSource, PromptRequest, large_work};
+use kvindex_scheduler::internal::least_match_of_prefix;
 use prost::Message;
 use std::sync::Arc;
 
@@ -48,9 +46,9 @@ pub(crate) struct PreparedPrompt {
     pub(super) turn: Option<Arc<Turn>>,
     /// Whether an engine may download media before it begins. That time would count as the time of a pull.
     pub(super) has_linked_media: bool,
-    /// Where the query's hashes come from, if it has a known beginning.
-    source: Option<BeginningSource>,
-    /// Set if that beginning has media, and an engine has served it in an earlier turn.
+    /// Where the query's hashes come from, if it has a known prefix.
+    source: Option<PrefixSource>,
+    /// Set if that prefix has media, and an engine has served it in an earlier turn.
     media_credit: Option<Arc<MediaCredit>>,
 }
 
@@ -79,19 +77,20 @@ impl PreparedPrompt {
         self.outcome == Coverage::TooShort && self.tokens < u64::from(block_size)
     }
 
-    /// Records the tokens that a node expects at the chosen engine. A known beginning that this engine lacks may be out of
+    /// Records the tokens that a node expects at the chosen engine. A known prefix that this engine lacks may be out of
     /// date, and rendering it costs much less than the prefill that follows.
     pub(super) fn record_match(&self, route: &Route) {
         let (Some(source), Some(query)) = (&self.source, &self.query) else {
             return;
         };
         let tokens = query.sequence_hashes.len() as u32 * query.block_size;
-        let least = least_match_of_beginning(tokens, query.block_size);
+        let least = least_match_of_prefix(tokens, query.block_size);
         if self.outcome.unknown().is_some() {
             return;
         }
         let is_missed = route.expected_hit() < u64::from(least);
-        // A node also expects hashes that it has just routed there, whether they are right or not.
+        // Only the index's match confirms the hashes. The node's expected hit also includes prompts that it has just
+        // routed to the engine, even if their hashes are wrong.
         let is_confirmed = route.plan.first().scheduled.device_tokens >= u64::from(least);
         if is_missed {
             source.record_missed();
@@ -115,7 +114,7 @@ impl PreparedPrompt {
         let query = self.query.get_or_insert_default();
         match rendered {
             Rendered::Missing(reason) => Coverage::Blind(reason),
-            Rendered::Beginning(mut known) => {
+            Rendered::KnownPrefix(mut known) => {
                 known
                     .hashes
                     .truncate(MAX_QUERY_TOKENS.div_ceil(known.block_size as usize));
@@ -130,7 +129,7 @@ impl PreparedPrompt {
                 query.sequence_hashes = known.hashes;
                 query.block_size = known.block_size;
                 self.source = Some(known.source);
-                Coverage::Partial(MatchedPart::KnownBeginning)
+                Coverage::Partial(MatchedPart::KnownPrefix)
             }
             Rendered::Ids(ids) if ids.is_empty() => Coverage::Blind(BlindReason::TokenizerRejected),
             Rendered::Ids(ids) => {
@@ -213,7 +212,7 @@ impl Pipeline {
         } else if let Some(known) = self.known_media(request, engines, &prepared, &prompt) {
             counted = known.counted_part();
             prepared.media_credit = known.credit;
-            prepared.add_rendered(Rendered::Beginning(known.beginning), &prompt)
+            prepared.add_rendered(Rendered::KnownPrefix(known.prefix), &prompt)
         } else if let Some(outcome) =
             outcome_without_rendering(request, &prompt, engines, self.options.short_prompt_bytes)
         {
@@ -259,7 +258,7 @@ impl Pipeline {
         prepared
     }
 
-    /// Returns the known beginning of a request if it includes an image. Has new images rendered for later requests.
+    /// Returns the known prefix of a request if it includes an image. Has new images rendered for later requests.
     fn known_media(
         &self,
         request: &ClientRequest,

@@ -305,12 +305,12 @@ impl ClientRequest {
         }
         let kind = engine.model.kind;
         let has_transfer_for_each_sequence = match kind {
-            // It returns the transfer of one sequence, and applies it to all. The blocks of the others stay pinned.
-            // It cuts a prompt to fit its answer, so a prefill engine, which answers one token, computes another prompt.
+            // vLLM transfers one sequence only, and the blocks of the others stay pinned. It also cuts a prompt to fit
+            // its answer, so a prefill engine, which answers one token, would compute another prompt.
             EngineKind::Vllm => {
                 self.demand.is_one_sequence && self.demand.truncation_at(kind) != Truncation::ToFit
             }
-            // It derives a `bootstrap_room` for each prompt, and its decode engines cannot compute one.
+            // SGLang derives a `bootstrap_room` for each prompt, and its decode engines cannot compute a prompt.
             EngineKind::Sglang => true,
             // Without knowing the transfers of an engine, it is safe not to split.
             EngineKind::Other => false,

@@ -154,7 +154,7 @@ impl Pipeline {
         eligible: impl Fn() -> Result<EligibleEngines, Refusal>,
         options: RouteOptions,
     ) -> Result<(Route, Reservations), Refusal> {
-        // They may have gone to sleep while the prompt was rendered, or during an earlier attempt.
+        // The engines may have gone to sleep while the prompt was rendered, or during an earlier attempt.
         wait_until_awake(self, request).await;
         let length = prompt.length;
         let eligible = || eligible()?.for_length(request, length);
@@ -184,7 +184,8 @@ impl Pipeline {
                 route.retry_targets = engines.retry_targets;
                 return Ok((route, reservations));
             }
-            // It waits again. That engine looks idle, so the whole queue would otherwise leave by way of it.
+            // Requeue the request, because its engine is no longer eligible. The node may not know that yet: the engine
+            // looks idle there, and would otherwise drain the whole queue.
             reservations.cancel();
             routing.waited = route.waited;
             routing.engines = engines;
@@ -215,12 +216,14 @@ impl Routing<'_> {
                 Err(NoRoute::Shed(retry_after)) => return Err(self.shed(retry_after)),
                 Err(NoRoute::Blind(reason)) => self.prompt.set_blind(reason),
             }
-            // The call may have failed after a long wait.
+            // Find the engines again: the call to the node may have failed after a long wait, in which they have
+            // changed.
             self.engines = eligible()?;
         }
         let route = self.choose_locally(&local)?;
         if matches!(route.reason, Reason::BestMatchBusy | Reason::LeastLoaded) {
-            // Other replicas do not learn of this detour, so the next turn returns to where they expect it.
+            // Do not remember an engine that was chosen by load. Other replicas do not learn of this choice, so the
+            // next turn should return to the engine where they expect the conversation.
             self.prompt.affinity = None;
         }
         let mut reservations = Reservations {
@@ -540,7 +543,8 @@ impl Routing<'_> {
     }
 
     fn target(&self, rank: &Rank, scheduled: v1::ScheduledEngine) -> RouteTarget {
-        // Without a prompt, the engine knows better which rank is free. But a decode engine is told its peer's rank.
+        // A request without a prompt names no rank, because the engine knows better which one is free. A prefill
+        // engine's rank is always named, because the decode engine must be told it.
         let needs_rank = self.prompt.caller.is_some() || rank.engine.role == Role::Prefill;
         RouteTarget {
             engine: Arc::clone(&rank.engine),

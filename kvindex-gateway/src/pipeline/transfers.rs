@@ -8,7 +8,7 @@ use super::route::RouteTarget;
 use crate::fleet::Engine;
 
 /// Fields that make a pull seem to fail, each with the JSON text of its harmless value. With the first two, an engine may
-/// cut off the beginning that the index has matched. The next two are the images of vLLM's generate call, which change
+/// cut off the prefix that the index has matched. The next two are the images of vLLM's generate call, which change
 /// the hashes of its tokens. With the last, an engine responds before it has pulled.
 const MISLEADING_FIELDS: [(&str, &str); 5] = [
     ("truncate_prompt_tokens", "null"),
@@ -65,14 +65,15 @@ impl PairCaller {
             Self::ProxyOrRouter | Self::Router => true,
             // The sidecar's headers cannot name a rank.
             Self::ProxyOrSidecar if has_pairs && has_ranks() => false,
-            // A gateway may repeat the request at an engine that the picker has not named.
+            // A gateway may repeat the request, with its pull, at an engine that the picker has not named. So every
+            // engine must be allowed to pull from the same sources.
             Self::ProxyOrSidecar => engines.selection.has_equal_peers,
         }
     }
 }
 
 /// Returns true if vLLM would use a pull for this request. Otherwise the pull would seem to fail, so any client could
-/// make a source rest.
+/// put a source into cooldown.
 pub(super) fn suits_pull(api: Option<Api>, demand: &Demand, body: &RequestBody) -> bool {
     // Several sequences would share the pull's id, and their response does not tell the hit of each.
     if matches!(api, None | Some(Api::SglangGenerate)) || !demand.is_one_sequence {

@@ -31,7 +31,7 @@ impl Default for UnknownPrefixes {
 impl UnknownPrefixes {
     /// Returns true if the engine should report this request's cache hit.
     pub(super) fn needs_report(&self, matched: &PreparedPrompt, route: &Route) -> bool {
-        // Both engines of a pair get the same request.
+        // Every engine of the plan must accept reports, because both engines of a pair get the same request.
         let accepts = |target: &RouteTarget| {
             let ranks = &target.engine.ranks;
             let is_rebuilding = target.scheduled.state() == TrustState::Rebuilding;
@@ -67,7 +67,7 @@ fn first_unknown_block(prompt: &PreparedPrompt, engine: &v1::ScheduledEngine) ->
     (&engine.worker_id, engine.dp_rank).hash(&mut hasher);
     match (known.checked_div(query.block_size as usize), prompt.hashing) {
         (Some(blocks), _) => query.sequence_hashes.get(blocks)?.hash(&mut hasher),
-        // As a hash, because the next turn may have only hashes.
+        // Use the block's hash, not its token ids, because the next turn's query may have only hashes.
         (None, Some(hashing)) => {
             let hashes = hashing.hashes(&query.token_ids_le, query.cache_salt.as_deref());
             hashes

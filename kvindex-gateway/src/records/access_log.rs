@@ -83,7 +83,7 @@ pub(super) struct RequestFacts {
     attempts: u32,
     /// The status that the client has got.
     pub(super) status: Option<u16>,
-    pub(super) first_token: Option<Duration>,
+    pub(super) ttft: Option<Duration>,
     pub(super) usage: TokenUsage,
     pub(super) loss: Option<LostPrefix>,
     end: Option<RequestEnd>,
@@ -185,7 +185,7 @@ impl RequestRecord {
 
     /// Records that the first token of a stream passes now.
     pub(crate) fn mark_first_token(&self) {
-        self.0.facts.lock().first_token = Some(self.0.began.elapsed());
+        self.0.facts.lock().ttft = Some(self.0.began.elapsed());
     }
 
     pub(crate) fn set_usage(&self, usage: TokenUsage) {
@@ -268,7 +268,7 @@ impl RequestFacts {
             end = end.name(),
             refusal,
             route = self.refused_route.as_deref(),
-            first_token_ms = self.first_token.map(milliseconds),
+            ttft_ms = self.ttft.map(milliseconds),
             duration_ms = milliseconds(duration),
             prompt_tokens = self.usage.prompt,
             cached_tokens = self.usage.cached,

@@ -1,4 +1,4 @@
-//! Counts the picks of a gateway, and keeps the last ones for its page.
+//! Counts the picks of a gateway, and keeps the last ones for its status page.
 
 use kvindex_client::Client;
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ use strum::VariantArray;
 
 use super::{BlindReason, CountsByLabel, Coverage, EndedRequests, PickRecord};
 
-/// Number of picks on the page.
+/// Number of picks on the status page.
 const LAST_PICKS: usize = 50;
 
 type CountsByOutcome = Family<[(&'static str, &'static str); 2], Counter>;

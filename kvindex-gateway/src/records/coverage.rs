@@ -22,7 +22,7 @@ pub(crate) enum Coverage {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub(crate) enum MatchedPart {
-    KnownBeginning,
+    KnownPrefix,
     BeforeMedia,
     FirstOfBatch,
     FirstTokens,

@@ -32,7 +32,7 @@ pub(crate) struct ResponseMetrics {
     model_labels: Mutex<HashMap<String, String>>,
     responses: Family<[(&'static str, String); 4], Counter>,
     refused: CountsByLabel,
-    first_token: ByModel<Histogram>,
+    ttft: ByModel<Histogram>,
     duration: ByModel<Histogram>,
     prompt_tokens: ByModel<Counter>,
     cached_tokens: ByModel<Counter>,
@@ -51,7 +51,7 @@ impl Default for ResponseMetrics {
             model_labels: Mutex::default(),
             responses: Family::default(),
             refused: Family::default(),
-            first_token: Family::new_with_constructor(constructor),
+            ttft: Family::new_with_constructor(constructor),
             duration: Family::new_with_constructor(constructor),
             prompt_tokens: Family::default(),
             cached_tokens: Family::default(),
@@ -64,11 +64,11 @@ impl ResponseMetrics {
     pub(super) fn count(&self, facts: &RequestFacts, end: RequestEnd, duration: Duration) {
         let model = self.model_label(facts.model.as_deref());
         let by_model = [("model", model.clone())];
-        if let Some(time) = facts.first_token {
-            let histogram = self.first_token.get_or_create(&by_model);
+        if let Some(time) = facts.ttft {
+            let histogram = self.ttft.get_or_create(&by_model);
             histogram.observe(time.as_secs_f64());
         }
-        // Quick refusals would make an overloaded fleet look fast.
+        // Time only served requests, because quick refusals would make an overloaded fleet look fast.
         if end == RequestEnd::Served {
             let histogram = self.duration.get_or_create(&by_model);
             histogram.observe(duration.as_secs_f64());
@@ -132,9 +132,9 @@ impl ResponseMetrics {
             self.refused.clone(),
         );
         registry.register(
-            "first_token_seconds",
+            "time_to_first_token_seconds",
             "Time from the start of a streamed request to its first token, by model",
-            self.first_token.clone(),
+            self.ttft.clone(),
         );
         registry.register(
             "response_duration_seconds",

@@ -2,7 +2,7 @@
 
 use kvindex_client::Client;
 use kvindex_client::v1::{self, RequestResult};
-use kvindex_traffic::{MAX_MINUTES, Step, TrafficLog, Window};
+use kvindex_traffic::{MAX_MINUTES, TimeStep, TrafficLog, Window};
 use parking_lot::Mutex;
 use std::time::SystemTime;
 
@@ -30,20 +30,20 @@ impl ReplicaTraffic {
             return;
         };
         let request = finished_request(facts, result);
-        let step = Step::at(SystemTime::now());
+        let step = TimeStep::at(SystemTime::now());
         self.log.lock().add_request(step, &request);
         self.client.report(request);
     }
 
     /// Records how many requests wait now; `None` if that is unknown.
     pub(crate) fn set_waiting(&self, waiting: Option<u64>) {
-        let step = Step::at(SystemTime::now());
+        let step = TimeStep::at(SystemTime::now());
         self.log.lock().set_waiting(step, waiting);
     }
 
     /// Returns the figures of the last [`MAX_MINUTES`].
     pub(crate) fn series(&self) -> v1::TrafficSeries {
-        let window = Window::ending_with(Step::at(SystemTime::now()), MAX_MINUTES);
+        let window = Window::ending_with(TimeStep::at(SystemTime::now()), MAX_MINUTES);
         let log = self.log.lock().clone();
         log.series(window)
     }
@@ -69,7 +69,7 @@ pub(super) fn result_of(facts: &RequestFacts, end: RequestEnd) -> Option<Request
         RequestEnd::EngineRefused => RequestResult::Invalid,
         RequestEnd::Refused(reason) if reason.is_fault_of_request() => RequestResult::Invalid,
         RequestEnd::EngineFailed(_) | RequestEnd::Refused(_) => RequestResult::Failed,
-        // The status of an error would have ended the request.
+        // A known status was a success here, because an error status would have given the request another end.
         RequestEnd::Unreported if facts.status.is_some() => RequestResult::Served,
         RequestEnd::Unreported => RequestResult::Unknown,
     };
@@ -87,7 +87,7 @@ fn finished_request(facts: &mut RequestFacts, result: RequestResult) -> v1::Requ
             ..v1::RoutedRequest::default()
         }),
         result: result.into(),
-        first_token_ms: facts.first_token.map(milliseconds),
+        ttft_ms: facts.ttft.map(milliseconds),
         prompt_tokens: facts.usage.prompt,
         cached_tokens: facts.usage.cached,
         loss: facts.loss.take(),

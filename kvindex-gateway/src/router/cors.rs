@@ -106,7 +106,7 @@ fn accept_preflight(asked: &HeaderMap) -> Response {
     let methods = HeaderValue::from_static(METHODS);
     headers.insert(header::ACCESS_CONTROL_ALLOW_METHODS, methods);
     headers.insert(header::ACCESS_CONTROL_MAX_AGE, MAX_AGE_SECONDS.into());
-    // They are named, because `*` does not include `authorization`.
+    // Repeat the requested header names, because `*` does not include `authorization`.
     for names in asked.get_all(header::ACCESS_CONTROL_REQUEST_HEADERS) {
         headers.append(header::ACCESS_CONTROL_ALLOW_HEADERS, names.clone());
     }

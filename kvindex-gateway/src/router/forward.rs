@@ -285,7 +285,8 @@ async fn read_until_output(
                 _ => has_output = true,
             }
         }
-        // No comment can stand in for the blanks that keep a whole response alive.
+        // Keep back only the start of a stream, which SSE comments can keep alive. If an engine sends whitespace to
+        // keep an unstreamed response alive, the client must get that at once.
         let may_keep_back = form == ResponseForm::Streamed && start.len() < MAX_KEPT_BYTES;
         if has_output || piece.is_none() || !may_keep_back {
             return Ok((start.into(), None));

@@ -93,7 +93,7 @@ impl Forwarding<'_> {
                         return failed;
                     }
                 },
-                // The retry may then use the working engine again, which may be the only one of its role.
+                // One engine hangs. Excuse the other, so that the retry may use it: it may be the only one of its role.
                 () = signals.should_leave() => flight.excuse_working_halves(),
             }
         };
@@ -141,7 +141,8 @@ impl Forwarding<'_> {
     }
 
     fn decode_call(&self, mut call: EngineCall, body: RequestBody) -> EngineCall {
-        // The client may get the router's own headers, which name no compression.
+        // Ask for an uncompressed stream: during the prefill, the client may get the router's own headers, which name
+        // no compression.
         if self.response_form == ResponseForm::Streamed {
             call.headers.remove(header::ACCEPT_ENCODING);
         }

@@ -96,9 +96,10 @@ impl Readiness {
             Condition::Asleep => false,
             // A proxy may reach engines to which the router cannot connect.
             Condition::Unreachable => engine.proxy.is_some(),
-            Condition::Ready | Condition::OnTrial | Condition::Avoided | Condition::Out { .. } => {
-                true
-            }
+            Condition::Ready
+            | Condition::HalfOpen
+            | Condition::Avoided
+            | Condition::Open { .. } => true,
         }
     }
 }

@@ -56,7 +56,8 @@ pub(super) fn relay(
 
 /// Returns the error that makes the server break a response off.
 pub(super) async fn break_off() -> io::Error {
-    // The server sends what it has buffered only while the body has nothing for it.
+    // Yield once, so that the server sends its buffered bytes before the error. It does so only while the body is
+    // pending.
     tokio::task::yield_now().await;
     io::Error::other("the response is incomplete")
 }
@@ -105,7 +106,8 @@ impl Relay {
             return piece;
         };
         let bytes_before = events.memory_bytes();
-        // Otherwise each accepted stream could grow by an event of the maximum size.
+        // Once the memory budget is exceeded, stop buffering the incomplete event. Otherwise each accepted stream could
+        // grow by an event of the maximum size.
         if bytes_before > 0 && self.lease.is_budget_exceeded() {
             events.stop_keeping_event();
         }

@@ -229,7 +229,8 @@ impl Router {
         attempts: &Arc<Attempts>,
         lease: &Lease,
     ) -> Result<Response, FailedAttempt> {
-        // Another pair would use the same proxy.
+        // Leave a hanging engine only if the router calls it directly. Behind a proxy, a retry would use the same
+        // proxy.
         let may_leave = kept
             .as_ref()
             .is_some_and(|kept| kept.request.pair_caller.is_direct(&route.plan));
@@ -241,7 +242,7 @@ impl Router {
             loop {
                 tokio::select! {
                     _ = &mut written => {
-                        // Only a retry needs the request now. That must not cost other requests their memory.
+                        // The body is sent, so only a retry needs it. Drop it if other requests need the memory.
                         kept_bytes = lease.keep_request();
                         if kept_bytes.is_none() {
                             *kept = None;
@@ -259,7 +260,7 @@ impl Router {
             }
         };
         tokio::select! {
-            // First, because a failure to connect drops the body too.
+            // Poll the attempt first. A failed connection drops the body too, which would look as if it was sent.
             biased;
             result = running => result.map_err(|error| FailedAttempt { error, next: None }),
             reserved = leaving => Err(FailedAttempt {
@@ -277,7 +278,7 @@ fn end_failed_attempt(
     is_body_kept: bool,
     record: &RequestRecord,
 ) {
-    // The access log has such a request, and no operator needs to act on it.
+    // Do not warn about an unknown model: the access log has the request, and no operator needs to act.
     let is_client_error = error
         .engine_status
         .is_some_and(|status| record.is_unknown_model(status.as_u16()));

@@ -40,7 +40,7 @@ async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
     );
     let sum = |of: fn(&Engine) -> u64| engines.iter().map(|engine| of(engine)).sum::<u64>();
     let is_available = |engine: &Engine| {
-        ["ready", "on_trial"]
+        ["ready", "half_open"]
             .contains(&engine.condition_name())
             .into()
     };

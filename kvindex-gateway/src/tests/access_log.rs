@@ -184,7 +184,7 @@ async fn answers_and_errors_are_counted_once_and_clients_choose_no_label() {
         expect_responses(&rig, &expected).await;
         assert_eq!(series(&rig, "refused_total").len(), 3);
         for (name, value) in [
-            ("first_token_seconds_count", 1),
+            ("time_to_first_token_seconds_count", 1),
             ("response_duration_seconds_count", 2),
             ("usage_prompt_tokens_total", 9),
             ("usage_cached_tokens_total", 4),

@@ -46,7 +46,7 @@ async fn engine_that_has_errors_is_ejected_and_returns_after_a_probe() {
         wait::until(&case, async || rig.condition(failing) != "ready").await;
         assert_eq!(rig.condition(other), "ready", "{case}");
         failing.serve_prompts();
-        wait::until(&case, async || rig.condition(failing) == "on_trial").await;
+        wait::until(&case, async || rig.condition(failing) == "half_open").await;
         assert_eq!(served_by(&rig).await, failing.address, "{case}");
         wait::until(&case, async || rig.condition(failing) == "ready").await;
     };

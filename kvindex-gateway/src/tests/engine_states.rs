@@ -34,7 +34,7 @@ async fn state_of(rig: &Rig, engine: &Worker) -> Option<v1::EngineState> {
 async fn front_reads_no_metrics_while_a_node_does() {
     let run = async |front| {
         let rig = Rig::start(front, gateway_options()).await;
-        // The node then has one page, so its readings of it have consecutive ids.
+        // The node then has one target, so its scrapes of it have consecutive ids.
         let other = rig.engines[1].address.clone();
         rig.client.unregister(other).await.unwrap();
         let engine = &rig.engines[0];
@@ -47,12 +47,12 @@ async fn front_reads_no_metrics_while_a_node_does() {
         wait::until("the node gets four pages in a row", async || {
             let state = state_of(&rig, engine).await?;
             let first = earlier.get_or_insert_with(|| state.clone());
-            let readings = state.reading_id - first.reading_id;
-            if first.waiting.map(|number| number + readings) != state.waiting {
+            let scrapes = state.scrape_id - first.scrape_id;
+            if first.waiting.map(|number| number + scrapes) != state.waiting {
                 *first = state;
                 return None;
             }
-            state.waiting.filter(|_| readings >= 3)
+            state.waiting.filter(|_| scrapes >= 3)
         })
         .await;
         wait::until("the front has the node's numbers", async || {

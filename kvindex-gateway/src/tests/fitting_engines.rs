@@ -74,7 +74,7 @@ async fn request_leaves_its_cache_only_for_an_engine_that_fits() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn prompt_with_a_known_beginning_stays_at_a_small_engine_while_it_fits() {
+async fn prompt_with_a_known_prefix_stays_at_a_small_engine_while_it_fits() {
     let rig = Rig::start(Front::Router, gateway_options()).await;
     for (worker, limit) in rig.engines.iter().zip([10_000, 100_000]) {
         let cards = json!({"data": [{"id": "m", "max_model_len": limit}]});
@@ -117,7 +117,7 @@ async fn only_a_counted_prompt_is_refused_while_the_large_engines_are_away() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn known_beginning_keeps_a_prompt_from_engines_that_are_too_small() {
+async fn known_prefix_keeps_a_prompt_from_engines_that_are_too_small() {
     let run = async |front| {
         let rig = rig_with_limits(front).await;
         let large = &rig.engines[1];
@@ -325,8 +325,8 @@ async fn lists_are_read_without_the_credential_of_a_client() {
     let (rig, _) = rig_with_adapters(Front::Router).await;
     assert_eq!(rig.post(KEY, &for_adapter("typo")).await.status, 404);
     for worker in &rig.engines {
-        for reading in worker.engine.requests_to(MODELS) {
-            assert_ne!(reading.header("authorization"), KEY);
+        for scrape in worker.engine.requests_to(MODELS) {
+            assert_ne!(scrape.header("authorization"), KEY);
         }
     }
 }

@@ -208,7 +208,7 @@ async fn bodies_at_engines_may_exceed_the_budget() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn huge_prompt_is_matched_by_its_beginning() {
+async fn huge_prompt_is_matched_by_its_prefix() {
     let rig = Rig::start(Front::Router, gateway_options()).await;
     let request = serde_json::json!({"model": "m", "prompt": vec![1; MAX_QUERY_TOKENS + 1000]});
     rig.announce(&rig.engines[1], 1, &"\u{1}".repeat(MAX_QUERY_TOKENS))

@@ -126,7 +126,7 @@ async fn known_image_is_matched_for_its_caller() {
         assert_eq!(calls[0].json()["mm_payload"], "none");
 
         let second = post_and_render(&rig, KEY, &conversation(&image, 2)).await;
-        assert_eq!(reason(&second), "known_beginning", "{front:?}");
+        assert_eq!(reason(&second), "known_prefix", "{front:?}");
         assert_eq!(second.header(ENGINE), holder.address, "{front:?}");
         assert_eq!(second.header("x-kvindex-matched-tokens"), "1600");
 
@@ -171,7 +171,7 @@ async fn conversation_stays_at_its_engine_once_its_hashes_have_proved_wrong() {
     for data in ["A", "B", "C", "D"] {
         post_and_render(&rig, KEY, &conversation(&embedded(data), 1)).await;
         let second = post_and_render(&rig, KEY, &conversation(&embedded(data), 2)).await;
-        assert_eq!(reason(&second), "known_beginning", "{data}");
+        assert_eq!(reason(&second), "known_prefix", "{data}");
     }
     let calls = render_calls(&rig).len();
     let first = post_and_render(&rig, KEY, &conversation(&embedded("E"), 1)).await;

@@ -51,7 +51,7 @@ fn conversation(name: usize, turns: usize) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn known_beginning_is_matched_while_all_tokenizers_hang() {
+async fn known_prefix_is_matched_while_all_tokenizers_hang() {
     for front in FRONTS {
         let rig = Rig::start(front, gateway_options()).await;
         rig.announce(&rig.engines[1], 1, &document()).await;
@@ -65,11 +65,7 @@ async fn known_beginning_is_matched_while_all_tokenizers_hang() {
         );
         for question in ["Who?", "When?", "Where?"] {
             let reply = rig.post(KEY, &prompt(&(document() + question))).await;
-            assert_eq!(
-                outcome(&reply),
-                ("estimated", "known_beginning"),
-                "{front:?}"
-            );
+            assert_eq!(outcome(&reply), ("estimated", "known_prefix"), "{front:?}");
             assert_eq!(
                 (reply.header(ENGINE), reply.header("x-kvindex-unknown")),
                 (&*rig.engines[1].address, "")
@@ -90,7 +86,7 @@ async fn growing_prompt_is_rendered_when_it_has_doubled() {
         rig.post(KEY, &prompt(&text[..9000])).await;
         for previous in (9000..61_000).step_by(2500) {
             let reply = rig.post(KEY, &prompt(&text[..previous + 2500])).await;
-            assert_eq!(outcome(&reply), ("estimated", "known_beginning"));
+            assert_eq!(outcome(&reply), ("estimated", "known_prefix"));
             assert_eq!(reply.header(ENGINE), rig.engines[1].address);
             let matched: usize = reply.header("x-kvindex-matched-tokens").parse().unwrap();
             // A plain text is compared in pieces of 4,096 bytes.
@@ -121,7 +117,7 @@ async fn turns_that_arrive_while_one_is_rendered_are_not() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn beginning_that_the_chosen_engine_lacks_is_rendered_again() {
+async fn prefix_that_the_chosen_engine_lacks_is_rendered_again() {
     let rig = Rig::start(Front::Router, gateway_options()).await;
     let holder = &rig.engines[1];
     rig.announce(holder, 1, &document()).await;
@@ -163,7 +159,7 @@ async fn late_result_serves_the_next_request() {
         let reply = rig.post(KEY, &prompt(&document())).await;
         assert_eq!(
             (outcome(&reply), rig.tokenize_calls()),
-            (("estimated", "known_beginning"), 1),
+            (("estimated", "known_prefix"), 1),
             "{front:?}"
         );
     }

@@ -1,4 +1,4 @@
-//! A full gateway refuses newcomers, and ends no request that an engine has, even if its client does not read.
+//! A full gateway refuses new requests, and ends no request that an engine has, even if its client does not read.
 
 use futures_util::StreamExt;
 use futures_util::stream::{self, FuturesUnordered};
@@ -27,9 +27,9 @@ async fn rig_without_queue(front: Front) -> Rig {
     Rig::start(front, options).await
 }
 
-/// Regression test: each newcomer ended a request at an engine, so at twice the capacity none was served.
+/// Regression test: each new request ended a request at an engine, so at twice the capacity none was served.
 #[tokio::test(flavor = "multi_thread")]
-async fn full_front_refuses_newcomers_and_serves_another_flow() {
+async fn full_front_refuses_new_requests_and_serves_another_flow() {
     let never = with(prompt("a"), "answer", "never");
     let large = with(prompt("a"), "user", &"x".repeat(BUDGET / 4));
     for front in FRONTS {

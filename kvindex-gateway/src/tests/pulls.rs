@@ -89,11 +89,11 @@ impl Peers {
     }
 
     async fn wait_for_failed_pull(&self) {
-        wait::until("the source rests", async || {
+        wait::until("the source is in cooldown", async || {
             let status = self.rig.client.schedule_status(Default::default()).await;
             let engines = status.unwrap().models.remove(0).engines;
             let mut peers = engines.into_iter().filter_map(|engine| engine.peer);
-            peers.any(|peer| peer.rest_ms.is_some() && peer.bad_source_pulls == 1)
+            peers.any(|peer| peer.cooldown_ms.is_some() && peer.bad_source_pulls == 1)
         })
         .await;
     }
@@ -241,7 +241,7 @@ async fn picker_pulls_only_while_no_engine_that_the_gateway_may_try_has_other_we
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn pull_that_brings_nothing_makes_its_source_rest() {
+async fn pull_that_brings_nothing_gives_its_source_a_cooldown() {
     let peers = Peers::start(Front::Router, gateway_options()).await;
     peers.puller.answer(PATH, answer(0));
     assert!(source_port(&peers.forwarded(&request()).await).is_some());

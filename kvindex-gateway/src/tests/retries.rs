@@ -186,7 +186,7 @@ async fn health_route_decides_if_a_probe_needs_a_key() {
         })
         .await;
         let condition = rig.condition(alive);
-        assert!(!["errors", "on_trial"].contains(&condition), "{front:?}");
+        assert!(!["errors", "half_open"].contains(&condition), "{front:?}");
     }
 }
 

@@ -61,11 +61,7 @@ async fn every_policy_is_measured_alike() {
             let model = traffic_after(&rig, 6).await.models.remove(0);
             let own = rig.pipeline.status.ended.traffic.series();
             for figures in [summary(model.series.as_ref()), summary(Some(&own))] {
-                let measured = (
-                    figures.hit_rate,
-                    figures.first_token_requests,
-                    figures.error_rate,
-                );
+                let measured = (figures.hit_rate, figures.ttft_requests, figures.error_rate);
                 assert_eq!(measured, (Some(0.75), 6, Some(0.0)), "{front:?} {policy:?}");
             }
             if policy == Policy::RoundRobin {
@@ -90,7 +86,7 @@ async fn errors_count_also_if_no_engine_was_chosen() {
         let traffic = traffic_after(&rig, 4).await;
         let total = summary(traffic.total.as_ref());
         assert_eq!((total.errors, total.invalid_requests), (3, 2), "{front:?}");
-        assert_eq!((total.first_token_p50_ms, total.hit_rate), (None, None));
+        assert_eq!((total.ttft_p50_ms, total.hit_rate), (None, None));
         assert_eq!(summary(traffic.models[0].series.as_ref()).requests, 3);
     }
 }

@@ -1,4 +1,4 @@
-//! A client's options and sequences on their way through a prefill-decode pair.
+//! A client's options and sequences on their way through a P/D pair.
 
 use kvindex_client::v1;
 use kvindex_demo::engine::EngineOptions;

@@ -6,8 +6,8 @@
 
 use super::Chooser;
 use crate::assignment::Reason;
-use crate::beginning::least_match_of_beginning;
 use crate::engine_set::EngineId;
+use crate::known_prefix::least_match_of_prefix;
 use crate::queue::Pending;
 use crate::request::{Hint, Request};
 
@@ -23,14 +23,14 @@ impl Chooser<'_> {
         let Some(turn) = self.last_turn else {
             return [request.hint, None];
         };
-        // Unrelated prompts may share a key, and would pile up at one engine. One that comes before the last is answered
-        // is no next turn. It is a variant of that prompt only if it is about as long.
+        // Unrelated prompts may share a key, and must not all go to one engine. While the last turn is unanswered, this
+        // request cannot be the next one, so it counts as related only if it is about as long.
         let shorter = f64::from(turn.tokens.min(request.tokens));
         let is_as_long = shorter >= SENT_SHARE * f64::from(turn.tokens.max(request.tokens));
         let is_related = is_as_long || !self.situation.ledger.is_unanswered(turn);
         let own = is_related.then_some(Hint::Sent(turn.engine, turn.tokens));
         match request.hint {
-            // Branches share a key and a beginning, and only the caller can tell them apart. The last turn may be another
+            // Branches share a key and a prefix, and only the caller can tell them apart. The last turn may be another
             // branch's, unless its length fits a turn that the caller has not seen.
             Some(Hint::Sent(_, sent)) if request.known_tokens > 0 => {
                 let is_between = sent < turn.tokens && turn.tokens <= request.tokens;
@@ -42,13 +42,13 @@ impl Chooser<'_> {
         }
     }
 
-    /// Returns the engines of earlier turns whose host tier has the beginning, each with the length that it probably has.
+    /// Returns the engines of earlier turns whose host tier has the prefix, each with the length that it probably has.
     ///
     /// A pull brings all that its source has of the prompt, whatever the index has answered for.
     pub(super) fn hinted_host_prefixes(&self) -> impl Iterator<Item = (EngineId, u32)> {
         let Pending { request, offer, .. } = self.pending;
         let answered = request.known_tokens;
-        let least = least_match_of_beginning(answered, request.prefix.block_size).max(1);
+        let least = least_match_of_prefix(answered, request.prefix.block_size).max(1);
         let computing_turn = self
             .last_turn
             .filter(|turn| self.situation.ledger.is_unanswered(*turn));
@@ -83,13 +83,14 @@ impl Chooser<'_> {
         let end = end.min(request.tokens);
         let answered = request.known_tokens.max(longest);
         let unknown = end.saturating_sub(answered);
-        let least_match = |tokens| least_match_of_beginning(tokens, request.prefix.block_size);
+        let least_match = |tokens| least_match_of_prefix(tokens, request.prefix.block_size);
         let mut engines = self.engines.iter_mut();
         let Some(priced) = engines.find(|priced| priced.engine == engine) else {
             return;
         };
         if reason == Reason::SameConversation && self.pending.offer.unseen_caches.contains(engine) {
-            // The part that another engine has is in common use, so this one has probably kept it too.
+            // The index cannot see this engine's cache. A prefix that another engine has is in common use, so this
+            // engine has probably kept it too.
             let shared = longest.min(end);
             let expected = shared + (SENT_SHARE * f64::from(end - shared)) as u32;
             priced.hinted = Some(reason);
@@ -104,8 +105,8 @@ impl Chooser<'_> {
         let share_of_unknown = |share: f64| (share * f64::from(unknown)) as u32;
         let least = least_match(answered);
         if reason == Reason::ConversationHash || priced.cached.all < least {
-            // A beginning that no engine has may not be evicted. A template may render it differently now, and a hybrid
-            // model keeps its state only for the latest turns.
+            // Still prefer the engine, because a prefix that no engine matches need not have been evicted: a template
+            // may render it differently now, and a hybrid model keeps state only for the latest turns.
             let extra = share_of_unknown(PREFERRED_SHARE);
             priced.assumed = priced.cached.map(|tokens| tokens.saturating_add(extra));
             return;
@@ -126,7 +127,8 @@ impl Chooser<'_> {
 /// Returns how much of an earlier turn of `end` tokens a cache probably has, if it has the first `answered`.
 fn expected_length(request: &Request, answered: u32, end: u32) -> u32 {
     let unknown = end - answered;
-    // Both parts were last used together, so a beginning that is the larger one vouches for the other.
+    // The matched prefix and the rest of the turn were last used together. So if the prefix is the larger part, the
+    // rest is probably cached too.
     if answered >= unknown {
         request.prefix.whole_blocks(end)
     } else {

@@ -15,7 +15,7 @@ use crate::error::NoEngine;
 use crate::estimate::{
     AnswerJob, Batch, Cost, CostModel, Estimator, FleetMeans, PromptJob, duration,
 };
-use crate::ledger::{Ledger, Turn};
+use crate::ledger::{Ledger, PlacedTurn};
 use crate::matches::Cached;
 use crate::plan::{Plan, Pull};
 use crate::policy::Policy;
@@ -74,7 +74,7 @@ struct PricedEngine {
     /// A decode engine without a prefill engine counts as an aggregate one.
     role: Role,
     /// The part of its match that only prompts in flight have.
-    in_flight: InFlight,
+    in_flight: MatchesInFlight,
     /// Its match, with prompts in flight and the previous turn.
     cached: Cached,
     /// The match that the cost assumes. It is longer at an engine that a hint only prefers.
@@ -86,14 +86,14 @@ struct PricedEngine {
 
 /// The matches of an engine without and with its prompts in flight.
 #[derive(Debug, Clone, Copy)]
-struct InFlight {
+struct MatchesInFlight {
     from: Cached,
     to: Cached,
 }
 
 /// One engine or a pair, as positions among the priced engines.
 #[derive(Debug, Clone, Copy)]
-struct Route {
+struct PricedRoute {
     /// The engine that gets the request first.
     first: usize,
     /// The decode engine of a pair.
@@ -104,7 +104,7 @@ struct Route {
     last_chosen: u64,
 }
 
-impl Route {
+impl PricedRoute {
     fn compare(&self, other: &Self) -> Ordering {
         let age = |route: &Self| (route.last_chosen, route.first);
         self.cost
@@ -118,7 +118,7 @@ impl Route {
 struct Chooser<'a> {
     situation: Situation<'a>,
     pending: &'a Pending,
-    last_turn: Option<Turn>,
+    last_turn: Option<PlacedTurn>,
     /// For the engines that compute prompts, and for the decode engines of pairs.
     costs: CostModel<'a>,
     decode_costs: CostModel<'a>,
@@ -150,11 +150,12 @@ impl Choice {
             popular_tokens: 0,
         };
         chooser.holders = chooser.find_holders();
-        // While the fleet is idle, a copy would only be a miss.
+        // Copy a popular prefix only while the fleet is in use. In an idle fleet, a copy would only be a cache miss.
         let may_copy = means.is_in_use;
         let is_large = computing.len() + usable.decode.len() > SHORTLIST;
         let listed = if is_large {
-            // The shortlist needs a first guess, which does not see the prompts in flight.
+            // The shortlist needs a first guess of the popular prefix. This guess does not see the prompts in flight,
+            // so it is repeated below.
             if may_copy {
                 chooser.find_popular_prefix(&computing);
             }
@@ -240,11 +241,12 @@ impl Chooser<'_> {
         let recent_prompts = &load.recent_prompts;
         let indexed = offer.matches.of(engine);
         let mut cached = recent_prompts.extend_match(&request.prefix, *arrived, indexed);
-        let in_flight = InFlight {
+        let in_flight = MatchesInFlight {
             from: indexed,
             to: cached.map(|tokens| tokens.min(request.tokens)),
         };
-        // A decode engine often has no prefix cache. It would skip the prefill engine for ever longer prompts.
+        // Assume earlier prompts as cached in an unseen cache, but not at a decode engine. That often has no prefix
+        // cache, and would skip the prefill engine for ever longer prompts.
         if offer.unseen_caches.contains(engine) && role != Role::Decode {
             let sent = recent_prompts.unseen_match(&request.prefix, load.cache_tokens);
             cached = cached.map(|tokens| tokens.max(sent));
@@ -296,34 +298,35 @@ impl Chooser<'_> {
 /// The costs.
 impl Chooser<'_> {
     /// Returns the `count` cheapest routes, best first.
-    fn best_routes(&self, count: usize) -> Vec<Route> {
+    fn best_routes(&self, count: usize) -> Vec<PricedRoute> {
         let positions = 0..self.engines.len();
         let decoders = positions
             .clone()
             .filter(|position| self.engines[*position].role == Role::Decode);
         let mut decoders = Vec::from_iter(decoders.map(|position| self.second_half(position)));
-        decoders.sort_unstable_by(Route::compare);
+        decoders.sort_unstable_by(PricedRoute::compare);
         let mut routes =
             Vec::from_iter(positions.filter_map(|position| self.route_from(position, &decoders)));
         // A sheddable request is refused only if it would wait long everywhere.
-        let is_soon = |route: &Route| duration(route.cost.wait) <= SHEDDING_WAIT;
+        let is_soon = |route: &PricedRoute| duration(route.cost.wait) <= SHEDDING_WAIT;
         if self.pending.request.precedence.is_sheddable && routes.iter().any(is_soon) {
             routes.retain(is_soon);
         }
-        if self.situation.wait_rule == WaitRule::UntilPlaceIsFree {
+        if self.situation.wait_rule == WaitRule::UntilSlotIsFree {
             self.drop_needless_waits(&mut routes);
         }
         if count < routes.len() {
-            routes.select_nth_unstable_by(count - 1, Route::compare);
+            routes.select_nth_unstable_by(count - 1, PricedRoute::compare);
             routes.truncate(count);
         }
-        routes.sort_unstable_by(Route::compare);
+        routes.sort_unstable_by(PricedRoute::compare);
         routes
     }
 
-    /// A request with a rival loses its turn if it lets an open engine pass. Only a better match is worth that.
-    fn drop_needless_waits(&self, routes: &mut Vec<Route>) {
-        let work_on = |route: &Route| self.work_with_pull(&self.engines[route.first]);
+    /// A request with a rival loses its turn if it waits although another engine would take it now. Only a better match
+    /// is worth that.
+    fn drop_needless_waits(&self, routes: &mut Vec<PricedRoute>) {
+        let work_on = |route: &PricedRoute| self.work_with_pull(&self.engines[route.first]);
         let open = routes.iter().filter(|route| !route.must_wait);
         if let Some(least_work) = open.map(work_on).reduce(f64::min) {
             routes.retain(|route| !route.must_wait || work_on(route) < least_work);
@@ -331,7 +334,7 @@ impl Chooser<'_> {
     }
 
     /// Returns the route on which this engine computes the prompt, if there is one. `decoders` are sorted.
-    fn route_from(&self, position: usize, decoders: &[Route]) -> Option<Route> {
+    fn route_from(&self, position: usize, decoders: &[PricedRoute]) -> Option<PricedRoute> {
         let Pending { request, offer, .. } = self.pending;
         let priced = &self.engines[position];
         match priced.role {
@@ -348,7 +351,7 @@ impl Chooser<'_> {
                     .iter()
                     .find(|decoder| group_of(decoder.first) == group_of(position))?;
                 let first_half = self.first_half(position, &self.costs);
-                Some(Route {
+                Some(PricedRoute {
                     second: Some(decoder.first),
                     cost: first_half.cost + decoder.cost,
                     must_wait: first_half.must_wait || decoder.must_wait,
@@ -359,16 +362,16 @@ impl Chooser<'_> {
         }
     }
 
-    fn whole_route(&self, position: usize, costs: &CostModel<'_>) -> Route {
+    fn whole_route(&self, position: usize, costs: &CostModel<'_>) -> PricedRoute {
         let route = self.first_half(position, costs);
-        Route {
+        PricedRoute {
             cost: route.cost + self.answer_cost(self.engines[position].engine, costs),
             ..route
         }
     }
 
     /// Prices the computing of the prompt.
-    fn first_half(&self, position: usize, costs: &CostModel<'_>) -> Route {
+    fn first_half(&self, position: usize, costs: &CostModel<'_>) -> PricedRoute {
         let Situation {
             estimator,
             queue,
@@ -383,8 +386,10 @@ impl Chooser<'_> {
             engine,
             Work::of_prompt(request.tokens, priced.cached_after_pull()),
         );
-        let must_wait = queue.admission(engine).delays_prompt(wait_rule, real_work);
-        let InFlight { from, to } = priced.in_flight;
+        let must_wait = queue
+            .backpressure(engine)
+            .delays_prompt(wait_rule, real_work);
+        let MatchesInFlight { from, to } = priced.in_flight;
         let job = PromptJob {
             shared_work: self.usual_work(from) - self.usual_work(to),
             usual_work: self.work_with_pull(priced),
@@ -395,7 +400,7 @@ impl Chooser<'_> {
             },
             own_context: self.own_context(priced),
         };
-        Route {
+        PricedRoute {
             first: position,
             second: None,
             cost: costs.of_prompt(engine, job) + costs.of_engine(engine, request.adapter),
@@ -405,7 +410,7 @@ impl Chooser<'_> {
     }
 
     /// Prices the moving of a computed prompt to a decode engine, and its answer there, as a route that begins there.
-    fn second_half(&self, position: usize) -> Route {
+    fn second_half(&self, position: usize) -> PricedRoute {
         let Situation {
             ledger,
             estimator,
@@ -422,13 +427,13 @@ impl Chooser<'_> {
             .speeds
             .usual_seconds(Work::of_tokens(f64::from(SPLIT_TOKENS) + moved));
         let costs = &self.decode_costs;
-        Route {
+        PricedRoute {
             first: position,
             second: None,
             cost: Cost::fixed(transfer)
                 + self.answer_cost(engine, costs)
                 + costs.of_engine(engine, request.adapter),
-            must_wait: queue.admission(engine).delays_answer(wait_rule),
+            must_wait: queue.backpressure(engine).delays_answer(wait_rule),
             last_chosen: ledger.engine(engine).last_chosen,
         }
     }
@@ -442,7 +447,7 @@ impl Chooser<'_> {
             ..
         } = self.situation;
         let request = &self.pending.request;
-        let must_wait = queue.admission(engine).delays_answer(wait_rule);
+        let must_wait = queue.backpressure(engine).delays_answer(wait_rule);
         let planned = if must_wait {
             ahead.at(engine)
         } else {
@@ -476,7 +481,8 @@ impl Chooser<'_> {
                 Some(self.situation.ledger.context_of(turn))
             }
             (Some(_), _) => Some(0.0),
-            // Schedulers that share no state have different contexts, and must still agree.
+            // Without a conversation key or a match, ignore the contexts. They differ between schedulers that share no
+            // state, and those must still choose the same engine.
             (None, _) if request.known_tokens == 0 => None,
             (None, _) => Some(priced.cached.all.into()),
         }
@@ -486,7 +492,7 @@ impl Chooser<'_> {
 /// The result.
 impl Chooser<'_> {
     /// Returns a choice without fallbacks.
-    fn describe(&self, route: Route) -> Choice {
+    fn describe(&self, route: PricedRoute) -> Choice {
         let request = &self.pending.request;
         let chosen = &self.engines[route.first];
         let pull = self.planned_pull(chosen).map(|pull| Pull {
@@ -531,7 +537,7 @@ impl Chooser<'_> {
     }
 
     /// Returns the next best engines after `best`, which is the first of `routes`.
-    fn into_fallbacks(mut self, best: Route, mut routes: Vec<Route>) -> Vec<EngineId> {
+    fn into_fallbacks(mut self, best: PricedRoute, mut routes: Vec<PricedRoute>) -> Vec<EngineId> {
         let count = self.pending.request.fallbacks;
         if count == 0 || best.second.is_some() {
             return Vec::new();

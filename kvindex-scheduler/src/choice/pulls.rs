@@ -174,7 +174,8 @@ impl Chooser<'_> {
                 tokens,
                 saving: saving_until(holders.tokens),
                 price: wait.as_secs_f64() + pulls.price.seconds(tokens),
-                // What only a leaving engine has must get to another one anyway.
+                // Only tokens that a candidate has count as a copy. Tokens that only a non-candidate has, such as a
+                // drained engine, must get to another engine anyway.
                 copy: copy_share * saving_until(holders.tokens.min(longest_match)),
             })
         };

@@ -164,7 +164,7 @@ impl Shortlister {
             .extend(hashes.map(|hash| (hash, engine)));
     }
 
-    /// Returns the engines that last got the longest beginnings of a prompt, and its adapter.
+    /// Returns the engines that last got the longest prefixes of a prompt, and its adapter.
     pub(super) fn last_engines_of(&self, request: &Request) -> Vec<EngineId> {
         let engine_of = |hash| {
             self.recent_anchors

@@ -1,7 +1,7 @@
 //! The cost of a request at an engine, in seconds: the delay that it suffers, plus the delay that it causes.
 //!
 //! ```text
-//! cost = place + backlog + work                          its own first token
+//! cost = slot + backlog + work                           its own first token
 //!      + usual work × (waiting + 0.5 × fill)             later prompts, and the blocks that it evicts
 //!      + first ÷ whole × (answer + work × decoding)      its answer, and the answers that it stalls
 //!      + first × sequences ÷ (4 + mean sequences)        balance, for what the estimates miss
@@ -13,7 +13,7 @@
 use super::Estimator;
 use super::speeds::Batch;
 use crate::engine_set::EngineId;
-use crate::ledger::{Engine, Ledger};
+use crate::ledger::{EngineAccount, Ledger};
 use crate::prefix::Prefix;
 use crate::work::Work;
 
@@ -29,7 +29,7 @@ const CROWDED_FILL: f64 = 0.5;
 const FEW_SEQUENCES: f64 = 4.0;
 /// Credit for each request that a new engine lacks to its share, in mean times to first token. The requests that lose
 /// least by a miss go there first.
-const NEWCOMER_CREDIT: f64 = 4.0;
+const WARM_UP_CREDIT: f64 = 4.0;
 /// Capacity in tokens of a cache if no engine has told its own: a small one.
 const DEFAULT_CACHE_TOKENS: f64 = 32_768.0;
 /// Credit for each second of backlog that computes the request's own prefix. Another engine would need as long for that
@@ -61,10 +61,10 @@ pub(crate) struct FleetMeans {
 impl FleetMeans {
     pub(crate) fn of(ledger: &Ledger, engines: &[EngineId]) -> Self {
         let engines = || engines.iter().map(|id| ledger.engine(*id));
-        let mean_of = |value: fn(&Engine) -> f64| mean(engines().map(value)).unwrap_or(0.0);
+        let mean_of = |value: fn(&EngineAccount) -> f64| mean(engines().map(value)).unwrap_or(0.0);
         let capacities = engines().filter_map(|engine| Some(engine.cache_tokens? as f64));
         let cache_tokens = mean(capacities).unwrap_or(DEFAULT_CACHE_TOKENS);
-        let is_crowded = |engine: &Engine| {
+        let is_crowded = |engine: &EngineAccount| {
             let capacity = engine
                 .cache_tokens
                 .map_or(f64::INFINITY, |tokens| tokens as f64);
@@ -72,7 +72,7 @@ impl FleetMeans {
         };
         Self {
             is_in_use: engines().any(|engine| engine.sequences() > 0.0 || is_crowded(engine)),
-            sequences: mean_of(Engine::sequences),
+            sequences: mean_of(EngineAccount::sequences),
             cache_tokens,
             fill: MIN_MEAN_FILL.max(mean_of(|engine| engine.context) / cache_tokens),
         }
@@ -94,7 +94,7 @@ fn mean(values: impl Iterator<Item = f64>) -> Option<f64> {
 pub(crate) struct PromptJob {
     /// Seconds of work at the usual engine.
     pub(crate) usual_work: f64,
-    /// Seconds of the engine's backlog that compute the beginning of this prompt.
+    /// Seconds of the engine's backlog that compute the prefix of this prompt.
     pub(crate) shared_work: f64,
     /// The work of the waiting requests that will go to the engine first.
     pub(crate) queued_ahead: Work,
@@ -181,14 +181,14 @@ impl<'a> CostModel<'a> {
     }
 
     /// Returns how full of other conversations an engine's cache is, relative to the fleet.
-    fn fill(&self, engine: &Engine, own_context: f64) -> f64 {
+    fn fill(&self, engine: &EngineAccount, own_context: f64) -> f64 {
         let capacity = engine
             .cache_tokens
             .map_or(self.means.cache_tokens, |tokens| tokens as f64);
         ((engine.context - own_context) / capacity / self.means.fill).clamp(0.0, MAX_FILL)
     }
 
-    /// Returns the cost of getting a place and generating the answers.
+    /// Returns the cost of getting a batch slot and generating the answers.
     pub(crate) fn of_answer(&self, id: EngineId, job: AnswerJob<'_>) -> Cost {
         let engine = self.ledger.engine(id);
         let running = Batch::of(engine);
@@ -202,8 +202,8 @@ impl<'a> CostModel<'a> {
         let own_answer = step * (job.answer_tokens - 1.0).max(0.0);
         let usual_answer = step * (self.estimator.traffic.answer_tokens.get() - 1.0).max(0.0);
 
-        // Within one usual answer, all places become free once.
-        let place = (occupancy_with(engine, job) - 1.0).max(0.0) * usual_answer;
+        // Within one usual answer, all batch slots become free once.
+        let slot_wait = (occupancy_with(engine, job) - 1.0).max(0.0) * usual_answer;
         // The engine begins a request with its first sequence. The others are its own work, and no reason to shed it.
         let first_sequence = AnswerJob {
             sequences: 1.0,
@@ -212,50 +212,50 @@ impl<'a> CostModel<'a> {
         let wait = if job.sequences > 1.0 {
             (occupancy_with(engine, first_sequence) - 1.0).max(0.0) * usual_answer
         } else {
-            place
+            slot_wait
         };
         Cost {
             wait,
-            total: place + self.answer_weight() * own_answer,
+            total: slot_wait + self.answer_weight() * own_answer,
         }
     }
 
     /// Returns the cost of using an engine at all.
     pub(crate) fn of_engine(&self, id: EngineId, adapter: Option<u64>) -> Cost {
         let engine = self.ledger.engine(id);
-        let first_token = self.estimator.traffic.first_token.get();
+        let ttft = self.estimator.traffic.ttft.get();
         // An engine that fails at once must not look idle, so each failure counts like the mean load.
         let sequences = engine.sequences() + engine.faults * self.means.sequences;
-        let balance = first_token * sequences / (FEW_SEQUENCES + self.means.sequences);
+        let balance = ttft * sequences / (FEW_SEQUENCES + self.means.sequences);
         let loading = match adapter {
             Some(adapter) if !engine.has_adapter(adapter) => ADAPTER_SECONDS,
             _ => 0.0,
         };
-        // A new engine has no match for anything, and would get nothing until the others are full.
+        // Give a new engine a warm-up credit. It has no matches, and would get no requests until the others are full.
         let is_less_busy = engine.sequences() < self.means.sequences;
         let lacking_requests = if is_less_busy {
             self.ledger.lacking_requests(engine)
         } else {
             0.0
         };
-        let credit = NEWCOMER_CREDIT * first_token * lacking_requests;
+        let credit = WARM_UP_CREDIT * ttft * lacking_requests;
         Cost::fixed(balance + loading - credit)
     }
 
     /// Returns the weight of a second of an answer. A percent of the whole time counts like one of the first token's.
     fn answer_weight(&self) -> f64 {
         let traffic = &self.estimator.traffic;
-        (traffic.first_token.get() / traffic.whole.get()).min(1.0)
+        (traffic.ttft.get() / traffic.whole.get()).min(1.0)
     }
 }
 
 /// Returns an engine's occupancy with a request added. It may be too high while it is below 1.
-fn occupancy_with(engine: &Engine, job: AnswerJob<'_>) -> f64 {
-    let places = engine.place_use(job.queued_ahead.sequences + job.sequences);
+fn occupancy_with(engine: &EngineAccount, job: AnswerJob<'_>) -> f64 {
+    let batch_slots = engine.slot_use(job.queued_ahead.sequences + job.sequences);
     let memory_with = |tokens: u32| engine.memory_use(job.queued_ahead.tokens + f64::from(tokens));
     let mut memory = memory_with(job.prompt_tokens);
     if memory > 1.0 {
         memory = memory_with(engine.unshared_tokens(job.prompt_tokens, job.prefix));
     }
-    places.max(memory)
+    batch_slots.max(memory)
 }

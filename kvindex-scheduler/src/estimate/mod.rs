@@ -11,7 +11,7 @@ mod traffic;
 use std::time::Duration;
 
 use crate::engine_set::EngineId;
-use crate::ledger::{Engine, Flight, Ledger, Output};
+use crate::ledger::{EngineAccount, Flight, Ledger, Output};
 use crate::request::Request;
 use crate::work::Work;
 pub(crate) use cost::{AnswerJob, Cost, CostModel, FleetMeans, PromptJob};
@@ -53,15 +53,15 @@ impl Estimator {
     }
 
     /// Returns the work that is left of an engine's prompts. Those of other clients count as usual ones.
-    pub(crate) fn backlog(&self, engine: &Engine) -> Work {
+    pub(crate) fn backlog(&self, engine: &EngineAccount) -> Work {
         engine.prefills.left + Work::of_tokens(self.other_backlog_tokens(engine))
     }
 
-    pub(crate) fn backlog_tokens(&self, engine: &Engine) -> u64 {
+    pub(crate) fn backlog_tokens(&self, engine: &EngineAccount) -> u64 {
         engine.prefills.tokens_left + self.other_backlog_tokens(engine) as u64
     }
 
-    fn other_backlog_tokens(&self, engine: &Engine) -> f64 {
+    fn other_backlog_tokens(&self, engine: &EngineAccount) -> f64 {
         engine.other_waiting() * self.traffic.computed_tokens.get()
     }
 
@@ -81,8 +81,8 @@ impl Estimator {
     pub(crate) fn record_prompt(&mut self, flight: &Flight) {
         let placement = flight.placement;
         let work = Work::of_prompt(flight.request.tokens, placement.cached_after_pull());
-        let first_token = self.speeds.overhead() + self.speeds.seconds(placement.first(), work);
-        self.traffic.first_token.add_claim(first_token);
+        let ttft = self.speeds.overhead() + self.speeds.seconds(placement.first(), work);
+        self.traffic.ttft.add_claim(ttft);
         self.traffic.computed_tokens.add_claim(work.tokens.max(1.0));
     }
 
@@ -97,7 +97,7 @@ impl Estimator {
         let elapsed = output.at.saturating_sub(before.at);
         let steps = output.tokens.saturating_sub(before.tokens) / flight.request.sequences;
         let next_sample = &mut self.histories[id.index()].next_step_sample;
-        // A prefill makes the steps longer.
+        // Take no sample while the engine has a prefill, because that makes its steps longer.
         if steps == 0
             || elapsed < MIN_STEP_SAMPLE
             || output.at < *next_sample

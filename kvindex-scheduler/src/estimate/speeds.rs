@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::fit::{Fit, Sample};
 use crate::engine_set::EngineId;
-use crate::ledger::{Engine, PrefillSample};
+use crate::ledger::{EngineAccount, PrefillSample};
 use crate::work::Work;
 
 /// Seconds for a prompt, for each of its tokens and for each pair in attention, until they are learnt: those of a dense
@@ -34,7 +34,7 @@ pub(crate) struct Batch {
 }
 
 impl Batch {
-    pub(crate) fn of(engine: &Engine) -> Self {
+    pub(crate) fn of(engine: &EngineAccount) -> Self {
         Self {
             sequences: engine.sequences(),
             tokens: engine.attended_tokens(),
@@ -120,7 +120,8 @@ impl Speeds {
     }
 
     pub(crate) fn record_prefill(&mut self, engine: EngineId, sample: PrefillSample) {
-        // The overhead is mostly not the engine's. Short prompts would make it look slow.
+        // Weight the sample by its share of computing. The overhead is mostly not the engine's, so short prompts would
+        // otherwise make the engine look slow.
         let computing = self.usual_seconds(sample.work);
         let engine_share = computing / (computing + self.overhead());
         self.prefill.record(Sample {

@@ -41,7 +41,7 @@ pub(crate) struct Traffic {
     /// Prompt tokens that a request has to compute. A waiting request of another client counts as many.
     pub(crate) computed_tokens: Mean,
     /// Seconds to the first token without any queue. With measured times, a queue would raise the weight that causes it.
-    pub(super) first_token: Mean,
+    pub(super) ttft: Mean,
     /// Seconds from arrival to the last token.
     pub(super) whole: Mean,
 }
@@ -52,7 +52,7 @@ impl Default for Traffic {
         Self {
             answer_tokens: Mean::new(300.0),
             computed_tokens: Mean::new(1000.0),
-            first_token: Mean::new(0.1),
+            ttft: Mean::new(0.1),
             whole: Mean::new(6.0),
         }
     }

@@ -1,13 +1,13 @@
 //! Decides whether an engine takes announced requests into the ledger.
 //!
 //! For example, a caller announces a new request at an idle engine twice a second, and ends the one before. None is
-//! ever old enough to be discounted. But after three readings without them, the engine ignores announcements, for as
+//! ever old enough to be discounted. But after three scrapes without them, the engine ignores announcements, for as
 //! long as they keep coming. A real request among them appears in the metrics, which ends the doubt, and its caller
 //! repeats the announcement within a second.
 
 use std::time::Duration;
 
-/// Number of readings that must lack the announced requests, without one between that shows them.
+/// Number of scrapes that must lack the announced requests, without one between that shows them.
 const MISSES: u32 = 3;
 /// Misses are forgotten after this long without another one, and without an ignored announcement.
 const MEMORY: Duration = Duration::from_secs(10);
@@ -19,7 +19,7 @@ pub(super) struct Announcements {
 }
 
 impl Announcements {
-    /// Records a reading that has requests which may be the announced ones.
+    /// Records a scrape that has requests which may be the announced ones.
     pub(super) fn record_shown(&mut self) {
         self.misses = 0;
     }

@@ -19,7 +19,7 @@ pub(super) fn context_left(elapsed: Duration) -> f64 {
 
 /// A request of a conversation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Turn {
+pub(crate) struct PlacedTurn {
     pub(super) request: RequestId,
     pub(crate) engine: EngineId,
     /// The engine's incarnation. An engine that has restarted has lost the conversation.
@@ -30,7 +30,7 @@ pub(crate) struct Turn {
     pub(super) at: Duration,
 }
 
-impl Turn {
+impl PlacedTurn {
     /// Returns its part of its engine's context.
     pub(super) fn context(self, now: Duration) -> f64 {
         f64::from(self.context_tokens) * context_left(now.saturating_sub(self.at))
@@ -38,19 +38,19 @@ impl Turn {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Conversations {
-    recent: HashMap<u64, Turn>,
-    older: HashMap<u64, Turn>,
+pub(super) struct LastTurns {
+    recent: HashMap<u64, PlacedTurn>,
+    older: HashMap<u64, PlacedTurn>,
 }
 
-impl Conversations {
-    pub(super) fn get(&self, key: u64) -> Option<Turn> {
+impl LastTurns {
+    pub(super) fn get(&self, key: u64) -> Option<PlacedTurn> {
         let turn = self.recent.get(&key).or_else(|| self.older.get(&key));
         turn.copied()
     }
 
     /// Sets the last turn, and returns the one before.
-    pub(super) fn replace(&mut self, key: u64, turn: Option<Turn>) -> Option<Turn> {
+    pub(super) fn replace(&mut self, key: u64, turn: Option<PlacedTurn>) -> Option<PlacedTurn> {
         let before = self.recent.remove(&key).or_else(|| self.older.remove(&key));
         if self.recent.len() >= TABLE_ENTRIES {
             self.older = std::mem::take(&mut self.recent);

@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use super::announcements::Announcements;
+use super::batch_slots::{BatchSlots, Bottleneck};
 use super::conversations::context_left;
-use super::places::{Bottleneck, Places};
 use super::prefills::Prefills;
 use super::recent_prompts::RecentPrompts;
 use crate::prefix::Prefix;
-use crate::reports::EngineReading;
+use crate::reports::EngineScrape;
 use crate::request::{Request, RequestId};
 use crate::work::Work;
 
@@ -18,13 +18,13 @@ const USABLE_CACHE: f64 = 0.92;
 const COMPARED_REQUESTS: usize = 512;
 /// Number of an engine's last adapters that count as loaded.
 const LOADED_ADAPTERS: usize = 4;
-/// A reading counts for this long, and other clients are expected for this long after they were seen.
-const READING_MEMORY: Duration = Duration::from_secs(10);
-/// The share of the running sequences that must be past their prefill, before a wait counts as one for a place.
+/// A scrape counts for this long, and other clients are expected for this long after they were seen.
+const SCRAPE_MEMORY: Duration = Duration::from_secs(10);
+/// The share of the running sequences that must be past their prefill, before a wait counts as one for a batch slot.
 const DECODING_SHARE: f64 = 0.9;
 /// A busy engine may have this many prompts although none waits: one that ends, and one on its way.
 const OVERLAPPING_PROMPTS: usize = 2;
-/// Weight of a new reading in the correction of the memory. A reading is older than the ledger, so single ones mislead.
+/// Weight of a new scrape in the correction of the memory. A scrape is older than the ledger, so single ones mislead.
 const CORRECTION_WEIGHT: f64 = 0.3;
 /// The time in which a failure loses half of its weight, and the weight below which it is forgotten.
 const FAULT_HALF_LIFE: Duration = Duration::from_secs(1);
@@ -33,7 +33,7 @@ const MIN_FAULTS: f64 = 0.1;
 const MAX_FAULTS: f64 = 8.0;
 
 #[derive(Debug, Default)]
-pub(crate) struct Engine {
+pub(crate) struct EngineAccount {
     /// Counts the restarts, and the engines that had this number before.
     pub(super) incarnation: u32,
     pub(crate) cache_tokens: Option<u64>,
@@ -52,22 +52,22 @@ pub(crate) struct Engine {
     prompt_tokens: u64,
     unique_tokens: u64,
     output_tokens: u64,
-    /// The most own sequences at one time since the last reading.
+    /// The most own sequences at one time since the last scrape.
     peak_sequences: u32,
     /// Reservations that the metrics do not show.
     pub(super) discounted: Discounted,
     pub(super) announcements: Announcements,
-    pub(super) places: Places,
+    pub(super) batch_slots: BatchSlots,
     pub(super) measured: Measured,
     /// Set while it is new in a fleet that had requests before.
-    pub(super) newcomer: Option<Newcomer>,
+    pub(super) warm_up: Option<WarmUp>,
     /// Most recent first.
     adapters: Vec<u64>,
 }
 
-/// Counts the requests of an engine that has joined.
+/// The time in which a new engine is preferred, so that its cache fills.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Newcomer {
+pub(super) struct WarmUp {
     pub(super) until: Duration,
     /// The fleet's `even_share` when it joined.
     pub(super) even_share_before: f64,
@@ -90,7 +90,7 @@ pub(super) struct Discounted {
     pub(super) sequences: u32,
 }
 
-/// What the engine's last readings add to the ledger.
+/// What the engine's last scrapes add to the ledger.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Measured {
     /// Sequences that the ledger does not know, and those of them that wait.
@@ -102,27 +102,27 @@ pub(super) struct Measured {
     /// Whether nothing waited, although the ledger had several prompts.
     was_ahead_of_estimate: bool,
     had_other_clients: bool,
-    /// Own sequences that the last reading should have shown, and did not.
+    /// Own sequences that the last scrape should have shown, and did not.
     pub(super) missing_sequences: u32,
     valid_until: Duration,
     /// Until this time, other clients count as using the engine.
     shared_until: Duration,
 }
 
-/// One rank's part of a reading.
+/// One rank's part of a scrape.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct RankReading {
-    pub(super) reading: EngineReading,
+pub(super) struct RankScrape {
+    pub(super) scrape: EngineScrape,
     /// Its sequences that the ledger does not count.
     pub(super) surplus: f64,
     /// Whether discounted reservations are too few to explain the surplus.
     pub(super) has_other_clients: bool,
-    /// Whether the reading is the mean of several ranks. One may be full while the others idle, so it shows no limit.
+    /// Whether the scrape is the mean of several ranks. One may be full while the others idle, so it shows no limit.
     pub(super) is_mean: bool,
 }
 
 /// What the estimate and the queue read.
-impl Engine {
+impl EngineAccount {
     pub(crate) fn request_count(&self) -> usize {
         self.requests.len()
     }
@@ -170,13 +170,15 @@ impl Engine {
         (self.prompt_tokens + self.output_tokens) as f64 + self.measured.memory_correction.max(0.0)
     }
 
-    pub(crate) fn place_limit(&self) -> Option<u32> {
-        self.places.limit()
+    pub(crate) fn slot_limit(&self) -> Option<u32> {
+        self.batch_slots.limit()
     }
 
     /// Returns the number of sequences above which it lets some wait.
     pub(crate) fn sequence_limit(&self) -> Option<u32> {
-        self.places.limit_by_memory().or(self.places.limit())
+        self.batch_slots
+            .limit_by_memory()
+            .or(self.batch_slots.limit())
     }
 
     /// Returns the share of its usable KV cache that its requests need, with `more_tokens`; 0 if that is unknown.
@@ -189,17 +191,17 @@ impl Engine {
         (used + more_tokens) / (USABLE_CACHE * capacity as f64)
     }
 
-    /// Returns the share of its places in use, with `more_sequences`; 0 if that is unknown.
-    pub(crate) fn place_use(&self, more_sequences: f64) -> f64 {
+    /// Returns the share of its batch slots in use, with `more_sequences`; 0 if that is unknown.
+    pub(crate) fn slot_use(&self, more_sequences: f64) -> f64 {
         let limit = self.sequence_limit();
         limit.map_or(0.0, |limit| {
             (self.sequences() + more_sequences) / f64::from(limit)
         })
     }
 
-    /// Above 1, requests wait for a place or for memory.
+    /// Above 1, requests wait for a batch slot or for memory.
     pub(crate) fn occupancy(&self) -> f64 {
-        self.place_use(0.0).max(self.memory_use(0.0))
+        self.slot_use(0.0).max(self.memory_use(0.0))
     }
 
     /// Returns the tokens of a prompt that none of its requests has.
@@ -223,7 +225,7 @@ impl Engine {
 }
 
 /// The steps of a request.
-impl Engine {
+impl EngineAccount {
     pub(super) fn add_request(&mut self, id: RequestId, request: &Request) {
         self.unique_tokens += u64::from(self.unshared_tokens(request.tokens, &request.prefix));
         self.prompt_tokens += u64::from(request.tokens);
@@ -237,8 +239,8 @@ impl Engine {
             output_tokens: 0,
         });
         self.recent_prompts.add(id, request);
-        if let Some(newcomer) = &mut self.newcomer {
-            newcomer.requests += 1.0;
+        if let Some(warm_up) = &mut self.warm_up {
+            warm_up.requests += 1.0;
         }
         if let Some(adapter) = request.adapter {
             self.adapters.retain(|other| *other != adapter);
@@ -286,7 +288,7 @@ impl Engine {
 }
 
 /// Metrics and time.
-impl Engine {
+impl EngineAccount {
     /// Returns the most own sequences at one time since the last call.
     pub(super) fn take_peak_sequences(&mut self) -> u32 {
         std::mem::replace(&mut self.peak_sequences, self.own_sequences)
@@ -297,61 +299,63 @@ impl Engine {
         self.measured.shared_until = Duration::ZERO;
     }
 
-    pub(super) fn record_reading(&mut self, now: Duration, rank: RankReading) {
-        let reading = rank.reading;
-        let shown = f64::from(reading.running) + f64::from(reading.waiting);
+    pub(super) fn record_scrape(&mut self, now: Duration, rank: RankScrape) {
+        let scrape = rank.scrape;
+        let shown = f64::from(scrape.running) + f64::from(scrape.waiting);
         self.measured.other_sequences = rank.surplus;
-        self.measured.other_waiting = rank.surplus * f64::from(reading.waiting) / shown.max(1.0);
-        self.measured.has_queue = reading.waiting > 0;
-        self.measured.was_ahead_of_estimate = reading.waiting == 0 && self.prefills.len() > 1;
-        self.measured.valid_until = now + READING_MEMORY;
-        // One reading may still show a request that was just aborted, or one that is not announced yet.
+        self.measured.other_waiting = rank.surplus * f64::from(scrape.waiting) / shown.max(1.0);
+        self.measured.has_queue = scrape.waiting > 0;
+        self.measured.was_ahead_of_estimate = scrape.waiting == 0 && self.prefills.len() > 1;
+        self.measured.valid_until = now + SCRAPE_MEMORY;
+        // Assume other clients only after two scrapes in a row. A single scrape may show a request that was just
+        // aborted, or one that is not announced yet.
         if rank.has_other_clients && self.measured.had_other_clients {
-            self.measured.shared_until = now + READING_MEMORY;
+            self.measured.shared_until = now + SCRAPE_MEMORY;
         }
         self.measured.had_other_clients = rank.has_other_clients;
         if !rank.is_mean {
-            self.correct_memory(reading);
-            self.places
-                .record(reading.running, self.bottleneck(reading));
+            self.correct_memory(scrape);
+            self.batch_slots
+                .record(scrape.running, self.bottleneck(scrape));
         }
-        let bottleneck = self.bottleneck(reading);
-        // If the index is late, the engine seems busy without a pause, and its speed would be that of the arrivals.
+        let bottleneck = self.bottleneck(scrape);
+        // If the index shows the ends of prefills late, the engine seems busy during its pauses. A sample would then
+        // measure the arrival rate, not the engine's speed.
         let may_have_paused =
-            reading.waiting == 0 && self.prefills.awaiting_index() > OVERLAPPING_PROMPTS;
+            scrape.waiting == 0 && self.prefills.awaiting_index() > OVERLAPPING_PROMPTS;
         if bottleneck != Bottleneck::None || rank.has_other_clients || may_have_paused {
             self.prefills.discard_sample();
         }
     }
 
     /// The ledger does not see other clients, answers without streaming, or the sharing of unmatched prompts.
-    fn correct_memory(&mut self, reading: EngineReading) {
-        let (Some(usage), Some(capacity)) = (reading.kv_usage, self.cache_tokens) else {
+    fn correct_memory(&mut self, scrape: EngineScrape) {
+        let (Some(usage), Some(capacity)) = (scrape.kv_usage, self.cache_tokens) else {
             return;
         };
         let computed =
             (self.unique_tokens + self.output_tokens).saturating_sub(self.prefills.tokens_left);
         let difference = usage * capacity as f64 - computed as f64;
         let correction = &mut self.measured.memory_correction;
-        // Waiting requests are not in the cache yet, but need it all the same.
-        if reading.waiting > 0 && difference < *correction {
+        // Do not lower the correction while requests wait: the KV usage lacks them, but they need the memory too.
+        if scrape.waiting > 0 && difference < *correction {
             return;
         }
         *correction += CORRECTION_WEIGHT * (difference - *correction);
     }
 
-    fn bottleneck(&self, reading: EngineReading) -> Bottleneck {
+    fn bottleneck(&self, scrape: EngineScrape) -> Bottleneck {
         // An engine shows a request as waiting while it pulls.
-        if reading.waiting as usize <= self.prefills.pulling() {
+        if scrape.waiting as usize <= self.prefills.pulling() {
             return Bottleneck::None;
         }
-        let is_cache_full = reading.kv_usage.is_some_and(|usage| usage >= USABLE_CACHE);
+        let is_cache_full = scrape.kv_usage.is_some_and(|usage| usage >= USABLE_CACHE);
         match self.cache_tokens {
             // The ledger counts this engine's memory in tokens, which is more exact than a number of sequences.
             Some(_) if is_cache_full || self.memory_use(0.0) >= 1.0 => Bottleneck::None,
             None if is_cache_full => Bottleneck::Memory,
-            _ if self.decoding() >= DECODING_SHARE * f64::from(reading.running) => {
-                Bottleneck::Places
+            _ if self.decoding() >= DECODING_SHARE * f64::from(scrape.running) => {
+                Bottleneck::BatchSlots
             }
             _ => Bottleneck::None,
         }
@@ -362,7 +366,7 @@ impl Engine {
         self.incarnation = self.incarnation.wrapping_add(1);
         self.context = 0.0;
         self.announcements = Announcements::default();
-        self.places = Places::default();
+        self.batch_slots = BatchSlots::default();
         self.measured = Measured {
             valid_until: now,
             ..Measured::default()
@@ -375,7 +379,7 @@ impl Engine {
     /// Lets `elapsed` pass.
     pub(super) fn age(&mut self, now: Duration, elapsed: Duration) {
         self.context *= context_left(elapsed);
-        self.newcomer.take_if(|newcomer| newcomer.until <= now);
+        self.warm_up.take_if(|warm_up| warm_up.until <= now);
         if self.faults >= MIN_FAULTS {
             self.faults *= 0.5_f64.powf(elapsed.div_duration_f64(FAULT_HALF_LIFE));
         } else {
@@ -384,7 +388,7 @@ impl Engine {
         if now >= self.measured.valid_until {
             self.measured = Measured::default();
             self.announcements = Announcements::default();
-            self.places.forget_reading();
+            self.batch_slots.forget_scrape();
         }
     }
 }

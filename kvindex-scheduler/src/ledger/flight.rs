@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::conversations::Turn;
+use super::conversations::PlacedTurn;
 use crate::assignment::Placement;
 use crate::engine_set::EngineId;
 use crate::request::Request;
@@ -37,8 +37,8 @@ pub(crate) struct Flight {
     /// The engine whose metrics do not show it. It then counts nowhere.
     pub(crate) discounted_by: Option<EngineId>,
     /// What it has added to its engine's context, and the turn that it has replaced.
-    pub(super) turn: Turn,
-    pub(super) previous_turn: Option<Turn>,
+    pub(super) turn: PlacedTurn,
+    pub(super) previous_turn: Option<PlacedTurn>,
 }
 
 #[derive(Debug, Clone, Copy)]

@@ -1,16 +1,16 @@
 //! The ledger: what is in flight at each engine, and where each conversation was last.
 //!
 //! Callers' reports fill it, the index shows the progress of prefills, and the engines' metrics correct it
-//! (`readings.rs`). It counts tokens and sequences; the estimate turns them into seconds.
+//! (`scrapes.rs`). It counts tokens and sequences; the estimate turns them into seconds.
 
 mod announcements;
+mod batch_slots;
 mod conversations;
 mod engine;
 mod flight;
-mod places;
 mod prefills;
-mod readings;
 mod recent_prompts;
+mod scrapes;
 
 use foldhash::HashMap;
 use std::collections::VecDeque;
@@ -18,15 +18,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::assignment::Placement;
-use crate::beginning::least_match_of_beginning;
 use crate::engine_set::{EngineId, EngineSet};
+use crate::known_prefix::least_match_of_prefix;
 use crate::reports::Ending;
 use crate::request::{Hint, Request, RequestId};
 use crate::work::Work;
-pub(crate) use conversations::Turn;
-use conversations::{CONTEXT_MEMORY, Conversations};
-pub(crate) use engine::Engine;
-use engine::Newcomer;
+pub(crate) use conversations::PlacedTurn;
+use conversations::{CONTEXT_MEMORY, LastTurns};
+pub(crate) use engine::EngineAccount;
+use engine::WarmUp;
 pub(crate) use flight::{Flight, Origin, Output};
 use prefills::PrefillProgress;
 pub(crate) use prefills::PrefillSample;
@@ -35,14 +35,14 @@ pub(crate) use prefills::PrefillSample;
 const REUSE_DELAY: Duration = Duration::from_secs(600);
 /// An engine that has joined should get this part of an even share of the requests, until its cache is as warm as the
 /// others'.
-const NEWCOMER_SHARE: f64 = 0.75;
+const WARM_UP_SHARE: f64 = 0.75;
 /// A request that is served within this time may end before the index shows its prompt.
 const INDEX_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
     /// By number. Removed engines stay until their number is used again.
-    engines: Vec<Engine>,
+    engines: Vec<EngineAccount>,
     present: EngineSet,
     /// The present engines that take new requests.
     available: EngineSet,
@@ -53,7 +53,7 @@ pub(crate) struct Ledger {
     /// The engines that have changed since `take_changed`.
     changed: EngineSet,
     flights: HashMap<RequestId, Flight>,
-    conversations: Conversations,
+    conversations: LastTurns,
     reservations: u64,
     /// The requests that each engine would have got so far, if all had got equally many.
     even_share: f64,
@@ -76,7 +76,7 @@ pub(crate) struct IndexProgress {
 impl Ledger {
     pub(crate) fn add_engine(&mut self, now: Duration) -> EngineId {
         let id = self.reuse_number(now).unwrap_or_else(|| {
-            self.engines.push(Engine::default());
+            self.engines.push(EngineAccount::default());
             EngineId(self.engines.len() as u32 - 1)
         });
         self.present.insert(id);
@@ -86,21 +86,21 @@ impl Ledger {
     }
 
     fn mark_as_new(&mut self, now: Duration, id: EngineId) {
-        let newcomer = Newcomer {
+        let warm_up = WarmUp {
             until: now + CONTEXT_MEMORY,
             even_share_before: self.even_share,
             requests: 0.0,
         };
-        self.engine_mut(id).newcomer = (self.reservations > 0).then_some(newcomer);
+        self.engine_mut(id).warm_up = (self.reservations > 0).then_some(warm_up);
     }
 
     /// Returns the number of requests that a new engine lacks to its share.
-    pub(crate) fn lacking_requests(&self, engine: &Engine) -> f64 {
-        let Some(newcomer) = engine.newcomer else {
+    pub(crate) fn lacking_requests(&self, engine: &EngineAccount) -> f64 {
+        let Some(warm_up) = engine.warm_up else {
             return 0.0;
         };
-        let share = NEWCOMER_SHARE * (self.even_share - newcomer.even_share_before);
-        (share - newcomer.requests).max(0.0)
+        let share = WARM_UP_SHARE * (self.even_share - warm_up.even_share_before);
+        (share - warm_up.requests).max(0.0)
     }
 
     fn reuse_number(&mut self, now: Duration) -> Option<EngineId> {
@@ -178,11 +178,11 @@ impl Ledger {
         self.present.contains(id)
     }
 
-    pub(crate) fn engine(&self, id: EngineId) -> &Engine {
+    pub(crate) fn engine(&self, id: EngineId) -> &EngineAccount {
         &self.engines[id.index()]
     }
 
-    fn engine_mut(&mut self, id: EngineId) -> &mut Engine {
+    fn engine_mut(&mut self, id: EngineId) -> &mut EngineAccount {
         self.changed.insert(id);
         &mut self.engines[id.index()]
     }
@@ -200,13 +200,13 @@ impl Ledger {
 /// Conversations.
 impl Ledger {
     /// Returns the request's previous turn, unless its engine has lost it.
-    pub(crate) fn last_turn(&self, request: &Request) -> Option<Turn> {
+    pub(crate) fn last_turn(&self, request: &Request) -> Option<PlacedTurn> {
         let turn = self.conversations.get(request.conversation?)?;
         self.is_current(turn).then_some(turn)
     }
 
     /// Returns true if a turn's prompt is not computed yet, so that nothing can be a reply to its answer.
-    pub(crate) fn is_unanswered(&self, turn: Turn) -> bool {
+    pub(crate) fn is_unanswered(&self, turn: PlacedTurn) -> bool {
         self.engine(turn.engine).prefills.contains(turn.request)
     }
 
@@ -227,7 +227,7 @@ impl Ledger {
             return;
         };
         let repeats_turn = engine == turn.engine
-            && sent >= least_match_of_beginning(turn.tokens, request.prefix.block_size);
+            && sent >= least_match_of_prefix(turn.tokens, request.prefix.block_size);
         let is_next_turn = repeats_turn && request.tokens > turn.tokens;
         if is_next_turn && unseen_caches.contains(engine) && self.is_unanswered(turn) {
             // The time includes the answer, so it is no sample of the engine's speed.
@@ -237,16 +237,16 @@ impl Ledger {
     }
 
     /// Returns a turn's part of its engine's context.
-    pub(crate) fn context_of(&self, turn: Turn) -> f64 {
+    pub(crate) fn context_of(&self, turn: PlacedTurn) -> f64 {
         turn.context(self.aged_at)
     }
 
-    fn is_current(&self, turn: Turn) -> bool {
+    fn is_current(&self, turn: PlacedTurn) -> bool {
         self.engine(turn.engine).incarnation == turn.incarnation
     }
 
     /// Takes one turn out of its engine's context, and puts another into its own.
-    fn replace_context(&mut self, old: Option<Turn>, new: Option<Turn>) {
+    fn replace_context(&mut self, old: Option<PlacedTurn>, new: Option<PlacedTurn>) {
         if let Some(turn) = old.filter(|turn| self.is_current(*turn)) {
             let tokens = self.context_of(turn);
             let engine = self.engine_mut(turn.engine);
@@ -289,12 +289,13 @@ impl Ledger {
         let context_tokens = match (origin, request.conversation) {
             (Origin::Announced, _) => 0,
             (Origin::Scheduled { .. }, Some(_)) => request.tokens,
-            // Without a key, the cached part stands for the previous turn.
+            // Without a conversation key, add only the uncached tokens. The cached part is probably the previous turn,
+            // which is in the context already.
             (Origin::Scheduled { .. }, None) => request.tokens.saturating_sub(placement.cached.all),
         };
         let capacity = engine.cache_tokens.unwrap_or(u64::MAX);
         let context_tokens = u64::from(context_tokens).min(capacity) as u32;
-        let turn = Turn {
+        let turn = PlacedTurn {
             request: id,
             engine: placement.first(),
             incarnation: engine.incarnation,
@@ -364,7 +365,8 @@ impl Ledger {
             self.changed.insert(engine_id);
         }
         if let Some(flight) = self.flights.get_mut(&id) {
-            // The prefill may have counted as ended already.
+            // Check the flight too, not only `progress`: the prefill may count as ended before the index first shows
+            // it.
             let is_first_sign = flight.confirmed_at.is_none()
                 && flight.placement.first() == engine_id
                 && tokens > flight.placement.cached.device;
@@ -501,20 +503,20 @@ impl Ledger {
         }
     }
 
-    /// Ages contexts, faults and readings. No waiting request was matched before `oldest_match`. O(engines).
+    /// Ages contexts, faults and scrapes. No waiting request was matched before `oldest_match`. O(engines).
     pub(crate) fn age(&mut self, now: Duration, oldest_match: Duration) {
         let elapsed = now.saturating_sub(self.aged_at);
         self.aged_at = now;
         let mut limits = Vec::from_iter(
             self.engines
                 .iter()
-                .filter_map(|engine| engine.places.learnt()),
+                .filter_map(|engine| engine.batch_slots.learnt()),
         );
         limits.sort_unstable();
         limits.dedup();
         for engine in &mut self.engines {
             engine.age(now, elapsed);
-            engine.places.borrow(&limits);
+            engine.batch_slots.borrow(&limits);
             engine.recent_prompts.forget_indexed(oldest_match);
         }
         self.changed = self.changed.union(&self.present);

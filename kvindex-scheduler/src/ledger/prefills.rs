@@ -227,7 +227,7 @@ impl Prefills {
         let is_complete = tokens >= prefill.complete_at;
         if !has_advanced {
             if is_complete && prefill.end != EndSignal::FirstToken {
-                // It was cached from the start, so the index will show nothing of it.
+                // The prompt was cached from the start, so the index will show no progress for it.
                 self.list.remove(position);
                 self.add_up();
             }

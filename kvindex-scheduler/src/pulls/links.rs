@@ -44,7 +44,8 @@ impl Links {
     pub(super) fn release(&mut self, now: Duration, transfer: Transfer) {
         let end = transfer.begins + transfer.length;
         let unused = end.saturating_sub(now);
-        // A transfer that has not begun also keeps one link waiting for the other. Only the last can give that back.
+        // A transfer that has not begun also reserves the time in which one link waits for the other. A link gets that
+        // time back only if this transfer is the last in its queue.
         let shorten = |until: &mut Duration| {
             let freed = if *until == end {
                 unused

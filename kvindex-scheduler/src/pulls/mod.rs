@@ -2,21 +2,22 @@
 //!
 //! - `peers.rs` knows which engines may pull from each other, and which of them are connected.
 //! - `price.rs` learns how long a pull takes, and `links.rs` how long it waits for other pulls.
-//! - `outcomes.rs` follows each pull to its end, and `rests.rs` keeps failing engines out of further pulls.
+//! - `outcomes.rs` follows each pull to its end, and `cooldowns.rs` keeps failing engines out of further pulls.
 //!
 //! `choice/pulls.rs` puts a pull into the cost of a request. Decision 0074 has the reasons.
 
+mod cooldowns;
 mod host_prefixes;
 mod links;
 mod outcomes;
 mod peers;
 mod price;
-mod rests;
 
 use std::time::Duration;
 
 use crate::engine_set::{EngineId, EngineSet};
 use crate::ledger::Ledger;
+use cooldowns::Cooldowns;
 pub use host_prefixes::HostPrefixes;
 use links::Links;
 pub(crate) use outcomes::Observer;
@@ -25,14 +26,13 @@ pub use outcomes::{PullOutcome, PullReport};
 use peers::Peers;
 pub use peers::{Connection, ConnectionOutcome, PeerStatus, PeerTier};
 use price::Price;
-use rests::Rests;
 
 #[derive(Debug, Default)]
 pub(crate) struct Pulls {
     pub(crate) peers: Peers,
     pub(crate) price: Price,
     pub(crate) links: Links,
-    pub(crate) rests: Rests,
+    pub(crate) cooldowns: Cooldowns,
     open: OpenPulls,
 }
 
@@ -45,8 +45,8 @@ impl Pulls {
         matched_at: Duration,
     ) -> EngineSet {
         let unreadable = self
-            .rests
-            .resting_sources(now)
+            .cooldowns
+            .sources_in_cooldown(now)
             .chain(self.peers.emptied_after(matched_at));
         let mut readable = holders.intersection(self.peers.sources());
         unreadable.for_each(|engine| readable.remove(engine));
@@ -55,7 +55,7 @@ impl Pulls {
 
     /// Returns the engines from which `puller` may pull, or `None` if it may not pull.
     pub(crate) fn reach_of(&self, now: Duration, puller: EngineId) -> Option<&EngineSet> {
-        if self.rests.is_puller_resting(now, puller) {
+        if self.cooldowns.is_puller_in_cooldown(now, puller) {
             return None;
         }
         self.peers.connected_to(puller)
@@ -63,17 +63,17 @@ impl Pulls {
 
     /// Returns the connections to open now.
     ///
-    /// A resting source gets none. It may be frozen, and the request that names it would succeed all the same.
+    /// A source in cooldown gets none. It may be frozen, and the request that names it would succeed all the same.
     pub(crate) fn take_connections(&mut self, now: Duration, ledger: &Ledger) -> Vec<Connection> {
-        let resting = EngineSet::from_iter(self.rests.resting_sources(now));
-        let healthy = self.peers.sources().difference(&resting);
+        let in_cooldown = EngineSet::from_iter(self.cooldowns.sources_in_cooldown(now));
+        let healthy = self.peers.sources().difference(&in_cooldown);
         self.peers.begin_round(now, ledger, &healthy)
     }
 
     /// Forgets all that an engine loses when it restarts or leaves.
     pub(crate) fn restart_engine(&mut self, now: Duration, engine: EngineId) {
         self.peers.restart(now, engine);
-        self.rests.forget(engine);
+        self.cooldowns.forget(engine);
         self.open.forget_counter(engine);
     }
 }

@@ -14,13 +14,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::Pulls;
+use super::cooldowns::PullBlame;
 use super::links::Transfer;
 use super::price::TimeRange;
-use super::rests::Blame;
 use crate::assignment::Placement;
-use crate::beginning::least_match_of_beginning;
 use crate::engine_set::EngineId;
 use crate::estimate::{Estimator, duration};
+use crate::known_prefix::least_match_of_prefix;
 use crate::ledger::Ledger;
 use crate::reports::Ending;
 use crate::request::{Request, RequestId};
@@ -31,9 +31,9 @@ use crate::work::Work;
 const SLOW_SECONDS: f64 = 3.0;
 /// Before a source is blamed, the puller may take this many times longer for its prompts than expected.
 const PULLER_ALLOWANCE: f64 = 2.0;
-/// Number of readings after a first token that the counter may need. The first may have been read before it.
-const READINGS_TO_COUNT: u32 = 2;
-/// A pull waits this long for those readings.
+/// Number of scrapes after a first token that the counter may need. The first may have been read before it.
+const SCRAPES_TO_COUNT: u32 = 2;
+/// A pull waits this long for those scrapes.
 const COUNTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Number of reports that are kept for an owner that does not take them.
 const MAX_REPORTS: usize = 4096;
@@ -147,7 +147,7 @@ struct OpenPull {
     is_slow: bool,
     /// The pulled tokens by the response.
     claimed: Option<u32>,
-    blame: Option<Blame>,
+    blame: Option<PullBlame>,
     is_request_over: bool,
 }
 
@@ -155,7 +155,7 @@ struct OpenPull {
 struct PullEnd {
     at: Duration,
     time: Option<Duration>,
-    readings_since: u32,
+    scrapes_since: u32,
 }
 
 impl OpenPulls {
@@ -270,8 +270,8 @@ impl Pulls {
             prefix,
             ..
         } = &flight.request;
-        let beginning = if known_tokens < tokens {
-            least_match_of_beginning(*known_tokens, prefix.block_size)
+        let prefix = if known_tokens < tokens {
+            least_match_of_prefix(*known_tokens, prefix.block_size)
         } else {
             *tokens
         };
@@ -279,7 +279,7 @@ impl Pulls {
         let open = OpenPull {
             transfer,
             tokens: pull.tokens,
-            indexed_tokens: pull.tokens.min(beginning.saturating_sub(cached.all)),
+            indexed_tokens: pull.tokens.min(prefix.saturating_sub(cached.all)),
             own_tokens: cached.all,
             planned_at: now,
             rest,
@@ -310,7 +310,7 @@ impl Pulls {
         pull.end = Some(PullEnd {
             at: now,
             time: Some(duration(seconds)),
-            readings_since: 0,
+            scrapes_since: 0,
         });
         self.links.release(now, pull.transfer);
         if pull.is_slow {
@@ -340,7 +340,7 @@ impl Pulls {
             pull.end = (ending == Ending::Served).then_some(PullEnd {
                 at: now,
                 time: None,
-                readings_since: 0,
+                scrapes_since: 0,
             });
         }
         if pull.end.is_none() || !pull.is_counted {
@@ -359,7 +359,8 @@ impl Pulls {
             Some(before.unassigned.saturating_add(growth))
         });
         let mut keys = Vec::from_iter(ranks.iter().flat_map(|rank| self.open.keys_of(*rank)));
-        // The counter does not tell which of several pulls has failed, but that one took longest.
+        // The counter does not tell which of several pulls has failed. Assign its growth to the fastest pulls first,
+        // because a failed one takes longest.
         keys.sort_by_key(|key| {
             let pull = &self.open.pulls[key];
             let time = pull.end.and_then(|end| end.time);
@@ -378,9 +379,9 @@ impl Pulls {
             else {
                 continue;
             };
-            end.readings_since += 1;
+            end.scrapes_since += 1;
             let counted = u64::from(pull.tokens).min(*left) as u32;
-            if counted == pull.tokens || end.readings_since >= READINGS_TO_COUNT {
+            if counted == pull.tokens || end.scrapes_since >= SCRAPES_TO_COUNT {
                 *left -= u64::from(counted);
                 self.close(now, key, Some(counted));
             }
@@ -432,7 +433,7 @@ impl Pulls {
 
 /// Consequences.
 impl Pulls {
-    /// Lets an engine rest for a bad pull, once.
+    /// Gives an engine a cooldown for a bad pull, once.
     fn blame(&mut self, now: Duration, key: PullKey) {
         let Some(pull) = self.open.pulls.get_mut(&key) else {
             return;
@@ -446,11 +447,11 @@ impl Pulls {
         if pull.blame.is_some() || is_explained {
             return;
         }
-        let blame = self.rests.record_failure(now, source, puller, mesh);
+        let blame = self.cooldowns.record_failure(now, source, puller, mesh);
         pull.blame = Some(blame);
         // vLLM closes the connection to a source that does not answer.
         self.peers.disconnect_pair(source, puller);
-        if let Blame::Repeated(engine) = blame {
+        if let PullBlame::Repeated(engine) = blame {
             self.peers.disconnect(engine);
         }
     }
@@ -474,12 +475,12 @@ impl Pulls {
         match (report.outcome, pull.blame) {
             (PullOutcome::Failed | PullOutcome::Slow, _) => self.blame(now, key),
             // The response has claimed a failure, and the counter refutes it.
-            (PullOutcome::Done, Some(Blame::Source)) => self.rests.forget(source),
-            (PullOutcome::Done, Some(Blame::Repeated(engine))) => self.rests.forget(engine),
+            (PullOutcome::Done, Some(PullBlame::Source)) => self.cooldowns.forget(source),
+            (PullOutcome::Done, Some(PullBlame::Repeated(engine))) => self.cooldowns.forget(engine),
             _ => {}
         }
         if report.outcome == PullOutcome::Done {
-            self.rests.record_success(now, source, puller);
+            self.cooldowns.record_success(now, source, puller);
         }
         self.open.pulls.remove(&key);
         if self.open.reports.len() == MAX_REPORTS {

@@ -15,7 +15,7 @@ use crate::engine_set::{EngineId, EngineSet};
 use crate::ledger::Ledger;
 
 /// The most engines of a mesh. vLLM keeps 128 peers, and drops idle ones from 120 on. The rest is for engines that have
-/// left, and for the partners of prefill-decode pairs.
+/// left, and for the partners of P/D pairs.
 const MAX_MESH: usize = 96;
 /// Two meshes with at most this many engines together become one. The distance to `MAX_MESH` prevents flapping.
 const MERGED_MESH: usize = 72;
@@ -101,7 +101,7 @@ pub struct PeerStatus {
     /// Those that it is connected to.
     pub connected: usize,
     /// The time for which it is no source, because a pull from it has failed or was slow.
-    pub rest: Option<Duration>,
+    pub cooldown: Option<Duration>,
     /// An estimate of the share of its own and its peers' host tiers that recent conversations fill. From 1 on, no prefix is copied.
     pub host_fill: f64,
 }

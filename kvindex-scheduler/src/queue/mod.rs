@@ -1,6 +1,6 @@
-//! The queue: which requests wait (`admission.rs`), in which order (`order.rs`), and for which engines (`destinations.rs`).
+//! The queue: which requests wait (`backpressure.rs`), in which order (`order.rs`), and for which engines (`destinations.rs`).
 
-mod admission;
+mod backpressure;
 mod destinations;
 mod order;
 
@@ -15,7 +15,7 @@ use crate::engine_set::{EngineId, EngineSet};
 use crate::policy::Policy;
 use crate::reports::QueueLoad;
 use crate::request::{Precedence, Request, RequestId};
-pub(crate) use admission::{Admission, WaitRule};
+pub(crate) use backpressure::{Backpressure, WaitRule};
 pub(crate) use destinations::{Destination, Destinations, PlannedLoad};
 use order::{Order, OrderKey};
 
@@ -81,7 +81,7 @@ struct Entry {
     key: OrderKey,
     destination: Destination,
     bytes: usize,
-    /// Whether a short prompt has passed it after its time, and has joined a pile.
+    /// Whether a short prompt has overtaken it to join a long backlog, after it had waited for its own prefill time.
     is_passed: bool,
 }
 
@@ -108,7 +108,7 @@ pub(crate) struct Queue {
     bytes: usize,
     overflows: u64,
     /// By engine: its state when it last changed.
-    admissions: Vec<Admission>,
+    backpressures: Vec<Backpressure>,
     /// The engines that have begun to take more requests since the last pass.
     opened: EngineSet,
     has_changes: bool,
@@ -143,7 +143,7 @@ impl Queue {
         if pending.request.policy != Policy::Cost || pending.request.queue_timeout.is_zero() {
             WaitRule::Never
         } else if self.order.has_rival(now, pending.request.precedence) {
-            WaitRule::UntilPlaceIsFree
+            WaitRule::UntilSlotIsFree
         } else if self
             .entries
             .get(&pending.id)
@@ -157,7 +157,7 @@ impl Queue {
 
     /// Records that a new request goes to an engine at once.
     ///
-    /// Short prompts could keep a pile alive for ever. So each that joins one lets the first request for that engine go
+    /// Short prompts could keep a backlog long for ever. So each that joins it lets the first request for that engine go
     /// too, if that is of the same flow and priority, and has waited for longer than its own prefill time.
     pub(crate) fn record_passing(
         &mut self,
@@ -165,7 +165,7 @@ impl Queue {
         precedence: Precedence,
         engine: EngineId,
     ) {
-        if !self.admission(engine).has_pile() {
+        if !self.backpressure(engine).has_long_backlog() {
             return;
         }
         let first = self.first_planned_at(engine);
@@ -312,23 +312,23 @@ impl Queue {
 /// Engines and time.
 impl Queue {
     /// Returns an engine's state when it last changed.
-    pub(crate) fn admission(&self, engine: EngineId) -> Admission {
-        self.admissions
+    pub(crate) fn backpressure(&self, engine: EngineId) -> Backpressure {
+        self.backpressures
             .get(engine.index())
             .copied()
             .unwrap_or_default()
     }
 
     /// Records that an engine has changed.
-    pub(crate) fn record_change(&mut self, engine: EngineId, admission: Admission) {
-        let count = self.admissions.len().max(engine.index() + 1);
-        self.admissions.resize(count, Admission::default());
-        let before = std::mem::replace(&mut self.admissions[engine.index()], admission);
+    pub(crate) fn record_change(&mut self, engine: EngineId, backpressure: Backpressure) {
+        let count = self.backpressures.len().max(engine.index() + 1);
+        self.backpressures.resize(count, Backpressure::default());
+        let before = std::mem::replace(&mut self.backpressures[engine.index()], backpressure);
         if self.entries.is_empty() {
             return;
         }
         self.has_changes = true;
-        if admission.has_opened_since(before) {
+        if backpressure.has_eased_since(before) {
             self.opened.insert(engine);
         }
     }

@@ -23,7 +23,7 @@ impl Scheduler {
             self.price_again(now, id, &mut ahead, decisions);
             while open
                 .last()
-                .is_some_and(|engine| self.queue.admission(*engine).is_closed())
+                .is_some_and(|engine| self.queue.backpressure(*engine).is_active())
             {
                 open.pop();
             }
@@ -31,9 +31,10 @@ impl Scheduler {
                 return;
             }
         }
-        // The front prefers other engines, or may not use these. Requests further back need not wait for it.
+        // Some engines still take requests, because the front of the queue prefers others or may not use them. Give
+        // them the requests from further back that are planned for them.
         for engine in open {
-            while !self.queue.admission(engine).is_closed()
+            while !self.queue.backpressure(engine).is_active()
                 && let Some(id) = self.queue.first_planned_at(engine)
             {
                 self.price_again(now, id, &mut ahead, decisions);
@@ -77,7 +78,8 @@ impl Scheduler {
             decisions.push((id, choice.map(|choice| refusal(&choice))));
             return;
         }
-        // It passes the whole queue. The other flows and priorities at the front may send as much, to keep their share.
+        // The timed-out request overtakes the whole queue. To keep their share, other flows and priorities at the front
+        // may first send as many tokens.
         let mut allowance = self.queue.planned_tokens(id);
         for first in self.queue.front(FRONT_LENGTH) {
             let first_precedence = self.queue.get(first).map(|other| other.request.precedence);

@@ -15,7 +15,7 @@ const PROMPT_TOKENS: u32 = 12_000;
 const CACHED_TOKENS: [u32; 3] = [10_000, 8000, 0];
 const ROWS: [&str; 7] = [
     "waiting for earlier prompts",
-    "waiting for a place",
+    "waiting for a batch slot",
     "computing the prompt",
     "delaying others",
     "generating the answer",

@@ -16,8 +16,10 @@ use crate::ledger::{Flight, Ledger, Origin, Output};
 use crate::matches::Cached;
 use crate::plan::Plan;
 use crate::pulls::{Observer, Pulls};
-use crate::queue::{Admission, Destinations, Pending, Queue, RequestSize, SHEDDING_WAIT, WaitRule};
-use crate::reports::{Ending, EngineLoad, EngineReading, QueueLoad};
+use crate::queue::{
+    Backpressure, Destinations, Pending, Queue, RequestSize, SHEDDING_WAIT, WaitRule,
+};
+use crate::reports::{Ending, EngineLoad, EngineScrape, QueueLoad};
 use crate::request::{Request, RequestId};
 use crate::work::Work;
 
@@ -134,7 +136,7 @@ impl Scheduler {
         self.pulls.restart_engine(now, engine);
     }
 
-    /// Records that another scheduler is in charge. Call it before each reading for as long as that is so. Its requests
+    /// Records that another scheduler is in charge. Call it before each scrape for as long as that is so. Its requests
     /// then count as load, but not as other clients, so that requests can wait here right after a fail-over.
     pub fn stand_by(&mut self, now: Duration) {
         self.ledger.expect_announcements(now);
@@ -144,7 +146,7 @@ impl Scheduler {
     /// engine has really published: they correct the scheduler's own count of the requests at each engine.
     ///
     /// Requests that the scheduler does not know count as load, and no request waits for such an engine. Requests that
-    /// the engine does not know stop counting after two readings.
+    /// the engine does not know stop counting after two scrapes.
     ///
     /// It takes O(requests at these ranks).
     ///
@@ -155,15 +157,15 @@ impl Scheduler {
     /// # let mut scheduler = Scheduler::default();
     /// # let engine = scheduler.add_engine(now);
     /// // The engine runs three requests, and this scheduler has sent none.
-    /// let reading = EngineReading::default().with_running(3).with_kv_usage(0.2);
-    /// scheduler.record_reading(now, &[engine], reading);
+    /// let scrape = EngineScrape::default().with_running(3).with_kv_usage(0.2);
+    /// scheduler.record_scrape(now, &[engine], scrape);
     /// assert_eq!(scheduler.load(engine).other_requests, 3);
     /// ```
-    pub fn record_reading(&mut self, now: Duration, ranks: &[EngineId], reading: EngineReading) {
+    pub fn record_scrape(&mut self, now: Duration, ranks: &[EngineId], scrape: EngineScrape) {
         let is_connecting = |rank: &&EngineId| self.pulls.peers.is_connecting(**rank);
         let connecting = ranks.iter().filter(is_connecting).count() as u32;
-        self.ledger.record_reading(now, ranks, reading, connecting);
-        if let Some(tokens) = reading.pulled_tokens {
+        self.ledger.record_scrape(now, ranks, scrape, connecting);
+        if let Some(tokens) = scrape.pulled_tokens {
             self.pulls.record_counter(now, ranks, tokens);
         }
     }
@@ -336,8 +338,9 @@ impl Scheduler {
     fn absorb_changes(&mut self, now: Duration) {
         let changed = self.ledger.take_changed();
         for id in changed.iter() {
-            let admission = Admission::of(now, id, self.ledger.engine(id), &self.estimator.speeds);
-            self.queue.record_change(id, admission);
+            let backpressure =
+                Backpressure::of(now, id, self.ledger.engine(id), &self.estimator.speeds);
+            self.queue.record_change(id, backpressure);
         }
         self.shortlister
             .update(&self.ledger, &self.estimator, &changed);
@@ -432,8 +435,8 @@ impl Scheduler {
     /// Records a request that was placed without this scheduler, or moves a known one to other engines.
     ///
     /// Repeat the call once a second while the request runs, because the scheduler may ignore it. If three
-    /// [readings](Self::record_reading) in a row lack the requests that were announced for an engine, it ignores further
-    /// announcements for that engine, until a reading shows requests that may be the announced ones.
+    /// [scrapes](Self::record_scrape) in a row lack the requests that were announced for an engine, it ignores further
+    /// announcements for that engine, until a scrape shows requests that may be the announced ones.
     ///
     /// The call does nothing if the placement sends the request to an unknown engine. [`placement`](Self::placement) tells
     /// whether the request is recorded. A pull lowers the request's work, but nothing is learnt from it. If a
@@ -691,7 +694,7 @@ impl Scheduler {
             backlog_tokens: self.estimator.backlog_tokens(engine),
             backlog: speeds.expected_time(id, self.estimator.backlog(engine)),
             context_tokens: engine.context as u64,
-            places: engine.place_limit(),
+            batch_slots: engine.slot_limit(),
             occupancy: engine.occupancy(),
             slowness: speeds.slowness(id),
         }

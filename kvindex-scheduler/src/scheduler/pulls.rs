@@ -60,7 +60,7 @@ impl Scheduler {
     /// [`record_connection`](Self::record_connection). Pulls are planned only between connected engines.
     ///
     /// Each engine gets at most one such request at a time and four each second, and at most 256 are open. Both ends are
-    /// [sources](Self::set_sources) that do not rest, and the engine that gets the request is available and wanted. Do not announce these
+    /// [sources](Self::set_sources) that are not in cooldown, and the engine that gets the request is available and wanted. Do not announce these
     /// requests: the scheduler expects them in the engine's metrics.
     ///
     /// O(engines with a peer tier).
@@ -84,7 +84,7 @@ impl Scheduler {
     /// Records the `cached_tokens` that the [first](crate::Plan::first) engine of a request has reported. They tell
     /// whether its pull has arrived. Call it before [`finish`](Self::finish).
     ///
-    /// [`EngineReading::pulled_tokens`](crate::EngineReading::pulled_tokens) outranks this report.
+    /// [`EngineScrape::pulled_tokens`](crate::EngineScrape::pulled_tokens) outranks this report.
     pub fn record_cached_tokens(&mut self, now: Duration, id: RequestId, tokens: u32) {
         if let Some(placement) = self.placement(id) {
             let puller = *placement.plan.first();
@@ -101,7 +101,7 @@ impl Scheduler {
         self.pulls.take_reports()
     }
 
-    /// Returns an engine's connections and its rest, or `None` if it has no peer tier.
+    /// Returns an engine's connections and its cooldown, or `None` if it has no peer tier.
     #[must_use]
     pub fn peer_status(&self, now: Duration, engine: EngineId) -> Option<PeerStatus> {
         let peers = &self.pulls.peers;
@@ -109,7 +109,7 @@ impl Scheduler {
         Some(PeerStatus {
             peers: peers.mesh_of(engine).len() - 1,
             connected: connected.len(),
-            rest: self.pulls.rests.rest_of_source(now, engine),
+            cooldown: self.pulls.cooldowns.cooldown_of_source(now, engine),
             host_fill: peers.host_fill(engine),
         })
     }

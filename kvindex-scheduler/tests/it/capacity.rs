@@ -6,11 +6,14 @@ use std::time::Duration;
 use crate::fleet::{Fleet, Hardware, Job, USUAL};
 use crate::rig::{Rig, SECOND, cached, empty, only, request};
 
-const EIGHT_PLACES: Hardware = Hardware { places: 8, ..USUAL };
+const EIGHT_SLOTS: Hardware = Hardware {
+    batch_slots: 8,
+    ..USUAL
+};
 
 #[test]
-fn places_are_learnt_from_a_full_engine_and_forgotten_with_its_restart() {
-    let mut fleet = Fleet::new(&[EIGHT_PLACES]);
+fn slots_are_learnt_from_a_full_engine_and_forgotten_with_its_restart() {
+    let mut fleet = Fleet::new(&[EIGHT_SLOTS]);
     let submit_and_run = |fleet: &mut Fleet, count| {
         fleet.submit_every(Duration::ZERO, count, |fleet| {
             Job::new(fleet.prompt(100), 1000)
@@ -18,18 +21,18 @@ fn places_are_learnt_from_a_full_engine_and_forgotten_with_its_restart() {
         fleet.run(5 * SECOND);
         fleet.rig.load(0)
     };
-    assert_eq!(submit_and_run(&mut fleet, 6).places, None);
+    assert_eq!(submit_and_run(&mut fleet, 6).batch_slots, None);
     let full = submit_and_run(&mut fleet, 6);
-    assert_eq!(full.places, Some(8));
+    assert_eq!(full.batch_slots, Some(8));
     assert!(full.occupancy > 1.0, "{full:?}");
 
     let rig = &mut fleet.rig;
     rig.scheduler.record_restart(rig.now, EngineId(0));
-    assert_eq!(rig.load(0).places, None);
+    assert_eq!(rig.load(0).batch_slots, None);
 }
 
 #[test]
-fn queue_of_prompts_or_a_full_cache_is_not_taken_for_a_limit_of_places() {
+fn queue_of_prompts_or_a_full_cache_is_not_taken_for_a_limit_of_slots() {
     let small_cache = Hardware {
         cache_tokens: 4100,
         ..USUAL
@@ -42,13 +45,13 @@ fn queue_of_prompts_or_a_full_cache_is_not_taken_for_a_limit_of_places() {
             job
         });
         fleet.run(8 * SECOND);
-        assert_eq!(fleet.rig.load(0).places, None, "{tokens} tokens");
+        assert_eq!(fleet.rig.load(0).batch_slots, None, "{tokens} tokens");
     }
 }
 
 #[test]
-fn engine_without_a_free_place_loses_its_conversations_next_turn() {
-    let mut fleet = Fleet::new(&[EIGHT_PLACES; 2]);
+fn engine_without_a_free_slot_loses_its_conversations_next_turn() {
+    let mut fleet = Fleet::new(&[EIGHT_SLOTS; 2]);
     let first_turn = fleet.prompt(4000);
     fleet.submit_to(&[0], Job::new(first_turn.clone(), 1000));
     fleet.drain();

@@ -1,7 +1,7 @@
 //! The engines' metrics correct what callers report.
 
 use kvindex_scheduler::{
-    Ending, EngineId, EngineReading, Placement, Plan, Request, RequestId, Role,
+    Ending, EngineId, EngineScrape, Placement, Plan, Request, RequestId, Role,
 };
 use std::time::Duration;
 
@@ -154,7 +154,7 @@ fn abandoned_reservation_does_not_stall_an_idle_engine() {
 }
 
 #[test]
-fn one_reading_or_no_reading_discounts_nothing() {
+fn one_scrape_or_no_scrape_discounts_nothing() {
     let mut rig = Rig::new(1);
     rig.send(request(1, 400_000), &only(0));
     rig.pass(5 * SECOND);
@@ -262,17 +262,17 @@ fn pair_whose_prefill_ends_unseen_is_not_discounted() {
 }
 
 #[test]
-fn reading_of_an_engine_with_several_ranks_covers_them_all() {
+fn scrape_of_an_engine_with_several_ranks_covers_them_all() {
     let mut rig = Rig::new(2);
     for (text, rank) in [(1, 0), (2, 0), (3, 0), (4, 1)] {
         rig.send(request(text, 100), &only(rank));
         rig.end_prefill(rig.last());
     }
-    let reading = EngineReading::default().with_running(4);
+    let scrape = EngineScrape::default().with_running(4);
     for _ in 0..4 {
         rig.pass(SECOND);
         rig.scheduler
-            .record_reading(rig.now, &[0, 1].map(EngineId), reading);
+            .record_scrape(rig.now, &[0, 1].map(EngineId), scrape);
     }
     for load in [0, 1].map(|rank| rig.load(rank)) {
         assert_eq!((load.discounted_requests, load.other_requests), (0, 0));

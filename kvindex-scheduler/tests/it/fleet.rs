@@ -1,11 +1,9 @@
 //! Simulated engines behind a scheduler.
 //!
-//! An engine computes one prompt at a time, in the order of arrival, when it has a free place and enough KV. It never
+//! An engine computes one prompt at a time, in the order of arrival, when it has a free batch slot and enough KV. It never
 //! evicts a block. The fleet reports to the scheduler as a node does.
 
-use kvindex_scheduler::{
-    Decision, Ending, EngineId, EngineReading, Precedence, Request, RequestId,
-};
+use kvindex_scheduler::{Decision, Ending, EngineId, EngineScrape, Precedence, Request, RequestId};
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
@@ -21,14 +19,14 @@ const OUTPUT_TOKEN_TIME: Duration = Duration::from_millis(20);
 #[derive(Clone, Copy)]
 pub(crate) struct Hardware {
     pub(crate) prompt_token_time: Duration,
-    pub(crate) places: u32,
+    pub(crate) batch_slots: u32,
     pub(crate) cache_tokens: u64,
 }
 
 /// An engine that computes 10,000 tokens a second, and is rarely full.
 pub(crate) const USUAL: Hardware = Hardware {
     prompt_token_time: Duration::from_micros(100),
-    places: 256,
+    batch_slots: 256,
     cache_tokens: 2_000_000,
 };
 
@@ -111,9 +109,9 @@ impl Engine {
             return;
         };
         let prompt = &jobs[job].prompt;
-        let has_place = self.running.len() < self.hardware.places as usize;
+        let has_slot = self.running.len() < self.hardware.batch_slots as usize;
         let needed_tokens = self.used_tokens(jobs) + u64::from(prompt.tokens);
-        if self.prefill.is_some() || !has_place || needed_tokens > self.hardware.cache_tokens {
+        if self.prefill.is_some() || !has_slot || needed_tokens > self.hardware.cache_tokens {
             return;
         }
         let uncached = prompt.tokens - self.cached_tokens(prompt);
@@ -126,8 +124,8 @@ impl Engine {
         self.running.push(job);
     }
 
-    fn reading(&self, jobs: &[Job]) -> EngineReading {
-        EngineReading::default()
+    fn scrape(&self, jobs: &[Job]) -> EngineScrape {
+        EngineScrape::default()
             .with_running(self.running.len() as u32)
             .with_waiting(self.waiting.len() as u32)
             .with_kv_usage(self.used_tokens(jobs) as f64 / self.hardware.cache_tokens as f64)
@@ -325,7 +323,7 @@ impl Fleet {
         let scheduler = &mut self.rig.scheduler;
         let engine = &self.engines[number];
         let engine_id = EngineId(number as u32);
-        scheduler.record_reading(now, &[engine_id], engine.reading(&self.jobs));
+        scheduler.record_scrape(now, &[engine_id], engine.scrape(&self.jobs));
         if let Some(prefill) = &engine.prefill {
             let prompt = &self.jobs[prefill.job].prompt;
             let before = engine.cached_tokens(prompt);

@@ -7,12 +7,12 @@
 mod fleet;
 mod rig;
 
-mod beginnings;
 mod capacity;
 mod choice;
 mod claims;
 mod documented_timeline;
 mod engines;
+mod known_prefixes;
 mod large_fleets;
 mod pairs;
 mod policies;

@@ -42,11 +42,14 @@ fn order_of(waiting: &[(Precedence, u32)]) -> Vec<u64> {
     order
 }
 
-/// Returns one engine with four places. It is full, and its answers end one after another.
+/// Returns one engine with four batch slots. It is full, and its answers end one after another.
 fn full_engine() -> Fleet {
-    let mut fleet = Fleet::new(&[Hardware { places: 4, ..USUAL }]);
+    let mut fleet = Fleet::new(&[Hardware {
+        batch_slots: 4,
+        ..USUAL
+    }]);
     fleet.submit_every(SECOND / 2, 16, |fleet| Job::new(fleet.prompt(100), 200));
-    assert_eq!(fleet.rig.load(0).places, Some(4));
+    assert_eq!(fleet.rig.load(0).batch_slots, Some(4));
     fleet
 }
 
@@ -199,9 +202,12 @@ fn short_prompts_do_not_starve_a_longer_one_of_their_flow() {
 
 #[test]
 fn high_priority_waits_half_as_long_at_most_when_the_engines_are_saturated() {
-    let few_places = Hardware { places: 8, ..USUAL };
-    // Both loads ask for about 1.2 times the capacity: of prefill, and of places.
-    for (hardware, tokens, output_tokens) in [(USUAL, 5000, 1), (few_places, 100, 200)] {
+    let few_slots = Hardware {
+        batch_slots: 8,
+        ..USUAL
+    };
+    // Both loads ask for about 1.2 times the capacity: of prefill, and of batch slots.
+    for (hardware, tokens, output_tokens) in [(USUAL, 5000, 1), (few_slots, 100, 200)] {
         let mut fleet = Fleet::new(&[hardware; 2]);
         fleet.submit_every(Duration::from_millis(210), 400, |fleet| {
             let priority = i32::from(fleet.jobs.len().is_multiple_of(4));
@@ -225,7 +231,7 @@ fn short_prompts_of_one_flow_do_not_wait_even_at_a_full_engine() {
 }
 
 #[test]
-fn short_prompts_of_rivals_do_not_wait_while_the_engine_has_places() {
+fn short_prompts_of_rivals_do_not_wait_while_the_engine_has_slots() {
     let mut fleet = Fleet::new(&[USUAL]);
     fleet.submit_every(TICK, 100, |fleet| {
         let number = fleet.jobs.len();
@@ -292,7 +298,7 @@ fn sheddable_request_is_refused_behind_a_long_queue_and_leaves_nothing() {
 }
 
 #[test]
-fn sheddable_request_is_refused_by_engines_without_places() {
+fn sheddable_request_is_refused_by_engines_without_slots() {
     let mut fleet = full_engine();
     fleet.submit_every(TICK, 20, |fleet| Job::new(fleet.prompt(100), 200));
     let prompt = fleet.prompt(100);
@@ -404,7 +410,7 @@ fn flow_whose_clients_leave_before_the_first_token_pays_for_their_prompts() {
 }
 
 #[test]
-fn urgent_prompt_does_not_wait_for_less_urgent_ones_that_have_piled_up_at_an_engine() {
+fn urgent_prompt_does_not_wait_for_less_urgent_ones_in_the_backlog_of_an_engine() {
     let within_flow = Precedence::default().with_request_priority(1);
     for urgent in [with_priority(1), within_flow] {
         let mut rig = Rig::new(1);

@@ -1,9 +1,9 @@
 //! Pulls: when they are planned, what is learnt from them, and what follows a bad one.
 
 use kvindex_scheduler::{
-    Assignment, Connection, ConnectionOutcome, Decision, Ending, EngineId, EngineReading,
-    EngineSet, Hint, Offer, PeerStatus, PeerTier, Placement, Plan, Pull, PullOutcome, PullReport,
-    Reason, Request, RequestId, Role,
+    Assignment, Connection, ConnectionOutcome, Decision, Ending, EngineId, EngineScrape, EngineSet,
+    Hint, Offer, PeerStatus, PeerTier, Placement, Plan, Pull, PullOutcome, PullReport, Reason,
+    Request, RequestId, Role,
 };
 use std::time::Duration;
 
@@ -64,9 +64,9 @@ fn status(rig: &Rig, engine: u32) -> PeerStatus {
         .unwrap()
 }
 
-fn resting(rig: &Rig, count: u32) -> Vec<u32> {
+fn in_cooldown(rig: &Rig, count: u32) -> Vec<u32> {
     (0..count)
-        .filter(|engine| status(rig, *engine).rest.is_some())
+        .filter(|engine| status(rig, *engine).cooldown.is_some())
         .collect()
 }
 
@@ -118,17 +118,17 @@ fn outcomes(rig: &mut Rig) -> Vec<PullOutcome> {
 }
 
 fn read_counter(rig: &mut Rig, engine: u32, pulled_tokens: u64) {
-    let reading = EngineReading::default().with_pulled_tokens(pulled_tokens);
+    let scrape = EngineScrape::default().with_pulled_tokens(pulled_tokens);
     rig.scheduler
-        .record_reading(rig.now, &[EngineId(engine)], reading);
+        .record_scrape(rig.now, &[EngineId(engine)], scrape);
 }
 
-/// Records readings that would otherwise show that an engine has one place.
+/// Records scrapes that would otherwise show that an engine has one batch slot.
 fn read_one_waiting(rig: &mut Rig, engine: u32) {
-    let reading = EngineReading::default().with_running(1).with_waiting(1);
+    let scrape = EngineScrape::default().with_running(1).with_waiting(1);
     for _ in 0..3 {
         rig.scheduler
-            .record_reading(rig.now, &[EngineId(engine)], reading);
+            .record_scrape(rig.now, &[EngineId(engine)], scrape);
     }
 }
 
@@ -194,9 +194,9 @@ fn only_the_host_tier_beyond_the_own_match_is_pulled() {
 }
 
 #[test]
-fn earlier_turn_is_pulled_beyond_the_matched_beginning_and_its_lack_blames_no_source() {
+fn earlier_turn_is_pulled_beyond_the_matched_prefix_and_its_lack_blames_no_source() {
     const KNOWN: u32 = 24_000;
-    // The source has the beginning, or has evicted half of it. The puller may have the beginning too.
+    // The source has the prefix, or has evicted half of it. The puller may have the prefix too.
     for (on_host, own, pulled) in [
         (KNOWN, 0, PREFIX),
         (KNOWN / 2, 0, KNOWN / 2),
@@ -211,7 +211,7 @@ fn earlier_turn_is_pulled_beyond_the_matched_beginning_and_its_lack_blames_no_so
         assert_eq!(rig.assign(turn, &offer).plan.pulled_tokens(), pulled);
         rig.scheduler
             .record_cached_tokens(rig.now, rig.last(), on_host);
-        assert!(resting(&rig, 2).is_empty());
+        assert!(in_cooldown(&rig, 2).is_empty());
     }
 }
 
@@ -416,7 +416,7 @@ fn drained_engine_gets_no_request_and_failed_or_lost_attempts_are_repeated_rarel
 }
 
 #[test]
-fn connecting_and_pulling_requests_do_not_mislead_the_readings() {
+fn connecting_and_pulling_requests_do_not_mislead_the_scrapes() {
     let mut rig = unconnected(2);
     let from = rig.scheduler.take_connections(rig.now)[0].from.0;
     rig.read(from, 1);
@@ -424,14 +424,14 @@ fn connecting_and_pulling_requests_do_not_mislead_the_readings() {
     rig.send(request(1, 100), &only(from));
     rig.compute(rig.last());
     read_one_waiting(&mut rig, from);
-    assert_eq!(rig.load(from).places, None);
+    assert_eq!(rig.load(from).batch_slots, None);
 
     let mut rig = connected(2);
     rig.send(request(1, 100), &only(1));
     rig.compute(rig.last());
     begin(&mut rig, 0, 1);
     read_one_waiting(&mut rig, 1);
-    assert_eq!(rig.load(1).places, None);
+    assert_eq!(rig.load(1).batch_slots, None);
 }
 
 #[test]
@@ -508,11 +508,11 @@ fn good_pull_is_reported_with_its_tokens_and_its_time() {
     };
     assert_eq!((outcome, pulled_tokens), (PullOutcome::Done, Some(PREFIX)));
     assert!(time.abs_diff(FAST) < FAST / 100, "{time:?}");
-    assert!(resting(&rig, 2).is_empty());
+    assert!(in_cooldown(&rig, 2).is_empty());
 }
 
 #[test]
-fn source_rests_after_a_bad_pull_and_is_connected_again_after_that() {
+fn source_cools_down_after_a_bad_pull_and_is_connected_again_after_that() {
     for (time, cached_tokens, outcome) in [
         (FAST, 0, PullOutcome::Failed),
         (FROZEN, PREFIX, PullOutcome::Slow),
@@ -528,17 +528,17 @@ fn source_rests_after_a_bad_pull_and_is_connected_again_after_that() {
         assert!(!would_pull(&mut rig, 0, 1));
         assert_eq!(connect(&mut rig).len(), 1);
         pull(&mut rig, 0, 1, FAST, 0);
-        assert_eq!(status(&rig, 0).rest, Some(60 * SECOND));
+        assert_eq!(status(&rig, 0).cooldown, Some(60 * SECOND));
     }
 }
 
 #[test]
-fn frozen_source_rests_before_its_first_pull_ends_and_the_puller_is_not_blamed() {
+fn frozen_source_cools_down_before_its_first_pull_ends_and_the_puller_is_not_blamed() {
     let mut rig = connected(2);
     let speed = rig.scheduler.prefill_time(TOKENS);
     begin(&mut rig, 0, 1);
     rig.pass(8 * SECOND);
-    assert_eq!(resting(&rig, 2), [0]);
+    assert_eq!(in_cooldown(&rig, 2), [0]);
 
     // The end of another prompt must not begin a sample that includes the rest of the wait.
     let frozen = rig.last();
@@ -551,7 +551,7 @@ fn frozen_source_rests_before_its_first_pull_ends_and_the_puller_is_not_blamed()
 }
 
 #[test]
-fn busy_puller_neither_rests_the_source_nor_raises_the_price() {
+fn busy_puller_neither_blames_the_source_nor_raises_the_price() {
     let causes: [fn(&mut Rig); 2] = [
         |rig| {
             rig.send(request(1, 120_000), &only(1));
@@ -569,21 +569,21 @@ fn busy_puller_neither_rests_the_source_nor_raises_the_price() {
 }
 
 #[test]
-fn odd_requests_rest_at_most_half_of_the_sources() {
+fn odd_requests_cool_down_at_most_half_of_the_sources() {
     let mut rig = connected(8);
     for source in 0..8 {
         pull(&mut rig, source, (source + 1) % 8, FAST, 0);
     }
-    assert_eq!(resting(&rig, 8), [4, 5, 6, 7]);
+    assert_eq!(in_cooldown(&rig, 8), [4, 5, 6, 7]);
 }
 
 #[test]
-fn puller_that_fails_with_every_source_rests_itself() {
+fn puller_that_fails_with_every_source_gets_the_cooldown() {
     let mut rig = connected(8);
     for source in 0..3 {
         pull(&mut rig, source, 7, FAST, 0);
     }
-    assert_eq!(resting(&rig, 8), [0, 1]);
+    assert_eq!(in_cooldown(&rig, 8), [0, 1]);
     connect(&mut rig);
     assert!(!would_pull(&mut rig, 3, 7));
     assert!(would_pull(&mut rig, 3, 6));
@@ -599,7 +599,7 @@ fn pull_that_was_not_sent_blames_no_source() {
         .announce(rig.now, rig.last(), request(1, TOKENS), without_pull);
     rig.scheduler.record_cached_tokens(rig.now, rig.last(), 0);
     assert_eq!(outcomes(&mut rig), [PullOutcome::Unknown; 2]);
-    assert!(resting(&rig, 2).is_empty());
+    assert!(in_cooldown(&rig, 2).is_empty());
 }
 
 #[test]
@@ -618,7 +618,7 @@ fn counter_outranks_the_response() {
         read_counter(&mut rig, 1, 500 + u64::from(counted));
         assert_eq!(outcomes(&mut rig), [outcome]);
         assert_eq!(
-            status(&rig, 0).rest.is_some(),
+            status(&rig, 0).cooldown.is_some(),
             outcome == PullOutcome::Failed
         );
     }

@@ -3,7 +3,7 @@
 use fastrand::Rng;
 use kvindex_scheduler::{
     Assignment, Cached, Candidate, Connection, ConnectionOutcome, Decision, Ending, EngineId,
-    EngineReading, EngineSet, FlowId, Hint, HostPrefixes, NoEngine, Offer, PeerTier, Placement,
+    EngineScrape, EngineSet, FlowId, Hint, HostPrefixes, NoEngine, Offer, PeerTier, Placement,
     Plan, Policy, Precedence, Pull, QueueLoad, Request, RequestId, Role, Scheduler, Submission,
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -218,7 +218,7 @@ impl Run {
                 self.scheduler.record_cached(now, id, engine, tokens);
             }
             70..75 => self.scheduler.record_output(now, id, tokens),
-            75..83 => self.record_reading(engine),
+            75..83 => self.record_scrape(engine),
             83..85 => self.change_engine(engine),
             _ => {
                 let limit = if self.one_in(100) { 400_000 } else { 300 };
@@ -290,24 +290,24 @@ impl Run {
         }
     }
 
-    fn record_reading(&mut self, engine: EngineId) {
+    fn record_scrape(&mut self, engine: EngineId) {
         let mut ranks = vec![engine];
         if self.one_in(4) {
             ranks = Vec::from_iter((0..self.random.u32(..4)).map(|_| self.any_engine()));
         }
-        let mut reading = EngineReading::default()
+        let mut scrape = EngineScrape::default()
             .with_running(self.number_below(4))
             .with_waiting(self.number_below(2))
             .with_kv_usage(self.random.bool().then(|| self.random.f64()));
         if self.is_absurd() {
-            reading.kv_usage = self.random.choice([f64::NAN, f64::INFINITY, -1.0, 1e300]);
+            scrape.kv_usage = self.random.choice([f64::NAN, f64::INFINITY, -1.0, 1e300]);
         }
         if self.random.bool() {
             let grown = self.now.as_millis() as u64 * 10;
-            reading.pulled_tokens = self.random.choice([grown, grown, grown, 0, u64::MAX]);
+            scrape.pulled_tokens = self.random.choice([grown, grown, grown, 0, u64::MAX]);
         }
         for _ in 0..self.random.u32(1..4) {
-            self.scheduler.record_reading(self.now, &ranks, reading);
+            self.scheduler.record_scrape(self.now, &ranks, scrape);
         }
     }
 
@@ -468,7 +468,10 @@ impl Run {
                 .is_none_or(|at| *at <= submitted.time)
         );
         assert_eq!(
-            self.scheduler.peer_status(self.now, source).unwrap().rest,
+            self.scheduler
+                .peer_status(self.now, source)
+                .unwrap()
+                .cooldown,
             None
         );
         assert_eq!(submitted.request.adapter, None);
@@ -479,7 +482,7 @@ impl Run {
         assert!(pull.tokens > 0);
         let end = puller.cached.all + pull.tokens;
         assert_eq!(end, pull.source.cached.host);
-        // Beyond the matched beginning, the source of an earlier turn may be expected to have more.
+        // Beyond the matched prefix, the source of an earlier turn may be expected to have more.
         let is_estimate =
             (submitted.request.known_tokens..=submitted.request.tokens).contains(&end);
         assert!(

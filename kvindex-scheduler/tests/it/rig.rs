@@ -4,7 +4,7 @@
 
 use kvindex_scheduler::{
     Assignment, Cached, Candidate, DEFAULT_QUEUE_TIMEOUT, Decision, Ending, EngineId, EngineLoad,
-    EngineReading, Offer, Prefix, Request, RequestId, Role, Scheduler,
+    EngineScrape, Offer, Prefix, Request, RequestId, Role, Scheduler,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -91,9 +91,9 @@ impl Rig {
 
     /// Records that an engine's metrics show this many running sequences.
     pub(crate) fn read(&mut self, engine: u32, running: u32) {
-        let reading = EngineReading::default().with_running(running);
+        let scrape = EngineScrape::default().with_running(running);
         self.scheduler
-            .record_reading(self.now, &[EngineId(engine)], reading);
+            .record_scrape(self.now, &[EngineId(engine)], scrape);
     }
 
     pub(crate) fn load(&self, engine: u32) -> EngineLoad {

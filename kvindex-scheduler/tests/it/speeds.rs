@@ -65,10 +65,10 @@ fn slow_engine_is_found_and_loses_despite_a_short_match() {
     let ratio = fleet.rig.load(0).slowness / fleet.rig.load(1).slowness;
     assert!((3.0..5.0).contains(&ratio), "{ratio}");
 
-    let beginning = fleet.prompt(2000);
-    fleet.submit_to(&[0], Job::new(beginning.clone(), 5));
+    let prefix = fleet.prompt(2000);
+    fleet.submit_to(&[0], Job::new(prefix.clone(), 5));
     fleet.drain();
-    let job = fleet.submit(Job::new(beginning.continued(8000), 5));
+    let job = fleet.submit(Job::new(prefix.continued(8000), 5));
     assert_eq!(fleet.jobs[job].engine, Some(1));
 }
 
@@ -85,8 +85,13 @@ fn prefill_time_is_learnt_in_seconds() {
 }
 
 #[test]
-fn waiting_for_a_place_does_not_make_an_engine_look_slow() {
-    let mut fleet = Fleet::new(&[Hardware { places: 4, ..USUAL }; 2]);
+fn waiting_for_a_slot_does_not_make_an_engine_look_slow() {
+    let mut fleet = Fleet::new(
+        &[Hardware {
+            batch_slots: 4,
+            ..USUAL
+        }; 2],
+    );
     for _ in 0..20 {
         for (engine, count) in [(0, 10), (1, 3)] {
             for _ in 0..count {

@@ -150,7 +150,7 @@ impl Api {
         request: &'a v1::MatchRequest,
     ) -> Result<ChargedQuery<'a>, ApiError> {
         let validated =
-            ValidatedQuery::from_match(request, &self.limits, caller)?.with_first_name(&self.node);
+            ValidatedQuery::from_match(request, &self.limits, caller)?.with_model_name(&self.node);
         let in_index = {
             let mut query = validated.query();
             if validated.group_rollup {
@@ -234,7 +234,7 @@ impl Api {
         // Explaining searches the journal and all namespaces.
         caller.budget().continue_long().await;
         let validated = ValidatedQuery::from_explain(request, &self.limits, caller)?
-            .with_first_name(&self.node);
+            .with_model_name(&self.node);
         let in_index = self
             .node
             .cost(&validated.query(), PreparedQuery::for_explain)?;
@@ -313,13 +313,13 @@ impl Api {
         let namespaces = self.node.base_namespaces().into_iter();
         let namespaces =
             namespaces.filter(|namespace| is_listed(&namespace.tenant, &namespace.model));
-        let mut readings = Vec::new();
+        let mut scrapes = Vec::new();
         if request.with_engine_states {
-            let all = self.node.readings();
-            readings = all.list(|page| is_listed(&page.tenant, &page.model));
+            let all = self.node.scrapes();
+            scrapes = all.list(|page| is_listed(&page.tenant, &page.model));
         }
         Ok(v1::ListWorkersResponse {
-            engine_states: readings.iter().map(convert::engine_state).collect(),
+            engine_states: scrapes.iter().map(convert::engine_state).collect(),
             hashings: namespaces
                 .map(|namespace| convert::block_hashing(&namespace))
                 .collect(),

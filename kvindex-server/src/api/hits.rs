@@ -211,7 +211,7 @@ fn period(start_ms: u64, counts: &HitCounts, bins: &[Bin]) -> v1::HitPeriod {
 fn request_group(scope: &QueryScope, requests: f64, tokens: f64) -> v1::RequestGroup {
     let kind = match scope {
         QueryScope::Whole => v1::RequestKind::Matched,
-        QueryScope::KnownBeginning | QueryScope::PartialPrompt => v1::RequestKind::Estimated,
+        QueryScope::KnownPrefix | QueryScope::PartialPrompt => v1::RequestKind::Estimated,
         QueryScope::Unmatched(_) => v1::RequestKind::Unmatched,
     };
     v1::RequestGroup {

@@ -162,7 +162,7 @@ impl Api {
             metrics::process::registry(),
             self.pools.registry(),
             self.node.hits().metrics(),
-            crate::engines::readings_registry(&self.node),
+            crate::engines::scrapes_registry(&self.node),
             crate::cluster::metrics::registry(&self.cluster),
             self.schedulers.registry(),
         ];

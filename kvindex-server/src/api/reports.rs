@@ -102,9 +102,9 @@ impl<'a> ReceivedReport<'a> {
         let Self { report, request } = self;
         RequestResult::checked(report.result).map_err(|rule| ApiError::invalid("result", rule))?;
         let is_time = |time_ms: f64| time_ms.is_finite() && time_ms >= 0.0;
-        if !report.first_token_ms.is_none_or(is_time) {
+        if !report.ttft_ms.is_none_or(is_time) {
             return Err(ApiError::invalid(
-                "first_token_ms",
+                "ttft_ms",
                 "must be a finite number, 0 or greater",
             ));
         }
@@ -156,7 +156,7 @@ impl<'a> ReceivedReport<'a> {
         route.cached_tokens = report.cached_tokens;
         route.prompt_tokens = report.prompt_tokens.map(capped).or(route.prompt_tokens);
         // A request that breaks off after its first token has used the cache all the same.
-        if state.is_end() && state != RequestState::Ended && report.first_token_ms.is_some() {
+        if state.is_end() && state != RequestState::Ended && report.ttft_ms.is_some() {
             route.state = RequestState::Ended;
             route.is_unverified = true;
         }
@@ -272,9 +272,13 @@ impl Api {
                 .or_default()
                 .push(*received);
         }
-        let traffic = self.node.traffic();
+        // All rights are checked first, so that a refused call counts nothing.
+        let mut by_model = Vec::new();
         for ((tenant, name), reports) in by_name {
-            let ModelKey { tenant, model } = self.model_key(caller, tenant, name)?;
+            by_model.push((self.model_key(caller, tenant, name)?, reports));
+        }
+        let traffic = self.node.traffic();
+        for (ModelKey { tenant, model }, reports) in by_model {
             let key = if traffic.has_workers(&tenant, &model) {
                 TrafficKey::of_model(&tenant, &model)
             } else if self.is_known_tenant(caller, &tenant) {

@@ -22,7 +22,7 @@ use crate::access::{Caller, Resource, Right};
 use crate::hits::QueryContext;
 use crate::schedule::{
     CandidateError, ClientKey, DecisionPoll, ModelKey, ModelScheduler, SchedulerCall,
-    SchedulerReply, Submission, SubmittedPrompt,
+    SchedulerReply, SubmittedPrompt, SubmittedRequest,
 };
 
 /// Number of best matches whose ends are looked up in a pool.
@@ -50,10 +50,10 @@ impl Api {
         name: &str,
     ) -> Result<ModelKey, ApiError> {
         let tenant = caller.tenant(Right::Schedule, tenant)?;
-        let first_name = self.node.model_of_second_name(tenant, name);
+        let model_name = self.node.model_of_alias(tenant, name);
         Ok(ModelKey {
             tenant: tenant.into(),
-            model: first_name.as_deref().unwrap_or(name).into(),
+            model: model_name.as_deref().unwrap_or(name).into(),
         })
     }
 
@@ -93,7 +93,7 @@ impl Api {
         caller: &Caller,
         message: &v1::ScheduleRequest,
         arrived: Arrived,
-    ) -> Result<(ModelKey, Submission), ApiError> {
+    ) -> Result<(ModelKey, SubmittedRequest), ApiError> {
         let prompt = message
             .prompt
             .as_ref()
@@ -111,7 +111,7 @@ impl Api {
             validated: ValidatedSchedule::new(message, prompt, &self.limits)?,
             query: query
                 .transpose()?
-                .map(|query| query.with_first_name(&self.node)),
+                .map(|query| query.with_model_name(&self.node)),
         };
         let submission = call.submission(arrived).await?;
         Ok((call.key, submission))
@@ -255,7 +255,7 @@ impl Api {
 
 impl ScheduleCall<'_> {
     /// Does all work that grows with the prompt or with the names in the call, and charges the caller for it.
-    async fn submission(&self, arrived: Arrived) -> Result<Submission, ApiError> {
+    async fn submission(&self, arrived: Arrived) -> Result<SubmittedRequest, ApiError> {
         let Self {
             api, caller, key, ..
         } = self;
@@ -319,7 +319,7 @@ impl ScheduleCall<'_> {
         Ok(submission)
     }
 
-    fn submission_with(&self, prompt: Option<SubmittedPrompt>, sample_id: u64) -> Submission {
+    fn submission_with(&self, prompt: Option<SubmittedPrompt>, sample_id: u64) -> SubmittedRequest {
         let client = match self.message.client_id {
             0 => self.api.schedulers.own_client(),
             id => ClientKey::new(self.caller.name(), id),

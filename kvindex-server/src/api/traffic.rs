@@ -2,7 +2,9 @@
 
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_proto::v1::{self, EngineStatus};
-use kvindex_traffic::{EngineSums, MAX_MINUTES, STEP_MS, Step, TrafficSum, Window, sum_of_known};
+use kvindex_traffic::{
+    EngineSums, MAX_MINUTES, STEP_MS, TimeStep, TrafficSum, Window, sum_of_known,
+};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::SystemTime;
 
@@ -11,8 +13,8 @@ use super::arrived::Arrived;
 use super::error::ApiError;
 use crate::access::{Caller, Right};
 use crate::cluster::hits::traffic_of_peers;
-use crate::engines::pages_of;
-use crate::node::{Node, PageOutcome, TrafficCounts, TrafficKey, TrafficSelection};
+use crate::engines::targets_of;
+use crate::node::{Node, ScrapeOutcome, TrafficCounts, TrafficKey, TrafficSelection};
 
 impl Api {
     pub(super) async fn traffic(
@@ -22,7 +24,7 @@ impl Api {
         arrived: Arrived,
     ) -> Result<v1::TrafficResponse, ApiError> {
         let minutes = checked_minutes(request.minutes)?;
-        let window = Window::ending_with(Step::at(SystemTime::now()), minutes);
+        let window = Window::ending_with(TimeStep::at(SystemTime::now()), minutes);
         let selection = TrafficSelection {
             tenants: selected_tenants(caller, request.tenant.as_deref())?,
             model: request.model.clone(),
@@ -114,7 +116,7 @@ fn selected_tenants(caller: &Caller, named: Option<&str>) -> Result<Option<Vec<S
     Ok(allowed.map(|tenants| tenants.map(str::to_owned).collect()))
 }
 
-/// Describes a worker by its counts, and by the last readings of its pages of metrics.
+/// Describes a worker by its counts, and by the last scrapes of its metrics endpoints.
 fn engine_traffic(node: &Node, worker: &WorkerDefinition, sums: EngineSums) -> v1::EngineTraffic {
     let mut engine = v1::EngineTraffic {
         worker_id: worker.spec.id.to_string(),
@@ -122,18 +124,18 @@ fn engine_traffic(node: &Node, worker: &WorkerDefinition, sums: EngineSums) -> v
         hit_rate: sums.tokens.hit_rate(),
         requests: sums.requests,
         errors: sums.errors,
-        first_token_mean_ms: sums.first_token_mean_ms(),
+        ttft_mean_ms: sums.ttft_mean_ms(),
         ..v1::EngineTraffic::default()
     };
-    for page in BTreeSet::from_iter(pages_of(worker)) {
-        let Some(reading) = node.readings().get(&page) else {
+    for target in BTreeSet::from_iter(targets_of(worker)) {
+        let Some(scrape) = node.scrapes().get(&target) else {
             continue;
         };
         // One rank that is asleep or unreachable is worth showing.
         if matches!(engine.status(), EngineStatus::Unknown | EngineStatus::Up) {
-            engine.set_status(status_of(&reading.outcome));
+            engine.set_status(status_of(&scrape.outcome));
         }
-        let Some(metrics) = reading.metrics() else {
+        let Some(metrics) = scrape.metrics() else {
             continue;
         };
         engine.running = sum_of_known(engine.running, metrics.running);
@@ -142,17 +144,17 @@ fn engine_traffic(node: &Node, worker: &WorkerDefinition, sums: EngineSums) -> v
             .load
             .ranks()
             .iter()
-            .filter_map(|rank| rank.reading.kv_usage);
+            .filter_map(|rank| rank.scrape.kv_usage);
         engine.cache_use = of_ranks.chain(engine.cache_use).reduce(f64::max);
     }
     engine
 }
 
-fn status_of(outcome: &PageOutcome) -> EngineStatus {
+fn status_of(outcome: &ScrapeOutcome) -> EngineStatus {
     match outcome {
-        PageOutcome::Read(metrics) if metrics.is_asleep => EngineStatus::Asleep,
-        PageOutcome::Read(_) => EngineStatus::Up,
-        PageOutcome::NoResponse => EngineStatus::Unreachable,
-        PageOutcome::Refused(_) | PageOutcome::OverLimit(_) => EngineStatus::Unknown,
+        ScrapeOutcome::Read(metrics) if metrics.is_asleep => EngineStatus::Asleep,
+        ScrapeOutcome::Read(_) => EngineStatus::Up,
+        ScrapeOutcome::NoResponse => EngineStatus::Unreachable,
+        ScrapeOutcome::Refused(_) | ScrapeOutcome::OverLimit(_) => EngineStatus::Unknown,
     }
 }

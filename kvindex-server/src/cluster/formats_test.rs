@@ -19,13 +19,13 @@ use crate::config::Config;
 use crate::golden::{self, check_messages, shaped_like};
 use crate::hits::{HitCounts, ModelTimeline, RouteReport};
 use crate::node::{
-    AgedReading, IfDifferent, Metrics, PageKey, PageOutcome, PageReading, StreamLimitError,
+    AgedScrape, IfDifferent, Metrics, ScrapeOutcome, ScrapeTarget, StreamLimitError, TargetScrape,
     TrafficCounts, TrafficKey, TrafficSelection, WorkerChange, WorkerOrigin,
 };
 use kvindex_core::WorkerId;
 use kvindex_engines::workers::{EngineField, RankRouting, RawWorker, WorkerDefinition};
 use kvindex_proto::v1;
-use kvindex_traffic::{Step, Window};
+use kvindex_traffic::{TimeStep, Window};
 use std::time::{Duration, UNIX_EPOCH};
 
 /// Returns a definition with all optional fields.
@@ -120,8 +120,8 @@ fn stream() -> StreamId {
     }
 }
 
-fn step() -> Step {
-    Step::at(UNIX_EPOCH + Duration::from_secs(1_000_000))
+fn step() -> TimeStep {
+    TimeStep::at(UNIX_EPOCH + Duration::from_secs(1_000_000))
 }
 
 fn greeting() -> Greeting {
@@ -253,7 +253,7 @@ fn member_requests_version_1() {
         MemberRequest::Progress(MemberCommand::Remove(NodeId(2))),
         MemberRequest::ClaimStreams(shaped_like(&claim)),
         MemberRequest::ReleaseStreams { ticket: 4 },
-        MemberRequest::Readings { last_id: Some(6) },
+        MemberRequest::Scrapes { last_id: Some(6) },
         MemberRequest::Traffic(TrafficSelection {
             tenants: Some(vec!["T".into()]),
             model: Some("M".into()),
@@ -263,18 +263,18 @@ fn member_requests_version_1() {
     check_messages("member-requests-v1.bin", &requests);
 }
 
-fn reading() -> AgedReading {
-    let page = PageKey {
+fn scrape() -> AgedScrape {
+    let target = ScrapeTarget {
         tenant: "T".into(),
         model: "M".into(),
         address: "a:8000".into(),
     };
-    AgedReading {
-        reading: PageReading {
+    AgedScrape {
+        scrape: TargetScrape {
             id: 6,
-            page,
+            target,
             worker: worker(),
-            outcome: PageOutcome::Read(Default::default()),
+            outcome: ScrapeOutcome::Read(Default::default()),
         },
         age: Duration::from_millis(20),
     }
@@ -283,7 +283,7 @@ fn reading() -> AgedReading {
 fn traffic_counts() -> TrafficCounts {
     let report = v1::RequestReport {
         result: v1::RequestResult::Served.into(),
-        first_token_ms: Some(30.0),
+        ttft_ms: Some(30.0),
         prompt_tokens: Some(40),
         cached_tokens: Some(16),
         ..v1::RequestReport::default()
@@ -338,7 +338,7 @@ fn node_responses_version_1() {
         NodeResponse::DiskFault("why".into()),
         NodeResponse::StreamsClaimed(Ok(4)),
         NodeResponse::StreamsClaimed(Err(too_many_streams)),
-        NodeResponse::Readings(vec![reading()]),
+        NodeResponse::Scrapes(vec![scrape()]),
         NodeResponse::Traffic(vec![(TrafficKey::of_model("T", "M"), traffic_counts())]),
     ];
     check_messages("node-responses-v1.bin", &responses);

@@ -7,10 +7,10 @@ use std::time::Duration;
 use super::Cluster;
 use super::messages::{MemberRequest, NodeResponse};
 use crate::hits::{ModelTimeline, RouteReport};
-use crate::node::{AgedReading, TrafficCounts, TrafficKey, TrafficSelection};
+use crate::node::{AgedScrape, TrafficCounts, TrafficKey, TrafficSelection};
 
 const TIMEOUT: Duration = Duration::from_secs(2);
-/// Time limit of a call for readings. A later reply would be of little use, because each page is read once a second.
+/// Time limit of a call for scrapes. A later reply would be of little use, because each page is read once a second.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Sends a report to another node. A report that does not arrive is not sent again.
@@ -49,26 +49,26 @@ pub(crate) async fn traffic_of_peers(
     .await
 }
 
-/// Returns the readings of engines that a node has taken after the one with `last_id`; none if it does not reply.
-pub(crate) async fn fetch_readings(
+/// Returns the scrapes of engines that a node has taken after the one with `last_id`; none if it does not reply.
+pub(crate) async fn fetch_scrapes(
     cluster: &Cluster,
     node: NodeId,
     last_id: Option<u64>,
-) -> Vec<AgedReading> {
+) -> Vec<AgedScrape> {
     let directory = cluster.directory();
     let Some(known) = directory.get(node) else {
         return Vec::new();
     };
-    let request = MemberRequest::Readings { last_id };
+    let request = MemberRequest::Scrapes { last_id };
     let reply = cluster
         .call_member(&known.address.peer, request, FETCH_TIMEOUT)
         .await;
     let error = match reply {
-        Ok(NodeResponse::Readings(readings)) => return readings,
+        Ok(NodeResponse::Scrapes(scrapes)) => return scrapes,
         Ok(other) => other.into_reason(),
         Err(error) => error,
     };
-    tracing::debug!(%node, error, "readings of engines not fetched; retrying");
+    tracing::debug!(%node, error, "scrapes of engines not fetched; retrying");
     Vec::new()
 }
 

@@ -15,7 +15,7 @@ use super::leader_choice::Candidacy;
 use super::member_commands::CommandProgress;
 use crate::hits::{ModelTimeline, RouteReport};
 use crate::node::{
-    AgedReading, StreamClaim, StreamLimitError, TrafficCounts, TrafficKey, TrafficSelection,
+    AgedScrape, StreamClaim, StreamLimitError, TrafficCounts, TrafficKey, TrafficSelection,
     WorkerChange,
 };
 
@@ -112,8 +112,8 @@ pub(crate) enum MemberRequest {
     ClaimStreams(StreamClaim),
     /// Tells the node that has granted a claim that its change has ended.
     ReleaseStreams { ticket: u64 },
-    /// Asks for the readings of engines that the receiver has taken after the one with this id.
-    Readings { last_id: Option<u64> },
+    /// Asks for the scrapes of engines that the receiver has taken after the one with this id.
+    Scrapes { last_id: Option<u64> },
     /// Asks for the receiver's counts of the last minutes.
     Traffic(TrafficSelection),
 }
@@ -155,7 +155,7 @@ pub(crate) enum NodeResponse {
     DiskFault(String),
     /// The ticket of a granted claim.
     StreamsClaimed(Result<u64, StreamLimitError>),
-    Readings(Vec<AgedReading>),
+    Scrapes(Vec<AgedScrape>),
     Traffic(Vec<(TrafficKey, TrafficCounts)>),
 }
 

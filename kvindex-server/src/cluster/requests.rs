@@ -105,8 +105,8 @@ async fn of_member(
         MemberRequest::Traffic(selection) => {
             NodeResponse::Traffic(cluster.node.traffic().counts(&selection))
         }
-        MemberRequest::Readings { last_id } => {
-            NodeResponse::Readings(cluster.node.readings().own_after(last_id))
+        MemberRequest::Scrapes { last_id } => {
+            NodeResponse::Scrapes(cluster.node.scrapes().own_after(last_id))
         }
         MemberRequest::Hits { models, window_ms } => {
             NodeResponse::Hits(cluster.node.hits().timelines(&models, window_ms))

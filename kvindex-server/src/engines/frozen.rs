@@ -1,17 +1,17 @@
-//! Notices a page of metrics that no longer follows its engine, as behind a proxy that caches it.
+//! Notices a metrics endpoint that no longer follows its engine, as behind a proxy that caches it.
 //!
-//! Such a page may show no request for ever. The scheduler would then discount all that it sends there, and the engine
+//! Such an endpoint may show no request for ever. The scheduler would then discount all that it sends there, and the engine
 //! would look idle and attract the rest. But an engine that sends events computes, so its counters must move too.
 
-/// Readings with new events and equal counters that prove it. One may only show that events take longer than the page.
+/// Scrapes with new events and equal counters that prove it. One may only show that events take longer than the scrape.
 const CONTRADICTIONS: u32 = 2;
-/// They are forgotten after this many readings without events. An idle engine's events may have been replayed.
-const QUIET_READINGS: u32 = 10;
+/// They are forgotten after this many scrapes without events. An idle engine's events may have been replayed.
+const QUIET_SCRAPES: u32 = 10;
 
 /// Two values that change when an engine works.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct SignsOfWork {
-    /// From the page; `None` if it has no counters.
+    /// From the scrape; `None` if it has no counters.
     pub(super) progress: Option<u64>,
     /// From the index.
     pub(super) events: u64,
@@ -21,20 +21,20 @@ pub(super) struct SignsOfWork {
 pub(super) struct FreezeWatch {
     last: SignsOfWork,
     contradictions: u32,
-    quiet_readings: u32,
+    quiet_scrapes: u32,
 }
 
 impl FreezeWatch {
     pub(super) fn record(&mut self, signs: SignsOfWork) {
         let last = std::mem::replace(&mut self.last, signs);
         if signs.events == last.events {
-            self.quiet_readings = self.quiet_readings.saturating_add(1);
+            self.quiet_scrapes = self.quiet_scrapes.saturating_add(1);
         } else {
-            self.quiet_readings = 0;
+            self.quiet_scrapes = 0;
             self.contradictions = self.contradictions.saturating_add(1);
         }
         let stands_still = signs.progress.is_some() && signs.progress == last.progress;
-        if !stands_still || self.quiet_readings >= QUIET_READINGS {
+        if !stands_still || self.quiet_scrapes >= QUIET_SCRAPES {
             self.contradictions = 0;
         }
     }
@@ -48,7 +48,7 @@ impl FreezeWatch {
 mod tests {
     use super::*;
 
-    fn frozen_readings(signs: impl Fn(u64) -> SignsOfWork) -> Vec<u64> {
+    fn frozen_scrapes(signs: impl Fn(u64) -> SignsOfWork) -> Vec<u64> {
         let mut watch = FreezeWatch::default();
         Vec::from_iter((0..30).filter(|second| {
             watch.record(signs(*second));
@@ -62,21 +62,21 @@ mod tests {
             progress: Some(second.max(5)),
             events: second,
         };
-        assert_eq!(frozen_readings(thaws), [2, 3, 4, 5]);
+        assert_eq!(frozen_scrapes(thaws), [2, 3, 4, 5]);
         let replays = |second: u64| SignsOfWork {
             progress: Some(0),
             events: second.min(2),
         };
-        assert_eq!(frozen_readings(replays), Vec::from_iter(2..12));
+        assert_eq!(frozen_scrapes(replays), Vec::from_iter(2..12));
         let has_late_events = |second: u64| SignsOfWork {
             progress: Some(second / 5),
             events: second.saturating_sub(1) / 5,
         };
-        assert!(frozen_readings(has_late_events).is_empty());
+        assert!(frozen_scrapes(has_late_events).is_empty());
         let has_no_counters = |second: u64| SignsOfWork {
             progress: None,
             events: second,
         };
-        assert!(frozen_readings(has_no_counters).is_empty());
+        assert!(frozen_scrapes(has_no_counters).is_empty());
     }
 }

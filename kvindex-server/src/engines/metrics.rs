@@ -1,5 +1,5 @@
 //! Exports what the engines report about themselves, under the same names for every kind of engine. Only the node that
-//! has read an engine's page exports it, so sums over nodes are correct.
+//! has read an engine's target exports it, so sums over nodes are correct.
 //!
 //! The counters are the engines' own, so their ratio is the true hit rate, whatever the responses tell. A value that
 //! an engine does not report has no series.
@@ -13,13 +13,13 @@ use prometheus_client::registry::Registry;
 use std::sync::atomic::AtomicU64;
 
 use crate::node::metrics::escape_label;
-use crate::node::{Node, PageReading};
+use crate::node::{Node, TargetScrape};
 
 type EngineLabels = [(&'static str, String); 4];
 
-/// The series of all pages.
+/// The series of all targets.
 #[derive(Debug, Default)]
-struct ReadingSeries {
+struct ScrapeSeries {
     prompt_tokens: Family<EngineLabels, Counter>,
     cached_tokens: Family<EngineLabels, Counter>,
     running: Family<EngineLabels, Gauge<f64, AtomicU64>>,
@@ -30,17 +30,17 @@ struct ReadingSeries {
     pull_seconds: Family<EngineLabels, Counter<f64, AtomicU64>>,
 }
 
-impl ReadingSeries {
-    fn add(&self, reading: &PageReading, role: Role) {
-        let Some(metrics) = reading.metrics() else {
+impl ScrapeSeries {
+    fn add(&self, scrape: &TargetScrape, role: Role) {
+        let Some(metrics) = scrape.metrics() else {
             return;
         };
-        // A worker has a page for each rank with a port of its own, and each page restarts by itself.
+        // A worker has a target for each rank with a port of its own, and each target restarts by itself.
         let labels = [
-            ("tenant", escape_label(&reading.page.tenant)),
-            ("model", escape_label(&reading.page.model)),
-            ("worker", escape_label(reading.worker.as_str())),
-            ("address", escape_label(&reading.page.address)),
+            ("tenant", escape_label(&scrape.target.tenant)),
+            ("model", escape_label(&scrape.target.model)),
+            ("worker", escape_label(scrape.worker.as_str())),
+            ("address", escape_label(&scrape.target.address)),
         ];
         if let Some(running) = metrics.running {
             self.running.get_or_create(&labels).set(running as f64);
@@ -124,13 +124,13 @@ impl ReadingSeries {
     }
 }
 
-/// Returns the last readings that this node has taken. O(pages).
-pub(crate) fn readings_registry(node: &Node) -> Registry {
-    let series = ReadingSeries::default();
-    for aged in node.readings().own_after(None) {
-        if let Some(worker) = node.registered_worker(&aged.reading.worker) {
+/// Returns the last scrapes that this node has taken. O(targets).
+pub(crate) fn scrapes_registry(node: &Node) -> Registry {
+    let series = ScrapeSeries::default();
+    for aged in node.scrapes().own_after(None) {
+        if let Some(worker) = node.registered_worker(&aged.scrape.worker) {
             let role = Role::of_label(worker.definition.spec.role.as_deref());
-            series.add(&aged.reading, role);
+            series.add(&aged.scrape, role);
         }
     }
     series.into_registry()
@@ -140,21 +140,21 @@ pub(crate) fn readings_registry(node: &Node) -> Registry {
 mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
-    use crate::node::{PageKey, PageOutcome};
+    use crate::node::{ScrapeOutcome, ScrapeTarget};
     use kvindex_core::{WorkerId, WorkerSpec};
     use kvindex_engines::{EngineMetrics, PromptCounters};
 
-    /// Returns the lines with values that a page with these metrics gets.
+    /// Returns the lines with values that a target with these metrics gets.
     fn exported(metrics: EngineMetrics, role: Role) -> Vec<String> {
         let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m\"");
-        let reading = PageReading {
+        let scrape = TargetScrape {
             id: 0,
-            page: PageKey::new(&worker, "a:1".into()),
+            target: ScrapeTarget::new(&worker, "a:1".into()),
             worker: worker.id.clone(),
-            outcome: PageOutcome::Read(metrics),
+            outcome: ScrapeOutcome::Read(metrics),
         };
-        let series = ReadingSeries::default();
-        series.add(&reading, role);
+        let series = ScrapeSeries::default();
+        series.add(&scrape, role);
         let mut text = String::new();
         prometheus_client::encoding::text::encode(&mut text, &series.into_registry()).unwrap();
         let samples = text.lines().filter(|line| !line.starts_with('#'));

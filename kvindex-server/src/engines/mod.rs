@@ -6,7 +6,7 @@ mod frozen;
 mod metrics;
 mod poller;
 mod problems;
-mod readings;
+mod scrapes;
 mod turns;
 
 use arc_swap::ArcSwap;
@@ -27,9 +27,9 @@ use crate::config::{Config, DescriptorBudget};
 pub(crate) use connections::ConnectionOpener;
 use kvindex_engines::workers::{FieldError, WorkerDefinition};
 use kvindex_net::{ConnectionBudget, FileWatcher, NameOwner, ServerTrust, Tasks};
-pub(crate) use metrics::readings_registry;
+pub(crate) use metrics::scrapes_registry;
 pub(crate) use poller::Poller;
-pub(crate) use readings::{MetricsReader, pages_of};
+pub(crate) use scrapes::{MetricsReader, targets_of};
 use turns::{CallQueue, CallTurn, Turns};
 
 /// Time for the further calls about transfers while a worker is registered. With `DESCRIBE_TIMEOUT`, it fits into the

@@ -17,11 +17,11 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-use super::readings::{CHANGE_INTERVAL, READ_INTERVAL, pages_of};
+use super::scrapes::{CHANGE_INTERVAL, READ_INTERVAL, targets_of};
 use super::turns::{CallQueue, CallTurn};
 use super::{Engines, problems, remedy};
 use crate::cluster::Cluster;
-use crate::node::{ConfirmedTransfer, EngineProblem, EngineReport, Node, PageKey};
+use crate::node::{ConfirmedTransfer, EngineProblem, EngineReport, Node, ScrapeTarget};
 use kvindex_engines::workers::{EndpointUsers, WorkerDefinition};
 
 /// Mean time between two requests for an engine's names. Below the time for which an idle connection is reused.
@@ -130,14 +130,14 @@ impl Poller {
             sleep(NAMES_INTERVAL).await;
         }
         if report.models.is_none() && self.node.is_registered(&worker.spec.id) {
-            let page = PageKey::new(&worker.spec, address.authority.clone());
-            self.until_first_reading(&page).await;
+            let target = ScrapeTarget::new(&worker.spec, address.authority.clone());
+            self.until_first_scrape(&target).await;
         }
         if let Some(problem) = self.node.pair_problem(&worker) {
             let EngineProblem {
                 message, remedy, ..
             } = problem;
-            tracing::warn!(worker = %worker.spec.id, cause = message, advice = remedy, "a prefill-decode pair cannot work");
+            tracing::warn!(worker = %worker.spec.id, cause = message, advice = remedy, "a P/D pair cannot work");
         }
         let mut poll = WorkerPoll {
             poller: self,
@@ -171,11 +171,11 @@ impl Poller {
         }
     }
 
-    /// Waits briefly for a page's first reading. The requests that routers send once they see the engine's names then
+    /// Waits briefly for a target's first scrape. The requests that routers send once they see the engine's names then
     /// count in the hit statistics.
-    async fn until_first_reading(&self, page: &PageKey) {
+    async fn until_first_scrape(&self, target: &ScrapeTarget) {
         let began = Instant::now();
-        while self.node.readings().get(page).is_none() && began.elapsed() < READ_INTERVAL {
+        while self.node.scrapes().get(target).is_none() && began.elapsed() < READ_INTERVAL {
             sleep(CHANGE_INTERVAL).await;
         }
     }
@@ -266,11 +266,11 @@ impl WorkerPoll<'_> {
         true
     }
 
-    /// Returns the problem of the first of the worker's pages of metrics that has one.
+    /// Returns the problem of the first of the worker's metrics endpoints that has one.
     fn metrics_problem(&self) -> Option<EngineProblem> {
-        pages_of(&self.worker).find_map(|page| {
-            let reading = self.poller.node.readings().get(&page)?;
-            problems::of_metrics_page(&reading.outcome)
+        targets_of(&self.worker).find_map(|target| {
+            let scrape = self.poller.node.scrapes().get(&target)?;
+            problems::of_scrape(&scrape.outcome)
         })
     }
 

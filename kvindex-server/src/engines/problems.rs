@@ -4,7 +4,7 @@ use kvindex_core::engine::parse_version;
 use kvindex_engines::{EngineDescription, EngineFlag, EventSource, FlagState, ReportGap};
 use kvindex_scheduler::Role;
 
-use crate::node::{EngineProblem, PageOutcome};
+use crate::node::{EngineProblem, ScrapeOutcome};
 use kvindex_engines::UnusableEvents;
 use kvindex_engines::workers::{EngineField, PairFault, WorkerDefinition};
 
@@ -39,16 +39,16 @@ pub(super) fn find(
     problems
 }
 
-/// Returns the problem of an engine whose page of metrics is refused or exceeds a limit. An engine that does not respond
+/// Returns the problem of an engine whose metrics endpoint is refused or exceeds a limit. An engine that does not respond
 /// at all has another problem already.
-pub(super) fn of_metrics_page(outcome: &PageOutcome) -> Option<EngineProblem> {
+pub(super) fn of_scrape(outcome: &ScrapeOutcome) -> Option<EngineProblem> {
     let (cause, remedy) = match outcome {
-        PageOutcome::Read(_) | PageOutcome::NoResponse => return None,
-        PageOutcome::Refused(status) => (
+        ScrapeOutcome::Read(_) | ScrapeOutcome::NoResponse => return None,
+        ScrapeOutcome::Refused(status) => (
             format!("the response has status {status}"),
             "let the nodes read /metrics; until then, each picker and router reads it",
         ),
-        PageOutcome::OverLimit(cause) => (
+        ScrapeOutcome::OverLimit(cause) => (
             cause.clone(),
             "check that the address is that of an engine, and turn off metrics with many labels",
         ),
@@ -192,7 +192,7 @@ fn differences(worker: &WorkerDefinition, told: &EngineDescription) -> Vec<Engin
         problems.push(EngineProblem::warning(message, REGISTER_AGAIN));
     }
     if !told.models.served(&[]).names.contains(&spec.model) {
-        let name = told.models.first_name().unwrap_or_default();
+        let name = told.models.model_name().unwrap_or_default();
         let message = format!(
             "the worker's model is {:?}, but the engine serves {name:?}",
             spec.model

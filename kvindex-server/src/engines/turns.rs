@@ -12,9 +12,9 @@ use tokio::time::{Instant, sleep_until};
 const MAX_TURNS: usize = 32;
 /// Number of variants of [`CallQueue`].
 const QUEUES: usize = 4;
-/// Least time between two readings of a tenant's metrics, because the meter counts answers but not calls. More than
+/// Least time between two scrapes of a tenant's metrics, because the meter counts answers but not calls. More than
 /// 1,000 engines are read less often than once a second.
-const PAGE_PAUSE: Duration = Duration::from_millis(1);
+const SCRAPE_PAUSE: Duration = Duration::from_millis(1);
 
 /// The calls of a tenant that wait for each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,8 +40,8 @@ pub(super) struct Turns {
 struct TenantTurns {
     queues: [Arc<Semaphore>; QUEUES],
     meter: Arc<ReadMeter>,
-    /// The earliest start of the next reading of metrics.
-    next_page: Mutex<Instant>,
+    /// The earliest start of the next scrape of metrics.
+    next_target: Mutex<Instant>,
 }
 
 /// The right to call one engine, one request at a time.
@@ -79,13 +79,13 @@ impl Turns {
         }
     }
 
-    /// Like [`Self::take`], for a reading of metrics.
-    pub(super) async fn take_for_page(&self, tenant: &str, queue: CallQueue) -> CallTurn {
+    /// Like [`Self::take`], for a scrape of metrics.
+    pub(super) async fn take_for_scrape(&self, tenant: &str, queue: CallQueue) -> CallTurn {
         let turns = self.of_tenant(tenant);
         let start = {
-            let mut next_page = turns.next_page.lock();
-            let start = Instant::now().max(*next_page);
-            *next_page = start + PAGE_PAUSE;
+            let mut next_target = turns.next_target.lock();
+            let start = Instant::now().max(*next_target);
+            *next_target = start + SCRAPE_PAUSE;
             start
         };
         sleep_until(start).await;
@@ -101,7 +101,7 @@ impl Turns {
         let tenant = Arc::new(TenantTurns {
             queues: std::array::from_fn(|_| Arc::new(Semaphore::new(self.per_queue))),
             meter: Arc::default(),
-            next_page: Mutex::new(Instant::now()),
+            next_target: Mutex::new(Instant::now()),
         });
         tenants.insert(name.to_owned(), Arc::clone(&tenant));
         tenant
@@ -114,11 +114,11 @@ mod tests {
     use futures_util::FutureExt;
 
     #[tokio::test(start_paused = true)]
-    async fn pages_of_a_tenant_are_spaced_and_delay_no_other_tenant() {
+    async fn targets_of_a_tenant_are_spaced_and_delay_no_other_tenant() {
         let turns = Turns::new(32);
         let began = Instant::now();
         let read = async |tenant: &str| {
-            drop(turns.take_for_page(tenant, CallQueue::Healthy).await);
+            drop(turns.take_for_scrape(tenant, CallQueue::Healthy).await);
             began.elapsed().as_secs()
         };
         let of_large = futures_util::future::join_all((0..2_500).map(|_| read("a")));

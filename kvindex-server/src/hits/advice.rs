@@ -20,7 +20,7 @@ const MIN_FAILED_CHECKS: f64 = 5.0;
 const MIN_MISMATCHED_SHARE: f64 = 0.05;
 /// Lower, because one stream of many may fail.
 const MIN_STALE_SHARE: f64 = 0.01;
-/// Share of the tokens without `cached_tokens`, or with a known beginning, from which the text says so.
+/// Share of the tokens without `cached_tokens`, or with a known prefix, from which the text says so.
 const MIN_ESTIMATED_SHARE: f64 = 0.1;
 /// Share by which the length of a prompt may be wrong if it is estimated from the bytes of its text.
 const MAX_LENGTH_ERROR: f64 = 0.3;
@@ -246,8 +246,8 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
     if counts.samples < MIN_SAMPLES || HitRate::of(counts).is_disputed {
         return Vec::new();
     }
-    let by_beginning = counts.requests.tokens(&QueryScope::KnownBeginning);
-    let by_beginning = ratio(by_beginning, counts.prompt_tokens() as f64).unwrap_or(0.0);
+    let by_prefix = counts.requests.tokens(&QueryScope::KnownPrefix);
+    let by_prefix = ratio(by_prefix, counts.prompt_tokens() as f64).unwrap_or(0.0);
     let mut all = Vec::new();
     for (bin, cause, what, remedy) in [
         (
@@ -287,8 +287,8 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
         let share = percent(counts.share(bin));
         let mut message = format!("{share} of the prompt tokens {what}.");
         // Only whole prompts count as unused.
-        if by_beginning >= MIN_ESTIMATED_SHARE && bin != Bin::Unused {
-            message += " The share is an estimate, because long conversations were matched by their beginnings.";
+        if by_prefix >= MIN_ESTIMATED_SHARE && bin != Bin::Unused {
+            message += " The share is an estimate, because long conversations were matched by their prefixes.";
         }
         all.push(HitFinding {
             cause,

@@ -7,9 +7,9 @@ use kvindex_engines::{PromptCounters, PullCounters};
 use kvindex_traffic::TokenSums;
 
 /// An increase counts for the minute in which it is read. After a longer pause, most of it belongs to other minutes.
-const MAX_READING_GAP_MS: u64 = 300_000;
+const MAX_SCRAPE_GAP_MS: u64 = 300_000;
 
-/// The counters on an engine's page of metrics.
+/// The counters in a scrape of an engine's metrics.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct EngineCounters {
     pub(crate) prompts: PromptCounters,
@@ -17,16 +17,16 @@ pub(crate) struct EngineCounters {
     pub(crate) pulls: PullCounters,
 }
 
-/// What an engine has counted between two readings.
+/// What an engine has counted between two scrapes.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct CounterIncrease {
     pub(super) tokens: TokenSums,
     pub(super) pulled_tokens: u64,
 }
 
-/// The last reading of the counters at one address.
+/// The last scrape of the counters at one address.
 #[derive(Debug)]
-struct CounterReading {
+struct CounterScrape {
     /// One of the workers at the address. The pods of a multi-pod engine share one.
     worker: WorkerId,
     counters: EngineCounters,
@@ -47,7 +47,7 @@ pub(super) struct KnownEngines {
     /// The time from which each worker's events count.
     since_ms: HashMap<WorkerId, u64>,
     without_events: HashSet<WorkerId>,
-    readings: HashMap<String, CounterReading>,
+    scrapes: HashMap<String, CounterScrape>,
 }
 
 impl KnownEngines {
@@ -72,7 +72,7 @@ impl KnownEngines {
     pub(super) fn remove(&mut self, worker: &WorkerId) {
         self.since_ms.remove(worker);
         self.without_events.remove(worker);
-        self.readings.retain(|_, reading| reading.worker != *worker);
+        self.scrapes.retain(|_, scrape| scrape.worker != *worker);
     }
 
     /// Returns true if an event of this time is from before the worker was added.
@@ -82,7 +82,7 @@ impl KnownEngines {
             .is_some_and(|since_ms| at_ms < *since_ms)
     }
 
-    /// Records a reading. Returns the increase since the last one; `None` if there is no recent one.
+    /// Records a scrape. Returns the increase since the last one; `None` if there is no recent one.
     pub(super) fn read(
         &mut self,
         worker: &WorkerId,
@@ -90,23 +90,18 @@ impl KnownEngines {
         new: EngineCounters,
         now_ms: u64,
     ) -> Option<CounterIncrease> {
-        let is_recent =
-            |reading: &CounterReading| now_ms.abs_diff(reading.at_ms) <= MAX_READING_GAP_MS;
-        let reading = CounterReading {
+        let is_recent = |scrape: &CounterScrape| now_ms.abs_diff(scrape.at_ms) <= MAX_SCRAPE_GAP_MS;
+        let scrape = CounterScrape {
             worker: worker.clone(),
             counters: new,
             at_ms: now_ms,
         };
-        let Some(last) = self
-            .readings
-            .get_mut(address)
-            .filter(|last| is_recent(last))
-        else {
-            self.readings.retain(|_, reading| is_recent(reading));
-            self.readings.insert(address.to_owned(), reading);
+        let Some(last) = self.scrapes.get_mut(address).filter(|last| is_recent(last)) else {
+            self.scrapes.retain(|_, scrape| is_recent(scrape));
+            self.scrapes.insert(address.to_owned(), scrape);
             return None;
         };
-        let old = std::mem::replace(last, reading).counters;
+        let old = std::mem::replace(last, scrape).counters;
         let has_restarted =
             new.prompts.tokens < old.prompts.tokens || new.prompts.cached < old.prompts.cached;
         let old = if has_restarted {

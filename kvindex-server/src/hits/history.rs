@@ -4,6 +4,10 @@
 //! fixed-size SHARDS (Waldspurger et al., FAST 2015).
 //!
 //! Each stream has a *clock*: the number of blocks that it has stored. It gives the ages of blocks for `curve.rs`.
+//!
+//! A long conversation repeats thousands of cached blocks in each turn, and neighbours among them have about the same
+//! age. So a cached prefix is handled in *spans*, of which only the last tracked block is looked up or marked as used.
+//! Spans grow with their position, and are the same for all prompts: a prefix of 6,000 blocks has 152.
 
 use foldhash::HashMap;
 use kvindex_core::hash::HashScheme;
@@ -23,6 +27,8 @@ use super::{MAX_HISTORY, RETENTION_MS};
 const MAX_VISITS: usize = 4 * MAX_HISTORY;
 /// Length of the prefix that is searched for a tracked block, per stored block.
 const MAX_SEARCH_PER_BLOCK: usize = 32;
+/// Number of spans between a position and its double. A span is so at most a sixteenth of the prefix before it.
+const SPANS_PER_DOUBLING: usize = 16;
 
 /// Numbers of tiers. All named tiers share the number of the disk.
 const DEVICE: usize = 0;
@@ -75,6 +81,37 @@ fn tier_number(tier: &Tier) -> usize {
         Tier::External => EXTERNAL,
         _ => 2,
     }
+}
+
+/// A tracked block of a prompt that stands for itself and some before it.
+#[derive(Debug, Clone, Copy)]
+struct SampledBlock {
+    hash: SequenceHash,
+    position: usize,
+    /// Number of tracked blocks that it stands for.
+    count: usize,
+}
+
+/// Returns the last tracked block of each span of a prefix, from the prefix's end to its start.
+fn spans_backwards(prefix: &[SequenceHash], threshold: u64) -> impl Iterator<Item = SampledBlock> {
+    let mut end = prefix.len();
+    let spans = std::iter::from_fn(move || {
+        let last = end.checked_sub(1)?;
+        let length = 1 << (last / SPANS_PER_DOUBLING).max(1).ilog2();
+        let span = last / length * length..end;
+        end = span.start;
+        Some(span)
+    });
+    spans.filter_map(move |span| {
+        let blocks = &prefix[span.clone()];
+        let is_tracked = |hash: &SequenceHash| hash.0 <= threshold;
+        let offset = blocks.iter().rposition(is_tracked)?;
+        Some(SampledBlock {
+            hash: blocks[offset],
+            position: span.start + offset,
+            count: blocks.iter().filter(|hash| is_tracked(hash)).count(),
+        })
+    })
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -482,9 +519,9 @@ impl BlockHistory {
         now_ms: u64,
     ) {
         let mut visits = 0;
-        for hash in hashes {
-            if hash.0 <= self.threshold && visits <= MAX_VISITS {
-                visits += self.mark_used(key, BlockKey::new(*hash, lora), now_ms);
+        for block in spans_backwards(hashes, self.threshold) {
+            if visits <= MAX_VISITS {
+                visits += self.mark_used(key, BlockKey::new(block.hash, lora), now_ms);
             }
         }
     }
@@ -522,19 +559,23 @@ impl BlockHistory {
         now_ms: u64,
     ) -> PromptHistory {
         let mut found = PromptHistory::default();
-        let weight = self.weight();
         let best = matched.values().copied().max().unwrap_or(0);
+        let cached = &hashes[..best.min(hashes.len())];
+        let missed = hashes.iter().enumerate().skip(cached.len());
+        let missed = missed.filter(|(_, hash)| hash.0 <= self.threshold);
+        let missed = missed.map(|(position, &hash)| SampledBlock {
+            hash,
+            position,
+            count: 1,
+        });
         // From the end, because a request that used a block has also used all blocks before it.
         let mut last_uses = HashMap::<StreamKey, u64>::default();
-        for (i, hash) in hashes
-            .iter()
-            .enumerate()
-            .rev()
-            .filter(|(_, hash)| hash.0 <= self.threshold)
-        {
+        for block in missed.rev().chain(spans_backwards(cached, self.threshold)) {
+            let weight = self.weight() * block.count as f64;
+            let is_missed = block.position >= best;
             let copies = self
                 .blocks
-                .get(&BlockKey::new(*hash, lora))
+                .get(&BlockKey::new(block.hash, lora))
                 .map_or(&[][..], SmallVec::as_slice);
             found.visits += 1 + copies.len();
             if found.visits > MAX_VISITS {
@@ -554,20 +595,20 @@ impl BlockHistory {
                     continue;
                 };
                 let last_use = last_uses.entry(copy.stream).or_default();
-                if let Some(age) = copy.age(stream, i, matched, last_use) {
+                if let Some(age) = copy.age(stream, block.position, matched, last_use) {
                     found.all.add(age, weight);
                     youngest = youngest.filter(|known| *known < age).or(Some(age));
                 }
             }
             // A matched block has no cached copy here if it came from a snapshot.
             if let Some(age) =
-                youngest.filter(|age| i >= best || matches!(age, BlockAge::Cached(_)))
+                youngest.filter(|age| is_missed || matches!(age, BlockAge::Cached(_)))
             {
                 found.youngest.add(age, weight);
             }
-            if i >= best && was_evicted {
+            if is_missed && was_evicted {
                 found.evicted += weight;
-            } else if i >= best && was_cleared {
+            } else if is_missed && was_cleared {
                 found.cleared += weight;
             }
         }
@@ -596,5 +637,34 @@ impl BlockHistory {
             self.copies += copies.len();
             !copies.is_empty()
         });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn spans_cover_each_tracked_block_once_and_do_not_depend_on_the_end_of_the_prefix() {
+        let hashes = Vec::from_iter((0..6000).map(|position| SequenceHash(position % 3)));
+        let positions = |length: usize, threshold| {
+            let spans = Vec::from_iter(spans_backwards(&hashes[..length], threshold));
+            let tracked = hashes[..length].iter().filter(|hash| hash.0 <= threshold);
+            assert_eq!(
+                spans.iter().map(|block| block.count).sum::<usize>(),
+                tracked.count()
+            );
+            Vec::from_iter(spans.iter().map(|block| block.position))
+        };
+        assert_eq!(positions(6000, u64::MAX).len(), 152);
+        for threshold in [0, u64::MAX] {
+            let whole = positions(6000, threshold);
+            for length in 1..600 {
+                assert!(
+                    whole.ends_with(&positions(length, threshold)[1..]),
+                    "{length}"
+                );
+            }
+        }
     }
 }

@@ -85,11 +85,11 @@ fn apply(hits: &ModelHits, steps: &str, blocks: Range<u64>, now_ms: u64) {
 
 /// Records a query that no worker matches.
 fn miss(hits: &ModelHits, blocks: Range<u64>, now_ms: u64) -> u32 {
-    miss_of_beginning(hits, blocks, 0, now_ms)
+    miss_of_prefix(hits, blocks, 0, now_ms)
 }
 
-/// Like [`miss`], for the beginning of a request with about `total_tokens`.
-fn miss_of_beginning(hits: &ModelHits, blocks: Range<u64>, total_tokens: u64, now_ms: u64) -> u32 {
+/// Like [`miss`], for the prefix of a request with about `total_tokens`.
+fn miss_of_prefix(hits: &ModelHits, blocks: Range<u64>, total_tokens: u64, now_ms: u64) -> u32 {
     let hashes = hashes(blocks);
     let context = QueryContext {
         will_report: true,
@@ -365,7 +365,7 @@ fn all_counts(hits: &ModelHits) -> HitCounts {
 }
 
 #[test]
-fn a_query_of_a_beginning_counts_the_whole_request_and_is_not_checked() {
+fn a_query_of_a_prefix_counts_the_whole_request_and_is_not_checked() {
     // The report's prompt and cached tokens; then the tokens reused, never seen, not queried and unknown.
     for (prompt_tokens, cached_tokens, expected) in [
         (None, None, [0, 10, 0, 90]),
@@ -375,7 +375,7 @@ fn a_query_of_a_beginning_counts_the_whole_request_and_is_not_checked() {
     ] {
         let hits = ModelHits::new("t", "m", 0);
         apply(&hits, "a stores", 20..21, 1);
-        let sample = miss_of_beginning(&hits, 0..10, 100, 1);
+        let sample = miss_of_prefix(&hits, 0..10, 100, 1);
         hits.report(
             RouteReport {
                 prompt_tokens,
@@ -404,20 +404,20 @@ fn a_query_of_a_beginning_counts_the_whole_request_and_is_not_checked() {
                 .iter()
                 .map(|(scope, sum)| (scope.reason(), sum.requests, sum.tokens));
             let tokens = prompt_tokens.unwrap_or(100) as f64;
-            assert_eq!(Vec::from_iter(groups), [("known_beginning", 1.0, tokens)]);
+            assert_eq!(Vec::from_iter(groups), [("known_prefix", 1.0, tokens)]);
         }
     }
 }
 
 #[test]
-fn a_match_of_a_beginning_stands_for_the_previous_turn_unless_the_engine_tells_its_hit() {
+fn a_match_of_a_prefix_stands_for_the_previous_turn_unless_the_engine_tells_its_hit() {
     // The matches of the chosen worker and another, and the cached tokens; then the tokens in `bins`.
     for (lengths, cached_tokens, expected) in [
         ([1000, 0], None, [0, 0, 1800, 0]),
         ([500, 0], None, [0, 0, 500, 0]),
         ([1000, 1000], Some(1200), [1200, 0, 0, 0]),
         ([0, 1000], Some(0), [0, 0, 0, 1800]),
-        // The template has rendered the beginning differently, so no worker had this prompt.
+        // The template has rendered the prefix differently, so no worker had this prompt.
         ([1000, 1000], Some(0), [0, 0, 0, 0]),
         ([500, 1000], Some(100), [100, 0, 0, 0]),
     ] {
@@ -471,7 +471,7 @@ impl PullCase {
         cached_tokens: None,
     };
     /// The previous turn had 1,800 tokens, of which the router knows 1,000.
-    const BEGINNING: Self = Self {
+    const PREFIX: Self = Self {
         queried: 1000,
         at_source: 1000,
         pull_tokens: 800,
@@ -545,14 +545,14 @@ fn pull_is_a_hit_of_its_own_and_never_a_detour() {
             &["pull_failed"][..],
         ),
         (
-            PullCase::BEGINNING.with_cached(1700),
+            PullCase::PREFIX.with_cached(1700),
             [1500, 0, 0],
             0.85,
             no_cause,
         ),
-        (PullCase::BEGINNING, [0, 1600, 0], 0.9, no_cause),
+        (PullCase::PREFIX, [0, 1600, 0], 0.9, no_cause),
         (
-            PullCase::BEGINNING.with_cached(200),
+            PullCase::PREFIX.with_cached(200),
             [0, 0, 1600],
             0.1,
             &["pull_failed"][..],
@@ -708,11 +708,11 @@ fn reasons_are_bounded_and_no_request_is_lost() {
     );
 }
 
-/// Returns statistics with readings of one engine's counters: time, tokens and cached tokens.
-fn with_readings(name: &str, readings: &[(u64, u64, u64)]) -> ModelHits {
+/// Returns statistics with scrapes of one engine's counters: time, tokens and cached tokens.
+fn with_scrapes(name: &str, scrapes: &[(u64, u64, u64)]) -> ModelHits {
     let hits = ModelHits::new("t", "m", 0);
     let address = "engine:8000";
-    for &(now_ms, tokens, cached) in readings {
+    for &(now_ms, tokens, cached) in scrapes {
         // Two pods of the engine have the same address.
         for pod in [name, "follower"] {
             let counters = EngineCounters {
@@ -727,7 +727,7 @@ fn with_readings(name: &str, readings: &[(u64, u64, u64)]) -> ModelHits {
 
 #[test]
 fn only_increases_of_the_engines_counters_count() {
-    for (case, name, readings, expected) in [
+    for (case, name, scrapes, expected) in [
         (
             "earlier traffic",
             "a",
@@ -759,7 +759,7 @@ fn only_increases_of_the_engines_counters_count() {
             (0, 0),
         ),
     ] {
-        let hits = with_readings(name, &readings);
+        let hits = with_scrapes(name, &scrapes);
         let mut timeline = hits.timeline(RETENTION_MS, 0);
         // Every node reads all engines.
         timeline.add_node(timeline.clone());
@@ -786,7 +786,7 @@ fn a_difference_from_the_engines_is_named_with_its_cause() {
         // A lower bound contradicts nothing above it.
         (None, 1000, 500, None),
     ] {
-        let hits = with_readings("a", &[(0, 0, 0), (1, tokens, cached)]);
+        let hits = with_scrapes("a", &[(0, 0, 0), (1, tokens, cached)]);
         unmatched(&hits, "reason", 1000, own_cached);
         let found = findings(&all_counts(&hits))
             .into_iter()
@@ -805,7 +805,7 @@ fn a_difference_from_the_engines_is_named_with_its_cause() {
 #[test]
 fn estimate_that_the_engines_contradict_names_the_flag() {
     // The estimate of the prompt's length is too low as well, which is no sign of other clients.
-    let hits = with_readings("a", &[(0, 0, 0), (1, 12, 6)]);
+    let hits = with_scrapes("a", &[(0, 0, 0), (1, 12, 6)]);
     let sample = miss(&hits, 0..10, 0);
     hits.report(served(sample), &worker("a"), 0);
     let [finding] = &findings(&all_counts(&hits))[..] else {

@@ -11,7 +11,7 @@ use kvindex_core::internal::{HeldPrefix, StreamRef};
 use kvindex_core::{DpRank, Filter, Prompt, Query, SequenceHash, WorkerId, WorkerSpec};
 use kvindex_proto::v1::RequestState;
 use kvindex_scheduler::Role;
-use kvindex_scheduler::internal::least_match_of_beginning;
+use kvindex_scheduler::internal::least_match_of_prefix;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,7 +54,7 @@ pub struct QueryContext {
     pub will_report: bool,
     /// The query belongs to a `Schedule` call, so it counts only when its request has ended.
     pub is_scheduled: bool,
-    /// Estimated tokens of the whole request, if the query has only its beginning; otherwise 0.
+    /// Estimated tokens of the whole request, if the query has only a prefix; otherwise 0.
     pub total_tokens: u64,
     /// Estimated tokens that the request shares with its previous turn; 0 if unknown.
     pub repeated_tokens: u64,
@@ -69,7 +69,7 @@ impl QueryContext {
         match query.prompt {
             _ if self.total_tokens == 0 => QueryScope::Whole,
             Prompt::Tokens { .. } => QueryScope::PartialPrompt,
-            _ => QueryScope::KnownBeginning,
+            _ => QueryScope::KnownPrefix,
         }
     }
 }
@@ -192,12 +192,12 @@ struct QuerySample {
     route: Option<ChosenStream>,
 }
 
-/// What a match of a known beginning says about the rest of the previous turn, which was last used together with it.
+/// What a match of a known prefix says about the rest of the previous turn, which was last used together with it.
 #[derive(Debug, Clone, Copy, Default)]
 struct RepeatedPart {
-    /// The least match that has the beginning.
+    /// The least match that has the prefix.
     least_match: f64,
-    /// The length that such a match stands for; 0 if the query has no known beginning.
+    /// The length that such a match stands for; 0 if the query has no known prefix.
     tokens: f64,
 }
 
@@ -235,7 +235,7 @@ impl ChosenStream {
     /// Returns true if a later report about `worker` replaces this one. Reports may arrive in any order.
     fn is_replaced_by(&self, worker: &WorkerSpec) -> bool {
         match (self.is_decoder, is_decoder(worker)) {
-            // Of a prefill-decode pair, the prefill worker counts.
+            // Of a P/D pair, the prefill worker counts.
             (true, false) => true,
             (false, true) => false,
             // A router that retries chooses again.
@@ -310,7 +310,7 @@ impl ModelHits {
         self.state.lock().engines.remove(worker);
     }
 
-    /// Records a reading of an engine's counters, and returns the increase that counts. The readings of one address
+    /// Records a scrape of an engine's counters, and returns the increase that counts. The scrapes of one address
     /// must arrive in order.
     pub(crate) fn read_counters(
         &self,
@@ -320,7 +320,7 @@ impl ModelHits {
         now_ms: u64,
     ) -> Option<kvindex_traffic::TokenSums> {
         let state = &mut *self.state.lock();
-        // Readings also arrive without requests, so the first requests after a busy time are all sampled again.
+        // Scrapes also arrive without requests, so the first requests after a busy time are all sampled again.
         self.sampler.reset_if_idle(&mut state.window, now_ms);
         let increase = state.engines.read(&worker.id, address, counters, now_ms)?;
         // A decode worker counts each prompt a second time, and as cached.
@@ -684,9 +684,9 @@ impl ModelState {
             .iter()
             .filter(|found| found.tokens > 0)
             .map(matched_blocks);
-        let repeated = if scope == QueryScope::KnownBeginning {
+        let repeated = if scope == QueryScope::KnownPrefix {
             RepeatedPart {
-                least_match: least_match_of_beginning((blocks * size) as u32, block_size).into(),
+                least_match: least_match_of_prefix((blocks * size) as u32, block_size).into(),
                 tokens: in_tokens(context.repeated_tokens.min(tokens) as usize / size),
             }
         } else {
@@ -896,10 +896,10 @@ impl QuerySample {
         let chosen = self.chosen_match();
         let pull = report.map_or(0.0, |report| report.pull_tokens as f64);
         let has_pull = pull > 0.0;
-        // If the engine had the beginning and has told its hit, nothing shows why it lacked a part of the rest.
+        // If the engine had the prefix and has told its hit, nothing shows why it lacked a part of the rest.
         let available = if has_pull { reused } else { chosen };
-        let has_beginning = available.is_some_and(|length| length >= self.repeated.least_match);
-        let repeated = if has_beginning && reused.is_some() {
+        let has_prefix = available.is_some_and(|length| length >= self.repeated.least_match);
+        let repeated = if has_prefix && reused.is_some() {
             RepeatedPart::default()
         } else {
             self.repeated

@@ -17,9 +17,9 @@ const REMEMBERED_ENDS: usize = 4096;
 pub(crate) enum QueryScope {
     /// The whole prompt.
     Whole,
-    /// Its beginning, by the hashes of an earlier prompt.
-    KnownBeginning,
-    /// Its beginning, by tokens.
+    /// A prefix, by the hashes of an earlier prompt.
+    KnownPrefix,
+    /// A prefix, by tokens.
     PartialPrompt,
     /// Nothing, for this reason.
     Unmatched(String),
@@ -30,7 +30,7 @@ impl QueryScope {
     pub(crate) fn reason(&self) -> &str {
         match self {
             Self::Whole => "",
-            Self::KnownBeginning => "known_beginning",
+            Self::KnownPrefix => "known_prefix",
             Self::PartialPrompt => "partial_prompt",
             Self::Unmatched(reason) => reason,
         }

@@ -1,4 +1,4 @@
-//! The best workers of each prefill-decode group, so that a router can select a pair with one call.
+//! The best workers of each P/D group, so that a router can select a pair with one call.
 
 use kvindex_scheduler::Role;
 use std::collections::BTreeMap;

@@ -72,7 +72,7 @@ impl NodeHits<'_> {
         Some((worker, hits))
     }
 
-    /// Records a reading of an engine's own counters.
+    /// Records a scrape of an engine's own counters.
     pub(crate) fn record_prompt_counters(
         self,
         worker: &WorkerId,

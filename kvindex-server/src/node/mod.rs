@@ -17,8 +17,8 @@ mod pieces;
 mod publish;
 mod pushed_streams;
 mod query;
-mod readings;
 mod registry;
+mod scrapes;
 mod served;
 mod stream_budget;
 mod stream_costs;
@@ -66,8 +66,8 @@ pub use query::{
     ExplainResult, ExplainedWorker, FindOptions, FindResult, ListedStream, ListedWorker,
     TrustedMatch,
 };
-pub(crate) use readings::{AgedReading, PageKey, PageOutcome, PageReading, PageReadings};
 pub use registry::{RegisterError, Registered, RegisteredWorker, WorkerOrigin};
+pub(crate) use scrapes::{AgedScrape, ScrapeOutcome, ScrapeTarget, Scrapes, TargetScrape};
 pub use served::{EngineProblem, EngineReport, EngineReports};
 pub use stream_budget::StreamLimitError;
 pub(crate) use stream_budget::{RAISE_OPEN_FILES, StreamClaim, TenantStreamLimits};
@@ -95,7 +95,7 @@ pub struct Node {
     registry_changed: Notify,
     awaited: AwaitedWorkers,
     reports: EngineReports,
-    readings: PageReadings,
+    scrapes: Scrapes,
     feed: Feed,
     metrics: Metrics,
     streams: Arc<StreamStatuses>,
@@ -133,7 +133,7 @@ impl Node {
             registry_changed: Notify::new(),
             awaited: AwaitedWorkers::default(),
             reports: EngineReports::default(),
-            readings: PageReadings::default(),
+            scrapes: Scrapes::default(),
             feed: Feed::new(config.limits.watch_buffer),
             metrics,
             streams: Arc::default(),
@@ -174,9 +174,9 @@ impl Node {
         total
     }
 
-    /// Returns the last readings of the engines' metrics.
-    pub(crate) fn readings(&self) -> &PageReadings {
-        &self.readings
+    /// Returns the last scrapes of the engines' metrics.
+    pub(crate) fn scrapes(&self) -> &Scrapes {
+        &self.scrapes
     }
 
     /// Returns the index, for reading. Changes must go through the cluster's log.
@@ -296,8 +296,8 @@ impl Node {
     }
 
     /// Returns the model whose engines also serve `name`. Returns `None` if `name` is a worker's model itself, or a
-    /// second name of several models.
-    pub(crate) fn model_of_second_name(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
+    /// alias of several models.
+    pub(crate) fn model_of_alias(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
         self.reports
             .model_that_serves(tenant, name)
             .filter(|_| self.block_sizes(tenant, name).is_empty())

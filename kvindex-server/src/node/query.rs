@@ -54,7 +54,7 @@ pub struct ExplainedWorker {
 /// Options of [`Node::find`].
 #[derive(Debug, Clone, Copy, Default)]
 pub struct FindOptions {
-    /// Also return the best workers of each prefill-decode group. These are selected before `top_k` and `min_blocks`
+    /// Also return the best workers of each P/D group. These are selected before `top_k` and `min_blocks`
     /// are applied, because a good decode worker may hold nothing.
     pub group_rollup: bool,
     /// Set if the query counts for the hit statistics and the hot prefixes.
@@ -70,7 +70,7 @@ pub struct FindResult {
     pub workers: Vec<TrustedMatch>,
     /// The matches of all streams in short form, if the query has [`Query::stamp_lengths`].
     pub lengths: Vec<v1::MatchLength>,
-    /// The best workers of each prefill-decode group, if requested.
+    /// The best workers of each P/D group, if requested.
     pub groups: Vec<GroupBest>,
     /// Set if the hit statistics wait for a report about this query.
     pub sample: Option<u32>,

@@ -1,4 +1,4 @@
-//! What the engines have told this node, and the second names of models that follow from it. Each node asks the engines
+//! What the engines have told this node, and the aliases of models that follow from it. Each node asks the engines
 //! itself, so none of this is replicated or saved.
 
 use kvindex_core::{WorkerId, WorkerSpec};
@@ -21,7 +21,7 @@ pub struct EngineReport {
     pub is_described: bool,
     /// Missing engine flags, differences to the definition, or why the engine cannot be asked.
     pub problems: Vec<EngineProblem>,
-    /// Why the engine's page of metrics is not read, if it is refused, too large or too slow.
+    /// Why the engine's metrics endpoint is not read, if it is refused, too large or too slow.
     pub metrics_problem: Option<EngineProblem>,
     /// `None` if the engine has no part in transfers, or has failed to answer since it has described them.
     pub transfer: Option<ConfirmedTransfer>,
@@ -76,7 +76,7 @@ struct StoredReport {
 }
 
 impl StoredReport {
-    fn second_names(&self) -> impl Iterator<Item = &String> {
+    fn aliases(&self) -> impl Iterator<Item = &String> {
         // A candidate has no model yet.
         self.report
             .models
@@ -87,14 +87,14 @@ impl StoredReport {
     }
 }
 
-/// For each second name, the models of the workers that serve it, with the number of these workers.
-type SecondNames = HashMap<String, BTreeMap<Arc<str>, usize>>;
+/// For each alias, the models of the workers that serve it, with the number of these workers.
+type Aliases = HashMap<String, BTreeMap<Arc<str>, usize>>;
 
 #[derive(Debug, Default)]
 struct ReportTable {
     workers: HashMap<WorkerId, StoredReport>,
     /// By tenant.
-    second_names: HashMap<String, SecondNames>,
+    aliases: HashMap<String, Aliases>,
     candidates: Arc<BTreeMap<WorkerId, WorkerDefinition>>,
     /// Workers whose engine has told a version that the index does not support.
     unsupported: Arc<HashSet<WorkerId>>,
@@ -103,8 +103,8 @@ struct ReportTable {
 impl ReportTable {
     fn insert(&mut self, worker: WorkerId, stored: StoredReport) {
         self.remove(&worker);
-        for name in stored.second_names() {
-            let names = self.second_names.entry(stored.tenant.clone()).or_default();
+        for name in stored.aliases() {
+            let names = self.aliases.entry(stored.tenant.clone()).or_default();
             *names
                 .entry(name.clone())
                 .or_default()
@@ -124,10 +124,10 @@ impl ReportTable {
         if self.unsupported.contains(worker) {
             Arc::make_mut(&mut self.unsupported).remove(worker);
         }
-        let Some(names) = self.second_names.get_mut(&stored.tenant) else {
+        let Some(names) = self.aliases.get_mut(&stored.tenant) else {
             return;
         };
-        for name in stored.second_names() {
+        for name in stored.aliases() {
             let Some(models) = names.get_mut(name) else {
                 continue;
             };
@@ -140,7 +140,7 @@ impl ReportTable {
             }
         }
         if names.is_empty() {
-            self.second_names.remove(&stored.tenant);
+            self.aliases.remove(&stored.tenant);
         }
     }
 }
@@ -221,7 +221,7 @@ impl EngineReports {
     pub(super) fn model_that_serves(&self, tenant: &str, name: &str) -> Option<Arc<str>> {
         let table = self.0.read();
         let models = table
-            .second_names
+            .aliases
             .get(tenant)?
             .get(name)
             .filter(|models| models.len() == 1)?;

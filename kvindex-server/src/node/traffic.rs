@@ -5,7 +5,7 @@
 use kvindex_core::{WorkerId, WorkerSpec};
 use kvindex_proto::v1;
 use kvindex_traffic::{
-    EngineLog, EngineSums, MAX_MINUTES, Step, TokenSums, TrafficLog, TrafficSum, Window,
+    EngineLog, EngineSums, MAX_MINUTES, TimeStep, TokenSums, TrafficLog, TrafficSum, Window,
 };
 use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
@@ -119,7 +119,7 @@ impl Node {
     /// Returns the number of requests whose end this node has counted in the last minutes, for all models.
     #[must_use]
     pub fn counted_requests(&self) -> u64 {
-        let window = Window::ending_with(Step::at(SystemTime::now()), MAX_MINUTES);
+        let window = Window::ending_with(TimeStep::at(SystemTime::now()), MAX_MINUTES);
         let mut total = TrafficSum::new(window);
         for (_, logs) in self.traffic.all() {
             total.add(&logs.lock().log);
@@ -134,7 +134,7 @@ impl NodeTraffic<'_> {
     pub(crate) fn add_request(self, key: &TrafficKey, report: &v1::RequestReport) -> bool {
         let request = report.request.as_ref();
         let id = request.map_or(0, |request| request.request_id);
-        let step = Step::at(SystemTime::now());
+        let step = TimeStep::at(SystemTime::now());
         let logs = self.node.traffic.logs(key);
         let mut logs = logs.lock();
         if id != 0 && !logs.counted_ends.insert(id) {
@@ -157,7 +157,7 @@ impl NodeTraffic<'_> {
         if increase == TokenSums::default() {
             return;
         }
-        let step = Step::at(SystemTime::now());
+        let step = TimeStep::at(SystemTime::now());
         let key = TrafficKey::of_model(&worker.tenant, &worker.model);
         let logs = self.node.traffic.logs(&key);
         let mut logs = logs.lock();
@@ -169,7 +169,7 @@ impl NodeTraffic<'_> {
     /// Records how many requests wait now, for all models for which that is known. Drops the counts that no screen
     /// shows any longer. O(workers).
     pub(crate) fn record_waiting(self, waiting: &BTreeMap<TrafficKey, u64>) {
-        let step = Step::at(SystemTime::now());
+        let step = TimeStep::at(SystemTime::now());
         let window = Window::ending_with(step, MAX_MINUTES);
         let table = &self.node.traffic;
         for key in waiting.keys() {

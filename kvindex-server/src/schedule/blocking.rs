@@ -16,7 +16,8 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::Schedulers;
 use super::messages::{
-    ClientKey, DecisionPoll, ModelKey, POLL_INTERVAL, SchedulerCall, SchedulerReply, Submission,
+    ClientKey, DecisionPoll, ModelKey, POLL_INTERVAL, SchedulerCall, SchedulerReply,
+    SubmittedRequest,
 };
 use super::requests::progress::{HashCharge, HashUse};
 
@@ -77,7 +78,7 @@ impl Schedulers {
     pub(crate) async fn decide(
         &self,
         model: &ModelKey,
-        mut submission: Submission,
+        mut submission: SubmittedRequest,
         deadline: Option<Instant>,
         on_wait: impl FnOnce(),
     ) -> SchedulerReply {
@@ -87,7 +88,7 @@ impl Schedulers {
         let queue_timeout = within_deadline(submission.terms.queue_timeout, time_left());
         let wait_end = began + queue_timeout + DISPATCH_TIME;
         submission.terms.queue_timeout = queue_timeout;
-        let submit = |submission: &Submission| {
+        let submit = |submission: &SubmittedRequest| {
             let call = SchedulerCall::Submit(Box::new(submission.clone()));
             self.call(model, call, time_left().map(|left| left / 2))
         };
@@ -111,7 +112,7 @@ impl Schedulers {
             losses += 1;
             call = self.blocked.begin(model, submission.id);
             let _permit = timeout_at(wait_end, self.blocked.resubmissions.acquire()).await;
-            // Without a timeout, the request also replaces its copy that still waits.
+            // Submit the request again. With a queue timeout of zero, it also replaces a copy that still waits.
             submission.terms.queue_timeout = if losses < MAX_LOSSES {
                 queue_timeout.saturating_sub(began.elapsed())
             } else {
@@ -131,7 +132,7 @@ impl Schedulers {
     }
 
     /// Prepares a submission for a node that has lost the request. Beyond the budget, that node gets no hashes.
-    fn keep_hashes(&self, submission: &mut Submission) -> Option<HashCharge> {
+    fn keep_hashes(&self, submission: &mut SubmittedRequest) -> Option<HashCharge> {
         let prompt = submission.prompt.as_mut()?;
         let charge = self
             .hash_budget
@@ -176,7 +177,7 @@ impl Schedulers {
                 (SchedulerReply::Lost, _) => break,
                 _ => {
                     sleep_until(began + POLL_INTERVAL).await;
-                    // Bounded, so that a pause of this node is not blamed on the other.
+                    // Bound the added time, so that a pause of this node does not count as silence of the model's node.
                     silence += began.elapsed().min(2 * POLL_INTERVAL);
                     continue;
                 }
@@ -223,6 +224,10 @@ impl BlockedCalls {
         let request = (model.clone(), id);
         let mut table = self.table.lock();
         table.calls.entry(request.clone()).or_default().push(sender);
+        // A caller that repeats a call which it has given up wants the request after all.
+        for list in table.lists_of(model) {
+            list.left.remove(&id);
+        }
         BlockedCall {
             calls: self,
             request,
@@ -297,7 +302,7 @@ impl CallTable {
             return;
         }
         self.calls.remove(request);
-        // In each list, because the reply that names the request's list may not have arrived.
+        // Mark the request in every list of its model, because the reply that names its list may not have arrived.
         let (model, id) = request;
         for list in self.lists_of(model) {
             list.waiting.remove(id);
@@ -306,14 +311,12 @@ impl CallTable {
     }
 
     /// Returns the requests that the next poll of a list gives up.
-    fn left(&mut self, list_id: u64) -> Vec<RequestId> {
-        let Some(list) = self.lists.get_mut(&list_id) else {
-            return Vec::new();
-        };
-        let has_returned = |id: &RequestId| self.calls.contains_key(&(list.model.clone(), *id));
-        let left = Vec::from_iter(list.left.iter().copied().filter(|id| !has_returned(id)));
-        list.left = left.iter().copied().collect();
-        left
+    fn left(&self, list_id: u64) -> Vec<RequestId> {
+        let list = self.lists.get(&list_id);
+        list.into_iter()
+            .flat_map(|list| &list.left)
+            .copied()
+            .collect()
     }
 
     /// Records that the scheduler has dropped these requests. A caller that has come back meanwhile submits again.
@@ -404,6 +407,23 @@ mod tests {
         assert_eq!(returned.wait_in(LIST).now_or_never(), None);
         calls.table.lock().confirm_left(&model(), LIST, &left);
         assert_eq!(returned.wait_in(LIST).now_or_never(), Some(None));
+    }
+
+    #[test]
+    fn request_is_not_given_up_after_its_caller_has_returned_and_got_a_decision() {
+        let calls = BlockedCalls::new();
+        let _ = calls
+            .begin(&model(), RequestId(1))
+            .wait_in(LIST)
+            .now_or_never();
+        let returned = calls.begin(&model(), RequestId(1));
+        let decision = v1::ScheduleResponse::default();
+        calls
+            .table
+            .lock()
+            .end_wait(&returned.request, Some(&decision));
+        drop(returned);
+        assert_eq!(calls.table.lock().left(LIST), []);
     }
 
     #[test]

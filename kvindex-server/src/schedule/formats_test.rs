@@ -44,7 +44,7 @@ fn submit(candidates: CandidateSource) -> SchedulerCall {
     };
     let terms = RequestTerms {
         tokens: 40,
-        previous: Some(EarlierTurn {
+        previous: Some(PreviousPlacement {
             engine,
             tokens: 32,
             is_latest: true,
@@ -56,9 +56,9 @@ fn submit(candidates: CandidateSource) -> SchedulerCall {
     let prompt = json!({
         "keys": {"tokens": 40, "block_size": 16, "form": {"Sequence": [7, 8]}},
         "is_indexed": true,
-        "pool": {"roles": ["prefill"], "start": "FirstToken", "ranges": [0..16]},
+        "pool": {"roles": ["Prefill"], "start": "FirstToken", "ranges": [0..16]},
     });
-    SchedulerCall::Submit(Box::new(Submission {
+    SchedulerCall::Submit(Box::new(SubmittedRequest {
         id: ID,
         client: ClientKey::new(Some("router"), 7),
         claimant: claimant(),
@@ -96,7 +96,7 @@ fn scheduler_calls_version_1() {
         output_tokens: 2,
         conversation: Some(5),
         lease: LEASE,
-        first_token: Some(Duration::from_millis(30)),
+        ttft: Some(Duration::from_millis(30)),
         per_token: Some(Duration::from_millis(10)),
         cached_tokens: Some(16),
     };

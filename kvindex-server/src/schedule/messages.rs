@@ -20,7 +20,7 @@ use crate::pool::PoolReach;
 /// A poll for decisions returns after this time at the latest, so that its client can tell that the node is alive.
 pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
-/// A model of a tenant, by its first name.
+/// A model of a tenant, by its name and not an alias.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct ModelKey {
     pub(crate) tenant: String,
@@ -48,7 +48,7 @@ impl ForwardedCall {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(test, derive(strum::VariantNames))]
 pub(crate) enum SchedulerCall {
-    Submit(Box<Submission>),
+    Submit(Box<SubmittedRequest>),
     Poll(DecisionPoll),
     Report {
         claimant: Claimant,
@@ -148,7 +148,7 @@ pub(crate) enum CandidateError {
 
 /// A checked `Schedule` call, with its prompt as hashes.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct Submission {
+pub(crate) struct SubmittedRequest {
     pub(crate) id: RequestId,
     /// The client that polls for the decision if the request waits.
     pub(crate) client: ClientKey,
@@ -175,7 +175,7 @@ pub(crate) struct RequestTerms {
     pub(crate) adapter: Option<String>,
     pub(crate) is_adapter_on_demand: bool,
     pub(crate) scope: u64,
-    pub(crate) previous: Option<EarlierTurn>,
+    pub(crate) previous: Option<PreviousPlacement>,
     pub(crate) priority: i32,
     pub(crate) flow: u64,
     pub(crate) request_priority: i64,
@@ -191,7 +191,7 @@ pub(crate) struct RequestTerms {
 
 /// Where the caller has sent the first `tokens` of a prompt before.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub(crate) struct EarlierTurn {
+pub(crate) struct PreviousPlacement {
     pub(crate) engine: EngineName,
     pub(crate) tokens: u32,
     pub(crate) is_latest: bool,
@@ -260,7 +260,7 @@ pub(crate) struct Report {
     pub(crate) output_tokens: u32,
     pub(crate) conversation: Option<u64>,
     pub(crate) lease: Duration,
-    pub(crate) first_token: Option<Duration>,
+    pub(crate) ttft: Option<Duration>,
     pub(crate) per_token: Option<Duration>,
     /// The count in the engine's response, with the tokens of a pull.
     pub(crate) cached_tokens: Option<u32>,

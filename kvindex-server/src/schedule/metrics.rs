@@ -66,13 +66,13 @@ const OF_ENGINE: [Metric<v1::EngineSchedule, Option<f64>>; 12] = [
         read: |engine| Some(engine.backlog_ms / 1e3),
     },
     Metric {
-        name: "engine_places",
+        name: "engine_batch_slots",
         help: "The most sequences that the engine runs at once, if that is learnt",
-        read: |engine| engine.places.map(f64::from),
+        read: |engine| engine.batch_slots.map(f64::from),
     },
     Metric {
         name: "engine_occupancy",
-        help: "Share of the places or of the KV cache in use; above 1, requests wait at the engine",
+        help: "Share of the batch slots or of the KV cache in use; above 1, requests wait at the engine",
         read: |engine| Some(engine.occupancy),
     },
     Metric {
@@ -91,9 +91,9 @@ const OF_ENGINE: [Metric<v1::EngineSchedule, Option<f64>>; 12] = [
         read: |engine| Some(engine.slowness),
     },
     Metric {
-        name: "engine_first_token_seconds",
+        name: "engine_time_to_first_token_seconds",
         help: "Mean time to first token of the last requests",
-        read: |engine| Some(engine.first_token_ms? / 1e3),
+        read: |engine| Some(engine.ttft_ms? / 1e3),
     },
     Metric {
         name: "engine_connected_peers",
@@ -101,9 +101,9 @@ const OF_ENGINE: [Metric<v1::EngineSchedule, Option<f64>>; 12] = [
         read: |engine| Some(engine.peer?.connected_peers.into()),
     },
     Metric {
-        name: "engine_rest_seconds",
+        name: "engine_cooldown_seconds",
         help: "Time for which it is still no source, because a pull from it has failed or was slow",
-        read: |engine| Some(engine.peer?.rest_ms.unwrap_or(0) as f64 / 1e3),
+        read: |engine| Some(engine.peer?.cooldown_ms.unwrap_or(0) as f64 / 1e3),
     },
 ];
 
@@ -127,9 +127,9 @@ const OF_PULLS: [Metric<v1::ModelPulls, f64>; 3] = [
 
 const HISTOGRAMS: [Metric<ScheduleStatistics, Histogram>; 3] = [
     Metric {
-        name: "first_token_seconds",
+        name: "time_to_first_token_seconds",
         help: "Time to first token of streamed requests, with their time in the queue",
-        read: |statistics| statistics.first_token.clone(),
+        read: |statistics| statistics.ttft.clone(),
     },
     Metric {
         name: "token_seconds",

@@ -39,9 +39,9 @@ use crate::cluster::Cluster;
 use crate::node::Node;
 pub(crate) use fleet::candidates::{CandidateList, ListId};
 pub(crate) use messages::{
-    CandidateError, CandidateSource, ClientKey, DecisionPoll, EarlierTurn, EngineName, ModelKey,
-    NamedPlacement, Report, RequestTerms, SchedulerCall, SchedulerReply, Submission,
-    SubmittedPrompt,
+    CandidateError, CandidateSource, ClientKey, DecisionPoll, EngineName, ModelKey, NamedPlacement,
+    PreviousPlacement, Report, RequestTerms, SchedulerCall, SchedulerReply, SubmittedPrompt,
+    SubmittedRequest,
 };
 pub(crate) use model::ModelScheduler;
 pub use model::SchedulerState;

@@ -9,8 +9,10 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 use super::fleet::ModelFleet;
-use super::fleet::engines::{ModelEngines, SchedulerLock};
-use super::messages::{DecisionPoll, ModelKey, POLL_INTERVAL, Report, SchedulerReply, Submission};
+use super::fleet::engines::{SchedulerEngines, SchedulerLock};
+use super::messages::{
+    DecisionPoll, ModelKey, POLL_INTERVAL, Report, SchedulerReply, SubmittedRequest,
+};
 use super::pulls::connections::{ConnectionOrder, ConnectionResult};
 use super::requests::progress::HashBudget;
 use super::requests::{InterimReply, OpenRequests, Submitter};
@@ -39,7 +41,7 @@ pub struct SchedulerState {
 pub(crate) struct ModelScheduler {
     pub(crate) key: ModelKey,
     node: Arc<Node>,
-    pub(super) engines: ModelEngines,
+    pub(super) engines: SchedulerEngines,
     reservations: Mutex<OpenRequests>,
     started: Instant,
     last_call: Mutex<Option<Instant>>,
@@ -55,7 +57,7 @@ impl SchedulerLock for ModelScheduler {
 impl ModelScheduler {
     pub(super) fn new(node: Arc<Node>, key: ModelKey, hash_budget: HashBudget) -> Self {
         Self {
-            engines: ModelEngines::new(Arc::clone(&node), key.clone()),
+            engines: SchedulerEngines::new(Arc::clone(&node), key.clone()),
             key,
             node,
             reservations: Mutex::new(OpenRequests::new(hash_budget)),
@@ -91,7 +93,7 @@ impl ModelScheduler {
     }
 
     /// Decides about a request, or puts it into the queue. A request that is known already is not matched again.
-    pub(super) fn submit(&self, submission: Submission) -> SchedulerReply {
+    pub(super) fn submit(&self, submission: SubmittedRequest) -> SchedulerReply {
         self.record_call();
         if submission.terms.accepts_pulls {
             *self.last_pulling_call.lock() = Some(Instant::now());
@@ -148,8 +150,8 @@ impl ModelScheduler {
         }
     }
 
-    /// Records the page of metrics at an address; `None` if it cannot be read, which excludes no engine.
-    pub(crate) fn record_page(&self, address: &str, metrics: Option<&EngineMetrics>) {
+    /// Records a scrape of the metrics at an address; `None` if it cannot be read, which excludes no engine.
+    pub(crate) fn record_scrape(&self, address: &str, metrics: Option<&EngineMetrics>) {
         let fleet = self.fleet();
         // A name may also be the id of a worker at another address.
         let named = fleet.named(address, None);
@@ -171,17 +173,14 @@ impl ModelScheduler {
             let Some(metrics) = metrics else {
                 return;
             };
-            metrics
-                .load
-                .for_each_reading(ranks, |engines, mut reading| {
-                    // The counter is the sum of all ranks, so it tells nothing about one of them.
-                    if engines.len() == at_address.len() && !is_decode {
-                        reading =
-                            reading.with_pulled_tokens(metrics.pulls.map(|pulls| pulls.tokens));
-                    }
-                    all.scheduler.record_reading(now, engines, reading);
-                    all.statistics.record_reading(now, engines, reading);
-                });
+            metrics.load.for_each_scrape(ranks, |engines, mut scrape| {
+                // The counter is the sum of all ranks, so it tells nothing about one of them.
+                if engines.len() == at_address.len() && !is_decode {
+                    scrape = scrape.with_pulled_tokens(metrics.pulls.map(|pulls| pulls.tokens));
+                }
+                all.scheduler.record_scrape(now, engines, scrape);
+                all.statistics.record_scrape(now, engines, scrape);
+            });
         });
     }
 
@@ -206,7 +205,8 @@ impl ModelScheduler {
                 all.statistics.keep_engines_of(&fleet);
             });
         } else if !self.engines.current.load().peers.is_empty() {
-            // An idle engine that restarts sends no event, so its lost connections would go unnoticed.
+            // Refresh a fleet with peers even without calls. An idle engine that restarts sends no event, so its lost
+            // connections would go unnoticed.
             self.engines.tick(self);
         }
         self.with_lock(OpenRequests::tick);
@@ -272,7 +272,7 @@ impl ModelScheduler {
 
     /// Returns the connections to open now. Pass the result of each to [`Self::record_connection`].
     pub(crate) fn take_connections(&self) -> Vec<ConnectionOrder> {
-        // Each tick reads the fleet.
+        // The stored fleet is recent enough, because each tick refreshes a fleet that has peers.
         let fleet = self.engines.current.load_full();
         if fleet.peers.is_empty() {
             return Vec::new();

@@ -3,7 +3,7 @@
 use hashbrown::HashMap;
 use kvindex_proto::v1;
 use kvindex_scheduler::{
-    Assignment, EngineId, EngineReading, PullReport, Reason, Scheduler, Step, Target,
+    Assignment, EngineId, EngineScrape, PullReport, Reason, Scheduler, Step, Target,
 };
 use prometheus_client::metrics::histogram::{Histogram, exponential_buckets};
 use std::collections::VecDeque;
@@ -21,12 +21,12 @@ const MEAN_WEIGHT: f64 = 0.05;
 /// already makes an autoscaler add engines as fast as it can.
 const MAX_DEMAND_PER_ENGINE: u64 = 131_072;
 /// An engine counts as idle for this long after its metrics have said so. They are read about once a second.
-const IDLE_READING_LIFETIME: Duration = Duration::from_secs(5);
+const IDLE_SCRAPE_LIFETIME: Duration = Duration::from_secs(5);
 
 /// Histograms are in seconds.
 #[derive(Debug)]
 pub(super) struct ScheduleStatistics {
-    pub(super) first_token: Histogram,
+    pub(super) ttft: Histogram,
     pub(super) per_token: Histogram,
     pub(super) waited: Histogram,
     pub(super) by_reason: [u64; Reason::ALL.len()],
@@ -41,8 +41,8 @@ pub(super) struct ScheduleStatistics {
     /// Requests whose hashes did not fit into the node's budget.
     pub(super) unfollowed: u64,
     pulls: PullStatistics,
-    first_token_ms: HashMap<EngineId, f64>,
-    /// The time of each engine's last reading, if that showed no request.
+    ttft_ms: HashMap<EngineId, f64>,
+    /// The time of each engine's last scrape, if that showed no request.
     read_idle_at: HashMap<EngineId, Duration>,
     /// Newest first.
     decisions: VecDeque<PastDecision>,
@@ -58,7 +58,7 @@ struct PastDecision {
 impl Default for ScheduleStatistics {
     fn default() -> Self {
         Self {
-            first_token: Histogram::new(exponential_buckets(1.0 / 64.0, 2.0, 14)),
+            ttft: Histogram::new(exponential_buckets(1.0 / 64.0, 2.0, 14)),
             per_token: Histogram::new(exponential_buckets(0.0025, 2.0, 10)),
             waited: Histogram::new(exponential_buckets(1.0 / 64.0, 4.0, 7)),
             by_reason: Default::default(),
@@ -68,7 +68,7 @@ impl Default for ScheduleStatistics {
             overflows: 0,
             unfollowed: 0,
             pulls: PullStatistics::default(),
-            first_token_ms: HashMap::new(),
+            ttft_ms: HashMap::new(),
             read_idle_at: HashMap::new(),
             decisions: VecDeque::new(),
         }
@@ -88,9 +88,9 @@ impl ScheduleStatistics {
     }
 
     pub(super) fn record_first_token(&mut self, engine: EngineId, time: Duration) {
-        self.first_token.observe(time.as_secs_f64());
+        self.ttft.observe(time.as_secs_f64());
         let ms = time.as_secs_f64() * 1e3;
-        self.first_token_ms
+        self.ttft_ms
             .entry(engine)
             .and_modify(|mean| *mean += (ms - *mean) * MEAN_WEIGHT)
             .or_insert(ms);
@@ -105,14 +105,14 @@ impl ScheduleStatistics {
     }
 
     /// Records the metrics of an engine with these ranks.
-    pub(super) fn record_reading(
+    pub(super) fn record_scrape(
         &mut self,
         now: Duration,
         ranks: &[EngineId],
-        reading: EngineReading,
+        scrape: EngineScrape,
     ) {
         for rank in ranks {
-            if reading.running == 0 && reading.waiting == 0 {
+            if scrape.running == 0 && scrape.waiting == 0 {
                 self.read_idle_at.insert(*rank, now);
             } else {
                 self.read_idle_at.remove(rank);
@@ -122,7 +122,7 @@ impl ScheduleStatistics {
 
     pub(super) fn keep_engines_of(&mut self, fleet: &ModelFleet) {
         self.pulls.keep_engines_of(fleet);
-        self.first_token_ms
+        self.ttft_ms
             .retain(|engine, _| fleet.get(*engine).is_some());
         self.read_idle_at
             .retain(|engine, _| fleet.get(*engine).is_some());
@@ -187,7 +187,7 @@ impl ScheduleStatistics {
     fn is_idle(&self, now: Duration, engine: EngineId) -> bool {
         self.read_idle_at
             .get(&engine)
-            .is_some_and(|read_at| now < *read_at + IDLE_READING_LIFETIME)
+            .is_some_and(|read_at| now < *read_at + IDLE_SCRAPE_LIFETIME)
     }
 
     fn describe_engine(
@@ -208,10 +208,10 @@ impl ScheduleStatistics {
             backlog_tokens: load.backlog_tokens,
             backlog_ms: load.backlog.as_secs_f64() * 1e3,
             context_tokens: load.context_tokens,
-            places: load.places,
+            batch_slots: load.batch_slots,
             occupancy: load.occupancy,
             slowness: load.slowness,
-            first_token_ms: self.first_token_ms.get(&engine.id).copied(),
+            ttft_ms: self.ttft_ms.get(&engine.id).copied(),
             peer: self.pulls.describe_engine(now, scheduler, fleet, engine.id),
         }
     }
@@ -272,7 +272,7 @@ mod tests {
     fn demand_counts_only_what_the_engines_metrics_make_plausible() {
         let mut scheduler = Scheduler::default();
         let [first, second] = [(); 2].map(|()| scheduler.add_engine(Duration::ZERO));
-        let idle = EngineReading::default();
+        let idle = EngineScrape::default();
         let busy = idle.with_running(1);
         let demand = |statistics: &ScheduleStatistics, now, tokens| {
             let backlogs = [(first, tokens), (second, tokens)];
@@ -288,11 +288,11 @@ mod tests {
             MAX_DEMAND_PER_ENGINE
         );
 
-        statistics.record_reading(now, &[first, second], idle);
+        statistics.record_scrape(now, &[first, second], idle);
         assert_eq!(demand(statistics, now, u64::MAX), 0);
-        assert_eq!(demand(statistics, IDLE_READING_LIFETIME, 1000), 3000);
+        assert_eq!(demand(statistics, IDLE_SCRAPE_LIFETIME, 1000), 3000);
 
-        statistics.record_reading(now, &[first], busy);
+        statistics.record_scrape(now, &[first], busy);
         assert_eq!(demand(statistics, now, 1000), 2000);
         assert_eq!(demand(statistics, now, u64::MAX), MAX_DEMAND_PER_ENGINE);
     }

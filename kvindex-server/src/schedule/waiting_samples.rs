@@ -27,10 +27,10 @@ fn waiting_requests(schedulers: &Schedulers) -> BTreeMap<TrafficKey, u64> {
         let (reservations, _) = model.lock();
         waiting.insert(key, reservations.scheduler.queue_load().requests as u64);
     }
-    for aged in schedulers.node.readings().list(|_| true) {
-        let reading = aged.reading;
-        if let Some(at_engine) = reading.metrics().and_then(|metrics| metrics.waiting) {
-            let key = TrafficKey::of_model(&reading.page.tenant, &reading.page.model);
+    for aged in schedulers.node.scrapes().list(|_| true) {
+        let scrape = aged.scrape;
+        if let Some(at_engine) = scrape.metrics().and_then(|metrics| metrics.waiting) {
+            let key = TrafficKey::of_model(&scrape.target.tenant, &scrape.target.model);
             let sum: &mut u64 = waiting.entry(key).or_default();
             *sum = sum.saturating_add(at_engine);
         }

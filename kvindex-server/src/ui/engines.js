@@ -81,7 +81,7 @@ function engineRow({ id, description, status, events, flags, traffic }) {
     ["errors", traffic.errors > 0 ? ".num.failed" : ".num", measured(traffic.errors, number)],
     ["running", ".num.wide-only", measured(traffic.running, number)],
     ["waiting", ".num", measured(traffic.waiting, number)],
-    ["first token", ".num", time(traffic.first_token_mean_ms)],
+    ["mean TTFT", ".num", time(traffic.ttft_mean_ms)],
     ["hit rate", ".meter", bar(traffic.hit_rate)],
     ["KV use", ".meter.load.wide-only", bar(traffic.cache_use)],
   );

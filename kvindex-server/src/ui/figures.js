@@ -52,12 +52,12 @@ function hitRate({ summary, hit_rate_origin: origin }) {
 }
 
 function firstToken({ summary }) {
-  const figure = { name: "Time to first token", kind: "first-token", read: (step) => step.first_token_p50_ms, format: time, minTop: 1 };
-  if (summary.first_token_requests === 0) {
+  const figure = { name: "Time to first token", kind: "first-token", read: (step) => step.ttft_p50_ms, format: time, minTop: 1 };
+  if (summary.ttft_requests === 0) {
     return { ...figure, value: NOT_MEASURED, note: summary.requests === 0 ? "no requests" : "measured only in streams" };
   }
-  const note = `median; p95 ${time(summary.first_token_p95_ms)}; ${count(summary.first_token_requests, "stream")}`;
-  return { ...figure, value: time(summary.first_token_p50_ms), note };
+  const note = `median; p95 ${time(summary.ttft_p95_ms)}; ${count(summary.ttft_requests, "stream")}`;
+  return { ...figure, value: time(summary.ttft_p50_ms), note };
 }
 
 function errors({ summary }) {
@@ -128,7 +128,7 @@ function nextStep(summary, workers, awaitedWorkers) {
   if (!isMeasured(summary.hit_rate)) {
     return "The engines report no cached tokens, so the hit rate is not measured. `kvindex doctor` names the flags that they need.";
   }
-  if (summary.first_token_requests === 0) {
+  if (summary.ttft_requests === 0) {
     return 'No response was streamed, so the time to first token is not measured. Set `"stream": true` in a request.';
   }
   return "";

@@ -36,7 +36,7 @@ export function drawPulls(schedules) {
 const allPulls = ({ done, slow, failed, unknown }) => done + slow + failed + unknown;
 
 function urgency(peer) {
-  if (!peer.is_source || isMeasured(peer.rest_ms)) return 2;
+  if (!peer.is_source || isMeasured(peer.cooldown_ms)) return 2;
   return peer.connected_peers < peer.peers ? 1 : 0;
 }
 
@@ -54,7 +54,7 @@ function modelSection({ name, pulls }) {
 
 function sourceState(peer) {
   if (!peer.is_source) return el("span.state.suspect", {}, "unavailable");
-  if (isMeasured(peer.rest_ms)) return el("span.state.rebuilding", {}, `rests for ${time(peer.rest_ms)}`);
+  if (isMeasured(peer.cooldown_ms)) return el("span.state.rebuilding", {}, `in cooldown for ${time(peer.cooldown_ms)}`);
   return el("span.state.live", {}, "available");
 }
 

@@ -32,7 +32,7 @@ const engineRow = (engine) =>
   row(
     ["engine", "", nameOf(engine)],
     ["in flight", ".num", `${engine.requests}`],
-    ["places", ".num", `${engine.places ?? "-"}`],
+    ["slots", ".num", `${engine.batch_slots ?? "-"}`],
     ["occupancy", ".num", percent(engine.occupancy)],
     ["waiting", ".num", `${engine.waiting_requests}`],
     ["discounted", ".num", `${engine.discounted_requests}`],
@@ -41,7 +41,7 @@ const engineRow = (engine) =>
     ["backlog time", ".num", time(Math.round(engine.backlog_ms))],
     ["context tokens", ".num", compact(engine.context_tokens)],
     ["slowness", ".num", engine.slowness.toFixed(1)],
-    ["first token", ".num", engine.first_token_ms === null ? "-" : time(Math.round(engine.first_token_ms))]);
+    ["mean TTFT", ".num", engine.ttft_ms === null ? "-" : time(Math.round(engine.ttft_ms))]);
 
 /** Returns the engine of a plan with one step, or else all steps: "pull 4,000 tokens from a → serve at b". */
 function planText(plan) {

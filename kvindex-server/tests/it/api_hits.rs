@@ -137,12 +137,12 @@ async fn replayed_blocks_from_before_the_registration_are_matched_but_not_counte
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_engines_own_counters_are_read() {
-    // Between two readings, the engine has served 100 tokens, of which 30 were cached.
-    let readings = AtomicU64::new(0);
+    // Between two scrapes, the engine has served 100 tokens, of which 30 were cached.
+    let scrapes = AtomicU64::new(0);
     let engine = ScriptedEngine::without_routes();
     engine.answer("/v1/models", r#"{"data": [{"id": "llama"}]}"#);
     engine.answer_with("/metrics", move |_| {
-        let number = readings.fetch_add(1, SeqCst);
+        let number = scrapes.fetch_add(1, SeqCst);
         let tokens = 9000 + 100 * number;
         let cached = 8000 + 30 * number;
         std::future::ready(format!(

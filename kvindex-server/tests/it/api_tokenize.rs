@@ -7,7 +7,7 @@ use kvindex_testkit_node::messages::worker;
 use kvindex_testkit_node::{TestNode, config};
 use serde_json::{Value, json};
 
-/// Starts a vLLM with `--enable-scale-out`, a second name and an adapter. It renders everything as the token ids 1 and
+/// Starts a vLLM with `--enable-scale-out`, an alias and an adapter. It renders everything as the token ids 1 and
 /// 2.
 fn start_engine() -> ScriptedEngine {
     let engine = ScriptedEngine::without_routes();

@@ -19,7 +19,7 @@ async fn report(node: &TestNode, message: Value) {
 
 fn served(model: &str, worker_id: &str) -> Value {
     let request = json!({"model": model, "plan": [{"kind": "serve", "worker_id": worker_id}]});
-    json!({"request": request, "result": "served", "first_token_ms": 100.0})
+    json!({"request": request, "result": "served", "ttft_ms": 100.0})
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -30,7 +30,7 @@ async fn nothing_is_shown_before_it_is_measured() {
     let model = &answer["models"][0];
     for series in [&answer["total"], &model["series"]] {
         assert_eq!(series["steps"].as_array().unwrap().len(), 60);
-        for figure in ["hit_rate", "first_token_p50_ms", "error_rate", "waiting"] {
+        for figure in ["hit_rate", "ttft_p50_ms", "error_rate", "waiting"] {
             assert_eq!(
                 series["summary"].get(figure),
                 Some(&Value::Null),
@@ -66,7 +66,7 @@ async fn invented_names_get_no_series() {
         panic!("{model}");
     };
     assert_eq!(
-        (&engine["requests"], &engine["first_token_mean_ms"]),
+        (&engine["requests"], &engine["ttft_mean_ms"]),
         (&json!(1), &json!(100.0))
     );
 }
@@ -79,8 +79,8 @@ async fn bad_calls_name_their_field_and_count_nothing() {
         (json!([good, {}]), "reports[1].request"),
         (json!([good, {"request": {}}]), "reports[1].state"),
         (
-            json!([good, {"request": {}, "result": "served", "first_token_ms": -1}]),
-            "reports[1].first_token_ms",
+            json!([good, {"request": {}, "result": "served", "ttft_ms": -1}]),
+            "reports[1].ttft_ms",
         ),
         (json!(vec![&good; 1025]), "reports"),
     ] {
@@ -106,7 +106,7 @@ async fn request_counts_once_by_its_result_and_an_attempt_does_not_count() {
         let mut progress =
             json!({"request": choice["reservation"], "state": state, "result": result});
         if state == "ended" {
-            progress["first_token_ms"] = 5.0.into();
+            progress["ttft_ms"] = 5.0.into();
             progress["cached_tokens"] = 16.into();
         }
         let repeated = json!({"reports": [progress, progress]});
@@ -114,8 +114,8 @@ async fn request_counts_once_by_its_result_and_an_attempt_does_not_count() {
     }
     let total = traffic(&node).await["total"].take();
     assert_eq!(total["hit_rate_origin"], "responses");
-    let counts = ["requests", "errors", "first_token_requests", "hit_rate"]
-        .map(|name| &total["summary"][name]);
+    let counts =
+        ["requests", "errors", "ttft_requests", "hit_rate"].map(|name| &total["summary"][name]);
     assert_eq!(json!(counts), json!([2, 1, 1, 0.5]));
 }
 
@@ -141,12 +141,12 @@ async fn mistake_in_the_statistics_keeps_no_reservation_open() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn engines_metrics_give_hit_rate_load_and_state() {
-    // Between two readings, the engine has served 100 tokens, of which 25 were cached.
-    let readings = AtomicU64::new(0);
+    // Between two scrapes, the engine has served 100 tokens, of which 25 were cached.
+    let scrapes = AtomicU64::new(0);
     let mut engine = ScriptedEngine::without_routes();
     engine.answer("/v1/models", r#"{"data": [{"id": "llama"}]}"#);
     engine.answer_with("/metrics", move |_| {
-        let number = readings.fetch_add(1, SeqCst);
+        let number = scrapes.fetch_add(1, SeqCst);
         let tokens = 9000 + 100 * number;
         let cached = 8000 + 25 * number;
         std::future::ready(format!(
@@ -237,8 +237,8 @@ fn status_page_has_the_words_and_scales_of_top() {
         ..v1::TrafficFigures::default()
     };
     let with_measurements = v1::TrafficFigures {
-        first_token_requests: 1,
-        first_token_p95_ms: Some(1.0),
+        ttft_requests: 1,
+        ttft_p95_ms: Some(1.0),
         error_rate: Some(0.0),
         invalid_requests: 1,
         cancelled_requests: 1,

@@ -118,7 +118,8 @@ fn assert_distinct_types(sources: &[PathBuf], same_meaning: &[&str]) {
 #[test]
 fn no_crate_has_two_types_with_one_name() {
     for source in product_sources() {
-        assert_distinct_types(&[source], &[]);
+        // Each system has its own version of these.
+        assert_distinct_types(&[source], &["ReadCounter", "ThreadMemory"]);
     }
 }
 

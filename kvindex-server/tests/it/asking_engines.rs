@@ -16,7 +16,7 @@ use serde_json::json;
 /// The response for a route that an engine lacks. Its text must not reach the node's callers.
 const NO_ROUTE: (StatusCode, &str) = (StatusCode::NOT_FOUND, "private text");
 
-/// Starts an engine with a second name for its model, and events on port 1.
+/// Starts an engine with an alias for its model, and events on port 1.
 fn start_engine() -> ScriptedEngine {
     let models =
         json!({"data": [{"id": "llama", "parent": null}, {"id": "latest", "parent": null}]});
@@ -419,7 +419,7 @@ async fn written_definition_stays_and_its_differences_are_listed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn second_name_matches_unless_it_is_a_model_itself() {
+async fn alias_matches_unless_it_is_a_model_itself() {
     let engine = start_engine();
     let mut server = TestNode::start().await;
     server
@@ -430,17 +430,14 @@ async fn second_name_matches_unless_it_is_a_model_itself() {
         .await;
     server.push("a", 0, vec![stored(2)]).await;
     wait_for_report(&server, "a", |report| report.models.is_some()).await;
-    let by_second_name = v1::Prompt {
+    let by_alias = v1::Prompt {
         model: "latest".into(),
         ..prompt(tokens(32))
     };
-    assert_eq!(
-        blocks(&server.find(by_second_name.clone()).await),
-        [("a", 2)]
-    );
+    assert_eq!(blocks(&server.find(by_alias.clone()).await), [("a", 2)]);
     let other_tenant = v1::Prompt {
         tenant: "other".into(),
-        ..by_second_name.clone()
+        ..by_alias.clone()
     };
     assert_eq!(blocks(&server.find(other_tenant).await), []);
     server
@@ -450,7 +447,7 @@ async fn second_name_matches_unless_it_is_a_model_itself() {
         })
         .await;
     server.push("b", 0, vec![stored(1)]).await;
-    assert_eq!(blocks(&server.find(by_second_name).await), [("b", 1)]);
+    assert_eq!(blocks(&server.find(by_alias).await), [("b", 1)]);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -108,16 +108,16 @@ async fn engine_cannot_raise_its_ranks_above_the_descriptors() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn huge_page_of_metrics_is_a_problem_of_its_worker() {
+async fn huge_scrape_is_a_problem_of_its_worker() {
     let engine = ScriptedEngine::start();
     engine.answer("/metrics", " \n".repeat(300_000));
     let mut node = TestNode::start().await;
     node.register_as(by_address(&engine)).await;
-    wait_for_problem(&node, "the page exceeds 16 MiB").await;
+    wait_for_problem(&node, "the scrape exceeds 16 MiB").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn slow_page_of_metrics_is_a_problem_of_its_worker() {
+async fn slow_scrape_is_a_problem_of_its_worker() {
     let engine = ScriptedEngine::start();
     engine.hang("/metrics");
     let mut node = TestNode::start().await;
@@ -126,7 +126,7 @@ async fn slow_page_of_metrics_is_a_problem_of_its_worker() {
         ..by_address(&engine)
     })
     .await;
-    wait_for_problem(&node, "the page did not arrive").await;
+    wait_for_problem(&node, "the scrape did not arrive").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -131,13 +131,13 @@ async fn load_reaches_the_scheduler() {
     .await;
 }
 
-/// Waits until all nodes have the same reading. Nodes that read for themselves would have different ids.
-async fn wait_for_one_reading(cluster: &TestCluster, engine: &ScriptedEngine) {
-    wait::until("all nodes have the same reading", async || {
+/// Waits until all nodes have the same scrape. Nodes that read for themselves would have different ids.
+async fn wait_for_one_scrape(cluster: &TestCluster, engine: &ScriptedEngine) {
+    wait::until("all nodes have the same scrape", async || {
         let mut ids = BTreeSet::new();
         for slot in cluster.running_slots() {
             let state = state_of(cluster.node_ref(slot), engine).await?;
-            ids.insert(state.reading_id);
+            ids.insert(state.scrape_id);
         }
         (ids.len() == 1).then_some(())
     })
@@ -148,7 +148,7 @@ async fn wait_for_one_reading(cluster: &TestCluster, engine: &ScriptedEngine) {
 async fn one_node_reads_for_all_and_its_successor_goes_on() {
     let mut cluster = TestCluster::start_three().await;
     let engine = start_engine(cluster.node(0), "a", AWAKE).await;
-    wait_for_one_reading(&cluster, &engine).await;
+    wait_for_one_scrape(&cluster, &engine).await;
 
     let reader = wait::until("the scheduling node is known", async || {
         schedule(cluster.node_ref(0), &[]).await;
@@ -163,6 +163,6 @@ async fn one_node_reads_for_all_and_its_successor_goes_on() {
     for slot in cluster.running_slots() {
         wait_until_asleep(cluster.node_ref(slot), &engine).await;
     }
-    wait_for_one_reading(&cluster, &engine).await;
+    wait_for_one_scrape(&cluster, &engine).await;
     cluster.stop_all().await;
 }

@@ -394,7 +394,7 @@ async fn restarted_engine_is_connected_again() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn source_rests_after_a_planned_pull_has_failed_but_not_after_an_invented_one() {
+async fn source_cools_down_after_a_planned_pull_has_failed_but_not_after_an_invented_one() {
     let node = TestNode::start().await;
     let _pair = start_pair(&node, 1).await;
     let mut invented = wait_for_pull(&node).await["reservation"].take();
@@ -416,7 +416,10 @@ async fn source_rests_after_a_planned_pull_has_failed_but_not_after_an_invented_
     })
     .await;
     assert_eq!(model["pulls"]["failed"], 1);
-    assert!(model["engines"][0]["peer"]["rest_ms"].is_u64(), "{model}");
+    assert!(
+        model["engines"][0]["peer"]["cooldown_ms"].is_u64(),
+        "{model}"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -521,10 +524,10 @@ async fn no_engine_is_connected_until_a_caller_accepts_pulls() {
         model["engines"][0]["peer"]["peers"] == 1
     })
     .await;
-    // Two readings are a second apart, which is several rounds of connections.
-    let readings = || peers[0].engine.requests_to("/metrics").len();
-    let before = readings();
-    wait::until("the node has run on", async || readings() >= before + 2).await;
+    // Two scrapes are a second apart, which is several rounds of connections.
+    let scrapes = || peers[0].engine.requests_to("/metrics").len();
+    let before = scrapes();
+    wait::until("the node has run on", async || scrapes() >= before + 2).await;
     assert_eq!(peers.iter().flat_map(Peer::connections).count(), 0);
 }
 

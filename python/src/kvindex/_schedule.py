@@ -171,7 +171,7 @@ class Reservation:
         self._progress = schedule_pb2.RequestReport()
         self._began = time.monotonic()
         self._record: Optional[schedule_pb2.RoutedRequest] = None
-        self._first_token_ms: Optional[float] = None
+        self._ttft_ms: Optional[float] = None
         self._cached_tokens: Optional[int] = None
 
     @property
@@ -211,8 +211,8 @@ class Reservation:
 
     def first_token(self) -> None:
         """Reports that the first token of a streamed response has just arrived. Further calls do nothing."""
-        if self._first_token_ms is None:
-            self._first_token_ms = self._elapsed_ms()
+        if self._ttft_ms is None:
+            self._ttft_ms = self._elapsed_ms()
             self.prefilled()
 
     def prefilled(self, cached_tokens: Optional[int] = None) -> None:
@@ -235,8 +235,8 @@ class Reservation:
         # The answers of a request are generated side by side.
         steps = self._output_tokens // max(self._record.sequences, 1)
         token_ms = None
-        if self._first_token_ms is not None and steps > 1:
-            token_ms = (self._elapsed_ms() - self._first_token_ms) / (steps - 1)
+        if self._ttft_ms is not None and steps > 1:
+            token_ms = (self._elapsed_ms() - self._ttft_ms) / (steps - 1)
         self._learn_cached_tokens(cached_tokens)
         self._report("ended", result="REQUEST_RESULT_SERVED", token_ms=token_ms)
 
@@ -278,14 +278,14 @@ class Reservation:
 
     def _report(self, state: str, *, is_open: bool = False, **more: Any) -> None:
         record = self._record
-        first_token_ms = self._first_token_ms
+        ttft_ms = self._ttft_ms
         if record is not None:
             self._record = record if is_open else None
             name = f"REQUEST_STATE_{state.upper()}"
             self._progress = schedule_pb2.RequestReport(
                 request=record,
                 state=name,
-                first_token_ms=first_token_ms,
+                ttft_ms=ttft_ms,
                 cached_tokens=self._cached_tokens,
                 output_tokens=self._output_tokens,
                 **more,

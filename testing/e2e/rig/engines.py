@@ -9,7 +9,7 @@ from rig.processes import ports, until
 
 HERE = Path(__file__).parent
 MODEL = "smol"
-SECOND_NAME = "smol-latest"
+ALIAS = "smol-latest"
 ADAPTER = "adapter"
 BLOCK_SIZE = 16
 CHAT = "/v1/chat/completions"
@@ -146,7 +146,7 @@ class Vllm(Engine):
                 self.model_files / "files",
                 "--served-model-name",
                 MODEL,
-                SECOND_NAME,
+                ALIAS,
             ),
             *("--enforce-eager", "--max-model-len", 2048, "--block-size", BLOCK_SIZE),
             *(

@@ -18,7 +18,7 @@ def print_and_report(self, progress, **options):
     if not options["is_open"] and progress.reservation.plan:
         end = {
             "state": word(progress, "state"),
-            "has_first_token": progress.HasField("first_token_ms"),
+            "has_first_token": progress.HasField("ttft_ms"),
             "cached_tokens": progress.cached_tokens,
         }
         print("END", json.dumps(end), flush=True)

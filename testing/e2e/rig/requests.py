@@ -11,7 +11,7 @@ from rig.engines import (
     MESSAGES,
     MODEL,
     RESPONSES,
-    SECOND_NAME,
+    ALIAS,
     SGLANG_GENERATE,
     VLLM_GENERATE,
 )
@@ -153,7 +153,7 @@ def all_kinds(prefix="", question=""):
         "salt": chat(*start, cache_salt="tenant-1"),
         "lora": chat(*start, model=ADAPTER),
         "lora_and_salt": chat(*start, model=ADAPTER, cache_salt="tenant-1"),
-        "second_name": chat(*start, model=SECOND_NAME),
+        "alias": chat(*start, model=ALIAS),
         "completion": completion(prompt),
         "token_ids": completion(ids),
         "list_of_one_text": completion([prompt]),

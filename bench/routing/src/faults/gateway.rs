@@ -9,13 +9,13 @@ use std::time::Duration;
 
 use kvindex_demo::model::Stages;
 use kvindex_resilience::{
-    Action, Admission, Attempt, Blame, Breakers, Charge, Condition, EngineKey, Failure, GroupId,
-    Hang, History, MetricsView, Observation, OpenAttempt, Outcome, PROBE_TIMEOUT, Presence, Probe,
-    ResponseForm, RetryTargets, Rules, Verdict, Work,
+    Action, Admission, Attempt, AttemptWork, Blame, Breakers, Charge, Condition, EngineKey,
+    Failure, GroupId, Hang, History, MetricsView, Observation, OpenAttempt, Outcome, PROBE_TIMEOUT,
+    Presence, Probe, ResponseForm, RetryTargets, Rules, Verdict,
 };
 use kvindex_scheduler::{
     self as scheduler, Cached, Candidate, Candidates, DEFAULT_QUEUE_TIMEOUT, Decision, Ending,
-    EngineId, EngineReading, EngineSet, FlowId, Offer, Precedence, Prefix, RequestId, Role,
+    EngineId, EngineScrape, EngineSet, FlowId, Offer, Precedence, Prefix, RequestId, Role,
     Scheduler,
 };
 
@@ -189,7 +189,7 @@ impl Gateway {
             ResponseForm::Whole
         };
         let open = OpenAttempt {
-            work: Work {
+            work: AttemptWork {
                 form,
                 uncached_tokens: placed.request.tokens.saturating_sub(cached_tokens),
                 cached_tokens,
@@ -322,12 +322,12 @@ impl Gateway {
         self.breakers
             .set_presence(now, self.keys[engine], Presence::Up);
         let metrics = server.model().metrics();
-        let reading = EngineReading::default()
+        let scrape = EngineScrape::default()
             .with_running(metrics.running as u32)
             .with_waiting(metrics.waiting as u32)
             .with_kv_usage(metrics.usage);
         self.scheduler
-            .record_reading(now, &[EngineId(engine as u32)], reading);
+            .record_scrape(now, &[EngineId(engine as u32)], scrape);
         let mut shows_steps = network.case.counts_steps;
         for (order, tokens) in network.streams(engine) {
             self.scheduler
@@ -350,7 +350,7 @@ impl Gateway {
                 self.watches[engine].probe = Some((call, network.time() + PROBE_TIMEOUT));
             }
             Action::Hangs(key, hang) => self.leave(network, self.engine_of(key), hang),
-            Action::Changed(_, Condition::Out { .. }) => network.tally.ejections += 1,
+            Action::Changed(_, Condition::Open { .. }) => network.tally.ejections += 1,
             Action::Changed(..) => {}
         }
     }

@@ -88,7 +88,7 @@ impl Server {
         self.model.steps(self.clock(now))
     }
 
-    /// Returns true from the beginning of a pause until the first step after it has ended.
+    /// Returns true from the start of a pause until the first step after it has ended.
     pub(super) fn looks_paused(&self, now: f64) -> bool {
         self.state == State::Paused || self.resumed_with == Some(self.steps(now))
     }

@@ -7,7 +7,7 @@ use super::load::Load;
 use crate::traffic::REMOTE_TOKEN_S;
 
 /// The lowest limit on running requests.
-pub(super) const MIN_PLACES: usize = 16;
+pub(super) const MIN_SLOTS: usize = 16;
 /// A fleet is above its capacity if a token of an answer takes longer than this many steps of an idle engine.
 pub(super) const MAX_STEPS_PER_TOKEN: f64 = 8.0;
 
@@ -17,12 +17,12 @@ pub(crate) struct Fleet {
     pub(crate) engines: usize,
     /// The number of engines that join during the run. They are the last ones.
     pub(crate) late_engines: usize,
-    /// The faster sort, with the smaller cache and the fewer places of the two.
+    /// The faster sort, with the smaller cache and the fewer slots of the two.
     pub(crate) base: ModelSpec,
     /// The factor on the times of every second engine.
     pub(crate) slowness: f64,
     pub(crate) caches: Inequality,
-    pub(crate) places: Inequality,
+    pub(crate) slots: Inequality,
 }
 
 /// The factors on a size, for the engines with even and with odd numbers.
@@ -68,7 +68,7 @@ impl Fleet {
         let has_linear_attention = dice.chance(0.15);
         let base = ModelSpec {
             answer_memory: AnswerMemory::Growing,
-            places: dice.one_of(&[MIN_PLACES, 32, 64, 128, 256, 512]),
+            slots: dice.one_of(&[MIN_SLOTS, 32, 64, 128, 256, 512]),
             step_tokens: dice.one_of(&[4096, 8192, 8192, 16_384]),
             step_s: between(5e-3, 20e-3) * dice.scale(0.75..1.5),
             token_s: between(8e-6, 140e-6),
@@ -95,7 +95,7 @@ impl Fleet {
                 1.0
             },
             caches: Inequality::draw(0.3, dice),
-            places: Inequality::draw(0.15, dice),
+            slots: Inequality::draw(0.15, dice),
         }
     }
 
@@ -103,7 +103,7 @@ impl Fleet {
         let sort = engine % 2;
         ModelSpec {
             cache_blocks: self.base.cache_blocks * self.caches.0[sort],
-            places: self.base.places * self.places.0[sort],
+            slots: self.base.slots * self.slots.0[sort],
             slowness: [1.0, self.slowness][sort],
             ..self.base
         }
@@ -134,7 +134,7 @@ impl Fleet {
             memory += generated * (context - *cached as f64 / 2.0);
             output += generated;
         }
-        let batch = (spec.cache_tokens() as f64 * output / memory).min(spec.places as f64);
+        let batch = (spec.cache_tokens() as f64 * output / memory).min(spec.slots as f64);
         let step_s = (spec.step_s + batch * work_s / output).min(MAX_STEPS_PER_TOKEN * spec.step_s);
         let working_share = 1.0 - spec.step_s / step_s;
         let token_s = if spec.stages == Stages::Prefill {
@@ -164,11 +164,11 @@ impl Fleet {
     pub(super) fn describe(&self) -> String {
         let spec = &self.base;
         let mut text = format!(
-            "{} engines, {:.0} µs a token, {:.0} ms a step, {} places, {}k cache",
+            "{} engines, {:.0} µs a token, {:.0} ms a step, {} slots, {}k cache",
             self.engines,
             spec.token_s * 1e6,
             spec.step_s * 1e3,
-            self.places.describe(spec.places),
+            self.slots.describe(spec.slots),
             self.caches.describe(spec.cache_tokens() as usize / 1000),
         );
         if self.slowness > 1.0 {

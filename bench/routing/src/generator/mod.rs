@@ -21,7 +21,7 @@ use crate::trace::Trace;
 use crate::traffic::{MAX_PAUSE_S, Start, Traffic};
 use clients::ClientMix;
 use dice::Dice;
-use fleet::{Fleet, MAX_STEPS_PER_TOKEN, MIN_PLACES};
+use fleet::{Fleet, MAX_STEPS_PER_TOKEN, MIN_SLOTS};
 use load::{Kind, Load, Pacing, Session, SystemPrompts};
 use variation::Variation;
 
@@ -225,8 +225,8 @@ impl<'a> Generator<'a> {
             };
             let needed = (steady as usize).max(MIN_REQUESTS_PER_ENGINE * fleet.engines);
             let may_lose_engines = self.engines.is_none() && fleet.engines > 2;
-            let may_lose_places = fleet.base.places > MIN_PLACES;
-            if needed <= most || !(may_lose_engines || may_lose_places) {
+            let may_lose_slots = fleet.base.slots > MIN_SLOTS;
+            if needed <= most || !(may_lose_engines || may_lose_slots) {
                 let least = (MIN_REQUESTS_SHARE * self.max_requests as f64) as usize;
                 let requests = needed.max(least).min(most);
                 return Size {
@@ -235,10 +235,10 @@ impl<'a> Generator<'a> {
                     cycle_s,
                 };
             }
-            if may_lose_engines && (fleet.engines > 4 || !may_lose_places) {
+            if may_lose_engines && (fleet.engines > 4 || !may_lose_slots) {
                 fleet.engines = fleet.engines * 4 / 5;
             } else {
-                fleet.base.places /= 2;
+                fleet.base.slots /= 2;
             }
         }
     }

@@ -108,7 +108,7 @@ const NO_KEYS: Change = Change::Conditions(|conditions| conditions.has_keys = fa
 const NO_METRICS: Change = Change::Conditions(|conditions| conditions.telemetry = Telemetry::None);
 const NO_USAGE: Change =
     Change::Conditions(|conditions| conditions.telemetry = Telemetry::Requests);
-const OLD_METRICS: Change = Change::Conditions(|conditions| conditions.reading_age_s = 3.0);
+const OLD_METRICS: Change = Change::Conditions(|conditions| conditions.scrape_age_s = 3.0);
 const NO_CACHE_SIZE: Change = Change::Conditions(|conditions| conditions.told_cache = None);
 const LARGER_CACHE: Change = Change::Conditions(|conditions| conditions.told_cache = Some(0.125));
 const SMALLER_CACHE: Change = Change::Conditions(|conditions| conditions.told_cache = Some(4.0));

@@ -36,7 +36,7 @@ pub(crate) struct Bottleneck {
     /// Mean lengths in tokens.
     prompt: f64,
     answer: f64,
-    places: usize,
+    slots: usize,
     /// The number of clients that suffices to saturate the fleet.
     clients: f64,
 }
@@ -46,21 +46,21 @@ pub(crate) const BOTTLENECKS: [Bottleneck; 3] = [
         name: "long prompts",
         prompt: 8000.0,
         answer: 4.0,
-        places: 256,
+        slots: 256,
         clients: 24.0,
     },
     Bottleneck {
         name: "short prompts",
         prompt: 800.0,
         answer: 4.0,
-        places: 256,
+        slots: 256,
         clients: 200.0,
     },
     Bottleneck {
-        name: "places",
+        name: "slots",
         prompt: 400.0,
         answer: 250.0,
-        places: 16,
+        slots: 16,
         clients: 64.0,
     },
 ];
@@ -149,7 +149,7 @@ impl Bottleneck {
     /// Each flow has its own replica.
     fn run(&self, requests: &[Request], routing: Routing, dice: &mut Dice) -> Run {
         let spec = ModelSpec {
-            places: self.places,
+            slots: self.slots,
             answer_memory: AnswerMemory::Growing,
             ..ModelSpec::new(CACHE_BLOCKS, BLOCK_TOKENS, Stages::PrefillAndDecode)
         };

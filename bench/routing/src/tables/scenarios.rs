@@ -34,13 +34,13 @@ const FEATURES: [Feature; 14] = [
     }),
     Feature::new("bursts", |draft| draft.has_bursts),
     Feature::new("at least 12 engines", |draft| draft.fleet.engines >= 12),
-    Feature::new("at most 32 places", |draft| draft.fleet.base.places <= 32),
+    Feature::new("at most 32 slots", |draft| draft.fleet.base.slots <= 32),
     Feature::new("unequal speeds", |draft| draft.fleet.slowness > 1.0),
     Feature::new("unequal caches", |draft| {
         draft.fleet.caches != Inequality::NONE
     }),
-    Feature::new("unequal places", |draft| {
-        draft.fleet.places != Inequality::NONE
+    Feature::new("unequal slots", |draft| {
+        draft.fleet.slots != Inequality::NONE
     }),
     Feature::new("late engines", |draft| draft.fleet.late_engines > 0),
     Feature::new("prefill only", |draft| {

@@ -13,7 +13,7 @@ use super::{Connector, FieldError};
 
 /// A value of the enum `T` as written. An unknown value is kept, so that the check can name its field.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub enum Choice<T> {
+pub enum WrittenChoice<T> {
     /// The field is missing or empty.
     #[default]
     Unset,
@@ -51,7 +51,7 @@ impl Listed for Connector {
     const VALUES: &'static [Self] = Self::VARIANTS;
 }
 
-impl<T> Choice<T> {
+impl<T> WrittenChoice<T> {
     /// Returns the value, or `None` if it is unset.
     pub(super) fn optional(&self, field: &str) -> Result<Option<T>, FieldError>
     where
@@ -79,7 +79,7 @@ impl<T> Choice<T> {
     }
 }
 
-impl<T: FromStr> From<&str> for Choice<T> {
+impl<T: FromStr> From<&str> for WrittenChoice<T> {
     fn from(text: &str) -> Self {
         if text.is_empty() {
             return Self::Unset;
@@ -91,13 +91,13 @@ impl<T: FromStr> From<&str> for Choice<T> {
     }
 }
 
-impl<'de, T: FromStr> Deserialize<'de> for Choice<T> {
+impl<'de, T: FromStr> Deserialize<'de> for WrittenChoice<T> {
     fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
         Ok(Self::from(String::deserialize(from)?.as_str()))
     }
 }
 
-impl<T: Copy + Into<&'static str>> Serialize for Choice<T> {
+impl<T: Copy + Into<&'static str>> Serialize for WrittenChoice<T> {
     fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
         match self {
             Self::Unset => to.serialize_str(""),

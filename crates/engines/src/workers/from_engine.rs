@@ -7,7 +7,7 @@ use crate::client::EngineAddress;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-use super::{Choice, FieldError, RawWorker, WorkerDefinition};
+use super::{FieldError, RawWorker, WorkerDefinition, WrittenChoice};
 
 /// Most ranks that a registered worker gets because its engine tells them. Each rank costs every node several sockets,
 /// and an engine needs no token to change its answer.
@@ -34,7 +34,7 @@ impl RawWorker {
             !is_missing(&self.address) && (self.worker_id.is_empty() || self.model.is_empty());
         let fields = [
             (EngineField::Model, self.model.is_empty()),
-            (EngineField::Engine, self.engine == Choice::Unset),
+            (EngineField::Engine, self.engine == WrittenChoice::Unset),
             (EngineField::EngineVersion, is_missing(&self.engine_version)),
             (EngineField::Role, is_missing(&self.role)),
             (

@@ -6,7 +6,7 @@ use kvindex_core::engine::{GroupKind, GroupSpec};
 use kvindex_core::ids::Group;
 use kvindex_core::limits::MAX_BLOCK_SIZE;
 
-use super::{Choice, FieldError};
+use super::{FieldError, WrittenChoice};
 
 /// Maximum number of groups of one worker. The most complex hybrid models have about a dozen.
 const MAX_GROUPS: usize = 64;
@@ -17,7 +17,7 @@ const MAX_GROUPS: usize = 64;
 #[allow(missing_docs)] // documented once, in the protocol file
 pub struct RawGroup {
     pub group_idx: u32,
-    pub kind: Choice<RawGroupKind>,
+    pub kind: WrittenChoice<RawGroupKind>,
     pub block_size: u32,
     pub sliding_window: u32,
 }

@@ -26,7 +26,7 @@ use kvindex_core::worker::InvalidWorker;
 use kvindex_core::worker::{CopyPolicy, DEFAULT_TENANT, PodRef};
 use kvindex_core::{DpRank, EngineKind, WorkerId, WorkerSpec};
 
-pub use choice::Choice;
+pub use choice::WrittenChoice;
 pub use connector::Connector;
 pub use from_engine::EngineField;
 pub use hash_profile::RawHashProfile;
@@ -85,7 +85,7 @@ pub struct RawWorker {
     #[serde(skip)]
     pub rank_routing: RankRouting,
     pub tenant: String,
-    pub engine: Choice<EngineKind>,
+    pub engine: WrittenChoice<EngineKind>,
     pub engine_version: Option<String>,
     pub address: Option<String>,
     pub pod: Option<PodRef>,
@@ -93,19 +93,19 @@ pub struct RawWorker {
     pub role: Option<String>,
     pub pd_group: Option<String>,
     pub labels: BTreeMap<String, String>,
-    pub copies: Choice<CopyPolicy>,
-    pub gap_policy: Choice<GapPolicy>,
+    pub copies: WrittenChoice<CopyPolicy>,
+    pub gap_policy: WrittenChoice<GapPolicy>,
     pub streams: Vec<RawStream>,
     pub endpoint: String,
     pub replay_endpoint: String,
     pub topic: String,
     pub data_parallel_size: u32,
     pub groups: Vec<RawGroup>,
-    pub cleared: Choice<ClearPolicy>,
-    pub hidden_identity: Choice<HiddenIdentity>,
+    pub cleared: WrittenChoice<ClearPolicy>,
+    pub hidden_identity: WrittenChoice<HiddenIdentity>,
     pub offload_chunk: u32,
     pub hash_profile: Option<RawHashProfile>,
-    pub connector: Choice<Connector>,
+    pub connector: WrittenChoice<Connector>,
     pub bootstrap_port: u32,
     pub peer_host: String,
     pub peer_port: u32,

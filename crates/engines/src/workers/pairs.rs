@@ -29,7 +29,7 @@ const MAX_PROFILES: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum PairFault {
     /// The engine is known to have no connector.
-    #[error("the engine has no KV connector, so it cannot be part of a prefill-decode pair")]
+    #[error("the engine has no KV connector, so it cannot be part of a P/D pair")]
     NoConnector,
     /// Mooncake's bootstrap server has not listed the engine.
     #[error("the prefill engine's bootstrap server for Mooncake does not list it on port {0}")]
@@ -84,7 +84,7 @@ impl PairFault {
                  register --replace --peer-port`, or with the pod label kvindex.io/peer-port"
             }
             Self::OtherSoftware(_) | Self::OtherConnector { .. } | Self::OtherProperty { .. } => {
-                "start both engines with the same settings, or put them into different prefill-decode groups"
+                "start both engines with the same settings, or put them into different P/D groups"
             }
         }
     }

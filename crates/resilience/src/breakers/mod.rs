@@ -5,7 +5,7 @@ mod watching;
 
 pub use requests::RetryTargets;
 
-use crate::breaker::{Breaker, Peers};
+use crate::breaker::{Breaker, PeerGroup};
 use crate::{Condition, EngineKey, GroupId, Hang, Presence, Rules};
 use kvindex_scheduler::Role;
 use std::collections::BTreeMap;
@@ -89,7 +89,7 @@ impl Breakers {
         self.next_key += 1;
         let responds = role.responds();
         self.engines
-            .insert(engine, Breaker::new(Peers { group, responds }));
+            .insert(engine, Breaker::new(PeerGroup { group, responds }));
         let group = self.groups.entry(group).or_insert(Group {
             members: Vec::new(),
             retry_tokens: self.rules.retry_reserve,
@@ -134,8 +134,8 @@ impl Breakers {
 
     /// Returns the candidates that must not get a request's first attempt. O(1) while all engines are ready.
     ///
-    /// These are the engines that are unreachable or asleep, and at most half of the others: those that have been out
-    /// longest. For prefill engines, the limit is half of all engines, because a request can do without them. If any
+    /// These are the engines that are unreachable or asleep, and at most half of the others: those that were ejected
+    /// first. For prefill engines, the limit is half of all engines, because a request can do without them. If any
     /// candidate generates responses, one that does is left.
     #[must_use]
     pub fn excluded(&self, candidates: &[EngineKey]) -> Vec<EngineKey> {
@@ -211,7 +211,7 @@ impl Breakers {
 
     /// Returns the engines that could take the requests of `peers`, including these. A request can do without a prefill
     /// engine, so any engine of the group can take its place.
-    fn substitutes(&self, peers: Peers) -> impl Iterator<Item = (EngineKey, &Breaker)> {
+    fn substitutes(&self, peers: PeerGroup) -> impl Iterator<Item = (EngineKey, &Breaker)> {
         let group = self.groups.get(&peers.group);
         let members = group.map_or(&[][..], |group| &group.members);
         self.known(members)
@@ -247,11 +247,11 @@ impl Tally {
         match breaker.condition {
             Condition::Unreachable => self.unreachable.push(engine),
             Condition::Asleep => self.asleep.push(engine),
-            Condition::Out { since, .. } => {
+            Condition::Open { since, .. } => {
                 self.present += 1;
                 self.failing.push((since, engine));
             }
-            Condition::Ready | Condition::OnTrial | Condition::Avoided => {
+            Condition::Ready | Condition::HalfOpen | Condition::Avoided => {
                 self.present += 1;
                 if !breaker.takes_requests() {
                     self.failing.push((Duration::MAX, engine));

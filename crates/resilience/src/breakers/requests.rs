@@ -43,7 +43,7 @@ impl Breakers {
         let mut is_trial = false;
         self.update(now, engine, |breaker| {
             breaker.open_attempts += 1;
-            is_trial = breaker.is_on_trial();
+            is_trial = breaker.is_half_open();
             if is_trial {
                 breaker.open_trials += 1;
             }
@@ -106,7 +106,8 @@ impl Breakers {
                     Failure::Refused => true,
                     Failure::Error | Failure::Broken => is_lone || self.has_confirmed_error(engine),
                 };
-                // Otherwise a client whose requests fail everywhere would move the conversations of others.
+                // Blame the engine only if a peer is clean for this flow. Otherwise a client whose requests fail
+                // everywhere would make the scheduler move other clients' conversations.
                 if is_suspect && self.has_clean_peer(engine, history.flow) {
                     Ending::Failed
                 } else {
@@ -221,7 +222,8 @@ impl Breakers {
                 .get(&engine)
                 .is_some_and(|breaker| breaker.peers.responds)
         };
-        // A prefill does not show that the answer can be generated.
+        // A success at a prefill engine does not confirm a responding engine's error: the request may fail only while
+        // its answer is generated.
         if responds(working) || !responds(error.engine) {
             self.settle(now, history, Evidence::Confirmed);
         }

@@ -6,14 +6,14 @@
 //! stopped as well, nothing would have happened.
 
 use super::{Action, Breakers};
-use crate::breaker::{Breaker, Peers};
+use crate::breaker::{Breaker, PeerGroup};
 use crate::errors::Evidence;
 use crate::silence::Silence;
-use crate::{Condition, EngineKey, Observation, Probe, Reason, TICK};
+use crate::{Condition, EjectionReason, EngineKey, Observation, Probe, TICK};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// The time for which a peer's work makes it a witness. A reading of its metrics is usually less than 2.3 s old.
+/// The time for which a peer's work makes it a witness. A scrape of its metrics is usually less than 2.3 s old.
 const WITNESS_TIME: Duration = Duration::from_secs(3);
 /// The time in which peers must have served without any error, for lone errors to count. It covers a client's usual
 /// pauses between retries, in which its bad request would reach a peer.
@@ -98,7 +98,7 @@ impl Breakers {
             }
             let is_answered = matches!(result, Probe::Served | Probe::Rejected | Probe::Refused);
             if is_at_fault {
-                breaker.eject(now, Reason::Errors);
+                breaker.eject(now, EjectionReason::Errors);
             } else if is_answered {
                 breaker.offer_trial(now, &rules);
             }
@@ -126,7 +126,7 @@ impl Breakers {
         }
     }
 
-    fn company(&self, now: Duration, peers: Peers) -> Company {
+    fn company(&self, now: Duration, peers: PeerGroup) -> Company {
         if !self.rules.needs_witness {
             return Company::Witness;
         }
@@ -148,7 +148,7 @@ impl Breakers {
         }
     }
 
-    fn has_work_within(&self, time: Duration, now: Duration, peers: Peers) -> bool {
+    fn has_work_within(&self, time: Duration, now: Duration, peers: PeerGroup) -> bool {
         self.substitutes(peers).any(|(_, breaker)| {
             let has_worked = breaker
                 .worked_at
@@ -158,7 +158,7 @@ impl Breakers {
     }
 
     /// Probes the peer that is most likely to serve the probe, unless a peer has just worked.
-    fn seek_witness(&mut self, now: Duration, peers: Peers) {
+    fn seek_witness(&mut self, now: Duration, peers: PeerGroup) {
         if self.has_work_within(TICK, now, peers) {
             return;
         }
@@ -198,7 +198,7 @@ impl Breakers {
                 .silence
                 .hang(breaker.worked_at, observation.metrics, &rules);
             if breaker.silence.is_stall(&rules) {
-                breaker.eject(now, Reason::Stalled);
+                breaker.eject(now, EjectionReason::Stalled);
             }
         });
         if let Some(hang) = hang {

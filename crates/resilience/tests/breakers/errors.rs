@@ -123,17 +123,17 @@ fn success_voids_earlier_errors_even_if_they_are_confirmed_later() {
 fn each_failed_trial_doubles_the_pause_and_a_success_ends_the_trial() {
     let mut rig = Rig::new(2);
     errors_until_ejection(&mut rig, |rig| drop(rig.send(USER, 0, first_engine_fails)));
-    let is_on_trial = |rig: &Rig| rig.condition(0) == "on_trial";
-    assert_eq!(rig.seconds_until(is_on_trial), Some(1));
+    let is_half_open = |rig: &Rig| rig.condition(0) == "half_open";
+    assert_eq!(rig.seconds_until(is_half_open), Some(1));
     for pause in [1, 3, 7, 15, 30, 30] {
         rig.send(USER, 0, first_engine_fails);
         assert_eq!(rig.condition(0), "errors");
-        assert_eq!(rig.seconds_until(is_on_trial), Some(pause));
+        assert_eq!(rig.seconds_until(is_half_open), Some(pause));
     }
 
     rig.send(OTHER_USER, 0, |_| failed(Failure::Error));
     rig.send(OTHER_USER, 0, |_| LONE_ERROR);
-    assert!(is_on_trial(&rig), "this client's requests fail everywhere");
+    assert!(is_half_open(&rig), "this client's requests fail everywhere");
 
     let mut history = rig.breakers.arrive(GROUP, USER);
     assert!(rig.excluded().is_empty());
@@ -209,12 +209,12 @@ fn engine_whose_streams_all_break_is_ejected_although_one_is_always_open() {
 }
 
 #[test]
-fn long_answer_does_not_keep_requests_from_an_engine_on_trial() {
+fn long_answer_does_not_keep_requests_from_a_half_open_engine() {
     for form in [ResponseForm::Streamed, ResponseForm::Whole] {
         let mut rig = Rig::new(2);
         errors_until_ejection(&mut rig, |rig| drop(rig.send(USER, 0, first_engine_fails)));
         rig.pass(5);
-        assert_eq!(rig.condition(0), "on_trial");
+        assert_eq!(rig.condition(0), "half_open");
         let mut history = rig.breakers.arrive(GROUP, USER);
         let _trial = rig.begin(&mut history, 0);
         rig.open(0, form);

@@ -1,9 +1,9 @@
 //! A gateway with scripted engines.
 
 use kvindex_resilience::{
-    Action, Attempt, Blame, Breakers, Condition, EngineKey, Failure, GroupId, History, MetricsView,
-    Observation, OpenAttempt, Outcome, PROBE_TIMEOUT, Probe, ResponseForm, Rules, TICK, Verdict,
-    Work,
+    Action, Attempt, AttemptWork, Blame, Breakers, Condition, EngineKey, Failure, GroupId, History,
+    MetricsView, Observation, OpenAttempt, Outcome, PROBE_TIMEOUT, Probe, ResponseForm, Rules,
+    TICK, Verdict,
 };
 use kvindex_scheduler::{FlowId, Role};
 use std::time::Duration;
@@ -136,9 +136,9 @@ impl Rig {
         let open = &mut self.engines[engine].open;
         let index = open.len();
         open.push(OpenAttempt {
-            work: Work {
+            work: AttemptWork {
                 form,
-                ..Work::default()
+                ..AttemptWork::default()
             },
             sent_at: self.now,
             ..OpenAttempt::default()
@@ -210,7 +210,7 @@ impl Rig {
                 Action::Hangs(_, hang) => {
                     engine.verdicts = engine.open.iter().map(|open| hang.verdict(open)).collect();
                 }
-                Action::Changed(_, Condition::Out { .. }) => engine.ejections += 1,
+                Action::Changed(_, Condition::Open { .. }) => engine.ejections += 1,
                 Action::Changed(..) => {}
             }
         }

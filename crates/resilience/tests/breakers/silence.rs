@@ -205,7 +205,7 @@ fn real_requests_are_witness_and_trial_if_probes_need_a_key() {
     );
     rig.engines[0].open.clear();
     rig.pass(1);
-    assert_eq!(rig.condition(0), "on_trial");
+    assert_eq!(rig.condition(0), "half_open");
     rig.serve(USER, 0);
     assert_eq!(rig.condition(0), "ready");
 }

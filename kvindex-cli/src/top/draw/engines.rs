@@ -37,9 +37,9 @@ const COLUMNS: [EngineColumn; 7] = [
         text: |engine| share_text(engine.hit_rate),
     },
     EngineColumn {
-        name: "first token",
+        name: "mean TTFT",
         is_detail: false,
-        text: |engine| time_text(engine.first_token_mean_ms),
+        text: |engine| time_text(engine.ttft_mean_ms),
     },
     EngineColumn {
         name: "requests",

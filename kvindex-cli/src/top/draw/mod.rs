@@ -376,11 +376,11 @@ const SCHEDULE_COLUMNS: [ScheduleColumn; 9] = [
         text: |engine| count(engine.requests),
     },
     ScheduleColumn {
-        name: "places",
+        name: "slots",
         is_detail: true,
         text: |engine| {
-            let places = engine.places.map(u64::from);
-            places.map_or_else(|| "-".into(), count)
+            let batch_slots = engine.batch_slots.map(u64::from);
+            batch_slots.map_or_else(|| "-".into(), count)
         },
     },
     ScheduleColumn {
@@ -409,9 +409,9 @@ const SCHEDULE_COLUMNS: [ScheduleColumn; 9] = [
         text: |engine| milliseconds(Some(engine.backlog_ms)),
     },
     ScheduleColumn {
-        name: "first token",
+        name: "mean TTFT",
         is_detail: false,
-        text: |engine| milliseconds(engine.first_token_ms),
+        text: |engine| milliseconds(engine.ttft_ms),
     },
 ];
 

@@ -70,9 +70,9 @@ fn board(workers: usize) -> Dashboard {
 fn board_with_traffic(workers: usize) -> Dashboard {
     let figures = v1::TrafficFigures {
         hit_rate: Some(0.75),
-        first_token_p50_ms: Some(120.0),
-        first_token_p95_ms: Some(1900.0),
-        first_token_requests: 790,
+        ttft_p50_ms: Some(120.0),
+        ttft_p95_ms: Some(1900.0),
+        ttft_requests: 790,
         requests: 800,
         errors: 4,
         error_rate: Some(0.005),
@@ -90,7 +90,7 @@ fn board_with_traffic(workers: usize) -> Dashboard {
         if n + 1 < workers {
             engine.set_status(v1::EngineStatus::Up);
             engine.hit_rate = Some(0.75);
-            engine.first_token_mean_ms = Some(130.0);
+            engine.ttft_mean_ms = Some(130.0);
             engine.requests = 800;
             engine.running = Some(3);
             engine.waiting = Some(2);
@@ -155,9 +155,9 @@ errors  0.5 %                           waiting requests  2
 ·····························▁ 5.0 %    ·····························█ 7
 4 of 800 requests                       now; the peak was 7
  engines ───────────────────────────────────────────────────────────────────────
-engine   state       hit rate first token requests running waiting KV use
-worker-1 unreachable        -           -        0       -       -      -
-worker-0 up              75 %      130 ms      800       3       2   40 %
+engine   state       hit rate mean TTFT requests running waiting KV use
+worker-1 unreachable        -         -        0       -       -      -
+worker-0 up              75 %    130 ms      800       3       2   40 %
 
  index: node 1 of cluster c1, 3 nodes, leads 1 shards ──────────────────────────
 2 workers, 2 streams, 2 live   2001 blocks   size 1.0 MiB   cpu -
@@ -372,10 +372,10 @@ fn pulls_are_shown_only_with_peer_tiers() {
     };
     assert!(!text_of(v1::ModelSchedule::default()).contains("pull"));
 
-    let resting = v1::EngineSchedule {
+    let in_cooldown = v1::EngineSchedule {
         worker_id: "worker-1".into(),
         peer: Some(v1::PeerSchedule {
-            rest_ms: Some(20_000),
+            cooldown_ms: Some(20_000),
             ..v1::PeerSchedule::default()
         }),
         ..v1::EngineSchedule::default()
@@ -389,10 +389,10 @@ fn pulls_are_shown_only_with_peer_tiers() {
             total_ms: 1200.0,
             ..v1::ModelPulls::default()
         }),
-        engines: vec![resting],
+        engines: vec![in_cooldown],
         ..v1::ModelSchedule::default()
     });
     let expected =
-        "12 done, 1 failed   48000 tokens   about 120 ms each\nresting sources: worker-1";
+        "12 done, 1 failed   48000 tokens   about 120 ms each\nsources in cooldown: worker-1";
     assert!(text.contains(expected), "{text}");
 }

@@ -109,7 +109,7 @@ async fn hang_is_reported_while_it_lasts_on_an_idle_and_on_a_busy_log() {
         assert!(matches!(store.disk_fault(), Some(DiskFault::Hangs { .. })));
         sleep(Duration::from_secs(600)).await;
         let hanging = disk.writes.load(Ordering::Relaxed) - writes_before;
-        assert_eq!(hanging, 1, "probes must not pile up");
+        assert_eq!(hanging, 1, "probes must not accumulate");
 
         drop(hang);
         writing.await.unwrap().unwrap();

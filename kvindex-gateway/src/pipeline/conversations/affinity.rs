@@ -1,13 +1,13 @@
 //! Estimates where the part of a prompt is cached that the index has not answered for.
 //!
 //! A conversation probably is where this replica has sent it last. Otherwise a node knows its last turn. Without a node,
-//! a hash of its beginning selects an engine (rendezvous hashing), on which all replicas agree.
+//! a hash of its first part selects an engine (rendezvous hashing), on which all replicas agree.
 //!
 //! A session id tells conversations apart that begin alike. It is only a part of their key, because unrelated prompts
 //! may share an id: an agent's helpers have its session, and an application may have one `prompt_cache_key`.
 //!
 //! Branches share their conversation's key, as do the rollouts of one task. A node cannot tell their turns apart, so its
-//! last turn is not used once this replica has seen a *fork*: two different requests that continue one beginning.
+//! last turn is not used once this replica has seen a *fork*: two different requests that continue one prefix.
 
 use kvindex_engines::{PrefixKey, PromptRequest};
 use kvindex_scheduler::Hint;
@@ -32,33 +32,33 @@ pub(crate) type Destination = (String, Option<u32>);
 #[derive(Debug)]
 pub(crate) struct LastRoutes {
     destinations: Cache<(Caller, u64), Destination>,
-    /// For a key of `destinations`, the hash of the last request whose longest remembered beginning it was.
+    /// For a key of `destinations`, the hash of the last request whose longest remembered prefix it was.
     continuations: Cache<(Caller, u64), u64>,
     /// The conversations with a fork.
     branched: Cache<(Caller, u64), ()>,
 }
 
-/// A request, and the remembered beginning that it continues.
+/// A request, and the remembered prefix that it continues.
 #[derive(Debug, Clone, Copy)]
 struct Continuation {
-    beginning: u64,
+    prefix: u64,
     request: u64,
 }
 
-/// A beginning whose tokens are known, so that only the rest of a request is estimated from its bytes. Empty by default.
+/// A prefix whose tokens are known, so that only the rest of a request is estimated from its bytes. Empty by default.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct CountedPart {
     pub(crate) bytes: usize,
     pub(crate) tokens: u64,
 }
 
-/// What a request's outline says about its place.
+/// Where a request's prompt is probably cached, judged by the request's outline.
 #[derive(Debug, Clone)]
 pub(crate) struct Affinity {
     caller: Caller,
     /// The keys under which the route is remembered.
     keys: Vec<u64>,
-    /// Where the longest remembered beginning went, and its tokens.
+    /// Where the longest remembered prefix went, and its tokens.
     last: Option<(Destination, u64)>,
     /// Equal for all turns.
     pub(crate) conversation: u64,
@@ -119,7 +119,7 @@ impl LastRoutes {
         // A repeated later turn is a retry. A repeated first turn begins another conversation with the same key.
         let continued = found.filter(|key| key.bytes < outline.end.bytes || !outline.has_history);
         let continuation = continued.map(|key| Continuation {
-            beginning: key.hash,
+            prefix: key.hash,
             request: outline.end.hash,
         });
         let is_fork = continuation.is_some_and(|continuation| self.is_fork(caller, continuation));
@@ -130,8 +130,8 @@ impl LastRoutes {
         let first_turn = in_session(&outline.first_turn);
         Affinity {
             caller,
-            // The next turn has the last key. Another question about the same document has the one before. Rollouts
-            // fork after the first turn.
+            // Remember three keys: the last for the next turn, the one before it for another question about the same
+            // document, and that of the first turn for rollouts, which fork there.
             keys: Vec::from_iter(route_keys(2).chain([first_turn]).map(|key| key.hash)),
             last: last.map(|(destination, key)| (destination, tokens_before(&key))),
             conversation,
@@ -145,7 +145,7 @@ impl LastRoutes {
     }
 
     fn is_fork(&self, caller: Caller, continuation: Continuation) -> bool {
-        let earlier = self.continuations.get(&(caller, continuation.beginning));
+        let earlier = self.continuations.get(&(caller, continuation.prefix));
         earlier.is_some_and(|request| request != continuation.request)
     }
 
@@ -162,7 +162,7 @@ impl LastRoutes {
             self.branched.insert((caller, affinity.conversation), ());
         }
         self.continuations
-            .insert((caller, continuation.beginning), continuation.request);
+            .insert((caller, continuation.prefix), continuation.request);
     }
 }
 
@@ -184,14 +184,14 @@ impl Affinity {
         self.last = Some((destination, tokens));
     }
 
-    /// Expects the unchanged beginning of a turn at its previous turn's engine, if a change has hidden all its keys.
+    /// Expects the unchanged prefix of a turn at its previous turn's engine, if a change has hidden all its keys.
     pub(crate) fn follow_changed_turn(&mut self, turn: &Turn) {
         if self.last.is_none() {
-            self.last = turn.unchanged_beginning();
+            self.last = turn.unchanged_prefix();
         }
     }
 
-    /// Returns where the longest remembered beginning went, and its tokens.
+    /// Returns where the longest remembered prefix went, and its tokens.
     pub(crate) fn last_rank<'a>(&self, engines: &'a EligibleEngines) -> Option<(&'a Rank, u64)> {
         let ((address, header), tokens) = self.last.as_ref()?;
         // A request without the header may have gone to any rank.

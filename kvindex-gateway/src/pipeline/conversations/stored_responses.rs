@@ -112,7 +112,7 @@ impl StoredResponses {
             loop {
                 match answers.next().await? {
                     (engine, Some(StatusCode::OK)) => return Some(engine),
-                    // A client without a valid credential must not cause a call to every engine.
+                    // End the search, so that a client without a valid credential cannot cause a call to every engine.
                     (_, Some(StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)) => return None,
                     _ => {}
                 }

@@ -11,7 +11,7 @@ mod transfers;
 use axum::http::StatusCode;
 use kvindex_client::{Reservation, v1};
 use kvindex_engines::{Api, RequestBody, ResponseEvent, ResponseReader, ResponseUsage};
-use kvindex_resilience::{Blame, Outcome, Work};
+use kvindex_resilience::{AttemptWork, Blame, Outcome};
 use kvindex_scheduler::{Ending, Placement, Plan, Request};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -67,7 +67,7 @@ pub(crate) struct InFlight {
     has_output: bool,
     pull: PullProgress,
     /// What the engine that computes the prompt has to do.
-    prompt: Work,
+    prompt: AttemptWork,
     effort: Effort,
     /// The engine whose `cached_tokens` tell this prompt's hit; `None` if no response has such a number.
     usage_source: Option<Arc<Engine>>,
@@ -114,7 +114,7 @@ impl InFlight {
         // A sidecar or proxy hides the prefill engine's response. Of several prompts or choices, vLLM tells the hit of
         // only one, which may have found the blocks of another.
         let tells_hit = is_direct && request.demand.sequences == 1;
-        // Without the pulled tokens, which the engine computes if the pull fails.
+        // Pulled tokens do not count as cached, because the engine computes them if the pull fails.
         let cached_tokens = first.scheduled.cached_tokens.min(matched.tokens);
         let uncached_tokens = matched.tokens - cached_tokens;
         let effort = if request.computes {
@@ -123,7 +123,7 @@ impl InFlight {
             Effort::Lookup
         };
         let is_evidence = request.computes && is_direct;
-        let prompt = Work {
+        let prompt = AttemptWork {
             form: request.observed_form,
             uncached_tokens,
             cached_tokens,
@@ -134,12 +134,12 @@ impl InFlight {
             },
         };
         // The decode engine waits for the prompt, and does not compute it.
-        let loaded = Work {
+        let loaded = AttemptWork {
             uncached_tokens: 0,
             cached_tokens: matched.tokens,
             ..prompt
         };
-        let stage = |(target, work): (&RouteTarget, Work)| {
+        let stage = |(target, work): (&RouteTarget, AttemptWork)| {
             Stage::new(&target.engine, target.rank, work, effort, &attempts)
         };
         let mut stages = Vec::from_iter(plan.engines().zip([prompt, loaded]).map(stage));
@@ -150,7 +150,7 @@ impl InFlight {
         let mut pull = PullProgress::NotOpen;
         if plan.pull().is_some() {
             pull = PullProgress::Open;
-            // The engine may wait for a source that hangs.
+            // During a pull, silence is no evidence against the engine: it may be waiting for a source that hangs.
             stages[0].load.set_blame_for_silence(Blame::Shared);
         }
         // Status 404 may also be about a stored response, or about a route that the engine lacks.
@@ -382,7 +382,8 @@ impl InFlight {
         if self.stages.len() > 1 {
             self.end_prefill();
         }
-        // The engine may have sent all of it to a client that reads slowly.
+        // Silence is no evidence from now on: the engine may have sent the whole response to a client that reads
+        // slowly.
         for stage in &self.stages {
             stage.load.set_blame_for_silence(Blame::Shared);
         }
@@ -390,7 +391,7 @@ impl InFlight {
 
     /// Records that such a response is over. It may be complete, or its client may have left.
     ///
-    /// It counts as served, because an engine on trial could not return otherwise. An ejected or avoided engine gets no
+    /// It counts as served, because a half-open breaker could not close otherwise. An ejected or avoided engine gets no
     /// such credit: the clients of an engine that hangs leave too.
     pub(crate) fn end_hidden_response(&mut self) {
         if self.stages.last().is_some_and(Stage::is_in_service) {
@@ -479,7 +480,7 @@ impl InFlight {
         self.end_stages(outcome);
         let mut stage = Stage::new(engine, rank, self.prompt, self.effort, &self.attempts);
         stage.begin(&self.attempts);
-        // The gateway has repeated the body, with its pull.
+        // The gateway has sent the same body to the new engine, so that engine may wait for the pull's source too.
         if self.pull == PullProgress::Open {
             stage.load.set_blame_for_silence(Blame::Shared);
         }
@@ -602,7 +603,8 @@ impl InFlight {
             if !self.has_output {
                 record.sample_id = 0;
             }
-            // The engine has given up the pull, which says nothing about its source or its time.
+            // The request has ended while its pull was open. Do not report the pull, because this says nothing about
+            // its source or its time.
             if self.pull == PullProgress::Open {
                 record.plan.retain(|step| step.kind() != v1::StepKind::Pull);
             }

@@ -1,6 +1,6 @@
 //! Counts a request as the load of one engine, and as an attempt at that engine's breaker.
 
-use kvindex_resilience::{Attempt, Outcome, Work};
+use kvindex_resilience::{Attempt, AttemptWork, Outcome};
 use kvindex_scheduler::Ending;
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ pub(super) struct Stage {
     pub(super) engine: Arc<Engine>,
     pub(super) rank: Option<u32>,
     pub(super) load: LoadGuard,
-    pub(super) work: Work,
+    pub(super) work: AttemptWork,
     /// `None` until the engine is called.
     pub(super) attempt: Option<Attempt>,
 }
@@ -22,7 +22,7 @@ impl Stage {
     pub(super) fn new(
         engine: &Arc<Engine>,
         rank: Option<u32>,
-        work: Work,
+        work: AttemptWork,
         effort: Effort,
         attempts: &Attempts,
     ) -> Self {
@@ -52,7 +52,7 @@ impl Stage {
     pub(super) fn is_in_service(&self) -> bool {
         matches!(
             self.engine.state.condition(),
-            Condition::Ready | Condition::OnTrial
+            Condition::Ready | Condition::HalfOpen
         )
     }
 

@@ -44,10 +44,11 @@ impl InFlight {
     pub(super) fn report_culprit(&mut self, outcome: Outcome) {
         if self.may_be_failed_pull(outcome) {
             self.pull = PullProgress::Failed;
-            // The node then lets the source rest.
+            // Report 0 cached tokens, so that the node counts the pull as failed and puts its source into cooldown.
             self.report_hit(0);
         }
-        // Before the end of the prefill, the schedulers would blame the prefill engine.
+        // If only the decode engine's attempt is left, move the reservation to that engine. The schedulers would
+        // otherwise blame the prefill engine, because the prefill has not ended.
         if let [prefill, decode] = self.stages.as_slice()
             && prefill.attempt.is_none()
             && decode.attempt.is_some()

@@ -1,13 +1,13 @@
-//! Matches prompts with images or other media by their known beginning, and has new media rendered in the background.
+//! Matches prompts with images or other media by their known prefix, and has new media rendered in the background.
 //!
 //! An engine may need half a second for a new image, so no request waits for that. These calls take CPU time from the
-//! engines' own requests, so only a few are open at a time. A request that finds no free place is not rendered, and its next
+//! engines' own requests, so only a few are open at a time. A request over this limit is not rendered, and its next
 //! turn tries again. See `docs/decisions/0077-images.md`.
 
 use axum::http::HeaderMap;
 use kvindex_core::EngineKind;
 use kvindex_engines::{
-    Api, BlockHashing, EngineAddress, KnownBeginning, MAX_MEDIA_REQUEST_BYTES, MediaError,
+    Api, BlockHashing, EngineAddress, KnownPrefix, MAX_MEDIA_REQUEST_BYTES, MediaError,
     MediaRequest, PromptError, PromptRequest, RenderedMedia, RequestBody, large_work,
 };
 use kvindex_scheduler::internal::RenderTime;
@@ -39,10 +39,10 @@ pub(in crate::pipeline) struct MediaJob {
     pub(in crate::pipeline) hashing: BlockHashing,
 }
 
-/// A known beginning that includes media.
+/// A known prefix that includes media.
 #[derive(Debug)]
 pub(in crate::pipeline) struct KnownMedia {
-    pub(in crate::pipeline) beginning: KnownBeginning,
+    pub(in crate::pipeline) prefix: KnownPrefix,
     /// Set in a later turn, whose match shows whether the hashes are those of the engines.
     pub(in crate::pipeline) credit: Option<Arc<MediaCredit>>,
 }
@@ -51,18 +51,18 @@ pub(in crate::pipeline) struct KnownMedia {
 struct MediaCall(OpenCall);
 
 impl KnownMedia {
-    /// Returns the beginning's size. The tokens of its media cannot be estimated from bytes.
+    /// Returns the prefix's size. The tokens of its media cannot be estimated from bytes.
     pub(in crate::pipeline) fn counted_part(&self) -> CountedPart {
-        let beginning = &self.beginning;
+        let prefix = &self.prefix;
         CountedPart {
-            bytes: beginning.text_bytes,
-            tokens: beginning.hashes.len() as u64 * u64::from(beginning.block_size),
+            bytes: prefix.text_bytes,
+            tokens: prefix.hashes.len() as u64 * u64::from(prefix.block_size),
         }
     }
 }
 
 impl Rendering {
-    /// Returns the beginning of a request if a known one includes media, and renders the request later if it must.
+    /// Returns the prefix of a request if a known one includes media, and renders the request later if it must.
     pub(in crate::pipeline) fn known_media(
         self: &Arc<Self>,
         job: MediaJob,
@@ -72,14 +72,14 @@ impl Rendering {
             return None;
         }
         let outline = &job.prompt.outline;
-        let beginning = self.memory.recall_media(job.scope, outline, job.hashing);
-        let known = beginning.map(|beginning| KnownMedia {
-            beginning,
+        let prefix = self.memory.recall_media(job.scope, outline, job.hashing);
+        let known = prefix.map(|prefix| KnownMedia {
+            prefix,
             credit: outline
                 .has_history
                 .then(|| self.media_credits.of(job.scope)),
         });
-        let is_current = |known: &KnownMedia| known.beginning.render_time == RenderTime::Never;
+        let is_current = |known: &KnownMedia| known.prefix.render_time == RenderTime::Never;
         if !known.as_ref().is_some_and(is_current) && job.body_bytes <= MAX_MEDIA_REQUEST_BYTES {
             self.spawn_media(job, engines);
         }
@@ -91,12 +91,12 @@ impl Rendering {
         let accepts = |address: &EngineAddress| self.renderer.may_render_media(address, job.api);
         let mut tokenizers = self.tokenizers_among(engines, accepts).into_iter();
         let bytes = job.body_bytes;
-        // Opened at once, so that the next request sees it.
+        // Open the call before the task starts, so that the next request sees it in the tokenizer's load.
         let Some(first) = tokenizers.find_map(|tokenizer| MediaCall::open(tokenizer, bytes)) else {
             return;
         };
-        // The service may lack a model or an adapter that the engines have. An image that has made an engine fail is not
-        // sent to another one.
+        // Fall back to an engine only after the render service, which may lack a model or an adapter. An image that has
+        // made one engine fail is not sent to another.
         let second = if first.0.tokenizer.is_service {
             tokenizers.next()
         } else {
@@ -107,7 +107,7 @@ impl Rendering {
         let lease = self.budget.lease(2 * bytes + CALL_OVERHEAD);
         tokio::spawn(async move {
             let work = rendering.render_and_remember_media(job, kind, first, second);
-            // Without the memory, the request is not rendered, as without a free place.
+            // If the memory budget is full, the media are not rendered, as when the engines have too many open calls.
             let _ = lease.run(work).await;
         });
     }
@@ -157,7 +157,7 @@ impl Rendering {
         let rendered = self.renderer.media(request, address, credentials);
         let error = match timeout(OVERTIME, rendered).await {
             Ok(Ok(rendered)) => return Some(rendered),
-            // The client gets the same error for its request.
+            // Log nothing: the request itself is at fault, and its client gets the same error from the engine.
             Ok(Err(MediaError::Render(PromptError::Rejected(400 | 401 | 422)))) => return None,
             Ok(Err(error)) => error,
             Err(_) => PromptError::Failed("timed out".into()).into(),

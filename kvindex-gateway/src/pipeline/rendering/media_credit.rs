@@ -4,7 +4,7 @@
 //! adapter. So a server may render another hash than the engine that has the image. The scheduler then takes each turn for
 //! evicted, and moves conversations that would have stayed at their engines without any match.
 //!
-//! A later turn that finds its beginning earns a credit, and one that does not costs a credit. For example, a new caller has
+//! A later turn that finds its prefix earns a credit, and one that does not costs a credit. For example, a new caller has
 //! 4. After 100 good turns it has the maximum of 64, and a drained engine that moves 20 of its conversations leaves 44. With
 //! wrong hashes, the fourth turn uses the last credit, and the caller is matched only up to its first image for ten minutes.
 
@@ -89,14 +89,14 @@ impl MediaCredits {
 }
 
 impl MediaCredit {
-    /// Records that the index shows the beginning of a later turn at its engine.
+    /// Records that the index shows the prefix of a later turn at its engine.
     pub(in crate::pipeline) fn record_hit(&self) {
         if let CreditState::Matching { credits } = &mut *self.state.lock() {
             *credits = MAX_CREDITS.min(*credits + 1);
         }
     }
 
-    /// Records that the engine of a later turn lacks its beginning.
+    /// Records that the engine of a later turn lacks its prefix.
     pub(in crate::pipeline) fn record_miss(&self) {
         let mut state = self.state.lock();
         let CreditState::Matching { credits } = &mut *state else {

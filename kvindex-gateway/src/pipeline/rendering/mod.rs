@@ -1,6 +1,6 @@
 //! Decides whether a request waits for its token ids, and which engine renders it.
 //!
-//! A long prompt with a known beginning does not wait: it is rendered later, and only if the next turns need that
+//! A long prompt with a known prefix does not wait: it is rendered later, and only if the next turns need that
 //! ([`RenderTime`]). Other prompts wait up to a deadline that grows with their length. A call goes on after its deadline,
 //! so that its result is remembered.
 //!
@@ -12,7 +12,7 @@ mod media_credit;
 use axum::http::HeaderMap;
 use bytes::Bytes;
 use kvindex_engines::{
-    BlockHashing, EngineAddress, EngineClient, KnownBeginning, MAX_RENDERED_BYTES, PromptError,
+    BlockHashing, EngineAddress, EngineClient, KnownPrefix, MAX_RENDERED_BYTES, PromptError,
     PromptMemory, PromptRequest, Renderer, Renewal, large_work,
 };
 use kvindex_net::LogThrottle;
@@ -47,7 +47,7 @@ const CALL_OVERHEAD: usize = 64 << 10;
 pub(super) enum Rendered {
     /// Token ids as little-endian words.
     Ids(Bytes),
-    Beginning(KnownBeginning),
+    KnownPrefix(KnownPrefix),
     /// Nothing, for this reason.
     Missing(BlindReason),
 }
@@ -67,9 +67,9 @@ pub(super) struct RenderJob {
 }
 
 impl RenderJob {
-    /// Returns true if the engines can be chosen by a beginning. Only token ids can show that a prompt near an engine's
+    /// Returns true if the engines can be chosen by a prefix. Only token ids can show that a prompt near an engine's
     /// limit still fits there, and which engine has a branch after its trunk.
-    fn is_served_by(&self, known: &KnownBeginning) -> bool {
+    fn is_served_by(&self, known: &KnownPrefix) -> bool {
         let known_tokens = known.hashes.len() as u64 * u64::from(known.block_size);
         let possible = known_tokens..known.most_tokens;
         let may_exceed = |limit: &u64| possible.contains(limit);
@@ -150,7 +150,7 @@ impl Rendering {
             {
                 self.spawn(job, self.tokenizers(engines), bytes, Some(renewal));
             }
-            return Rendered::Beginning(known);
+            return Rendered::KnownPrefix(known);
         }
         let tokenizers = self.tokenizers(engines);
         let reason = if tokenizers.iter().all(Tokenizer::is_slow) {
@@ -167,10 +167,11 @@ impl Rendering {
                 Err(_) => BlindReason::TokenizerLate,
             }
         };
-        // Affinity keeps a conversation together better than a beginning that all conversations share.
+        // Without token ids, use the known prefix unless it is too short for a choice. Many conversations may share
+        // such a prefix, so affinity keeps a conversation together better.
         known
             .filter(|known| known.render_time != RenderTime::Now)
-            .map_or(Rendered::Missing(reason), Rendered::Beginning)
+            .map_or(Rendered::Missing(reason), Rendered::KnownPrefix)
     }
 
     /// Returns the tokenizer to call, and the one to call if that fails.
@@ -222,7 +223,7 @@ impl Rendering {
     ) -> tokio::task::JoinHandle<Result<Bytes, BlindReason>> {
         let rendering = Arc::clone(self);
         let lease = self.budget.lease(2 * bytes + CALL_OVERHEAD);
-        // Opened at once, so that the next request sees it.
+        // Open the call before the task starts, so that the next request sees it in the tokenizer's load.
         let first = OpenCall::new(tokenizers[0].clone(), bytes);
         tokio::spawn(async move {
             let work = async {
@@ -230,7 +231,7 @@ impl Rendering {
                 let detached = large_work::run(bytes, || job.request.detached()).await;
                 job.request = Arc::new(detached);
                 if renewal.is_some() {
-                    // Later, so that it does not delay the engine that tokenizes the request itself.
+                    // Delay a renewal, so that it does not slow the engine while that tokenizes the request itself.
                     sleep(wait_for_length(&job.request) / 2).await;
                 }
                 rendering
@@ -251,7 +252,7 @@ impl Rendering {
         first: OpenCall,
         second: Option<&Tokenizer>,
     ) -> Result<Bytes, PromptError> {
-        // The service may lack a model or an adapter that the engines have.
+        // Try the second tokenizer after any error of the render service, which may lack a model or an adapter.
         let bytes = first.bytes;
         let is_service = first.tokenizer.is_service;
         let ids = match (self.call(job, first).await, second) {

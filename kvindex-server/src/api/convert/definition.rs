@@ -6,8 +6,10 @@ use kvindex_core::engine::{ClearPolicy, HiddenIdentity};
 use kvindex_core::worker::{CopyPolicy, PodRef};
 use kvindex_proto::v1;
 
-use kvindex_engines::workers::{Choice, RankRouting, RawGroup, RawGroupKind, RawHashProfile};
 use kvindex_engines::workers::{Connector, RawStream, RawWorker};
+use kvindex_engines::workers::{
+    RankRouting, RawGroup, RawGroupKind, RawHashProfile, WrittenChoice,
+};
 
 /// Converts a register request to a worker definition that is not validated yet.
 pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
@@ -76,64 +78,64 @@ fn hash_profile(profile: v1::HashProfile) -> RawHashProfile {
     }
 }
 
-fn group_kind(number: i32) -> Choice<RawGroupKind> {
+fn group_kind(number: i32) -> WrittenChoice<RawGroupKind> {
     match v1::GroupKind::try_from(number) {
-        Ok(v1::GroupKind::Unspecified) => Choice::Unset,
-        Ok(v1::GroupKind::FullAttention) => Choice::Known(RawGroupKind::FullAttention),
-        Ok(v1::GroupKind::SlidingWindow) => Choice::Known(RawGroupKind::SlidingWindow),
-        Ok(v1::GroupKind::Mamba) => Choice::Known(RawGroupKind::Mamba),
-        Ok(v1::GroupKind::DrafterWindow) => Choice::Known(RawGroupKind::DrafterWindow),
-        Err(_) => Choice::Unknown(number.to_string()),
+        Ok(v1::GroupKind::Unspecified) => WrittenChoice::Unset,
+        Ok(v1::GroupKind::FullAttention) => WrittenChoice::Known(RawGroupKind::FullAttention),
+        Ok(v1::GroupKind::SlidingWindow) => WrittenChoice::Known(RawGroupKind::SlidingWindow),
+        Ok(v1::GroupKind::Mamba) => WrittenChoice::Known(RawGroupKind::Mamba),
+        Ok(v1::GroupKind::DrafterWindow) => WrittenChoice::Known(RawGroupKind::DrafterWindow),
+        Err(_) => WrittenChoice::Unknown(number.to_string()),
     }
 }
 
-fn engine_kind(number: i32) -> Choice<EngineKind> {
+fn engine_kind(number: i32) -> WrittenChoice<EngineKind> {
     match v1::EngineKind::try_from(number) {
-        Ok(v1::EngineKind::Unspecified) => Choice::Unset,
-        Ok(v1::EngineKind::Vllm) => Choice::Known(EngineKind::Vllm),
-        Ok(v1::EngineKind::Sglang) => Choice::Known(EngineKind::Sglang),
-        Ok(v1::EngineKind::Other) => Choice::Known(EngineKind::Other),
-        Err(_) => Choice::Unknown(number.to_string()),
+        Ok(v1::EngineKind::Unspecified) => WrittenChoice::Unset,
+        Ok(v1::EngineKind::Vllm) => WrittenChoice::Known(EngineKind::Vllm),
+        Ok(v1::EngineKind::Sglang) => WrittenChoice::Known(EngineKind::Sglang),
+        Ok(v1::EngineKind::Other) => WrittenChoice::Known(EngineKind::Other),
+        Err(_) => WrittenChoice::Unknown(number.to_string()),
     }
 }
 
-fn connector(number: i32) -> Choice<Connector> {
+fn connector(number: i32) -> WrittenChoice<Connector> {
     // Both enums have the same words.
-    Choice::from(v1::KvConnector::word(number).as_str())
+    WrittenChoice::from(v1::KvConnector::word(number).as_str())
 }
 
-fn copy_policy(number: i32) -> Choice<CopyPolicy> {
+fn copy_policy(number: i32) -> WrittenChoice<CopyPolicy> {
     match v1::CopyPolicy::try_from(number) {
-        Ok(v1::CopyPolicy::Unspecified) => Choice::Unset,
-        Ok(v1::CopyPolicy::Count) => Choice::Known(CopyPolicy::Count),
-        Ok(v1::CopyPolicy::Set) => Choice::Known(CopyPolicy::Set),
-        Err(_) => Choice::Unknown(number.to_string()),
+        Ok(v1::CopyPolicy::Unspecified) => WrittenChoice::Unset,
+        Ok(v1::CopyPolicy::Count) => WrittenChoice::Known(CopyPolicy::Count),
+        Ok(v1::CopyPolicy::Set) => WrittenChoice::Known(CopyPolicy::Set),
+        Err(_) => WrittenChoice::Unknown(number.to_string()),
     }
 }
 
-fn gap_policy(number: i32) -> Choice<GapPolicy> {
+fn gap_policy(number: i32) -> WrittenChoice<GapPolicy> {
     match v1::GapPolicy::try_from(number) {
-        Ok(v1::GapPolicy::Unspecified) => Choice::Unset,
-        Ok(v1::GapPolicy::Purge) => Choice::Known(GapPolicy::Purge),
-        Ok(v1::GapPolicy::KeepAsSuspect) => Choice::Known(GapPolicy::KeepAsSuspect),
-        Err(_) => Choice::Unknown(number.to_string()),
+        Ok(v1::GapPolicy::Unspecified) => WrittenChoice::Unset,
+        Ok(v1::GapPolicy::Purge) => WrittenChoice::Known(GapPolicy::Purge),
+        Ok(v1::GapPolicy::KeepAsSuspect) => WrittenChoice::Known(GapPolicy::KeepAsSuspect),
+        Err(_) => WrittenChoice::Unknown(number.to_string()),
     }
 }
 
-fn clear_policy(number: i32) -> Choice<ClearPolicy> {
+fn clear_policy(number: i32) -> WrittenChoice<ClearPolicy> {
     match v1::ClearPolicy::try_from(number) {
-        Ok(v1::ClearPolicy::Unspecified) => Choice::Unset,
-        Ok(v1::ClearPolicy::Device) => Choice::Known(ClearPolicy::Device),
-        Ok(v1::ClearPolicy::AllTiers) => Choice::Known(ClearPolicy::AllTiers),
-        Err(_) => Choice::Unknown(number.to_string()),
+        Ok(v1::ClearPolicy::Unspecified) => WrittenChoice::Unset,
+        Ok(v1::ClearPolicy::Device) => WrittenChoice::Known(ClearPolicy::Device),
+        Ok(v1::ClearPolicy::AllTiers) => WrittenChoice::Known(ClearPolicy::AllTiers),
+        Err(_) => WrittenChoice::Unknown(number.to_string()),
     }
 }
 
-fn hidden_identity(number: i32) -> Choice<HiddenIdentity> {
+fn hidden_identity(number: i32) -> WrittenChoice<HiddenIdentity> {
     match v1::HiddenIdentity::try_from(number) {
-        Ok(v1::HiddenIdentity::Unspecified) => Choice::Unset,
-        Ok(v1::HiddenIdentity::Possible) => Choice::Known(HiddenIdentity::Possible),
-        Ok(v1::HiddenIdentity::Unused) => Choice::Known(HiddenIdentity::Unused),
-        Err(_) => Choice::Unknown(number.to_string()),
+        Ok(v1::HiddenIdentity::Unspecified) => WrittenChoice::Unset,
+        Ok(v1::HiddenIdentity::Possible) => WrittenChoice::Known(HiddenIdentity::Possible),
+        Ok(v1::HiddenIdentity::Unused) => WrittenChoice::Known(HiddenIdentity::Unused),
+        Err(_) => WrittenChoice::Unknown(number.to_string()),
     }
 }

@@ -6,9 +6,9 @@ mod descriptions;
 mod events;
 mod fields;
 mod query;
-mod readings;
 mod reason_text;
 mod schedule;
+mod scrapes;
 mod transfer;
 
 pub(crate) use answer::{
@@ -19,5 +19,5 @@ pub(crate) use definition::raw_worker;
 pub(crate) use descriptions::DescriptionCache;
 pub(crate) use events::publication;
 pub(crate) use query::{MAX_ITEMS, ValidatedQuery};
-pub(crate) use readings::engine_state;
 pub(super) use schedule::{MAX_PLAN_STEPS, MAX_REPORTS, ValidatedSchedule, report};
+pub(crate) use scrapes::engine_state;

@@ -26,8 +26,8 @@ pub(crate) struct ValidatedQuery<'a> {
     prompt: &'a v1::Prompt,
     /// Tenant whose workers are matched.
     pub(crate) tenant: &'a str,
-    /// The model, if the prompt has a second name of it.
-    first_name: Option<Arc<str>>,
+    /// The model, if the prompt has an alias of it.
+    model_name: Option<Arc<str>>,
     form: PromptForm<'a>,
     items: Vec<PromptItem<'a>>,
     candidates: Vec<&'a str>,
@@ -39,7 +39,7 @@ pub(crate) struct ValidatedQuery<'a> {
     pub(crate) top_k: Option<usize>,
     /// Minimum number of matched blocks.
     pub(crate) min_blocks: usize,
-    /// Whether to return the best workers of each prefill-decode group.
+    /// Whether to return the best workers of each P/D group.
     pub(crate) group_rollup: bool,
     /// Whether to return the matches of all workers in short form.
     lengths: bool,
@@ -148,7 +148,7 @@ impl<'a> ValidatedQuery<'a> {
         Ok(Self {
             prompt,
             tenant,
-            first_name: None,
+            model_name: None,
             form,
             items,
             candidates: candidates.iter().map(String::as_str).collect(),
@@ -166,10 +166,10 @@ impl<'a> ValidatedQuery<'a> {
         })
     }
 
-    /// Makes a query with a second name of a model match that model's workers.
-    pub(crate) fn with_first_name(self, node: &Node) -> Self {
+    /// Makes a query with an alias of a model match that model's workers.
+    pub(crate) fn with_model_name(self, node: &Node) -> Self {
         Self {
-            first_name: node.model_of_second_name(self.tenant, &self.prompt.model),
+            model_name: node.model_of_alias(self.tenant, &self.prompt.model),
             ..self
         }
     }
@@ -183,7 +183,7 @@ impl<'a> ValidatedQuery<'a> {
             PromptForm::Engine(hashes) => Prompt::EngineHashes(hashes),
         };
         let mut query = Query::new(
-            self.first_name.as_deref().unwrap_or(&self.prompt.model),
+            self.model_name.as_deref().unwrap_or(&self.prompt.model),
             prompt,
         )
         .with_tenant(self.tenant)

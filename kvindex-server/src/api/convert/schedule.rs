@@ -11,8 +11,8 @@ use crate::access::Claimant;
 use crate::api::error::ApiError;
 use crate::config::ApiLimits;
 use crate::schedule::{
-    CandidateList, CandidateSource, ClientKey, EarlierTurn, EngineName, ListId, ModelKey,
-    NamedPlacement, Report, RequestTerms, Submission, SubmittedPrompt, reserved_plan,
+    CandidateList, CandidateSource, ClientKey, EngineName, ListId, ModelKey, NamedPlacement,
+    PreviousPlacement, Report, RequestTerms, SubmittedPrompt, SubmittedRequest, reserved_plan,
 };
 
 /// Maximum number of reports in one call.
@@ -181,7 +181,7 @@ impl<'a> ValidatedSchedule<'a> {
         client: ClientKey,
         prompt: Option<SubmittedPrompt>,
         sample_id: u64,
-    ) -> Submission {
+    ) -> SubmittedRequest {
         let message = self.message;
         let known_tokens = prompt
             .as_ref()
@@ -199,7 +199,7 @@ impl<'a> ValidatedSchedule<'a> {
             sequences: message.sequences,
             ..v1::RoutedRequest::default()
         };
-        Submission {
+        SubmittedRequest {
             id: self.id,
             client,
             claimant,
@@ -217,7 +217,7 @@ impl<'a> ValidatedSchedule<'a> {
         let conversation = (!message.conversation.is_empty())
             .then(|| xxh3_64_with_seed(message.conversation.as_bytes(), message.scope) & MAX_EXACT);
         let previous = message.previous.as_ref().and_then(|previous| {
-            Some(EarlierTurn {
+            Some(PreviousPlacement {
                 engine: engine_name(&previous.worker_id, previous.dp_rank)?,
                 tokens: capped(previous.tokens),
                 is_latest: previous.is_latest,
@@ -320,7 +320,7 @@ pub(crate) fn report(
         output_tokens: u32::try_from(report.output_tokens).unwrap_or(u32::MAX),
         conversation: Some(request.conversation).filter(|key| *key != 0),
         lease: lease(request.lease_ms),
-        first_token: time("first_token_ms", report.first_token_ms)?,
+        ttft: time("ttft_ms", report.ttft_ms)?,
         per_token: time("token_ms", report.token_ms)?,
         cached_tokens: report.cached_tokens.map(capped),
     })

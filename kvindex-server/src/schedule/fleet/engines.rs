@@ -18,7 +18,7 @@ use super::other_engines::OtherEngines;
 use crate::access::Claimant;
 use crate::node::Node;
 use crate::schedule::messages::{
-    CandidateError, CandidateSource, EngineName, ModelKey, NamedPlacement, Submission,
+    CandidateError, CandidateSource, EngineName, ModelKey, NamedPlacement, SubmittedRequest,
 };
 use crate::schedule::plans::reserved_plan;
 
@@ -33,7 +33,7 @@ pub(crate) trait SchedulerLock {
 
 /// The engines of one model: its workers' ranks, the other engines that callers have named, and callers' lists of both.
 #[derive(Debug)]
-pub(crate) struct ModelEngines {
+pub(crate) struct SchedulerEngines {
     pub(crate) node: Arc<Node>,
     pub(crate) key: ModelKey,
     /// It has every worker that the scheduler may choose.
@@ -44,7 +44,7 @@ pub(crate) struct ModelEngines {
     swept_at: Mutex<Instant>,
 }
 
-impl ModelEngines {
+impl SchedulerEngines {
     pub(crate) fn new(node: Arc<Node>, key: ModelKey) -> Self {
         Self {
             node,
@@ -88,8 +88,8 @@ impl ModelEngines {
 
     /// Tells the scheduler which engines sleep. An engine may have been read before the scheduler knew it.
     fn mark_sleeping(&self, lock: &impl SchedulerLock, fleet: &ModelFleet) {
-        let readings = self.node.readings();
-        let sleeping = readings.sleeping_addresses(&self.key.tenant, &self.key.model);
+        let scrapes = self.node.scrapes();
+        let sleeping = scrapes.sleeping_addresses(&self.key.tenant, &self.key.model);
         lock.with_scheduler(|scheduler, _| {
             for engine in fleet.engines() {
                 let address = engine.address.as_ref();
@@ -148,7 +148,7 @@ impl ModelEngines {
     pub(crate) fn prepare(
         &self,
         lock: &impl SchedulerLock,
-        submission: Submission,
+        submission: SubmittedRequest,
     ) -> Result<PreparedRequest, CandidateError> {
         let fleet = self.fleet(lock);
         let chosen = self.chosen_set(lock, &fleet, &submission)?;
@@ -156,7 +156,7 @@ impl ModelEngines {
     }
 
     /// Keeps the list of a call that goes to another node, because this node may have to stand in for that one.
-    pub(crate) fn keep_names(&self, lock: &impl SchedulerLock, submission: &Submission) {
+    pub(crate) fn keep_names(&self, lock: &impl SchedulerLock, submission: &SubmittedRequest) {
         let CandidateSource::ToKeep { id, list: names } = &submission.candidates else {
             return;
         };
@@ -174,7 +174,7 @@ impl ModelEngines {
         &self,
         lock: &impl SchedulerLock,
         fleet: &ModelFleet,
-        submission: &Submission,
+        submission: &SubmittedRequest,
     ) -> Result<ChosenSet, CandidateError> {
         let claimant = &submission.claimant;
         let (set, kept_as) = match &submission.candidates {

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::candidates::CandidateList;
-use super::engines::{ModelEngines, SchedulerLock};
+use super::engines::{SchedulerEngines, SchedulerLock};
 use super::offer::PreparedRequest;
 use super::{EngineChange, ModelFleet};
 use crate::access::Claimant;
@@ -24,14 +24,14 @@ use crate::node::{
     WorkerOrigin,
 };
 use crate::schedule::messages::{
-    CandidateSource, ModelKey, RequestTerms, Submission, SubmittedPrompt,
+    CandidateSource, ModelKey, RequestTerms, SubmittedPrompt, SubmittedRequest,
 };
 
 const ENGINES: usize = 200;
 const PROMPT: [u32; 4] = [1, 2, 3, 4];
 
 struct EnginesRig {
-    engines: ModelEngines,
+    engines: SchedulerEngines,
     scheduler: Mutex<Scheduler>,
 }
 
@@ -67,7 +67,7 @@ impl EnginesRig {
             model: "m".into(),
         };
         Self {
-            engines: ModelEngines::new(node, key),
+            engines: SchedulerEngines::new(node, key),
             scheduler: Mutex::default(),
         }
     }
@@ -93,7 +93,7 @@ impl EnginesRig {
     fn prepare(&self, candidates: CandidateSource) -> PreparedRequest {
         let query = Query::tokens("m", &PROMPT).with_top_k(0);
         let hashed = self.engines.node.hash_prompt(&query, || 4, None).unwrap();
-        let submission = Submission {
+        let submission = SubmittedRequest {
             id: RequestId(1),
             client: crate::schedule::ClientKey::new(None, 1),
             claimant: Claimant::default(),

@@ -52,7 +52,7 @@ pub(crate) struct ModelFleet {
     /// Tokens per block, for a prompt that the index has no blocks for yet.
     pub(crate) block_size: u32,
     pub(crate) length_limit: LengthLimit,
-    /// `None` before the first reading.
+    /// `None` before the workers are first read.
     read_at: Option<Instant>,
 }
 

@@ -9,10 +9,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::ModelFleet;
 use super::candidates::{ListId, ResolvedSet};
-use super::engines::ModelEngines;
+use super::engines::SchedulerEngines;
 use super::matches::{PromptMatches, host_prefixes};
 use crate::access::Claimant;
-use crate::schedule::messages::{PromptBlocks, RequestTerms, Submission, SubmittedPrompt};
+use crate::schedule::messages::{PromptBlocks, RequestTerms, SubmittedPrompt, SubmittedRequest};
 use crate::schedule::requests::response::ResponseDraft;
 
 /// The engines that a call allows.
@@ -45,10 +45,10 @@ struct PromptAnswer {
 }
 
 pub(crate) fn prepare(
-    engines: &ModelEngines,
+    engines: &SchedulerEngines,
     fleet: &ModelFleet,
     mut chosen: ChosenSet,
-    submission: Submission,
+    submission: SubmittedRequest,
 ) -> PreparedRequest {
     let terms = submission.terms;
     let candidates = Arc::clone(&chosen.set.candidates);
@@ -117,7 +117,7 @@ fn avoid(candidates: &Candidates, excluded: &mut EngineSet, unwanted: &EngineSet
 
 /// Returns what each source has of a prompt on its host tier. The index is asked only if the request may pull.
 fn look_up_sources(
-    engines: &ModelEngines,
+    engines: &SchedulerEngines,
     fleet: &ModelFleet,
     terms: &RequestTerms,
     prompt: &SubmittedPrompt,
@@ -126,7 +126,7 @@ fn look_up_sources(
     if !terms.accepts_pulls || terms.adapter.is_some() || fleet.peers.sources.is_empty() {
         return HostPrefixes::default();
     }
-    let ModelEngines { node, key, .. } = engines;
+    let SchedulerEngines { node, key, .. } = engines;
     let lengths = node
         .index()
         .internal()
@@ -135,14 +135,14 @@ fn look_up_sources(
 }
 
 fn look_up(
-    engines: &ModelEngines,
+    engines: &SchedulerEngines,
     fleet: &ModelFleet,
     chosen: &ChosenSet,
     prompt: SubmittedPrompt,
     adapter: Option<&str>,
     pullable: &HostPrefixes,
 ) -> PromptAnswer {
-    let ModelEngines { node, key, .. } = engines;
+    let SchedulerEngines { node, key, .. } = engines;
     // The node that has hashed the prompt has also checked it.
     let lengths = node
         .index()
@@ -189,7 +189,7 @@ fn look_up(
 }
 
 fn request(
-    engines: &ModelEngines,
+    engines: &SchedulerEngines,
     fleet: &ModelFleet,
     terms: &RequestTerms,
     answer: &PromptAnswer,

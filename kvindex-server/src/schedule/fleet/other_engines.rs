@@ -65,7 +65,7 @@ impl OtherEngines {
                 .filter(|entry| entry.claimant == *claimant)
         };
         let mut own_count = own().count();
-        // `known` keeps the names of this call out of these.
+        // The names of this call count as in use, because `known` holds their `Arc`s.
         let unused = own().filter(|entry| !entry.is_in_use(scheduler));
         let mut spare =
             Vec::from_iter(unused.map(|entry| (entry.used_at, Arc::clone(&entry.engine))));

@@ -56,14 +56,14 @@ pub(crate) struct Roster {
     /// By worker id, and by address.
     by_name: HashMap<String, Arc<[EngineId]>>,
     /// One for each shard of the index.
-    tables: Vec<StreamTable>,
-    /// `None` before the first reading.
+    tables: Vec<StreamEngines>,
+    /// `None` before the workers are first read.
     registry_version: Option<u64>,
 }
 
 /// The engine of each stream number of one shard.
 #[derive(Debug)]
-struct StreamTable {
+struct StreamEngines {
     numbering: StreamNumbering,
     engines: Vec<Option<EngineId>>,
 }
@@ -77,7 +77,7 @@ impl Roster {
         key: &ModelKey,
         mut add_engine: impl FnMut() -> EngineId,
     ) -> Self {
-        // Read first, so that a change during the reading leads to another one.
+        // Read the version before the workers, so that a change in between causes another refresh.
         let registry_version = Some(node.registry_version());
         let numberings = Vec::from_iter(node.index().internal().stream_numberings());
 
@@ -108,7 +108,7 @@ impl Roster {
         }
         next.edition = self.edition + u64::from(next.engines != self.engines);
         next.index_engines();
-        let tables = numberings.into_iter().map(|numbering| StreamTable {
+        let tables = numberings.into_iter().map(|numbering| StreamEngines {
             engines: next.translate(&numbering),
             numbering,
         });

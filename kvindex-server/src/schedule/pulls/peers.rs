@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-use crate::node::{Node, PageKey, PageReading, StreamCondition, TrustState};
+use crate::node::{Node, ScrapeTarget, StreamCondition, TargetScrape, TrustState};
 use crate::schedule::fleet::roster::FleetEngine;
 
 /// An engine is stalled if it has had requests for this long without finishing a step. A step of 16,384 tokens, vLLM's
@@ -35,8 +35,8 @@ pub(crate) struct DefinedPeer {
     pub(crate) key: PullKey,
     pub(crate) address: PeerAddress,
     host_tokens: Option<u64>,
-    /// The page of metrics that shows the rank.
-    page: PageKey,
+    /// The metrics endpoint that shows the rank.
+    target: ScrapeTarget,
 }
 
 impl DefinedPeer {
@@ -44,12 +44,12 @@ impl DefinedPeer {
     pub(crate) fn of(worker: &WorkerDefinition, rank: DpRank) -> Option<Self> {
         let key = worker.pull_key().ok()?;
         let own_address = worker.rank_address(rank);
-        let page_address = own_address.or_else(|| worker.spec.address.clone())?;
+        let metrics_address = own_address.or_else(|| worker.spec.address.clone())?;
         Some(Self {
             key,
             address: worker.peer_address(rank)?,
             host_tokens: worker.host_tier_tokens(),
-            page: PageKey::new(&worker.spec, page_address),
+            target: ScrapeTarget::new(&worker.spec, metrics_address),
         })
     }
 
@@ -68,8 +68,8 @@ struct LastStep {
 impl LastStep {
     /// Returns `None` if the engine is idle, or has no step counters.
     fn next(earlier: Option<Self>, metrics: &EngineMetrics) -> Option<Self> {
-        let mut readings = metrics.load.ranks().iter().map(|rank| rank.reading);
-        if !readings.any(|reading| reading.running > 0 || reading.waiting > 0) {
+        let mut scrapes = metrics.load.ranks().iter().map(|rank| rank.scrape);
+        if !scrapes.any(|scrape| scrape.running > 0 || scrape.waiting > 0) {
             return None;
         }
         let progress = metrics.progress?;
@@ -111,8 +111,8 @@ impl FleetPeers {
             }
             next.peers.insert(engine.id, Arc::clone(peer));
 
-            let reading = node.readings().get(&peer.page);
-            let Some(metrics) = reading.as_deref().and_then(PageReading::metrics) else {
+            let scrape = node.scrapes().get(&peer.target);
+            let Some(metrics) = scrape.as_deref().and_then(TargetScrape::metrics) else {
                 continue;
             };
             let last_step = LastStep::next(self.last_steps.get(&engine.id).copied(), metrics);
@@ -167,32 +167,27 @@ impl FleetPeers {
 mod tests {
     use super::*;
     use kvindex_engines::RankLoad;
-    use kvindex_scheduler::EngineReading;
+    use kvindex_scheduler::EngineScrape;
 
     #[tokio::test(start_paused = true)]
     async fn engine_is_stalled_only_while_its_requests_see_no_step() {
-        let page = |running: u32, steps: u64| {
-            let reading = EngineReading::default().with_running(running);
+        let target = |running: u32, steps: u64| {
+            let scrape = EngineScrape::default().with_running(running);
             EngineMetrics {
-                load: [RankLoad {
-                    rank: None,
-                    reading,
-                }]
-                .into_iter()
-                .collect(),
+                load: [RankLoad { rank: None, scrape }].into_iter().collect(),
                 progress: Some(steps),
                 ..EngineMetrics::default()
             }
         };
         let mut last_step = None;
         for (metrics, is_stalled) in [
-            (page(0, 1), false),
-            (page(0, 1), false),
+            (target(0, 1), false),
+            (target(0, 1), false),
             // The idle time does not count.
-            (page(1, 1), false),
-            (page(1, 2), false),
-            (page(1, 2), true),
-            (page(1, 3), false),
+            (target(1, 1), false),
+            (target(1, 2), false),
+            (target(1, 2), true),
+            (target(1, 3), false),
         ] {
             last_step = LastStep::next(last_step, &metrics);
             assert_eq!(last_step.is_some_and(LastStep::shows_stall), is_stalled);

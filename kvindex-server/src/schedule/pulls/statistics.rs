@@ -85,7 +85,7 @@ impl PullStatistics {
         Some(v1::PeerSchedule {
             peers: status.peers as u32,
             connected_peers: status.connected as u32,
-            rest_ms: status.rest.map(|rest| rest.as_millis() as u64),
+            cooldown_ms: status.cooldown.map(|cooldown| cooldown.as_millis() as u64),
             host_fill: status.host_fill,
             source_pulls: counts.pulls,
             bad_source_pulls: counts.failed_or_slow,

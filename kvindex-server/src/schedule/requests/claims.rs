@@ -242,7 +242,8 @@ impl Claims {
             |caller: &CallerClaims| caller.requests[ClaimStrength::Announced as usize].len();
         let gives_way = match (origin, strength) {
             (ClaimOrigin::Scheduled, _) | (_, ClaimStrength::Discounted) => true,
-            // Callers repeat their announcements, so two with equal numbers would replace each other's for ever.
+            // An announcement replaces another only if its owner has at least two more. Callers repeat their
+            // announcements, so two with equal numbers would replace each other's for ever.
             (_, ClaimStrength::Announced) => announced(owner) > own.map_or(0, announced) + 1,
             (_, ClaimStrength::Scheduled) => false,
         };

@@ -52,7 +52,7 @@ use wait_lists::{ListEntry, WaitList};
 
 /// A client that does not poll for this long has gone. Clients give up on a node a little earlier.
 pub(crate) const MAX_CALLER_SILENCE: Duration = Duration::from_millis(2500);
-/// A node counts as standing by for this long after it was told so, which happens before each reading.
+/// A node counts as standing by for this long after it was told so, which happens before each scrape.
 const STAND_BY_TIME: Duration = Duration::from_secs(2);
 /// Bounds the time for which a tick holds the lock.
 const EXPIRIES_PER_TICK: usize = 512;
@@ -242,7 +242,8 @@ impl OpenRequests {
             return reply;
         }
         let id = submitter.id;
-        // The first call of a repeated request may be the one that its caller listens to, so the list gets the decision.
+        // If this call replaces a waiting request of the same client, keep the request in that client's wait list. The
+        // caller may still wait for the decision through its first call.
         let listed_for = self.open.get(&id).and_then(OpenRequest::client);
         self.close(now, id, Ending::Cancelled);
         let bytes = size_of::<WaitingStage>() + draft.heap_bytes();
@@ -542,7 +543,7 @@ impl OpenRequests {
         report: &Report,
     ) -> bool {
         let open = self.open.get_mut(&report.id);
-        // A waiting request has no claim yet that could pay for its end.
+        // Always allow the end of an open request, because a waiting one has no claim that could pay for the report.
         if report.state.is_end() && open.is_some() {
             return true;
         }
@@ -663,7 +664,7 @@ impl OpenRequests {
         let caller = self.claims.shared(claimant);
         let mut open = OpenRequest::new(now, RequestStage::Sent, caller, report.lease);
         // The previous node has counted the first token of a request that is announced again.
-        open.has_first_token = report.first_token.is_some();
+        open.has_first_token = report.ttft.is_some();
         self.open.insert(report.id, open);
         if goes_on {
             self.add_claim(report.id, ClaimOrigin::Announced);
@@ -689,17 +690,17 @@ impl OpenRequests {
         self.scheduler.announce(now, id, request, placement);
         self.expiries
             .renew(now, Expiring::Request(id), &mut open.expiry, report.lease);
-        if let Some(time) = plausible.first_token
+        if let Some(time) = plausible.ttft
             && !open.has_first_token
         {
             self.statistics
                 .record_first_token(*placement.plan.first(), time);
         }
-        open.has_first_token |= report.first_token.is_some();
+        open.has_first_token |= report.ttft.is_some();
         if matches!(open.stage, RequestStage::Prefilled) {
             return;
         }
-        if report.state == RequestState::Prefilled || report.first_token.is_some() {
+        if report.state == RequestState::Prefilled || report.ttft.is_some() {
             self.scheduler.end_prefill(now, id);
             open.stage = RequestStage::Prefilled;
             open.prompt = None;

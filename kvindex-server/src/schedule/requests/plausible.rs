@@ -43,7 +43,7 @@ pub(crate) struct PlausibleReport {
     pub(crate) state: RequestState,
     pub(crate) tokens: u32,
     pub(crate) output_tokens: u32,
-    pub(crate) first_token: Option<Duration>,
+    pub(crate) ttft: Option<Duration>,
     pub(crate) per_token: Option<Duration>,
     pub(crate) cached_tokens: Option<u32>,
 }
@@ -59,18 +59,19 @@ impl PlausibleReport {
             state: report.state,
             tokens: limit.bound(report.tokens, report.sequences),
             output_tokens: limit.bound(report.output_tokens, report.sequences),
-            first_token: None,
+            ttft: None,
             per_token: None,
             cached_tokens: None,
         };
         match evidence {
-            // It has generated all its output since it was scheduled.
+            // A request that this scheduler has placed has generated all its output since then, so its age bounds it.
             Some(evidence) if evidence.origin == ClaimOrigin::Scheduled => {
                 let of_one_answer = (evidence.age.as_secs() + 1) * MAX_OUTPUT_TOKENS_PER_S;
                 let most = of_one_answer.saturating_mul(report.sequences.into());
                 plausible.output_tokens = most.min(plausible.output_tokens.into()) as u32;
             }
-            // Announcing is not charged as a query, so it must not be a way to turn others away from an engine.
+            // Only a scheduled request may count as failed. An announcement is not charged as a query, so it must not
+            // be a way to make the scheduler avoid an engine.
             _ if report.state == RequestState::Failed => {
                 plausible.state = RequestState::Cancelled;
             }
@@ -80,10 +81,10 @@ impl PlausibleReport {
             && strength != ClaimStrength::Discounted
         {
             let longest = age + MAX_TIME_BEFORE_SCHEDULING;
-            plausible.first_token = report.first_token.filter(|time| *time <= longest);
+            plausible.ttft = report.ttft.filter(|time| *time <= longest);
             plausible.per_token = report.per_token.filter(|time| *time <= age);
         }
-        // The count can make a source rest.
+        // Believe `cached_tokens` only for a scheduled request: a low count can put a pull's source into cooldown.
         if evidence.is_some_and(|evidence| evidence.strength == ClaimStrength::Scheduled) {
             plausible.cached_tokens = report.cached_tokens;
         }
@@ -114,7 +115,7 @@ mod tests {
             output_tokens: tokens,
             conversation: None,
             lease: AGE,
-            first_token: Some(time),
+            ttft: Some(time),
             per_token: Some(time),
             cached_tokens: Some(0),
         }
@@ -126,7 +127,7 @@ mod tests {
             state: FAILED,
             tokens: 8192,
             output_tokens: 8192,
-            first_token: Some(AGE),
+            ttft: Some(AGE),
             per_token: Some(AGE),
             cached_tokens: Some(0),
         };
@@ -141,7 +142,7 @@ mod tests {
         let invented = report(u32::MAX, Duration::MAX);
         let plausible = PlausibleReport::new(&invented, LengthLimit(Some(4096)), Some(SCHEDULED));
         assert_eq!((plausible.tokens, plausible.output_tokens), (8192, 8192));
-        assert_eq!((plausible.first_token, plausible.per_token), (None, None));
+        assert_eq!((plausible.ttft, plausible.per_token), (None, None));
         let plausible = PlausibleReport::new(&invented, LengthLimit(None), Some(SCHEDULED));
         assert_eq!(plausible.output_tokens, 60_000);
     }
@@ -155,7 +156,7 @@ mod tests {
         };
         for evidence in [None, Some(discounted)] {
             let plausible = PlausibleReport::new(&report(1, AGE), LengthLimit(None), evidence);
-            assert_eq!((plausible.first_token, plausible.per_token), (None, None));
+            assert_eq!((plausible.ttft, plausible.per_token), (None, None));
             assert_eq!(plausible.state, RequestState::Cancelled);
             assert_eq!(plausible.cached_tokens, None);
         }

@@ -3,7 +3,7 @@
 
 use kvindex_proto::v1::{self, RequestState};
 use kvindex_scheduler::{
-    Candidate, EngineId, EngineReading, Offer, Placement, Plan, Request, RequestId,
+    Candidate, EngineId, EngineScrape, Offer, Placement, Plan, Request, RequestId,
 };
 use std::sync::Arc;
 use std::time::Duration;
@@ -136,7 +136,7 @@ impl Rig {
             output_tokens: 0,
             conversation: None,
             lease: LEASE,
-            first_token: None,
+            ttft: None,
             per_token: None,
             cached_tokens: None,
         };
@@ -432,10 +432,10 @@ fn node_that_stands_by_blames_no_caller() {
     for _ in 0..10 {
         rig.report(1, RequestState::Sent);
         rig.all.stand_by(rig.now);
-        let idle = EngineReading::default();
+        let idle = EngineScrape::default();
         rig.all
             .scheduler
-            .record_reading(rig.now, &[rig.engine], idle);
+            .record_scrape(rig.now, &[rig.engine], idle);
         rig.run_for(Duration::from_secs(1));
     }
     assert_eq!(rig.all.scheduler.load(rig.engine).discounted_requests, 1);
@@ -450,10 +450,10 @@ fn caller_of_discounted_requests_is_named_once() {
         for open in 0..=id {
             rig.report(open, RequestState::Sent);
         }
-        let idle = EngineReading::default();
+        let idle = EngineScrape::default();
         rig.all
             .scheduler
-            .record_reading(rig.now, &[rig.engine], idle);
+            .record_scrape(rig.now, &[rig.engine], idle);
         rig.run_for(Duration::from_secs(1));
         warnings.extend(rig.all.faults.take_due_warnings(rig.now));
     }

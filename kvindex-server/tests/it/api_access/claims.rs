@@ -27,7 +27,7 @@ fn invented(batch: u64, state: &str, worker: &str) -> Value {
     let report = |number: u64| {
         let reservation = json!({"request_id": batch * BATCH + number, "model": "m",
             "plan": [{"kind": "serve", "worker_id": worker}], "prompt_tokens": 4_000_000, "lease_ms": 600_000});
-        json!({"request": reservation, "state": state, "first_token_ms": 1e18, "token_ms": 1e18})
+        json!({"request": reservation, "state": state, "ttft_ms": 1e18, "token_ms": 1e18})
     };
     json!({"reports": Vec::from_iter((1..=BATCH).map(report))})
 }
@@ -81,6 +81,6 @@ async fn flood_of_reports_is_limited_and_takes_nothing_from_scheduled_requests()
         assert!(node.metric("root", over_rate).await > 0);
         assert!(metric("waiting_tokens").await <= 131_072);
         assert_eq!(metric("token_seconds_count").await, 0);
-        assert_eq!(metric("first_token_seconds_count").await, 0);
+        assert_eq!(metric("time_to_first_token_seconds_count").await, 0);
     }
 }

@@ -95,6 +95,29 @@ async fn each_call_needs_its_own_right() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn reader_reports_only_routes() {
+    let node = Guarded::start(&tokens()).await;
+    let plan = json!([{"kind": "serve", "worker_id": "w"}]);
+    let route = json!({"request": {"sample_id": 1, "plan": plan}, "state": "ended"});
+    let reservation =
+        json!({"request": {"request_id": 1, "model": "llama", "plan": plan}, "state": "sent"});
+    let result = json!({"request": {"model": "llama"}, "result": "failed"});
+    for way in WAYS {
+        for (report, is_allowed) in [(&route, true), (&reservation, false), (&result, false)] {
+            let answer = node
+                .call(way, "reader", "report", json!({"reports": [report]}))
+                .await;
+            let expected = if is_allowed {
+                answer.is_ok()
+            } else {
+                code(&answer) == "permission_denied"
+            };
+            assert!(expected, "{way:?} {report}: {answer:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn cluster_calls_and_metrics_need_rights_over_all_tenants() {
     let node = Guarded::start(&tokens()).await;
     for way in WAYS {

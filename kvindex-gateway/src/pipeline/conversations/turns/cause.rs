@@ -42,7 +42,7 @@ pub(super) enum TurnLocation {
 /// What the index has answered about a turn, in tokens.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct IndexAnswer {
-    /// The beginning of the prompt that the index was asked about.
+    /// The prefix of the prompt that the index was asked about.
     pub(super) queried: u64,
     /// The most that the scheduler has expected at any engine; `None` unless the previous turn's engine has events.
     pub(super) best: Option<u64>,
@@ -97,7 +97,7 @@ impl TurnPair<'_> {
             return None;
         }
         let cause = self.cause_besides(&found);
-        // An estimate without a cause is more likely wrong than a loss.
+        // Do not report an estimated loss that has no known cause: the estimate is probably wrong.
         if is_estimate && cause == LossCause::Unexplained {
             return None;
         }
@@ -141,7 +141,7 @@ impl TurnPair<'_> {
 
     /// Returns false if the engine has reused tokens far behind the change.
     fn may_have_broken(&self, change: &PartChange) -> bool {
-        // Another engine lacks the prompt in any case, which tells nothing about a setting.
+        // Blame a changed setting only if both turns used the same cache. Another cache lacks the prompt in any case.
         if change.section == Section::Settings && self.location != TurnLocation::SameCache {
             return false;
         }
@@ -203,7 +203,7 @@ impl TurnPair<'_> {
             TokenCount::Counted(reused) => {
                 chosen.min(index.queried) >= reused + self.lost_tokens() / 2
             }
-            // The match is the only evidence, so it must show the eviction itself.
+            // The engine has not told its hit, so the match is the only evidence and must itself show the eviction.
             TokenCount::Estimated(_) => !self.lacks(index, chosen),
         }
     }
@@ -243,7 +243,8 @@ impl TurnPair<'_> {
         let last_user = previous
             .iter()
             .rposition(|part| part.kind == PartKind::User);
-        // Text before the first user message is what an eviction leaves too, because conversations share it.
+        // Ignore a user message of the first turn. An eviction also leaves the text before that message cached, because
+        // conversations share it.
         let later_user = last_user.filter(|position| last_answer(&previous[..*position]).is_some());
         let Some(position) = first_thought.into_iter().chain(later_user).min() else {
             return false;

@@ -29,7 +29,7 @@ const MIN_KEPT_BYTES: u64 = 128;
 
 /// The parts that a key covers, from the strongest evidence to the weakest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Anchor {
+pub(super) enum KeyParts {
     Whole,
     /// Survives other settings, tools and system prompts.
     Dialogue,
@@ -50,7 +50,7 @@ pub(super) struct TurnScope {
 /// One hash of a request.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TurnKey {
-    pub(super) anchor: Anchor,
+    pub(super) anchor: KeyParts,
     pub(super) hash: u64,
 }
 
@@ -85,23 +85,24 @@ impl TurnScope {
     pub(super) fn keys(self, parts: &[RequestPart]) -> Vec<TurnKey> {
         let messages = dialogue(parts);
         let answer = last_answer(messages);
-        let mut keys = vec![self.key(Anchor::Whole, parts)];
+        let mut keys = vec![self.key(KeyParts::Whole, parts)];
         if answer.is_some() || self.has_session {
-            keys.push(self.key(Anchor::Dialogue, messages));
+            keys.push(self.key(KeyParts::Dialogue, messages));
         } else {
-            // Many users send the same first message, each with a system prompt of their own.
+            // For a first turn without a session id, hash the system prompt too: many users send the same first
+            // message, each with a system prompt of their own.
             let system_parts = section_of(parts, Section::System).count();
             let start = parts.len() - messages.len() - system_parts;
-            keys.push(self.key(Anchor::Dialogue, &parts[start..]));
+            keys.push(self.key(KeyParts::Dialogue, &parts[start..]));
         }
         if let Some(answer) = answer {
-            keys.push(self.key(Anchor::LastExchange, &messages[answer.start..]));
-            keys.push(self.key(Anchor::LastAnswer, &messages[answer]));
+            keys.push(self.key(KeyParts::LastExchange, &messages[answer.start..]));
+            keys.push(self.key(KeyParts::LastAnswer, &messages[answer]));
         }
         keys
     }
 
-    fn key(self, anchor: Anchor, parts: &[RequestPart]) -> TurnKey {
+    fn key(self, anchor: KeyParts, parts: &[RequestPart]) -> TurnKey {
         let mut hash = xxh3_64_with_seed(&[anchor as u8], self.seed);
         for part in parts {
             hash = xxh3_64_with_seed(&part.hash.to_le_bytes(), hash);
@@ -113,14 +114,14 @@ impl TurnScope {
     /// Both have the same key of `anchor`. O(parts).
     pub(super) fn is_same_conversation(
         self,
-        anchor: Anchor,
+        anchor: KeyParts,
         earlier: &[RequestPart],
         repeated: &[RequestPart],
     ) -> bool {
         match anchor {
-            Anchor::Whole => true,
-            Anchor::Dialogue => has_similar_system_prompt(earlier, repeated),
-            Anchor::LastExchange | Anchor::LastAnswer => {
+            KeyParts::Whole => true,
+            KeyParts::Dialogue => has_similar_system_prompt(earlier, repeated),
+            KeyParts::LastExchange | KeyParts::LastAnswer => {
                 has_similar_system_prompt(earlier, repeated)
                     && self.keeps_messages(earlier, repeated)
             }

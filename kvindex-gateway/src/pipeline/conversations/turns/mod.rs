@@ -29,7 +29,7 @@ use crate::pipeline::route::Route;
 use crate::records::TokenUsage;
 use crate::records::{Coverage, MatchedPart};
 use cause::{IndexAnswer, TurnLocation, TurnPair};
-use keys::{Anchor, TurnScope, bytes_of, dialogue, last_answer};
+use keys::{KeyParts, TurnScope, bytes_of, dialogue, last_answer};
 use memory::{SentTurn, TurnMemory};
 
 /// A number of tokens, and how reliable it is.
@@ -128,7 +128,7 @@ impl Turns {
         let previous = self
             .find(caller.key, scope, parts)
             .map(|(sent, anchor)| EarlierTurn {
-                is_certain: anchor != Anchor::LastAnswer
+                is_certain: anchor != KeyParts::LastAnswer
                     || scope.has_session
                     || sent.continues.is_some(),
                 is_eligible: can_serve(&sent.destination.0),
@@ -149,7 +149,7 @@ impl Turns {
         credential: FlowId,
         scope: TurnScope,
         parts: &[RequestPart],
-    ) -> Option<(Arc<SentTurn>, Anchor)> {
+    ) -> Option<(Arc<SentTurn>, KeyParts)> {
         let repeated = &parts[..last_answer(parts)?.start];
         scope.keys(repeated).into_iter().find_map(|key| {
             let sent = self.memory.find(credential, key)?;
@@ -185,7 +185,7 @@ impl Turn {
     }
 
     /// Returns the engine of the previous turn, and an estimate of the tokens before the first change. O(parts).
-    pub(crate) fn unchanged_beginning(&self) -> Option<(Destination, u64)> {
+    pub(crate) fn unchanged_prefix(&self) -> Option<(Destination, u64)> {
         let sent = &self.certain_previous()?.sent;
         let bytes = changes(&sent.parts, &self.parts).first()?.bytes_before;
         let tokens =
@@ -205,7 +205,7 @@ impl TurnAttempt {
         }
         if matches!(
             prompt.outcome,
-            Coverage::Matched | Coverage::Partial(MatchedPart::KnownBeginning)
+            Coverage::Matched | Coverage::Partial(MatchedPart::KnownPrefix)
         ) {
             // Without events, the size is only a default.
             attempt.block_tokens = prompt.hashing.map(|hashing| hashing.block_size.into());

@@ -465,7 +465,7 @@ fn index_corrects_the_cause_and_stands_in_for_a_missing_count() {
     let loss = estimated.loss().unwrap();
     assert!(loss.estimated && loss.cause() == LossCause::Evicted);
 
-    // Only a beginning was queried, and the engine has evicted the end.
+    // Only a prefix was queried, and the engine has evicted the end.
     let mut partial = pair(TurnLocation::SameCache, 0, 0);
     partial.index = Some(IndexAnswer {
         queried: 2000,

@@ -1,9 +1,10 @@
-//! Learns how many sequences an engine runs at once. Engines have such a limit, but do not publish it.
+//! Learns how many sequences an engine runs at once: its *batch slots*, vLLM's `max_num_seqs`. Engines do not publish
+//! that limit.
 //!
 //! For example, an engine's metrics show 32 running and 5 waiting sequences twice, it has never run more, and neither
-//! memory nor prefills explain the wait. Then it has 32 places, until a reading shows 33.
+//! memory nor prefills explain the wait. Then it has 32 batch slots, until a scrape shows 33.
 
-/// Number of readings that establish a limit.
+/// Number of scrapes that establish a limit.
 const SIGHTINGS: u32 = 2;
 
 /// Why sequences wait in an engine's own queue.
@@ -14,21 +15,21 @@ pub(super) enum Bottleneck {
     /// The KV cache is full, and its capacity is unknown.
     Memory,
     /// Nothing else explains it.
-    Places,
+    BatchSlots,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Places {
-    /// The most running sequences so far, and the number of readings in which others waited beside that many.
+pub(super) struct BatchSlots {
+    /// The most running sequences so far, and the number of scrapes in which others waited beside that many.
     peak: u32,
     sightings: u32,
     /// The limit of another engine. Engines of one model usually have equal settings.
     borrowed: Option<u32>,
-    /// The running sequences that filled the KV cache in the last reading.
+    /// The running sequences that filled the KV cache in the last scrape.
     by_memory: Option<u32>,
 }
 
-impl Places {
+impl BatchSlots {
     pub(super) fn record(&mut self, running: u32, bottleneck: Bottleneck) {
         if running > self.peak {
             self.peak = running;
@@ -38,11 +39,11 @@ impl Places {
         self.by_memory = None;
         match bottleneck {
             _ if running == 0 => {}
-            Bottleneck::Places if running == self.peak => {
+            Bottleneck::BatchSlots if running == self.peak => {
                 self.sightings = SIGHTINGS.min(self.sightings + 1);
             }
             Bottleneck::Memory => self.by_memory = Some(running),
-            Bottleneck::None | Bottleneck::Places => {}
+            Bottleneck::None | Bottleneck::BatchSlots => {}
         }
     }
 
@@ -66,8 +67,8 @@ impl Places {
         self.by_memory
     }
 
-    /// Forgets what only holds while readings arrive.
-    pub(super) fn forget_reading(&mut self) {
+    /// Forgets what only holds while scrapes arrive.
+    pub(super) fn forget_scrape(&mut self) {
         self.by_memory = None;
     }
 }

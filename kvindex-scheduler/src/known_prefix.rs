@@ -1,4 +1,4 @@
-//! The rules for a prompt of which only the beginning has block hashes: when an engine renders it again, and whether a
+//! The rules for a prompt of which only a prefix has block hashes: when an engine renders it again, and whether a
 //! match shows that an engine has it. Gateways, the hit statistics and the routing benchmark share them.
 //!
 //! For example, a conversation grows by 5,000 tokens in each of 20 turns. Turns 1, 2, 4, 8 and 16 are rendered: 155,000
@@ -8,17 +8,17 @@
 use crate::prefix::TEMPLATE_BLOCKS;
 
 /// A prompt of this many tokens is long: an engine needs 6 ms or more to render it. A shorter one waits for its token ids
-/// even if its beginning is known.
+/// even if its prefix is known.
 pub const LONG_PROMPT_TOKENS: u32 = 2048;
-/// A prompt is rendered again when it is this many times as long as its known beginning. All renderings of a
+/// A prompt is rendered again when it is this many times as long as its known prefix. All renderings of a
 /// conversation then have at most twice the tokens of its last turn.
 const GROWTH: u64 = 2;
-/// A [`PartRelation::Other`] beginning is too short for a choice below this share, in percent. It is less than
+/// A [`PartRelation::Other`] prefix is too short for a choice below this share, in percent. It is less than
 /// half, so that a prompt that grows without turns is rendered again before it would have to wait.
 const LEAST_PERCENT: u64 = 40;
 /// With small blocks, the template's end of a prompt may still have this many tokens.
 const TEMPLATE_TOKENS: u32 = 64;
-/// The end of a beginning is estimated from bytes of text, so it may be wrong by one in this many tokens.
+/// The end of a prefix is estimated from bytes of text, so it may be wrong by one in this many tokens.
 const POSITION_ERROR: u32 = 16;
 
 /// The leading part of a request that was rendered for an earlier one. Both lengths have one unit, such as bytes of text.
@@ -45,10 +45,10 @@ pub enum PartRelation {
     Other,
 }
 
-/// When a long request with a known beginning is rendered.
+/// When a long request with a known prefix is rendered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RenderTime {
-    /// Before the choice, because the beginning does not tell where the prompt is cached.
+    /// Before the choice, because the prefix does not tell where the prompt is cached.
     Now,
     /// After the choice, for the next turns.
     Later,
@@ -69,7 +69,8 @@ impl RenderedPart {
         if is_too_short {
             return RenderTime::Now;
         }
-        // The engine may have lacked it because a template now renders the earlier turns differently.
+        // Render again after a miss too: the known prefix may be out of date, because a template now renders the
+        // earlier turns differently.
         if is_outgrown || self.was_missed || self.relation == PartRelation::Opening {
             RenderTime::Later
         } else {
@@ -78,9 +79,9 @@ impl RenderedPart {
     }
 }
 
-/// Returns the least match that shows that an engine has a beginning of `tokens`. All arguments are in tokens.
+/// Returns the least match that shows that an engine has a prefix of `tokens`. All arguments are in tokens.
 #[must_use]
-pub fn least_match_of_beginning(tokens: u32, block_size: u32) -> u32 {
+pub fn least_match_of_prefix(tokens: u32, block_size: u32) -> u32 {
     let template = TEMPLATE_TOKENS.max(block_size.saturating_mul(TEMPLATE_BLOCKS));
     tokens.saturating_sub(template.max(tokens / POSITION_ERROR))
 }
@@ -121,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_beginning_that_tells_too_little_is_rendered_again() {
+    fn only_a_prefix_that_tells_too_little_is_rendered_again() {
         use PartRelation::{EarlierTurn, Opening, Other};
         use RenderTime::{Later, Never, Now};
         for (length, relation, was_missed, expected) in [

@@ -12,10 +12,10 @@ use std::cmp::Reverse;
 use std::time::Duration;
 
 use super::Ledger;
-use super::engine::RankReading;
+use super::engine::RankScrape;
 use super::flight::Flight;
 use crate::engine_set::{EngineId, EngineSet};
-use crate::reports::EngineReading;
+use crate::reports::EngineScrape;
 use crate::request::RequestId;
 
 /// The time that a request may need to appear in its engine's metrics: it is sent and tokenized first.
@@ -27,18 +27,18 @@ const ANNOUNCEMENT_TIME: Duration = Duration::from_secs(3);
 /// More sequences than any engine has. Keeps sums from overflowing.
 const MAX_SHOWN: u32 = 1_000_000;
 
-/// A request that a reading should show.
+/// A request that a scrape should show.
 struct ExpectedRequest {
     id: RequestId,
     engine: EngineId,
     tokens: u32,
     sequences: u32,
-    evidence: Evidence,
+    evidence: ClaimSupport,
 }
 
 /// What speaks for a request, weakest first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Evidence {
+enum ClaimSupport {
     /// Only its caller says where it is.
     Announced,
     Scheduled,
@@ -46,7 +46,7 @@ enum Evidence {
     Proven,
 }
 
-impl Evidence {
+impl ClaimSupport {
     fn of(flight: &Flight, now: Duration) -> Self {
         let output_at = flight.output.map_or(Duration::ZERO, |output| output.at);
         match flight.confirmed_at {
@@ -63,11 +63,11 @@ impl Ledger {
     }
 
     /// The engine may also have `connecting` requests, which open connections for pulls. O(requests of these ranks).
-    pub(crate) fn record_reading(
+    pub(crate) fn record_scrape(
         &mut self,
         now: Duration,
         ranks: &[EngineId],
-        reading: EngineReading,
+        scrape: EngineScrape,
         connecting: u32,
     ) {
         let known = EngineSet::from_iter(ranks.iter().copied().filter(|rank| self.exists(*rank)));
@@ -75,13 +75,14 @@ impl Ledger {
         if ranks.is_empty() {
             return;
         }
-        let running = reading.running.min(MAX_SHOWN);
-        let waiting = reading.waiting.min(MAX_SHOWN);
+        let running = scrape.running.min(MAX_SHOWN);
+        let waiting = scrape.waiting.min(MAX_SHOWN);
         let shown = running + waiting;
         self.discount_missing(now, &ranks, shown);
         self.check_announcements(now, &ranks, shown);
 
-        // The peak, because the metrics may be older than the end of a request.
+        // Use the peak of own sequences since the last scrape, because the metrics may still show a request that has
+        // ended.
         let mut own = connecting;
         let mut discounted = 0_u32;
         for rank in &ranks {
@@ -91,20 +92,20 @@ impl Ledger {
         }
         let surplus = shown.saturating_sub(own);
         let rank_count = ranks.len() as u32;
-        let usage = reading.kv_usage.filter(|usage| (0.0..=1.0).contains(usage));
-        let part = RankReading {
-            reading: EngineReading {
+        let usage = scrape.kv_usage.filter(|usage| (0.0..=1.0).contains(usage));
+        let part = RankScrape {
+            scrape: EngineScrape {
                 running: running.div_ceil(rank_count),
                 waiting: waiting.saturating_sub(connecting).div_ceil(rank_count),
                 kv_usage: usage,
-                ..reading
+                ..scrape
             },
             surplus: f64::from(surplus) / f64::from(rank_count),
             has_other_clients: surplus > discounted,
             is_mean: rank_count > 1,
         };
         for rank in ranks {
-            self.engine_mut(rank).record_reading(now, part);
+            self.engine_mut(rank).record_scrape(now, part);
             if now < self.incomplete_until {
                 self.engine_mut(rank).forget_other_clients();
             }
@@ -122,13 +123,13 @@ impl Ledger {
     fn drop_unproven_prompts(&mut self, now: Duration, engine: EngineId) {
         for request in self.expected_requests(now, &[engine]) {
             let is_old = self.flights[&request.id].reserved_at + PROOF_TIME <= now;
-            if request.evidence == Evidence::Announced && is_old {
+            if request.evidence == ClaimSupport::Announced && is_old {
                 self.engine_mut(engine).prefills.remove(now, request.id);
             }
         }
     }
 
-    /// Compares a reading with the announced requests that are too young to be expected one by one.
+    /// Compares a scrape with the announced requests that are too young to be expected one by one.
     fn check_announcements(&mut self, now: Duration, ranks: &[EngineId], shown: u32) {
         let mut young = Vec::new();
         let mut unexplained = shown;
@@ -136,7 +137,7 @@ impl Ledger {
             for running in &self.engine(engine).requests {
                 let flight = &self.flights[&running.id];
                 match flight.expected_since(engine) {
-                    // Some of its answers may have ended.
+                    // An older request explains only one sequence, because its other answers may have ended.
                     Some(since) if since + TRANSIT_TIME <= now => {
                         unexplained = unexplained.saturating_sub(1);
                     }
@@ -148,7 +149,7 @@ impl Ledger {
         if young.is_empty() {
             return;
         }
-        // A few are always on their way, or have just ended.
+        // Half of the young requests are enough, because a few are always on their way or have just ended.
         let are_shown = 2 * unexplained as usize >= young.len();
         for &rank in ranks {
             let announcements = &mut self.engine_mut(rank).announcements;
@@ -165,7 +166,7 @@ impl Ledger {
         }
     }
 
-    /// Discounts as many sequences as this reading and the one before have both lacked.
+    /// Discounts as many sequences as this scrape and the one before have both lacked.
     fn discount_missing(&mut self, now: Duration, ranks: &[EngineId], shown: u32) {
         let mut expected = self.expected_requests(now, ranks);
         let sequences = expected.iter().map(|request| request.sequences);
@@ -173,7 +174,8 @@ impl Ledger {
         let certain = missing.min(self.engine(ranks[0]).measured.missing_sequences);
         let mut unexplained = certain;
         if unexplained > 0 {
-            // The answers of one request end at different times, and no caller reports that.
+            // First assume that requests with several answers have finished some. Those answers end at different times,
+            // and no caller reports that.
             expected.sort_by_key(|request| (request.evidence, Reverse(request.sequences)));
             for request in &expected {
                 let ended = unexplained.min(request.sequences - 1);
@@ -183,7 +185,7 @@ impl Ledger {
                     unexplained -= ended;
                 }
             }
-            expected.retain(|request| request.evidence != Evidence::Proven);
+            expected.retain(|request| request.evidence != ClaimSupport::Proven);
             expected.sort_by_key(|request| (request.evidence, Reverse(request.tokens)));
             for request in expected.iter().take(unexplained as usize) {
                 self.discount(now, request.id, request.engine);
@@ -205,7 +207,7 @@ impl Ledger {
                         engine,
                         tokens: flight.request.tokens,
                         sequences: running.sequences,
-                        evidence: Evidence::of(flight, now),
+                        evidence: ClaimSupport::of(flight, now),
                     });
                 }
             }

@@ -1,22 +1,22 @@
-//! Converts the readings of engines' metrics for routers.
+//! Converts the scrapes of engines' metrics for routers.
 
 use kvindex_engines::RankLoad;
 use kvindex_proto::v1;
 
-use crate::node::AgedReading;
+use crate::node::AgedScrape;
 
-/// Converts a reading.
-pub(crate) fn engine_state(aged: &AgedReading) -> v1::EngineState {
-    let page = aged.reading.page.clone();
+/// Converts a scrape.
+pub(crate) fn engine_state(aged: &AgedScrape) -> v1::EngineState {
+    let target = aged.scrape.target.clone();
     let unreadable = v1::EngineState {
-        tenant: page.tenant,
-        model: page.model,
-        address: page.address,
-        reading_id: aged.reading.id,
+        tenant: target.tenant,
+        model: target.model,
+        address: target.address,
+        scrape_id: aged.scrape.id,
         age_ms: aged.age.as_millis() as u64,
         ..v1::EngineState::default()
     };
-    let Some(metrics) = aged.reading.metrics() else {
+    let Some(metrics) = aged.scrape.metrics() else {
         return unreadable;
     };
     v1::EngineState {
@@ -33,8 +33,8 @@ pub(crate) fn engine_state(aged: &AgedReading) -> v1::EngineState {
 fn rank_gauges(load: &RankLoad) -> v1::RankGauges {
     v1::RankGauges {
         rank: load.rank,
-        running: load.reading.running,
-        waiting: load.reading.waiting,
-        kv_usage: load.reading.kv_usage,
+        running: load.scrape.running,
+        waiting: load.scrape.waiting,
+        kv_usage: load.scrape.kv_usage,
     }
 }

@@ -1,4 +1,4 @@
-//! Turns of which the index knows only the beginning.
+//! Turns of which the index knows only a prefix.
 
 use kvindex_scheduler::{Cached, EngineId, EngineSet, Hint, Offer, Prefix, Reason, Request, Role};
 
@@ -26,8 +26,8 @@ fn after_turn(tokens: u32, engine: u32) -> Rig {
 }
 
 #[test]
-fn only_the_new_part_is_work_at_an_engine_that_has_the_beginning() {
-    // The last blocks of a beginning may be the template's.
+fn only_the_new_part_is_work_at_an_engine_that_has_the_prefix() {
+    // The last blocks of a prefix may be the template's.
     for matched in [KNOWN, KNOWN - 48] {
         let mut rig = after_turn(70_001, 0);
         let assignment = rig.assign(turn(71_000, 70_001), &cached(&[matched, KNOWN]));
@@ -38,7 +38,7 @@ fn only_the_new_part_is_work_at_an_engine_that_has_the_beginning() {
 }
 
 #[test]
-fn rest_is_not_cached_at_an_engine_that_lacks_the_beginning() {
+fn rest_is_not_cached_at_an_engine_that_lacks_the_prefix() {
     for (matches, engine, cached_tokens) in [
         ([0, 0], 0, 0),
         ([20_000, 0], 0, 20_000),
@@ -55,7 +55,7 @@ fn rest_is_not_cached_at_an_engine_that_lacks_the_beginning() {
 }
 
 #[test]
-fn rest_is_in_no_faster_tier_than_the_beginning() {
+fn rest_is_in_no_faster_tier_than_the_prefix() {
     let on_host = |tokens| Cached::on_device(1600).with_host(tokens);
     let offer = only(0).with_matches([(EngineId(0), on_host(KNOWN))].into_iter().collect());
     let assignment = after_turn(70_001, 0).assign(turn(71_000, 70_001), &offer);
@@ -64,7 +64,7 @@ fn rest_is_in_no_faster_tier_than_the_beginning() {
 
 #[test]
 fn last_turn_at_another_engine_counts_only_if_the_caller_can_have_missed_it() {
-    // Another replica has sent the first. The others belong to a branch with the same key and beginning.
+    // Another replica has sent the first. The others belong to a branch with the same key and prefix.
     for (last_tokens, engine, cached_tokens) in [
         (70_001, 1, 70_000),
         (50_000, 0, 60_000),

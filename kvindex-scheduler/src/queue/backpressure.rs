@@ -4,17 +4,17 @@
 //! neither. So an engine gets only as much as keeps it busy:
 //!
 //! - It computes one long prompt at a time.
-//! - Once prompts have piled up there, it gets only very short ones.
-//! - While it is full, it gets no request that has a *rival*: a higher priority or another flow, which may need the place.
+//! - Once it has a long prefill backlog, it gets only very short prompts.
+//! - While it is full, it gets no request that has a *rival*: a higher priority or another flow, which may need the batch slot.
 //!
-//! Requests whose time is over still pile up at an engine. A more urgent one does not wait for them all: the engine may
-//! order by priority itself, and otherwise the wait gains nothing.
+//! Requests that reach their queue timeout still go to an engine, and lengthen its backlog. A more urgent one does not
+//! wait for them all: the engine may order by priority itself, and otherwise the wait gains nothing.
 
 use std::time::Duration;
 
 use crate::engine_set::EngineId;
 use crate::estimate::{Batch, Speeds};
-use crate::ledger::Engine;
+use crate::ledger::EngineAccount;
 use crate::request::Urgency;
 
 /// A prompt is long if it has more work left than this many times the time in which the next prompt reaches the engine.
@@ -24,23 +24,23 @@ const LONG_REFILLS: f64 = 3.0;
 const MIN_LONG_SECONDS: f64 = 0.15;
 /// An engine is full of prompts if this many seconds of work wait behind its longest one.
 const FULL_BACKLOG_SECONDS: f64 = 0.3;
-/// An engine is full of requests if this many wait in its own queue. They take each place as soon as it is free, and
-/// they show if the engine has more places than the ledger assumes.
+/// An engine is full of requests if this many wait in its own queue. They take each batch slot as soon as it is free, and
+/// they show if the engine has more batch slots than the ledger assumes.
 const SPARE_SEQUENCES: u32 = 2;
 
 /// What keeps an engine from taking requests.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub(crate) struct Admission {
+pub(crate) struct Backpressure {
     /// A prompt with more seconds of work left is long at this engine.
     long_seconds: f64,
     has_long_prompt: bool,
-    pile: Option<Pile>,
+    long_backlog: Option<LongBacklog>,
     is_full: bool,
 }
 
-/// More prompts than an engine needs to stay busy.
+/// A prefill backlog with more prompts than an engine needs to stay busy.
 #[derive(Debug, Clone, Copy, PartialEq)]
-struct Pile {
+struct LongBacklog {
     /// A prompt with more seconds of work does not join it.
     max_seconds: f64,
     highest_urgency: Urgency,
@@ -51,15 +51,15 @@ struct Pile {
 pub(crate) enum WaitRule {
     /// It goes to its best engine at once.
     Never,
-    /// It waits behind a long prompt or a pile, unless it is too short for that, or more urgent than the pile.
+    /// It waits behind a long prompt or a long backlog, unless it is too short for that, or more urgent than the backlog.
     BehindLongPrompts(Urgency),
     /// It has a rival, so it also waits if its engine is full.
-    UntilPlaceIsFree,
+    UntilSlotIsFree,
 }
 
-impl Admission {
-    pub(crate) fn of(now: Duration, id: EngineId, engine: &Engine, speeds: &Speeds) -> Self {
-        // Other clients would take the place that a waiting request leaves free.
+impl Backpressure {
+    pub(crate) fn of(now: Duration, id: EngineId, engine: &EngineAccount, speeds: &Speeds) -> Self {
+        // No request waits for an engine that other clients use, because they would take each free batch slot first.
         if engine.is_shared(now) {
             return Self::default();
         }
@@ -76,11 +76,13 @@ impl Admission {
         let behind_longest = speeds.seconds(id, prefills.observed - prefills.longest);
         let is_full_of_prompts = prefills.sequences > SPARE_SEQUENCES
             && speeds.seconds(id, engine.credible_backlog(now) - prefills.longest) > full_seconds;
-        // A flood cannot be taken back, so an engine counts as slow until a prompt has been timed.
+        // Requests that were sent cannot be taken back, so an engine counts as slow until a prompt has been timed.
         let uncertainty = speeds.first_uncertainty();
-        let has_pile = uncertainty * behind_longest > full_seconds;
-        let highest_urgency = has_pile.then(|| prefills.highest_urgency()).flatten();
-        let pile = highest_urgency.map(|highest_urgency| Pile {
+        let has_long_backlog = uncertainty * behind_longest > full_seconds;
+        let highest_urgency = has_long_backlog
+            .then(|| prefills.highest_urgency())
+            .flatten();
+        let long_backlog = highest_urgency.map(|highest_urgency| LongBacklog {
             max_seconds: MIN_LONG_SECONDS / uncertainty,
             highest_urgency,
         });
@@ -91,7 +93,7 @@ impl Admission {
         Self {
             long_seconds,
             has_long_prompt: speeds.seconds(id, prefills.longest) > long_seconds,
-            pile,
+            long_backlog,
             is_full: is_full_of_prompts || is_full_of_requests || is_full_of_kv,
         }
     }
@@ -99,37 +101,40 @@ impl Admission {
     /// Returns true if a prompt with this many seconds of work waits for the engine.
     pub(crate) fn delays_prompt(self, wait_rule: WaitRule, work_seconds: f64) -> bool {
         let is_behind_long_prompt = self.has_long_prompt && work_seconds > self.long_seconds;
-        let is_behind_pile = self
-            .pile
-            .is_some_and(|pile| work_seconds > pile.max_seconds);
-        let is_behind_prompts = is_behind_long_prompt || is_behind_pile;
+        let is_behind_long_backlog = self
+            .long_backlog
+            .is_some_and(|backlog| work_seconds > backlog.max_seconds);
+        let is_behind_prompts = is_behind_long_prompt || is_behind_long_backlog;
         match wait_rule {
             WaitRule::Never => false,
             WaitRule::BehindLongPrompts(urgency) => {
-                is_behind_prompts && self.pile.is_none_or(|pile| urgency <= pile.highest_urgency)
+                is_behind_prompts
+                    && self
+                        .long_backlog
+                        .is_none_or(|backlog| urgency <= backlog.highest_urgency)
             }
-            WaitRule::UntilPlaceIsFree => is_behind_prompts || self.is_full,
+            WaitRule::UntilSlotIsFree => is_behind_prompts || self.is_full,
         }
     }
 
-    /// Returns true if a request waits for a place at the engine.
+    /// Returns true if a request waits for a batch slot at the engine.
     pub(crate) fn delays_answer(self, wait_rule: WaitRule) -> bool {
-        self.is_full && wait_rule == WaitRule::UntilPlaceIsFree
+        self.is_full && wait_rule == WaitRule::UntilSlotIsFree
     }
 
-    pub(super) fn has_pile(self) -> bool {
-        self.pile.is_some()
+    pub(super) fn has_long_backlog(self) -> bool {
+        self.long_backlog.is_some()
     }
 
-    /// Returns true if some requests wait for the engine.
-    pub(crate) fn is_closed(self) -> bool {
-        self.has_long_prompt || self.pile.is_some() || self.is_full
+    /// Returns true if the engine is under backpressure, so that some kinds of requests would have to wait for it.
+    pub(crate) fn is_active(self) -> bool {
+        self.has_long_prompt || self.long_backlog.is_some() || self.is_full
     }
 
     /// Returns true if the engine takes a request that it did not take `before`.
-    pub(super) fn has_opened_since(self, before: Self) -> bool {
+    pub(super) fn has_eased_since(self, before: Self) -> bool {
         (before.has_long_prompt && !self.has_long_prompt)
-            || (before.pile.is_some() && self.pile.is_none())
+            || (before.long_backlog.is_some() && self.long_backlog.is_none())
             || (before.is_full && !self.is_full)
     }
 }

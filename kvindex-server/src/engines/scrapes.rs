@@ -1,8 +1,8 @@
-//! Keeps the readings of all engines' metrics current. The node that schedules a model reads the pages of its engines,
+//! Keeps the scrapes of all engines' metrics current. The node that schedules a model reads the targets of its engines,
 //! and the other nodes fetch the results from it. While no node is known to schedule a model, each one reads.
 //!
-//! A page is read whether or not its model has requests, because the first request must already avoid an engine that
-//! sleeps. Each new reading goes to the model's scheduler and to the hit statistics.
+//! A target is read whether or not its model has requests, because the first request must already avoid an engine that
+//! sleeps. Each new scrape goes to the model's scheduler and to the hit statistics.
 
 use axum::http::StatusCode;
 use futures_util::StreamExt;
@@ -11,7 +11,7 @@ use futures_util::stream::FuturesUnordered;
 use kvindex_core::WorkerId;
 use kvindex_core::replication::NodeId;
 use kvindex_engines::workers::WorkerDefinition;
-use kvindex_engines::{EngineAddress, EngineMetrics, MetricsError, PageLoad};
+use kvindex_engines::{EngineAddress, EngineMetrics, MetricsError, ScrapedLoad};
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,18 +21,18 @@ use super::Engines;
 use super::frozen::{FreezeWatch, SignsOfWork};
 use super::turns::{CallQueue, CallTurn};
 use crate::cluster::Cluster;
-use crate::cluster::hits::fetch_readings;
+use crate::cluster::hits::fetch_scrapes;
 use crate::hits::EngineCounters;
-use crate::node::{Node, PageKey, PageOutcome, PageReading};
+use crate::node::{Node, ScrapeOutcome, ScrapeTarget, TargetScrape};
 use crate::schedule::{ModelKey, Schedulers};
 
-/// Time between two readings of a page.
+/// Time between two scrapes of a target.
 pub(super) const READ_INTERVAL: Duration = Duration::from_secs(1);
-/// The interval doubles up to this while a page is too large or too slow, because each attempt is costly.
+/// The interval doubles up to this while a scrape is too large or too slow, because each attempt is costly.
 const MAX_READ_INTERVAL: Duration = Duration::from_secs(8);
-/// Time limit for a page.
-const PAGE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time between two calls for another node's readings. It adds to their age at a gateway.
+/// Time limit for a scrape.
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time between two calls for another node's scrapes. It adds to their age at a gateway.
 const FETCH_INTERVAL: Duration = Duration::from_millis(250);
 /// Time between two looks for a change of the workers, so that a new engine is read before its first requests.
 pub(super) const CHANGE_INTERVAL: Duration = Duration::from_millis(50);
@@ -46,9 +46,9 @@ pub(crate) struct MetricsReader {
     schedulers: Arc<Schedulers>,
 }
 
-/// The workers at a page's address.
+/// The workers at a target's address.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
-struct PageSource {
+struct TargetWorkers {
     /// The first of them. Its definition tells how to call the engine.
     worker: WorkerId,
     ranks: usize,
@@ -57,7 +57,7 @@ struct PageSource {
 /// Something that this node repeats for as long as the workers and the scheduling nodes stay the same.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 enum Duty {
-    Read(PageKey, PageSource),
+    Read(ScrapeTarget, TargetWorkers),
     Fetch(NodeId),
 }
 
@@ -83,9 +83,9 @@ impl MetricsReader {
         loop {
             let version = self.node.registry_version();
             let sources = self.sources();
-            let readings = self.node.readings();
-            for page in readings.expire(|page| sources.contains_key(page)) {
-                self.update_scheduler(&page, None);
+            let scrapes = self.node.scrapes();
+            for target in scrapes.expire(|target| sources.contains_key(target)) {
+                self.update_scheduler(&target, None);
             }
             let duties = self.duties(sources);
             for (_, handle) in handles.extract_if(|duty, _| !duties.contains(duty)) {
@@ -120,9 +120,9 @@ impl MetricsReader {
         }
     }
 
-    /// Returns the pages of all workers. O(ranks).
-    fn sources(&self) -> BTreeMap<PageKey, PageSource> {
-        let mut sources: BTreeMap<PageKey, PageSource> = BTreeMap::new();
+    /// Returns the targets of all workers. O(ranks).
+    fn sources(&self) -> BTreeMap<ScrapeTarget, TargetWorkers> {
+        let mut sources: BTreeMap<ScrapeTarget, TargetWorkers> = BTreeMap::new();
         let mut pushing = Vec::new();
         self.node.for_each_worker(|worker| {
             let spec = &worker.spec;
@@ -131,34 +131,34 @@ impl MetricsReader {
             };
             let ranks = worker.ranks();
             if ranks.is_empty() {
-                pushing.push((PageKey::new(spec, address.clone()), spec.id.clone()));
+                pushing.push((ScrapeTarget::new(spec, address.clone()), spec.id.clone()));
             }
             for rank in ranks {
                 let own_port = worker.rank_address(rank);
-                let page = PageKey::new(spec, own_port.unwrap_or_else(|| address.clone()));
-                add_ranks(&mut sources, page, &spec.id, 1);
+                let target = ScrapeTarget::new(spec, own_port.unwrap_or_else(|| address.clone()));
+                add_ranks(&mut sources, target, &spec.id, 1);
             }
         });
         // Only the index knows the ranks of a worker that pushes its events.
         let index = self.node.index();
-        for (page, worker) in pushing {
+        for (target, worker) in pushing {
             let indexed = index.worker_streams(&worker);
             let ranks = indexed.map_or(0, |indexed| indexed.streams.len());
-            add_ranks(&mut sources, page, &worker, ranks.max(1));
+            add_ranks(&mut sources, target, &worker, ranks.max(1));
         }
         sources
     }
 
-    fn duties(&self, sources: BTreeMap<PageKey, PageSource>) -> HashSet<Duty> {
+    fn duties(&self, sources: BTreeMap<ScrapeTarget, TargetWorkers>) -> HashSet<Duty> {
         let mut readers: BTreeMap<ModelKey, Option<NodeId>> = BTreeMap::new();
         let mut duties = HashSet::new();
-        for (page, source) in sources {
+        for (target, source) in sources {
             let reader = readers
-                .entry(model_of(&page))
+                .entry(model_of(&target))
                 .or_insert_with_key(|model| self.schedulers.other_scheduling_node(model));
             duties.insert(match *reader {
                 Some(node) => Duty::Fetch(node),
-                None => Duty::Read(page, source),
+                None => Duty::Read(target, source),
             });
         }
         duties
@@ -166,57 +166,61 @@ impl MetricsReader {
 
     async fn perform(&self, duty: Duty) {
         match duty {
-            Duty::Read(page, source) => self.read_forever(&page, &source).await,
+            Duty::Read(target, source) => self.read_forever(&target, &source).await,
             Duty::Fetch(node) => self.fetch_forever(node).await,
         }
     }
 
-    async fn read_forever(&self, page: &PageKey, source: &PageSource) {
+    async fn read_forever(&self, target: &ScrapeTarget, source: &TargetWorkers) {
         let mut queue = CallQueue::Healthy;
         let mut interval = READ_INTERVAL;
         let mut watch = FreezeWatch::default();
         loop {
-            let turn = self.engines.turns.take_for_page(&page.tenant, queue).await;
+            let turn = self
+                .engines
+                .turns
+                .take_for_scrape(&target.tenant, queue)
+                .await;
             let began = Instant::now();
-            let mut outcome = self.read(page, source, &turn).await;
+            let mut outcome = self.read(target, source, &turn).await;
             drop(turn);
-            if let PageOutcome::Read(metrics) = &mut outcome {
+            if let ScrapeOutcome::Read(metrics) = &mut outcome {
                 let was_frozen = watch.is_frozen();
                 watch.record(SignsOfWork {
                     progress: metrics.progress,
-                    events: self.event_mark(page, source),
+                    events: self.event_mark(target, source),
                 });
                 if watch.is_frozen() {
-                    metrics.load = PageLoad::default();
+                    metrics.load = ScrapedLoad::default();
                 }
                 if watch.is_frozen() && !was_frozen {
                     tracing::info!(
                         worker = %source.worker,
-                        address = %page.address,
+                        address = %target.address,
                         "the engine sends events, but its metrics stand still, so its load is ignored; if that \
                          lasts, check that no proxy caches /metrics"
                     );
                 }
             }
             queue = match outcome {
-                PageOutcome::Read(_) => CallQueue::Healthy,
+                ScrapeOutcome::Read(_) => CallQueue::Healthy,
                 _ => CallQueue::Failing,
             };
             interval = match outcome {
-                PageOutcome::OverLimit(_) => MAX_READ_INTERVAL.min(interval * 2),
+                ScrapeOutcome::OverLimit(_) => MAX_READ_INTERVAL.min(interval * 2),
                 _ => READ_INTERVAL,
             };
-            let reading = self
+            let scrape = self
                 .node
-                .readings()
-                .store_own(page, &source.worker, outcome);
-            self.apply(&reading);
+                .scrapes()
+                .store_own(target, &source.worker, outcome);
+            self.apply(&scrape);
             sleep_until(began + interval).await;
         }
     }
 
-    /// Returns a value that changes with each batch of events from the ranks behind a page.
-    fn event_mark(&self, page: &PageKey, source: &PageSource) -> u64 {
+    /// Returns a value that changes with each batch of events from the ranks behind a target.
+    fn event_mark(&self, target: &ScrapeTarget, source: &TargetWorkers) -> u64 {
         let Some(worker) = self.node.registered_worker(&source.worker) else {
             return 0;
         };
@@ -226,41 +230,46 @@ impl MetricsReader {
         let mut mark = 0_u64;
         for (rank, stamp, _) in &indexed.streams {
             let own_port = worker.definition.rank_address(*rank);
-            if own_port.is_none_or(|address| address == page.address) {
+            if own_port.is_none_or(|address| address == target.address) {
                 mark = mark.wrapping_add(stamp.applied_at_ms);
             }
         }
         mark
     }
 
-    async fn read(&self, page: &PageKey, source: &PageSource, turn: &CallTurn) -> PageOutcome {
+    async fn read(
+        &self,
+        target: &ScrapeTarget,
+        source: &TargetWorkers,
+        turn: &CallTurn,
+    ) -> ScrapeOutcome {
         let Some(worker) = self.node.registered_worker(&source.worker) else {
-            return PageOutcome::NoResponse;
+            return ScrapeOutcome::NoResponse;
         };
         let worker = worker.definition;
         // The id may belong to another engine by now, whose API key must not go to this address.
-        if !pages_of(&worker).any(|own| own == *page) {
-            return PageOutcome::NoResponse;
+        if !targets_of(&worker).any(|own| own == *target) {
+            return ScrapeOutcome::NoResponse;
         }
         let address = EngineAddress {
-            authority: page.address.clone(),
+            authority: target.address.clone(),
             is_https: worker.https,
         };
         let asked = self.engines.asked(&worker, &address, turn);
-        match self.engines.reader.metrics(asked, PAGE_TIMEOUT).await {
+        match self.engines.reader.metrics(asked, SCRAPE_TIMEOUT).await {
             Ok((status, mut metrics))
                 if status == StatusCode::OK || EngineMetrics::are_off(status) =>
             {
                 metrics.load.limit_to(source.ranks);
-                let previous = self.node.readings().get(page);
-                if let Some(previous) = previous.as_deref().and_then(PageReading::metrics) {
+                let previous = self.node.scrapes().get(target);
+                if let Some(previous) = previous.as_deref().and_then(TargetScrape::metrics) {
                     metrics.correct_lazy_gauges(previous);
                 }
-                PageOutcome::Read(metrics)
+                ScrapeOutcome::Read(metrics)
             }
-            Ok((status, _)) => PageOutcome::Refused(status.as_u16()),
-            Err(MetricsError::Call(_)) => PageOutcome::NoResponse,
-            Err(error) => PageOutcome::OverLimit(error.to_string()),
+            Ok((status, _)) => ScrapeOutcome::Refused(status.as_u16()),
+            Err(MetricsError::Call(_)) => ScrapeOutcome::NoResponse,
+            Err(error) => ScrapeOutcome::OverLimit(error.to_string()),
         }
     }
 
@@ -268,12 +277,12 @@ impl MetricsReader {
         let mut last_id = None;
         loop {
             let asked_at = Instant::now();
-            let fetched = fetch_readings(&self.cluster, reader, last_id).await;
-            let newest = fetched.iter().map(|aged| aged.reading.id).max();
+            let fetched = fetch_scrapes(&self.cluster, reader, last_id).await;
+            let newest = fetched.iter().map(|aged| aged.scrape.id).max();
             last_id = newest.or(last_id);
             for aged in fetched {
-                if let Some(reading) = self.node.readings().store_fetched(aged, asked_at) {
-                    self.apply(&reading);
+                if let Some(scrape) = self.node.scrapes().store_fetched(aged, asked_at) {
+                    self.apply(&scrape);
                 }
                 tokio::task::coop::consume_budget().await;
             }
@@ -281,10 +290,10 @@ impl MetricsReader {
         }
     }
 
-    /// Passes a new reading to its users on this node.
-    fn apply(&self, reading: &PageReading) {
-        self.update_scheduler(&reading.page, Some(reading));
-        let Some(metrics) = reading.metrics() else {
+    /// Passes a new scrape to its users on this node.
+    fn apply(&self, scrape: &TargetScrape) {
+        self.update_scheduler(&scrape.target, Some(scrape));
+        let Some(metrics) = scrape.metrics() else {
             return;
         };
         let Some(prompts) = metrics.prompts else {
@@ -295,44 +304,44 @@ impl MetricsReader {
             pulls: metrics.pulls.unwrap_or_default(),
         };
         let hits = self.node.hits();
-        hits.record_prompt_counters(&reading.worker, &reading.page.address, counters);
+        hits.record_prompt_counters(&scrape.worker, &scrape.target.address, counters);
     }
 
     /// A node that does not schedule the model may have a scheduler too, to stand in or to take over.
-    fn update_scheduler(&self, page: &PageKey, reading: Option<&PageReading>) {
-        if let Some(model) = self.schedulers.existing(&model_of(page)) {
+    fn update_scheduler(&self, target: &ScrapeTarget, scrape: Option<&TargetScrape>) {
+        if let Some(model) = self.schedulers.existing(&model_of(target)) {
             if !self.schedulers.is_scheduling_node(&model.key) {
                 model.stand_by();
             }
-            model.record_page(&page.address, reading.and_then(PageReading::metrics));
+            model.record_scrape(&target.address, scrape.and_then(TargetScrape::metrics));
         }
     }
 }
 
-/// Returns the pages of a worker: that at its address, and one for each rank with a port of its own.
-pub(crate) fn pages_of(worker: &WorkerDefinition) -> impl Iterator<Item = PageKey> {
+/// Returns the targets of a worker: that at its address, and one for each rank with a port of its own.
+pub(crate) fn targets_of(worker: &WorkerDefinition) -> impl Iterator<Item = ScrapeTarget> {
     let ranks = worker.ranks().into_iter();
     let of_ranks = ranks.filter_map(|rank| worker.rank_address(rank));
     let addresses = worker.spec.address.clone().into_iter().chain(of_ranks);
-    addresses.map(|address| PageKey::new(&worker.spec, address))
+    addresses.map(|address| ScrapeTarget::new(&worker.spec, address))
 }
 
 fn add_ranks(
-    sources: &mut BTreeMap<PageKey, PageSource>,
-    page: PageKey,
+    sources: &mut BTreeMap<ScrapeTarget, TargetWorkers>,
+    target: ScrapeTarget,
     worker: &WorkerId,
     ranks: usize,
 ) {
-    let source = sources.entry(page).or_insert_with(|| PageSource {
+    let source = sources.entry(target).or_insert_with(|| TargetWorkers {
         worker: worker.clone(),
         ranks: 0,
     });
     source.ranks += ranks;
 }
 
-fn model_of(page: &PageKey) -> ModelKey {
+fn model_of(target: &ScrapeTarget) -> ModelKey {
     ModelKey {
-        tenant: page.tenant.clone(),
-        model: page.model.clone(),
+        tenant: target.tenant.clone(),
+        model: target.model.clone(),
     }
 }

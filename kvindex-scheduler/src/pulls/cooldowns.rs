@@ -1,0 +1,138 @@
+//! Keeps an engine out of pulls for a while, after a pull has failed or was slow.
+//!
+//! One bad pull does not tell whether the source, the puller or the request was at fault. The source gets a cooldown at
+//! once, because a frozen one delays each request by seconds. Two rules limit the harm if that was wrong:
+//!
+//! - At most half of a mesh is in cooldown. A further source replaces the one whose cooldown would end first.
+//! - If a puller fails with a third source in a row, the puller gets the cooldown instead.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use crate::engine_set::EngineId;
+
+/// The first cooldown. It is longer than the 8 s and 10 s that vLLM waits for a frozen source.
+const FIRST_COOLDOWN: Duration = Duration::from_secs(30);
+/// A cooldown doubles with each failure in a row, at most this often: up to four minutes.
+const MAX_DOUBLINGS: u32 = 3;
+/// A puller that has failed with this many sources in a row is itself at fault.
+const SOURCES_TO_BLAME_PULLER: usize = 3;
+
+/// Has only the engines whose last pull was bad.
+#[derive(Debug, Default)]
+pub(crate) struct Cooldowns {
+    sources: BTreeMap<EngineId, Cooldown>,
+    pullers: BTreeMap<EngineId, PullerFailures>,
+}
+
+#[derive(Debug, Clone, Copy, Default)]
+struct Cooldown {
+    until: Duration,
+    /// Number of cooldowns without a good pull between them.
+    count: u32,
+}
+
+#[derive(Debug, Default)]
+struct PullerFailures {
+    /// The last sources that it has failed with since its last good pull.
+    sources: Vec<EngineId>,
+    cooldown: Cooldown,
+}
+
+/// What a bad pull has caused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PullBlame {
+    /// One of its engines was in cooldown already.
+    Known,
+    /// The source gets a cooldown.
+    Source,
+    /// This engine gets a cooldown, and has failed before. It may have lost its connections.
+    Repeated(EngineId),
+}
+
+impl Cooldown {
+    fn begin(&mut self, now: Duration) {
+        self.until = now + FIRST_COOLDOWN * (1 << self.count.min(MAX_DOUBLINGS));
+        self.count = self.count.saturating_add(1);
+    }
+}
+
+impl Cooldowns {
+    /// Returns the time for which an engine is no source.
+    pub(crate) fn cooldown_of_source(&self, now: Duration, source: EngineId) -> Option<Duration> {
+        let until = self.sources.get(&source)?.until;
+        (now < until).then(|| until - now)
+    }
+
+    pub(super) fn sources_in_cooldown(&self, now: Duration) -> impl Iterator<Item = EngineId> {
+        let in_cooldown = self
+            .sources
+            .iter()
+            .filter(move |(_, cooldown)| now < cooldown.until);
+        in_cooldown.map(|(source, _)| *source)
+    }
+
+    pub(super) fn is_puller_in_cooldown(&self, now: Duration, puller: EngineId) -> bool {
+        let failures = self.pullers.get(&puller);
+        failures.is_some_and(|failures| now < failures.cooldown.until)
+    }
+
+    /// Records a bad pull. `mesh` has the source and its peers.
+    pub(super) fn record_failure(
+        &mut self,
+        now: Duration,
+        source: EngineId,
+        puller: EngineId,
+        mesh: &[EngineId],
+    ) -> PullBlame {
+        if self.cooldown_of_source(now, source).is_some() || self.is_puller_in_cooldown(now, puller)
+        {
+            return PullBlame::Known;
+        }
+        let failures = self.pullers.entry(puller).or_default();
+        if !failures.sources.contains(&source) {
+            failures.sources.push(source);
+        }
+        if failures.sources.len() >= SOURCES_TO_BLAME_PULLER {
+            failures.sources.remove(0);
+            failures.cooldown.begin(now);
+            return PullBlame::Repeated(puller);
+        }
+        self.make_room(now, mesh);
+        let cooldown = self.sources.entry(source).or_default();
+        cooldown.begin(now);
+        if cooldown.count > 1 {
+            PullBlame::Repeated(source)
+        } else {
+            PullBlame::Source
+        }
+    }
+
+    /// Ends cooldowns until one more engine of the mesh may get one.
+    fn make_room(&mut self, now: Duration, mesh: &[EngineId]) {
+        let cooldown_of =
+            |source: &EngineId| Some((self.cooldown_of_source(now, *source)?, *source));
+        let mut in_cooldown = Vec::from_iter(mesh.iter().filter_map(cooldown_of));
+        in_cooldown.sort_unstable();
+        let excess = (in_cooldown.len() + 1).saturating_sub(mesh.len().div_ceil(2));
+        for (_, source) in in_cooldown.into_iter().take(excess) {
+            self.sources.entry(source).or_default().until = now;
+        }
+    }
+
+    /// Records a good pull. It ends no cooldown, because it may be older than the failure.
+    pub(super) fn record_success(&mut self, now: Duration, source: EngineId, puller: EngineId) {
+        if self.cooldown_of_source(now, source).is_none() {
+            self.sources.remove(&source);
+        }
+        if !self.is_puller_in_cooldown(now, puller) {
+            self.pullers.remove(&puller);
+        }
+    }
+
+    /// Ends an engine's cooldowns, and forgets its failures.
+    pub(super) fn forget(&mut self, engine: EngineId) {
+        self.sources.remove(&engine);
+        self.pullers.remove(&engine);
+    }
+}

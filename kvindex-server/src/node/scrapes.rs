@@ -1,0 +1,275 @@
+//! The last scrape of each engine's metrics. The node that schedules a model takes the scrapes of its engines, and
+//! the other nodes fetch them from it (`engines/scrapes.rs`). None of this is in the log.
+
+use kvindex_core::{WorkerId, WorkerSpec};
+use kvindex_engines::EngineMetrics;
+use parking_lot::RwLock;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, HashSet};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Age at which a scrape is forgotten. The engines of a very large tenant are read only every few seconds.
+const MAX_AGE: Duration = Duration::from_secs(30);
+
+/// The metrics endpoint that the workers of a model have at one address.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
+pub(crate) struct ScrapeTarget {
+    pub(crate) tenant: String,
+    pub(crate) model: String,
+    pub(crate) address: String,
+}
+
+impl ScrapeTarget {
+    pub(crate) fn new(worker: &WorkerSpec, address: String) -> Self {
+        Self {
+            tenant: worker.tenant.clone(),
+            model: worker.model.clone(),
+            address,
+        }
+    }
+}
+
+/// How an attempt to read a target has ended.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) enum ScrapeOutcome {
+    /// An engine without metrics has an empty response.
+    Read(EngineMetrics),
+    /// The engine is down, or the node does not reach it.
+    NoResponse,
+    /// The engine responds with an error status.
+    Refused(u16),
+    /// The response is too large or too slow, as the text says.
+    OverLimit(String),
+}
+
+/// An attempt to read a target.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct TargetScrape {
+    /// The scrapes of one process have consecutive ids, from a random one on.
+    pub(crate) id: u64,
+    pub(crate) target: ScrapeTarget,
+    /// One of the workers at the address.
+    pub(crate) worker: WorkerId,
+    pub(crate) outcome: ScrapeOutcome,
+}
+
+impl TargetScrape {
+    pub(crate) fn metrics(&self) -> Option<&EngineMetrics> {
+        match &self.outcome {
+            ScrapeOutcome::Read(metrics) => Some(metrics),
+            _ => None,
+        }
+    }
+}
+
+/// A scrape on its way to another node or a gateway, whose clocks differ from this node's.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(crate) struct AgedScrape {
+    pub(crate) scrape: TargetScrape,
+    pub(crate) age: Duration,
+}
+
+#[derive(Debug)]
+struct StoredScrape {
+    scrape: Arc<TargetScrape>,
+    taken_at: Instant,
+}
+
+impl StoredScrape {
+    fn aged(&self) -> AgedScrape {
+        AgedScrape {
+            scrape: TargetScrape::clone(&self.scrape),
+            age: self.taken_at.elapsed(),
+        }
+    }
+}
+
+#[derive(Debug)]
+struct ScrapeTable {
+    targets: BTreeMap<ScrapeTarget, StoredScrape>,
+    /// The ids of the scrapes that this process has taken.
+    own_ids: Range<u64>,
+}
+
+/// The last scrape of each target.
+#[derive(Debug)]
+pub(crate) struct Scrapes(RwLock<ScrapeTable>);
+
+impl Default for Scrapes {
+    fn default() -> Self {
+        let first_id = fastrand::u64(..u64::MAX / 2);
+        Self(RwLock::new(ScrapeTable {
+            targets: BTreeMap::new(),
+            own_ids: first_id..first_id,
+        }))
+    }
+}
+
+impl Scrapes {
+    pub(crate) fn get(&self, target: &ScrapeTarget) -> Option<Arc<TargetScrape>> {
+        let table = self.0.read();
+        Some(Arc::clone(&table.targets.get(target)?.scrape))
+    }
+
+    /// Returns the addresses of a model's engines whose targets show that they sleep.
+    pub(crate) fn sleeping_addresses(&self, tenant: &str, model: &str) -> HashSet<String> {
+        let first = ScrapeTarget {
+            tenant: tenant.into(),
+            model: model.into(),
+            address: String::new(),
+        };
+        let mut addresses = HashSet::new();
+        let table = self.0.read();
+        for (target, stored) in table.targets.range(first..) {
+            if target.tenant != tenant || target.model != model {
+                break;
+            }
+            if stored
+                .scrape
+                .metrics()
+                .is_some_and(|metrics| metrics.is_asleep)
+            {
+                addresses.insert(target.address.clone());
+            }
+        }
+        addresses
+    }
+
+    /// Stores a scrape that this node has just taken.
+    pub(crate) fn store_own(
+        &self,
+        target: &ScrapeTarget,
+        worker: &WorkerId,
+        outcome: ScrapeOutcome,
+    ) -> Arc<TargetScrape> {
+        let mut table = self.0.write();
+        let scrape = Arc::new(TargetScrape {
+            id: table.own_ids.end,
+            target: target.clone(),
+            worker: worker.clone(),
+            outcome,
+        });
+        table.own_ids.end += 1;
+        let stored = StoredScrape {
+            scrape: Arc::clone(&scrape),
+            taken_at: Instant::now(),
+        };
+        table.targets.insert(target.clone(), stored);
+        scrape
+    }
+
+    /// Stores another node's scrape, and returns it if it is new. Its age counts from `asked_at`, so that a delayed
+    /// reply cannot replace a newer scrape.
+    pub(crate) fn store_fetched(
+        &self,
+        fetched: AgedScrape,
+        asked_at: Instant,
+    ) -> Option<Arc<TargetScrape>> {
+        let AgedScrape { scrape, age } = fetched;
+        let taken_at = asked_at.checked_sub(age)?;
+        let mut table = self.0.write();
+        if let Some(known) = table.targets.get(&scrape.target)
+            && (known.scrape.id == scrape.id || known.taken_at > taken_at)
+        {
+            return None;
+        }
+        let scrape = Arc::new(scrape);
+        let stored = StoredScrape {
+            scrape: Arc::clone(&scrape),
+            taken_at,
+        };
+        table.targets.insert(scrape.target.clone(), stored);
+        Some(scrape)
+    }
+
+    /// Returns the scrapes that this process has taken after the one with this id; all if that one is not its own.
+    pub(crate) fn own_after(&self, last_id: Option<u64>) -> Vec<AgedScrape> {
+        let table = self.0.read();
+        let mut ids = table.own_ids.clone();
+        if let Some(last_id) = last_id
+            && ids.contains(&last_id)
+        {
+            ids.start = last_id + 1;
+        }
+        let stored = table.targets.values();
+        let newer = stored.filter(|stored| ids.contains(&stored.scrape.id));
+        newer.map(StoredScrape::aged).collect()
+    }
+
+    /// Returns the scrapes of the targets that `is_listed` accepts.
+    pub(crate) fn list(&self, is_listed: impl Fn(&ScrapeTarget) -> bool) -> Vec<AgedScrape> {
+        let table = self.0.read();
+        let stored = table.targets.values();
+        let listed = stored.filter(|stored| is_listed(&stored.scrape.target));
+        listed.map(StoredScrape::aged).collect()
+    }
+
+    /// Forgets the scrapes that are too old, or whose targets no worker has. Returns these targets.
+    pub(crate) fn expire(&self, has_worker: impl Fn(&ScrapeTarget) -> bool) -> Vec<ScrapeTarget> {
+        let mut expired = Vec::new();
+        self.0.write().targets.retain(|target, stored| {
+            let is_kept = has_worker(target) && stored.taken_at.elapsed() < MAX_AGE;
+            if !is_kept {
+                expired.push(target.clone());
+            }
+            is_kept
+        });
+        expired
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use tokio::time::advance;
+
+    fn read(scrapes: &Scrapes, address: &str) -> Arc<TargetScrape> {
+        let worker = WorkerSpec::new(WorkerId::new("w").unwrap(), "m");
+        let target = ScrapeTarget::new(&worker, address.into());
+        scrapes.store_own(&target, &worker.id, ScrapeOutcome::NoResponse)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn each_scrape_is_fetched_once_also_after_a_restart() {
+        let reader = Scrapes::default();
+        let first = read(&reader, "a:1");
+        let second = read(&reader, "b:1");
+        assert_eq!(reader.own_after(None).len(), 2);
+        assert_eq!(reader.own_after(Some(first.id))[0].scrape, *second);
+        assert!(reader.own_after(Some(second.id)).is_empty());
+
+        let restarted = Scrapes::default();
+        read(&restarted, "a:1");
+        assert_eq!(restarted.own_after(Some(second.id)).len(), 1);
+
+        let follower = Scrapes::default();
+        for is_new in [true, false] {
+            let fetched = reader.own_after(None).remove(0);
+            let stored = follower.store_fetched(fetched, Instant::now());
+            assert_eq!(stored.is_some(), is_new);
+        }
+        assert!(follower.own_after(None).is_empty());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn delayed_reply_replaces_no_newer_scrape_and_old_scrapes_expire() {
+        let former_reader = Scrapes::default();
+        read(&former_reader, "a:1");
+        let asked_at = Instant::now();
+        let delayed = former_reader.own_after(None).remove(0);
+
+        advance(Duration::from_secs(1)).await;
+        let reader = Scrapes::default();
+        let newer = read(&reader, "a:1");
+        assert!(reader.store_fetched(delayed, asked_at).is_none());
+        assert!(reader.expire(|_| true).is_empty());
+
+        advance(MAX_AGE).await;
+        assert_eq!(reader.expire(|_| true).len(), 1);
+        assert!(reader.get(&newer.target).is_none());
+    }
+}
