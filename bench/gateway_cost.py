@@ -89,6 +89,16 @@ def start_router(fleet):
     return Gateway(fleet, router.address, roles, router)
 
 
+def start_one_command(fleet):
+    node = Node.inside_router()
+    router = Router(node, *PATIENT, explains=False, runs_node=True)
+    node.process = router.process
+    node.wait_until_ready()
+    fleet.register(node)
+    router.wait("indexed_endpoints", ENGINES)
+    return Gateway(fleet, router.address, {"gateway": router.process}, router)
+
+
 def start_picker(fleet, flags=("--plaintext",), **envoy_options):
     node = start_node(fleet)
     picker = Picker(node, *PATIENT, "--fallbacks", 1, *flags)
@@ -104,6 +114,7 @@ GATEWAYS = {
     "direct": start_direct,
     "envoy": start_envoy,
     "smg": start_smg,
+    "one-command": start_one_command,
     "router": start_router,
     "picker": start_picker,
     "picker-no-bodies": functools.partial(start_picker, response_body=False),
@@ -301,7 +312,7 @@ def parse_options():
         "--gateways",
         nargs="+",
         choices=[name for name in GATEWAYS if name != "direct"],
-        default=["envoy", "smg", "router", "picker", "picker-no-bodies"],
+        default=["envoy", "smg", "one-command", "router", "picker", "picker-no-bodies"],
     )
     parser.add_argument(
         "--loads",

@@ -194,7 +194,8 @@ def gateway_rows():
     gateways = {
         "envoy": "Envoy alone, with round robin",
         "smg": "SMG",
-        "router": "kvindex's router and node",
+        "one-command": "kvindex's router with its node inside",
+        "router": "kvindex's router and a separate node",
         "picker": "kvindex's picker and node, with Envoy",
     }
     loads = {"short-chat": "short chat", "turn-400kB": "long turn"}

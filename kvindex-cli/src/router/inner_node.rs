@@ -1,7 +1,8 @@
 //! The node inside `kvindex router HOST:PORT...`. It is the node of `kvindex serve`, with the engines as its static
-//! workers, and the router reaches it over its port like any other node.
+//! workers, and its port serves the status page and commands such as `kvindex hits`.
 
 use anyhow::Context;
+use kvindex_client::Client;
 use kvindex_engines::EngineAddress;
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_gateway::Router;
@@ -16,7 +17,7 @@ use std::path::PathBuf;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::{GatewayArgs, own_address};
+use super::{GatewayArgs, in_process, own_address};
 use crate::logs::Logs;
 use crate::serve::{self, ConfigSource, Reload};
 use crate::transfer_args::KvTransferArgs;
@@ -99,8 +100,8 @@ pub(super) struct InnerNode {
 }
 
 impl InnerNode {
-    /// Starts the node, and points the router's flags at it. Returns the node's own runtime too: its threads compute
-    /// queries, and must not delay the responses that the router relays.
+    /// Starts the node, and points `--server` at it. Returns the node's own runtime too: its threads apply KV events,
+    /// and must not delay the responses that the router relays.
     pub(super) fn start(
         args: &InnerNodeArgs,
         gateway: &mut GatewayArgs,
@@ -152,6 +153,11 @@ impl InnerNode {
             taken_address,
         };
         Ok((node, runtime))
+    }
+
+    /// Returns the router's client of this node. Needs a tokio runtime.
+    pub(super) fn connect(&self, gateway: &GatewayArgs) -> anyhow::Result<Client> {
+        in_process::connect(gateway, self.running.request_handler())
     }
 
     /// Serves until `shutdown` resolves or the node fails, and reloads the configuration file if there is one.
@@ -206,11 +212,6 @@ fn check_credentials(config: &Config, gateway: &GatewayArgs) -> anyhow::Result<(
             "the node has an access.file, so the router needs a token with the rights read and schedule; add --token-file",
         ));
     }
-    if config.tls.public.is_some() && server.ca.is_none() {
-        return Err(failure::usage(
-            "the node serves TLS, so the router needs the CA of its certificate; add --ca",
-        ));
-    }
     Ok(())
 }
 
@@ -230,22 +231,19 @@ fn share_descriptors(config: &mut Config, memory_budget_bytes: usize) {
     }
 }
 
-/// Replaces the router's flags for a node, which the environment may have set for another one.
+/// Replaces `--server`, which the environment may have set for another node. The router prints it.
 fn point_at(gateway: &mut GatewayArgs, config: &Config, mut address: SocketAddr) {
     if address.ip().is_unspecified() {
         // A node on `[::]` accepts IPv4 too.
         address.set_ip(Ipv4Addr::LOCALHOST.into());
     }
-    let server = &mut gateway.server;
-    if config.tls.public.is_some() {
-        server.server = format!("https://{address}");
-        return;
-    }
-    server.server = format!("http://{address}");
-    server.ca = None;
-    server.client_cert = None;
-    server.client_key = None;
-    server.server_name = None;
+    let scheme = if config.tls.public.is_some() {
+        "https"
+    } else {
+        "http"
+    };
+    gateway.server.server = format!("{scheme}://{address}");
+    gateway.server.ca = None;
 }
 
 #[cfg(test)]

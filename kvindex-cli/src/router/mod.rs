@@ -1,13 +1,14 @@
 //! `kvindex router`: runs the router, also as `router serve`. `router engine` runs a simulated engine for it.
 
 mod announcer;
+mod in_process;
 mod inner_node;
 mod own_address;
 mod serving;
 
 use anyhow::Context;
 use clap::{Args, Subcommand};
-use kvindex_client::{Client, v1};
+use kvindex_client::{Client, ClientConfig, v1};
 use kvindex_demo::engine::{Engine, EngineOptions, EventEndpoints};
 use kvindex_demo::testbed;
 use kvindex_engines::{EngineAddress, TransferOptions};
@@ -221,15 +222,20 @@ impl GatewayArgs {
 
     /// Returns a client that uses every address of its names and avoids nodes that are behind.
     pub(crate) fn connect(&self) -> anyhow::Result<Client> {
-        let mut config = connect::config(&self.server)?
-            .every_address()
+        let config = self.for_routing(connect::config(&self.server)?.every_address());
+        Client::connect(config).map_err(|error| failure::usage(format!("--server: {error}")))
+    }
+
+    /// Adds the time limits of a gateway's calls, and its token file.
+    fn for_routing(&self, config: ClientConfig) -> ClientConfig {
+        let config = config
             .max_age(MAX_ANSWER_AGE)
             .routing_timeout(self.match_timeout);
-        if let Some(path) = &self.server.token_file {
+        match &self.server.token_file {
             // Reloaded when it changes.
-            config = config.token_file(path);
+            Some(path) => config.token_file(path),
+            None => config,
         }
-        Client::connect(config).map_err(|error| failure::usage(format!("--server: {error}")))
     }
 
     pub(crate) fn log_config(&self, format: Output) -> LogConfig {

@@ -216,7 +216,7 @@ pub(super) fn run(
     // The node's configuration file may have named the key.
     options.gateway.probe_key = args.gateway.probe_key()?;
     let served = runtime.block_on(async {
-        let client = args.gateway.connect()?;
+        let client = node.connect(&args.gateway)?;
         let router = Router::new(client.clone(), options);
         announcer::print(&ports.addresses(&args.gateway)?);
         if let Some(hint) = server_hint(&args, &node, &url_of_commands) {

@@ -240,6 +240,7 @@ impl App {
             node,
             tasks,
             member,
+            services: Arc::clone(&services),
         })
     }
 }
@@ -253,6 +254,7 @@ pub struct RunningApp {
     node: Arc<Node>,
     tasks: Tasks,
     member: ClusterRuntime,
+    services: Arc<Services>,
 }
 
 impl RunningApp {
@@ -272,6 +274,12 @@ impl RunningApp {
     #[must_use]
     pub fn node(&self) -> &Arc<Node> {
         &self.node
+    }
+
+    /// Returns a handler for calls from this process. See [`Services::request_handler`].
+    #[must_use]
+    pub fn request_handler(&self) -> Arc<dyn kvindex_net::RequestHandler> {
+        self.services.request_handler()
     }
 
     /// Returns the cluster part, for programs that embed the server.

@@ -110,13 +110,13 @@ class Router(Front):
 
     kind = "router"
 
-    def __init__(self, node, *flags, explains=True):
+    def __init__(self, node, *flags, explains=True, runs_node=False):
         port = next(ports)
         self.address = f"127.0.0.1:{port}"
         self.admin = f"127.0.0.1:{next(ports)}"
         flags = [
             *flags,
-            "--server",
+            "--node-listen" if runs_node else "--server",
             node.address,
             "--listen",
             self.address,

@@ -18,6 +18,13 @@ class Node:
         self._env = env
         self.start(wait=wait, program=program)
 
+    @classmethod
+    def inside_router(cls):
+        """Returns a node that is not started. Give it to a `Router` with `runs_node`."""
+        node = cls.__new__(cls)
+        node.address = f"127.0.0.1:{next(ports)}"
+        return node
+
     def start(self, *, wait=True, program=KVINDEX):
         command = [
             program,
