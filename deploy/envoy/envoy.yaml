@@ -93,8 +93,12 @@ static_resources:
       typed_extension_protocol_options:
         envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
           "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
-          # Also the most that Envoy buffers for a stream that the picker has paused, before it pauses the engine.
-          explicit_http_config: {http2_protocol_options: {initial_stream_window_size: 262144}}
+          explicit_http_config:
+            http2_protocol_options:
+              # Also the most that Envoy buffers for a stream that the picker has paused, before it pauses the engine.
+              initial_stream_window_size: 262144
+              # Ends the streams of a frozen picker after at most 7 s. They would otherwise wait without a limit.
+              connection_keepalive: {interval: 2s, timeout: 5s}
       health_checks:
         - {grpc_health_check: {service_name: readiness}, interval: 1s, no_traffic_interval: 1s, timeout: 5s, healthy_threshold: 1, unhealthy_threshold: 1}
       common_lb_config: {healthy_panic_threshold: {value: 0}}

@@ -18,7 +18,7 @@ tests:
               instance: '10.0.0.1:9590'
               job: 'kvindex-peers'
               namespace: 'ai-inference'
-              severity: 'critical'
+              severity: 'warning'
             exp_annotations:
               description: 'A cluster of three nodes tolerates the loss of one. After the loss of two, no change can be committed.'
               runbook_url: 'docs/runbook.md#kvindexnodedown'
@@ -496,7 +496,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'The node uses the previous certificate until that expires.'
+              description: 'It uses the previous certificate until that expires.'
               runbook_url: 'docs/runbook.md#kvindexcertificaterefused'
               summary: '10.0.0.1:9590 rejected its new certificate for the peer port'
   - name: a peer is blocked
@@ -953,7 +953,7 @@ tests:
             exp_annotations:
               description: 'A caller reports requests that its engines do not have, or too many. Choices may be worse.'
               runbook_url: 'docs/runbook.md#kvindexclaimsrejected'
-              summary: 'The scheduler of a rejects 2 claims per second: discounted'
+              summary: 'A router reports requests for a that the scheduler does not believe: 2.00 per second, discounted'
   - name: 20 % of the picks are blind for two reasons; images are not counted
     interval: 1m
     input_series:
@@ -1019,21 +1019,47 @@ tests:
   - name: an engine fails for a minute, and later for good
     interval: 1m
     input_series:
-      - series: 'kvindex_picker_failing_endpoints{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003"}'
-        values: '0 1 1 0x7 1x20'
+      - series: 'kvindex_picker_failing_engine{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",engine="10.0.2.7:8000",reason="errors"}'
+        values: '_ 1 1 stale _x7 1x20'
     alert_rule_test:
       - {eval_time: 8m, alertname: KvindexEnginesFailing, exp_alerts: []}
       - eval_time: 20m
         alertname: KvindexEnginesFailing
         exp_alerts:
           - exp_labels:
+              engine: '10.0.2.7:8000'
               job: 'kvindex-picker'
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'These engines fail, hang or are unreachable. The others get their requests.'
+              description: 'kvindex-picker has ejected it. The other engines get its requests.'
               runbook_url: 'docs/runbook.md#kvindexenginesfailing'
-              summary: 'kvindex-picker has ejected 1 ready engines'
+              summary: 'The engine 10.0.2.7:8000 fails, hangs or is unreachable'
+  - name: one engine rejects half of its requests, and another a few
+    interval: 1m
+    input_series:
+      - series: 'kvindex_picker_engine_attempts_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",engine="10.0.2.7:8000",result="rejected"}'
+        values: '0+30x30'
+      - series: 'kvindex_picker_engine_attempts_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",engine="10.0.2.7:8000",result="served"}'
+        values: '0+30x30'
+      - series: 'kvindex_picker_engine_attempts_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",engine="10.0.2.8:8000",result="rejected"}'
+        values: '0+3x30'
+      - series: 'kvindex_picker_engine_attempts_total{namespace="ai-inference",job="kvindex-picker",instance="10.0.1.1:9003",engine="10.0.2.8:8000",result="served"}'
+        values: '0+90x30'
+    alert_rule_test:
+      - {eval_time: 3m, alertname: KvindexEngineRejectsRequests, exp_alerts: []}
+      - eval_time: 20m
+        alertname: KvindexEngineRejectsRequests
+        exp_alerts:
+          - exp_labels:
+              engine: '10.0.2.7:8000'
+              job: 'kvindex-picker'
+              namespace: 'ai-inference'
+              severity: 'warning'
+            exp_annotations:
+              description: 'It answers with status 400, 401 or 403. If only this engine does, it has another API key or other flags.'
+              runbook_url: 'docs/runbook.md#kvindexenginerejectsrequests'
+              summary: 'The engine 10.0.2.7:8000 rejects 50% of its requests'
   - name: a picker loses its engines
     interval: 1m
     input_series:

@@ -48,16 +48,16 @@ class KvindexRouter(
                     (await response.json())["tokens"],
                     cache_salt=body.get("cache_salt"),
                 )
+            max_tokens = body.get("max_completion_tokens") or body.get("max_tokens")
+            reservation = await self.index.schedule(
+                prompt,
+                engine_list(tuple(sorted(urls))),
+                conversation=request.headers.get(self.session_key, ""),
+                sequences=count(body.get("n"), MAX_SEQUENCES),
+                max_output_tokens=count(max_tokens, 2**32 - 1),
+            )
         except Exception:  # No request may fail because of the routing.
             return fallback
-        max_tokens = body.get("max_completion_tokens") or body.get("max_tokens")
-        reservation = await self.index.schedule(
-            prompt,
-            engine_list(tuple(sorted(urls))),
-            conversation=request.headers.get(self.session_key, ""),
-            sequences=count(body.get("n"), MAX_SEQUENCES),
-            max_output_tokens=count(max_tokens, 2**32 - 1),
-        )
         request.state.kvindex_reservation = reservation
         # Unlike `post_request`, this also runs when the client leaves.
         asyncio.current_task().add_done_callback(lambda _: reservation.end())

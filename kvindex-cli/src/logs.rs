@@ -8,7 +8,10 @@ use opentelemetry::trace::TracerProvider;
 use opentelemetry_otlp::SpanExporter;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::{Sampler, SdkTracerProvider};
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write};
+use std::sync::mpsc;
+use std::time::Duration;
+use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder, WorkerGuard};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 use tracing_subscriber::layer::SubscriberExt;
 use tracing_subscriber::util::SubscriberInitExt;
@@ -19,17 +22,63 @@ use crate::failure;
 /// Share of requests that start a trace, without `OTEL_TRACES_SAMPLER`. Tracing all costs more than it is worth.
 const DEFAULT_TRACED_SHARE: f64 = 0.01;
 
+/// Lines that wait for a slow reader: about 8 MB, or the access log of 16 s at 1,000 requests a second.
+const QUEUED_LINES: usize = 16_384;
+/// Time for which an ending process waits until its last lines are read.
+const FLUSH_TIME: Duration = Duration::from_secs(2);
+
+/// An output that never blocks its writers. A thread of its own writes the lines, and a full queue drops new ones.
+///
+/// A pager, a stopped terminal or a stalled log driver would otherwise stop every thread that logs.
+pub(crate) struct QueuedOutput {
+    writer: NonBlocking,
+    /// `None` only while this value is dropped.
+    flush_guard: Option<WorkerGuard>,
+}
+
+impl QueuedOutput {
+    pub(crate) fn start(output: impl Write + Send + 'static) -> Self {
+        let queue = NonBlockingBuilder::default().buffered_lines_limit(QUEUED_LINES);
+        let (writer, flush_guard) = queue.finish(output);
+        Self {
+            writer,
+            flush_guard: Some(flush_guard),
+        }
+    }
+
+    pub(crate) fn writer(&self) -> NonBlocking {
+        self.writer.clone()
+    }
+}
+
+impl Drop for QueuedOutput {
+    /// Writes the last lines. That needs another thread: if the queue is full, the guard prints an error, which blocks.
+    fn drop(&mut self) {
+        let flush_guard = self.flush_guard.take();
+        let (flushing, flushed) = mpsc::sync_channel::<()>(0);
+        std::thread::spawn(move || {
+            drop(flush_guard);
+            drop(flushing);
+        });
+        let _ = flushed.recv_timeout(FLUSH_TIME);
+    }
+}
+
 /// Handles to change the log filter and to send the last spans.
 pub(crate) struct Logs {
     filter: reload::Handle<EnvFilter, Registry>,
     traces: Option<SdkTracerProvider>,
+    _stderr: QueuedOutput,
 }
 
 impl Logs {
     /// Sets up logs and traces for the process. Call it inside the async runtime, which sends the spans.
     pub(crate) fn start(service: &'static str, config: &LogConfig) -> anyhow::Result<Self> {
         let (filter, handle) = reload::Layer::new(parse(&config.filter)?);
-        let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+        let stderr = QueuedOutput::start(std::io::stderr());
+        let dropped = stderr.writer().error_counter();
+        kvindex_net::count_dropped_log_lines_with(move || dropped.dropped_lines());
+        let lines = tracing_subscriber::fmt::layer().with_writer(stderr.writer());
         // No colour codes in files.
         let lines = lines.with_ansi(std::io::stderr().is_terminal());
         let lines = match config.format {
@@ -54,6 +103,7 @@ impl Logs {
         Ok(Self {
             filter: handle,
             traces,
+            _stderr: stderr,
         })
     }
 

@@ -238,7 +238,7 @@ pub enum ConnectError {
     /// A timeout, an interval or a size is zero. No call could succeed, or probes would never pause.
     #[error("{setting} is zero: give a larger value, or keep the default")]
     Zero {
-        /// The method of [`ClientConfig`] that has set it.
+        /// The method of [`ClientConfig`](crate::ClientConfig) that has set it.
         setting: &'static str,
     },
     /// There is no tokio runtime to drive the connection.

@@ -15,7 +15,7 @@ impl Client {
     /// and in `lengths` for all workers.
     ///
     /// The call takes one round trip, sends 4 bytes for each token, and ends within the
-    /// [routing timeout](ClientConfig::routing_timeout). It reserves nothing, so cancelling it is safe.
+    /// [routing timeout](crate::ClientConfig::routing_timeout). It reserves nothing, so cancelling it is safe.
     ///
     /// ```no_run
     /// # use kvindex_client::{Client, PromptTokens};

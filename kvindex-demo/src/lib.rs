@@ -16,6 +16,7 @@ pub mod comparison;
 #[cfg(feature = "testbed")]
 pub mod engine;
 pub mod model;
+#[cfg(feature = "testbed")]
 pub mod progress;
 pub mod recording;
 #[cfg(feature = "testbed")]

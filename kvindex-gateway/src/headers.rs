@@ -8,6 +8,8 @@ pub(crate) const RANK: &str = "x-data-parallel-rank";
 pub(crate) const LLMD_PREFILL: &str = "x-prefiller-host-port";
 /// llm-d: the source of a pull, for the sidecar.
 pub(crate) const LLMD_SOURCE: &str = kvindex_engines::SIDECAR_SOURCE_HEADER;
+/// SGLang: the engine's peer for a transfer.
+const SGLANG_PEER: &str = "x-sgl-supernode-peer";
 /// InferNex: both engines of a pair, for its proxy.
 pub(crate) const PREFILL: &str = "x-openfuyao-prefill-pod-address-port";
 pub(crate) const DECODE: &str = "x-openfuyao-decode-pod-address-port";
@@ -22,7 +24,7 @@ pub(crate) fn is_reserved(name: &str) -> bool {
         "x-encoder-hosts-ports",
         "x-data-parallel-host-port",
     ];
-    [DESTINATION, RANK, LLMD_PREFILL, LLMD_SOURCE].contains(&name)
+    [DESTINATION, RANK, LLMD_PREFILL, LLMD_SOURCE, SGLANG_PEER].contains(&name)
         || LLMD.contains(&name)
         || name.starts_with("x-override-")
             && (name.contains("-bootstrap-") || name.ends_with("-dp-rank"))

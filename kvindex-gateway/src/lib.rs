@@ -21,6 +21,7 @@ mod connectors;
 mod fleet;
 mod headers;
 mod models;
+mod paths;
 pub mod picker;
 mod pipeline;
 mod records;

@@ -29,7 +29,7 @@ pub(crate) enum RefusalReason {
     InvalidBody,
     UnknownModel,
     OtherRoute,
-    /// A browser asks for a web page that may not call the router.
+    /// A browser sends the request for a web page that may not call the gateway.
     OtherOrigin,
     /// The engines check keys, but not at this route, and none has accepted the request's key.
     UnverifiedKey,

@@ -25,15 +25,18 @@ pub enum ServingTls {
 
 impl ServingTls {
     /// Loads or creates the certificate, and adds the task that reloads it to `tasks`. Returns `None` for plain text.
-    pub(crate) fn start(&self, tasks: &mut Tasks) -> Result<Option<Acceptor>, ServeError> {
+    pub(crate) fn start(
+        &self,
+        tasks: &mut Tasks,
+        metrics: &NetMetrics,
+    ) -> Result<Option<Acceptor>, ServeError> {
         match self {
             Self::Plaintext => Ok(None),
             Self::SelfSigned => Ok(Some(Acceptor::Fixed(
                 self_signed().map_err(ServeError::SelfSigned)?,
             ))),
             Self::Files(files) => {
-                let (certificate, reload) =
-                    PublicTls::load(files, ClientAuth::default(), &NetMetrics::default())?;
+                let (certificate, reload) = PublicTls::load(files, ClientAuth::default(), metrics)?;
                 tasks.spawn("certificate reload", reload);
                 Ok(Some(Acceptor::Reloaded(certificate)))
             }

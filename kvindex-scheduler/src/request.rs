@@ -221,6 +221,9 @@ pub struct Precedence {
     pub crosses_flows: bool,
     /// Whether the request is refused if it would have to wait long.
     pub is_sheddable: bool,
+    /// Whether a higher priority is configured. It counts as a rival even while it is idle.
+    #[serde(default)]
+    pub is_outranked: bool,
 }
 
 /// Both priorities of a request, whatever its flow. Higher goes first.
@@ -263,6 +266,14 @@ impl Precedence {
     #[must_use]
     pub fn with_sheddable(mut self, is_sheddable: bool) -> Self {
         self.is_sheddable = is_sheddable;
+        self
+    }
+
+    /// Sets whether a higher priority is configured. The request then never goes to a full engine: it waits for a batch
+    /// slot, and is refused at its queue timeout, so that the caller can submit it again.
+    #[must_use]
+    pub fn with_outranked(mut self, is_outranked: bool) -> Self {
+        self.is_outranked = is_outranked;
         self
     }
 

@@ -344,7 +344,11 @@ class WithANode(unittest.TestCase):
         send.side_effect = [grpc.RpcError(), None]
         reporter = Reporter(settings, mock.Mock())
         self.addCleanup(reporter.close)
-        end = RequestReport(request=RoutedRequest(request_id=1), state=v1.REQUEST_STATE_ENDED, result=v1.REQUEST_RESULT_SERVED)
+        end = RequestReport(
+            request=RoutedRequest(request_id=1),
+            state=v1.REQUEST_STATE_ENDED,
+            result=v1.REQUEST_RESULT_SERVED,
+        )
         reporter.report(end, is_open=False)
         while send.call_count < 2:
             self.assertLess(time.monotonic(), deadline)
@@ -390,14 +394,18 @@ class WithANode(unittest.TestCase):
         with self.assertRaisesRegex(CallError, "no workers are registered"):
             self.client.tokenize(body, tenant="other")
 
-    def test_schedule_never_raises(self) -> None:
+    def test_schedule_raises_only_for_a_mistake_in_the_call(self) -> None:
         self.assertEqual(
             self.client.schedule(prompt_of_tokens("other", [1])).unknown.code,
             "not_found",
         )
-        self.assertFalse(
-            self.client.schedule(prompt_of_tokens("llama", [1]), no_such_field=1)
-        )
+        prompt = prompt_of_tokens("llama", [1])
+        with self.assertRaisesRegex(ValueError, "no_such_field"):
+            self.client.schedule(prompt, no_such_field=1)
+        with self.assertRaisesRegex(CallError, "HOST:PORT"):
+            self.client.schedule(prompt, ["http://10.0.0.7:8000"])
+        with self.assertRaises(TypeError):
+            self.client.schedule(prompt, "10.0.0.7:8000")
         self.node.stop()
         with self.client.schedule(prompt_of_tokens("llama", [1])) as reservation:
             reservation.first_token()
@@ -575,18 +583,15 @@ class Words(unittest.TestCase):
 
 
 class WithoutANode(unittest.TestCase):
-    def test_invalid_prompts_raise_no_exception(self) -> None:
+    def test_invalid_prompts_raise(self) -> None:
         bad: list[Any] = [[-1], [2**32], [1.5], [None], "words", None]
+        mistakes = (TypeError, ValueError, OverflowError, AttributeError)
         with Client(nowhere(), routing_timeout=0.1) as client:
             for tokens in bad:
-                answer = client.match_tokens("llama", tokens)
-                assert isinstance(answer, Unknown), (tokens, answer)
-            self.assertFalse(client.match_tokens("\ud800", [1]))
-            self.assertFalse(client.match_hashes("llama", 16, engine=[b"\x01" * 8]))
-            wrong: list[Any] = [None, "words"]
-            self.assertEqual(
-                [bool(one) for one in client.match_batch(wrong)], [False, False]
-            )
+                with self.subTest(tokens), self.assertRaises(mistakes):
+                    client.match_tokens("llama", tokens)
+            with self.assertRaises(mistakes):
+                client.match_batch(bad)
 
     def test_routing_calls_fail_open_in_time(self) -> None:
         held = silent()

@@ -119,3 +119,26 @@ def test_several_choices_get_the_error_of_sglang(pair):
     response = web.send(pair.router.address, CHAT, chat(12) | {"n": 2})
     assert response.status == 400
     assert b"n > 1" in response.read()
+
+
+def test_the_prompts_log_probabilities_are_complete_or_refused(pair):
+    request = generate(13, 14) | {"return_logprob": True, "logprob_start_len": 0}
+
+    def scored_tokens(answers):
+        infos = [answer["meta_info"] for answer in answers]
+        return [
+            [token for _, token, _ in info[part]]
+            for info in infos
+            for part in ("input_token_logprobs", "output_token_logprobs")
+        ]
+
+    answers = web.call(pair.router.address, SGLANG_GENERATE, request)
+    expected = pair.alone.call(SGLANG_GENERATE, request)
+    assert scored_tokens(answers) == scored_tokens(expected)
+    for path, unmerged in [
+        (SGLANG_GENERATE, request | {"stream": True}),
+        (COMPLETIONS, completions(15) | {"echo": True, "logprobs": 1}),
+    ]:
+        response = web.send(pair.router.address, path, unmerged)
+        assert response.status == 400
+        assert b"log probabilities" in response.read()

@@ -58,7 +58,10 @@ def has_first_batch(node):
 
 
 def serve_request(node, model):
-    request = {"prompt": {"model": model, "token_ids": prompt(0, 0)}, "queue_timeout_ms": 0}
+    request = {
+        "prompt": {"model": model, "token_ids": prompt(0, 0)},
+        "queue_timeout_ms": 0,
+    }
     choice = node.call("/v1/schedule", request)
     assert choice["plan"], choice
     report = {"request": choice["reservation"], "state": "ended"}

@@ -46,6 +46,9 @@ pub struct Demand {
     pub prompts: u32,
     /// The size of a list of prompts without its longest one; 0 for a single prompt.
     pub shorter_prompts_bytes: usize,
+    /// Whether the answer must have the log probabilities of the prompt's tokens. Only the engine that computes the
+    /// prompt has them.
+    pub scores_prompt: bool,
     /// What the request asks for. Only vLLM follows it.
     truncation: Truncation,
     /// The field `priority`, and vLLM's header.
@@ -117,6 +120,7 @@ impl Default for Demand {
             max_output_tokens: None,
             prompts: 1,
             shorter_prompts_bytes: 0,
+            scores_prompt: false,
             truncation: Truncation::Never,
             body_priority: None,
             header_priority: None,
@@ -159,6 +163,7 @@ impl Demand {
             max_output_tokens: limit.or(is_pooling.then_some(1)),
             prompts: list.count,
             shorter_prompts_bytes: list.shorter_bytes,
+            scores_prompt: scores_prompt(api, body),
             truncation: Truncation::read(api, body),
             body_priority: body.text("priority").and_then(integer),
             header_priority: None,
@@ -197,6 +202,17 @@ impl Demand {
             _ => 0,
         }
     }
+}
+
+/// Returns true for vLLM's `prompt_logprobs`, OpenAI's `echo` with `logprobs`, and SGLang's `return_logprob` from a
+/// position in the prompt on.
+fn scores_prompt(api: Option<Api>, body: &RequestBody) -> bool {
+    let is_set = |json: Option<&str>| json.is_some_and(|json| !["false", "null"].contains(&json));
+    let has = |name| is_set(body.text(name));
+    let starts_in_prompt = has("logprob_start_len") && body.text("logprob_start_len") != Some("-1");
+    is_set(sampling_option(api, body, "prompt_logprobs"))
+        || has("echo") && has("logprobs")
+        || has("return_logprob") && starts_in_prompt
 }
 
 /// Returns the JSON text of an option. The generate calls keep theirs in an object, or in one for each prompt.

@@ -9,11 +9,13 @@
 //! | SGLang's `/server_info` | its whole command line |
 
 use http::{HeaderMap, StatusCode};
+use kvindex_net::look_up;
 use kvindex_net::{Host, MetricSample, metric_samples};
 use kvindex_scheduler::Role;
 use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -302,6 +304,15 @@ impl EngineReader {
                 _ => report.gap = report.gap.or(Some(ReportGap::Settings)),
             }
             worker.transfer.told = Some(Box::new(report.settings.clone()));
+            if let Some(name) = worker.peer_host_name() {
+                let resolved = timeout_at(deadline, look_up(&name, &engine.owner)).await;
+                let addresses = resolved.ok().and_then(Result::ok).unwrap_or_default();
+                // The lowest, so that the order of the answers does not matter. IPv4 comes first.
+                match addresses.iter().map(SocketAddr::ip).min() {
+                    Some(ip) => report.settings.peer_host = Some(ip.to_string()),
+                    None => report.gap = report.gap.or(Some(ReportGap::Settings)),
+                }
+            }
             if worker.role() == Role::Prefill && worker.connectors().contains(&Connector::Mooncake)
             {
                 let ids = timeout_at(deadline, engine_ids(&reader, engine, &worker)).await;

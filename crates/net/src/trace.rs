@@ -10,6 +10,8 @@ use tracing_opentelemetry::OpenTelemetrySpanExt;
 
 /// Target of call spans. Log layers filter it out, so spans cost nothing unless traces are exported.
 pub const CALL_TARGET: &str = "kvindex::call";
+/// The headers of W3C Trace Context.
+pub const CONTEXT_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
 /// Longest header that is read or passed on: what W3C Trace Context asks for. Clients choose its content.
 const MAX_HEADER_BYTES: usize = 512;
 
@@ -60,6 +62,13 @@ pub fn headers_of(span: &Span) -> HeaderMap {
     TraceContextPropagator::new().inject_context(&span.context(), &mut fields);
     fields.retain(|_, value: &mut String| !value.is_empty());
     HeaderMap::try_from(&fields).unwrap_or_default()
+}
+
+/// Adds an attribute to a span. Costs nothing if traces are not exported.
+pub fn set_attribute(span: &Span, name: &'static str, value: &str) {
+    if !span.is_disabled() {
+        span.set_attribute(name, value.to_owned());
+    }
 }
 
 struct Headers<'a>(&'a HeaderMap);

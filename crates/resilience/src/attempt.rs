@@ -10,6 +10,9 @@ pub enum Failure {
     NotSent,
     /// The engine is alive and did no work: status 404, 429 or 503.
     Refused,
+    /// Status 400, 401 or 403, which blames the client. It is the engine's fault if another engine then serves the
+    /// request: the engine may have another API key, or lack a tool parser.
+    Rejected,
     /// Another status from 500 on, or an error event.
     Error,
     /// The connection was lost after the request was sent.
@@ -32,9 +35,12 @@ impl Failure {
         }
     }
 
-    /// Returns true if the request may be the reason why the engine has crashed or hangs.
-    pub(crate) fn may_have_harmed(self) -> bool {
-        matches!(self, Self::Error | Self::Broken | Self::Left)
+    /// Returns true if the request may be the cause, so that it would fail or harm other engines too.
+    pub(crate) fn may_be_caused_by_request(self) -> bool {
+        matches!(
+            self,
+            Self::Rejected | Self::Error | Self::Broken | Self::Left
+        )
     }
 }
 

@@ -136,6 +136,17 @@ impl Breaker {
         self.failed_flows.is_at_most_one_besides(flow)
     }
 
+    /// Returns true if a further rejection suggests that the engine does nothing but fail fast. It then looks idle, and
+    /// would attract requests.
+    pub(crate) fn may_reject_everything(&self, now: Duration, flow: FlowId) -> bool {
+        if self.failed_flows == Flows::Empty || self.answering_since.is_some() {
+            return false;
+        }
+        let mut failed_flows = self.failed_flows;
+        failed_flows.insert(flow);
+        !self.successes.outweigh(now, failed_flows)
+    }
+
     pub(crate) fn is_half_open(&self) -> bool {
         matches!(self.state, BreakerState::HalfOpen { .. })
     }

@@ -2,6 +2,8 @@
 //!
 //! An error alone proves nothing, because the request may be its cause. It is *confirmed* if another engine then serves
 //! the request, and *lone* if the request has no second attempt. A request that fails twice is neither.
+//!
+//! A rejection, such as status 400, counts only if it is confirmed. Clients cause many, and must not eject an engine.
 
 use crate::EngineKey;
 use kvindex_scheduler::FlowId;
@@ -52,6 +54,7 @@ pub(crate) struct UnsettledError {
     /// The [`Run::number`] at its time. The error is void once the run has been cleared.
     pub(crate) run: u64,
     pub(crate) is_trial: bool,
+    pub(crate) is_rejection: bool,
 }
 
 /// An engine's errors since its last success.
@@ -102,10 +105,7 @@ impl Run {
         {
             return None;
         }
-        if let Flows::One(flow) = self.flows
-            && let Some(served_at) = successes.last_besides(flow)
-            && now < served_at + PROTECTION_TIME
-        {
+        if successes.outweigh(now, self.flows) {
             return None;
         }
         if self.confirmed >= CONFIRMED_ERRORS && answering_since.is_none() {
@@ -129,6 +129,15 @@ impl Successes {
         self.other_flow_at = self.last_besides(flow);
         self.last_flow = flow;
         self.last_at = Some(now);
+    }
+
+    /// Returns true if only one flow has failed, and the engine has recently served another.
+    pub(crate) fn outweigh(&self, now: Duration, failed: Flows) -> bool {
+        let Flows::One(flow) = failed else {
+            return false;
+        };
+        self.last_besides(flow)
+            .is_some_and(|served_at| now < served_at + PROTECTION_TIME)
     }
 
     fn last_besides(&self, flow: FlowId) -> Option<Duration> {

@@ -103,7 +103,7 @@ impl History {
         }
         let first_harm = failures
             .iter()
-            .position(|failure| failure.may_have_harmed());
+            .position(|failure| failure.may_be_caused_by_request());
         first_harm.is_none_or(|position| {
             let engines_since = failures.len() - position - 1;
             engines_since < usize::from(rules.engines_after_harm)

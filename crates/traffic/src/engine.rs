@@ -13,6 +13,9 @@ pub struct EngineSums {
     pub requests: u64,
     /// The part of them whose client got an error.
     pub errors: u64,
+    /// Requests that it has rejected, and that another engine has then served.
+    #[serde(default)]
+    pub rejected: u64,
     /// Prompt tokens by its own counters.
     pub tokens: TokenSums,
     ttft_requests: u64,
@@ -24,6 +27,7 @@ impl EngineSums {
     pub fn add_requests(&mut self, other: &Self) {
         self.requests += other.requests;
         self.errors += other.errors;
+        self.rejected += other.rejected;
         self.ttft_requests += other.ttft_requests;
         self.ttft_sum_ms += other.ttft_sum_ms;
     }
@@ -52,6 +56,11 @@ impl EngineLog {
             sums.ttft_requests += 1;
             sums.ttft_sum_ms += time_ms;
         }
+    }
+
+    /// Counts a request that the engine has rejected, and that another one has served.
+    pub fn add_rejection(&mut self, step: TimeStep) {
+        self.0.at(step).rejected += 1;
     }
 
     /// Adds the increase of the engine's own counters.

@@ -77,7 +77,9 @@ picker:
     name: ""                # in the release's namespace
     selector: {}            # labels of the engines' pods; if set, the chart creates the pool
     targetPorts: [8000]
+    # With FailOpen and no picker, clients can name a source of KV. Do not use it with peer tiers or P/D connectors.
     failureMode: FailClose
+  # Limit the gateway's HTTP/2 stream window to the picker to 256 KiB, or unread responses fill its memory: docs/gateway.md.
   gateways: []              # parentRefs; if set, the chart creates an HTTPRoute to the pool
   drainSeconds: 600         # maximum time for open responses when a picker stops
   tlsSecretName: ""         # tls.crt and tls.key for gateways; default: self-signed

@@ -315,6 +315,7 @@ mod tests {
             waits_for: String::new(),
             warning: String::new(),
             disk_faults: Vec::new(),
+            expired_certificates: Vec::new(),
         };
         ClusterView::new(
             status(1),

@@ -169,6 +169,7 @@ mod tests {
             waits_for: String::new(),
             warning: "node 4 is down".into(),
             disk_faults: Vec::new(),
+            expired_certificates: Vec::new(),
         };
         let expected = "\
 cluster c1, 2 shards, as node 1 sees it

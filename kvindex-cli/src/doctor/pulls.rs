@@ -10,11 +10,13 @@ use super::workers::{first_difference, named};
 /// The flag that gives vLLM a host tier of 64 GiB, which its peers can read.
 const PEER_TIER_FLAG: &str = r#"--kv-transfer-config '{"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": {"spec_name": "TieringOffloadingSpec", "cpu_bytes_to_use": 68719476736, "self_describing_kv_events": true, "secondary_tiers": [{"type": "p2p", "host": "ENGINE_IP", "port": 5710}]}}'"#;
 
+const LIKELY_CAUSES: &str = "give all engines the same hash seed (PYTHONHASHSEED); check that they reach each other's \
+    p2p port, and that each tier's \"host\" is the address that `kvindex workers WORKER` shows; the engines' logs name the cause";
+
 /// An engine with a peer tier.
 #[derive(Debug, Clone, Copy)]
 struct PeerEngine<'a> {
     id: &'a str,
-    first_rank: Option<u32>,
     transfer: &'a v1::WorkerTransfer,
 }
 
@@ -24,7 +26,6 @@ impl<'a> PeerEngine<'a> {
         let has_peer_tier = !transfer.pull_key.is_empty() || transfer.no_pulls.is_some();
         has_peer_tier.then_some(Self {
             id: &worker.worker_id,
-            first_rank: worker.streams.first().map(|stream| stream.dp_rank),
             transfer,
         })
     }
@@ -34,11 +35,7 @@ impl<'a> PeerEngine<'a> {
 pub(super) async fn check(client: &Client, workers: &[v1::Worker]) -> Vec<Finding> {
     let request = v1::ScheduleStatusRequest::default();
     match client.schedule_status(request).await {
-        Ok(status) => {
-            let models = status.models.into_iter();
-            let problems = Vec::from_iter(models.flat_map(|model| model.pull_problems));
-            of_fleet(workers, &problems)
-        }
+        Ok(status) => of_fleet(workers, &status.models),
         Err(error) => {
             let mut findings = of_fleet(workers, &[]);
             findings.push(Finding::skipped(PULLS_CHECK, error.to_string()));
@@ -47,23 +44,53 @@ pub(super) async fn check(client: &Client, workers: &[v1::Worker]) -> Vec<Findin
     }
 }
 
-/// Returns the findings about every model, and about the `problems` of connecting their engines.
-fn of_fleet(workers: &[v1::Worker], problems: &[v1::PullProblem]) -> Vec<Finding> {
+/// Returns the findings about every model, and about the problems of connecting their engines.
+fn of_fleet(workers: &[v1::Worker], schedules: &[v1::ModelSchedule]) -> Vec<Finding> {
+    let problems = schedules.iter().flat_map(|model| &model.pull_problems);
+    let problems = Vec::from_iter(problems.cloned());
     let unconnected =
         BTreeSet::from_iter(problems.iter().map(|problem| problem.worker_id.as_str()));
-    let mut models: BTreeMap<String, Vec<&v1::Worker>> = BTreeMap::new();
+    let mut models: BTreeMap<(&str, &str), Vec<&v1::Worker>> = BTreeMap::new();
     for worker in workers {
-        let subject = if worker.tenant == kvindex_core::worker::DEFAULT_TENANT {
-            format!("model {}", worker.model)
-        } else {
-            format!("model {} of tenant {}", worker.model, worker.tenant)
-        };
-        models.entry(subject).or_default().push(worker);
+        let key = (worker.tenant.as_str(), worker.model.as_str());
+        models.entry(key).or_default().push(worker);
     }
-    let findings = models
-        .iter()
-        .flat_map(|(subject, workers)| of_model(subject, workers, &unconnected));
-    findings.chain(of_connections(problems)).collect()
+    let mut findings = Vec::new();
+    for ((tenant, model), workers) in models {
+        let subject = if tenant == kvindex_core::worker::DEFAULT_TENANT {
+            format!("model {model}")
+        } else {
+            format!("model {model} of tenant {tenant}")
+        };
+        let mut schedules = schedules.iter();
+        let schedule = schedules.find(|other| other.tenant == tenant && other.model == model);
+        let pulls = schedule.and_then(|model| model.pulls).unwrap_or_default();
+        findings.extend(of_model(&subject, &workers, &unconnected, pulls));
+    }
+    findings.extend(of_connections(&problems));
+    findings
+}
+
+/// Returns the finding about engines whose settings allow pulls. Only their counters show that pulls work.
+fn of_pulling_engines(subject: &str, engines: &str, pulls: v1::ModelPulls) -> Finding {
+    let tried = pulls.done + pulls.slow + pulls.failed + pulls.unknown;
+    if pulls.proven {
+        Finding::ok(
+            PULLS_CHECK,
+            format!("{subject}: pulls are on for {engines}"),
+        )
+    } else if tried == 0 {
+        let what = format!(
+            "{subject}: {engines} are set up for pulls, but none has been tried; it will work only with equal hash \
+             seeds, and with the right peer addresses"
+        );
+        Finding::skipped(PULLS_CHECK, what)
+    } else {
+        let what = format!(
+            "{subject}: no block has arrived by the engines' counters, although pulls were tried: {tried}"
+        );
+        Finding::warning(PULLS_CHECK, what, LIKELY_CAUSES)
+    }
 }
 
 /// Returns the findings about engines that the node cannot connect to their peers, one for each cause.
@@ -81,7 +108,12 @@ fn of_connections(problems: &[v1::PullProblem]) -> Vec<Finding> {
     findings
 }
 
-fn of_model(subject: &str, workers: &[&v1::Worker], unconnected: &BTreeSet<&str>) -> Vec<Finding> {
+fn of_model(
+    subject: &str,
+    workers: &[&v1::Worker],
+    unconnected: &BTreeSet<&str>,
+    pulls: v1::ModelPulls,
+) -> Vec<Finding> {
     let peers: Vec<PeerEngine<'_>> = workers
         .iter()
         .filter_map(|worker| PeerEngine::of(worker))
@@ -115,9 +147,8 @@ fn of_model(subject: &str, workers: &[&v1::Worker], unconnected: &BTreeSet<&str>
     });
     let pulling: usize = sizes.filter(|size| *size > 1).sum();
     if pulling > 0 {
-        let total = workers.len();
-        let what = format!("{subject}: pulls are on for {pulling} of {total} engines");
-        findings.push(Finding::ok(PULLS_CHECK, what));
+        let engines = format!("{pulling} of {} engines", workers.len());
+        findings.push(of_pulling_engines(subject, &engines, pulls));
     } else if let [only] = peers.as_slice()
         && excluded.is_empty()
     {
@@ -136,7 +167,6 @@ fn of_model(subject: &str, workers: &[&v1::Worker], unconnected: &BTreeSet<&str>
             findings.push(difference(subject, largest[0], other));
         }
     }
-    findings.extend(shared_address(subject, &peers));
     findings
 }
 
@@ -152,32 +182,6 @@ fn difference(subject: &str, reference: PeerEngine<'_>, group: &[PeerEngine<'_>]
     );
     let next = "this is right during a rollout; otherwise start the engines with the same settings and the same label";
     Finding::warning(PULLS_CHECK, what, next)
-}
-
-/// Returns a finding if two workers claim one peer tier. Only one of them can listen there.
-fn shared_address(subject: &str, peers: &[PeerEngine<'_>]) -> Option<Finding> {
-    let mut owners = BTreeMap::new();
-    for peer in peers {
-        let v1::WorkerTransfer {
-            peer_host,
-            peer_port,
-            ..
-        } = peer.transfer;
-        if *peer_port == 0 {
-            continue;
-        }
-        // Workers on one host may share the port of rank 0 if they have different ranks.
-        let address = (peer_host, peer_port, peer.first_rank);
-        if let Some(other) = owners.insert(address, peer.id) {
-            let what = format!(
-                "{subject}: workers {other} and {} have the same peer tier, on port {peer_port} of {peer_host}",
-                peer.id
-            );
-            let next = "give each engine's p2p tier a port of its own, and register each engine with its --peer-port";
-            return Some(Finding::warning(PULLS_CHECK, what, next));
-        }
-    }
-    None
 }
 
 /// Returns how to give a host tier to the engines of a model whose conversations do not fit their caches; `None` if all
@@ -245,13 +249,40 @@ mod tests {
         }
     }
 
+    fn schedule(failed: u64, proven: bool) -> v1::ModelSchedule {
+        v1::ModelSchedule {
+            tenant: "default".into(),
+            model: "m".into(),
+            pulls: Some(v1::ModelPulls {
+                failed,
+                proven,
+                ..v1::ModelPulls::default()
+            }),
+            ..v1::ModelSchedule::default()
+        }
+    }
+
+    #[test]
+    fn pulls_are_on_only_once_blocks_have_arrived() {
+        let workers = ["a", "b"].map(|id| peer(id, "r1"));
+        for (schedules, verdict) in [
+            (vec![], CheckStatus::Skipped),
+            (vec![schedule(0, false)], CheckStatus::Skipped),
+            (vec![schedule(1, false)], CheckStatus::Warning),
+        ] {
+            let findings = of_fleet(&workers, &schedules);
+            assert_eq!(findings[0].verdict, verdict);
+            let text = format!("{findings:?}");
+            assert!(
+                text.contains("hash seed") && !text.contains("are on"),
+                "{text}"
+            );
+        }
+    }
+
     #[test]
     fn every_model_has_a_verdict_and_only_an_unused_peer_tier_is_a_warning() {
         use CheckStatus::{Ok, Skipped, Warning};
-        let same_address = v1::Worker {
-            worker_id: "b".into(),
-            ..peer("a", "r1")
-        };
         let cases = [
             (
                 vec![plain("a")],
@@ -275,13 +306,9 @@ mod tests {
                 vec![excluded("a"), excluded("b")],
                 vec![(Warning, "pulls are off for worker a and 1 more: cause")],
             ),
-            (
-                vec![peer("a", "r1"), same_address],
-                vec![(Ok, "pulls are on"), (Warning, "the same peer tier")],
-            ),
         ];
         for (workers, expected) in cases {
-            let findings = of_fleet(&workers, &[]);
+            let findings = of_fleet(&workers, &[schedule(0, true)]);
             assert_eq!(findings.len(), expected.len(), "{findings:?}");
             for (finding, (verdict, text)) in findings.iter().zip(expected) {
                 assert_eq!(finding.verdict, verdict, "{finding:?}");
@@ -293,13 +320,14 @@ mod tests {
     #[test]
     fn pulls_are_not_on_for_an_engine_that_the_node_cannot_connect() {
         let workers = ["a", "b", "c"].map(|id| peer(id, "r1"));
-        let problems = [v1::PullProblem {
+        let mut schedules = [schedule(0, true)];
+        schedules[0].pull_problems = vec![v1::PullProblem {
             worker_id: "a".into(),
             message: "cause".into(),
             remedy: "remedy".into(),
         }];
         let texts = |workers: &[v1::Worker]| {
-            let findings = of_fleet(workers, &problems).into_iter();
+            let findings = of_fleet(workers, &schedules).into_iter();
             Vec::from_iter(findings.map(|finding| finding.what))
         };
         let verdict = "model m: pulls are on for 2 of 3 engines";

@@ -103,6 +103,13 @@ async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Findin
     let status = client.probe_cluster(Digests::Skip).await;
     if let Ok(status) = &status {
         findings.extend(diverged_shards(status));
+        for listener in &status.expired_certificates {
+            let what = format!(
+                "the certificate of the node's {listener} port has expired, so new connections fail"
+            );
+            let next = "replace the files of the certificate on every node; the nodes load them without a restart";
+            findings.push(Finding::failed("tls", what, next));
+        }
         for fault in &status.disk_faults {
             let next = "check the disk, or mount the data directory again; the node then continues by itself";
             findings.push(Finding::failed("disk", fault, next));

@@ -1,14 +1,15 @@
-//! Checks that some engine can serve requests. An engine without KV events can.
+//! Checks that the engines serve requests. An engine without KV events can.
 
 use kvindex_client::Client;
 use kvindex_client::v1::{self, EngineStatus, TrustState};
 use kvindex_ingest::TrustReason;
 use kvindex_scheduler::Role;
 use kvindex_server::preflight::Finding;
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
+use super::workers::named;
 use super::{SERVING_CHECK, has_failed};
 use crate::awaited;
 
@@ -17,8 +18,13 @@ const FIRST_CALL_TIME: Duration = Duration::from_secs(4);
 /// Time between two questions for the result of that call.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The status of each worker's engine, by worker id.
-type Statuses = HashMap<String, EngineStatus>;
+/// The time for which an engine's errors count. An ejected engine gets a request at least twice a minute.
+const RECENT_MINUTES: u32 = 3;
+/// Fewer errors of an engine may be chance.
+const MIN_ERRORS: u64 = 3;
+
+/// The status and the recent requests of each worker's engine, by worker id.
+type Statuses = BTreeMap<String, v1::EngineTraffic>;
 
 /// Why an engine cannot serve. The most urgent reason comes first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -99,21 +105,50 @@ async fn ask(client: &Client, listed: &v1::ListWorkersResponse) -> Vec<Finding> 
             let has_report = worker.served.is_some() || !worker.problems.is_empty();
             worker.address.is_some()
                 && !has_report
-                && statuses.get(&worker.worker_id) == Some(&EngineStatus::Unknown)
+                && statuses
+                    .get(&worker.worker_id)
+                    .is_some_and(|engine| engine.status() == EngineStatus::Unknown)
         };
         if !workers.iter().any(is_pending) || began.elapsed() >= FIRST_CALL_TIME {
-            return findings(workers, awaited, &statuses);
+            let mut findings = findings(workers, awaited, &statuses);
+            findings.extend(statuses.values().filter_map(refusal));
+            return findings;
         }
         sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn statuses(client: &Client) -> Result<Statuses, kvindex_client::CallError> {
-    let traffic = client.traffic(v1::TrafficRequest::default()).await?;
-    let engines = traffic.models.iter().flat_map(|model| &model.engines);
+    let request = v1::TrafficRequest {
+        minutes: RECENT_MINUTES,
+        ..v1::TrafficRequest::default()
+    };
+    let models = client.traffic(request).await?.models;
+    let engines = models.into_iter().flat_map(|model| model.engines);
     Ok(engines
-        .map(|engine| (engine.worker_id.clone(), engine.status()))
+        .map(|engine| (engine.worker_id.clone(), engine))
         .collect())
+}
+
+/// Returns a finding if an engine refuses its clients.
+fn refusal(engine: &v1::EngineTraffic) -> Option<Finding> {
+    let v1::EngineTraffic {
+        worker_id,
+        requests,
+        errors,
+        rejected,
+        ..
+    } = engine;
+    let what = if *rejected >= MIN_ERRORS {
+        format!("has rejected {rejected} requests that another engine then served")
+    } else if *errors >= MIN_ERRORS && 2 * errors > *requests {
+        format!("has answered {errors} of {requests} requests with an error")
+    } else {
+        return None;
+    };
+    let what = format!("worker {worker_id} {what}, in the last {RECENT_MINUTES} minutes");
+    let next = "read the engine's log, and compare its API key and its flags with those of the other engines";
+    Some(Finding::failed(SERVING_CHECK, what, next))
 }
 
 /// `awaited` is the number of configured workers that are not registered yet.
@@ -124,12 +159,18 @@ fn findings(workers: &[v1::Worker], awaited: usize, statuses: &Statuses) -> Vec<
     }
     let mut served_models = BTreeSet::new();
     let mut other_models = BTreeMap::new();
+    let mut unreachable = Vec::new();
     for worker in workers {
         let model = (&worker.tenant, &worker.model);
-        let status = statuses.get(&worker.worker_id).copied();
+        let status = statuses
+            .get(&worker.worker_id)
+            .map(v1::EngineTraffic::status);
         if let Some(obstacle) = obstacle(worker, status.unwrap_or_default()) {
             *obstacles.entry(obstacle).or_default() += 1;
             other_models.entry(model).or_insert(obstacle);
+            if obstacle == Obstacle::Unreachable {
+                unreachable.push(worker.worker_id.as_str());
+            }
         } else {
             served_models.insert(model);
         }
@@ -157,7 +198,12 @@ fn findings(workers: &[v1::Worker], awaited: usize, statuses: &Statuses) -> Vec<
     if !counts.is_empty() {
         what += &format!("; {counts}");
     }
-    let mut findings = vec![Finding::ok(SERVING_CHECK, what)];
+    let mut findings = vec![if unreachable.is_empty() {
+        Finding::ok(SERVING_CHECK, what)
+    } else {
+        let what = format!("{what}; {} does not answer", named(&unreachable));
+        Finding::failed(SERVING_CHECK, what, Obstacle::Unreachable.remedy())
+    }];
     for ((tenant, model), obstacle) in other_models {
         if !served_models.contains(&(tenant, model)) {
             let what = format!("no engine can serve the model {model} of tenant {tenant}");
@@ -185,13 +231,17 @@ fn obstacle(worker: &v1::Worker, status: EngineStatus) -> Option<Obstacle> {
     }
 }
 
-/// Returns true if the node has tried to reach the engine, and has failed in every way. A firewall may allow the node
-/// only the events.
+/// Returns true if the engine has stopped answering, or if the node has never reached it in any way. A firewall may allow
+/// the node only the events.
 fn is_unreachable(worker: &v1::Worker, status: EngineStatus) -> bool {
     let subscriptions = || {
         let streams = worker.streams.iter();
         streams.filter(|stream| stream.endpoint.is_some())
     };
+    // A frozen engine keeps its connections.
+    if status == EngineStatus::Unreachable && worker.served.is_some() {
+        return true;
+    }
     if subscriptions().any(is_connected) {
         return false;
     }
@@ -245,11 +295,17 @@ mod tests {
 
     /// The id of a worker decides the status of its engine.
     fn verdicts(workers: &[v1::Worker]) -> Vec<CheckStatus> {
-        let statuses = Statuses::from([
-            ("up".into(), EngineStatus::Up),
-            ("dead".into(), EngineStatus::Unreachable),
-            ("asleep".into(), EngineStatus::Asleep),
-        ]);
+        let with_status = |(id, status): (&str, EngineStatus)| {
+            let mut engine = v1::EngineTraffic::default();
+            engine.set_status(status);
+            (id.to_owned(), engine)
+        };
+        let statuses = [
+            ("up", EngineStatus::Up),
+            ("dead", EngineStatus::Unreachable),
+            ("asleep", EngineStatus::Asleep),
+        ];
+        let statuses = Statuses::from(statuses.map(with_status));
         Vec::from_iter(
             findings(workers, 0, &statuses)
                 .iter()
@@ -258,17 +314,26 @@ mod tests {
     }
 
     #[test]
-    fn every_obstacle_fails_unless_another_engine_serves() {
+    fn dead_engine_always_fails_and_other_obstacles_unless_another_engine_serves() {
         let up = worker("up", "m");
         let without_address = v1::Worker {
             address: None,
             ..worker("other", "m")
         };
-        let unable = [
+        let frozen = v1::Worker {
+            served: Some(Default::default()),
+            ..with_stream(worker("dead", "m"), TrustState::Live)
+        };
+        for dead in [
             worker("dead", "m"),
-            worker("asleep", "m"),
             with_stream(worker("dead", "m"), TrustState::Suspect),
             with_stream(without_address.clone(), TrustState::Suspect),
+            frozen,
+        ] {
+            assert_eq!(verdicts(&[dead, up.clone()]), [CheckStatus::Failed]);
+        }
+        let unable = [
+            worker("asleep", "m"),
             v1::Worker {
                 drained: true,
                 ..up.clone()
@@ -302,7 +367,25 @@ mod tests {
 
     #[test]
     fn model_without_an_engine_is_a_warning() {
-        let fleet = [worker("up", "m"), worker("dead", "other")];
+        let fleet = [worker("up", "m"), worker("asleep", "other")];
         assert_eq!(verdicts(&fleet), [CheckStatus::Ok, CheckStatus::Warning]);
+    }
+
+    #[test]
+    fn engine_fails_if_it_refuses_most_requests_or_those_that_others_serve() {
+        for (requests, errors, rejected, fails) in [
+            (100, 10, 0, false),
+            (2, 2, 2, false),
+            (10, 6, 0, true),
+            (100, 0, 3, true),
+        ] {
+            let engine = v1::EngineTraffic {
+                requests,
+                errors,
+                rejected,
+                ..v1::EngineTraffic::default()
+            };
+            assert_eq!(refusal(&engine).is_some(), fails, "{engine:?}");
+        }
     }
 }

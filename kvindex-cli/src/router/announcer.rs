@@ -8,11 +8,13 @@ use kvindex_core::EngineKind;
 use kvindex_engines::EngineFlag;
 use kvindex_gateway::Fleet;
 use std::collections::{BTreeMap, BTreeSet};
+use std::io::Write;
 use std::sync::Arc;
 use std::time::Duration;
+use tracing_appender::non_blocking::NonBlocking;
 
 use crate::awaited::names;
-use crate::{engine_flags, output, printable};
+use crate::{engine_flags, printable};
 
 /// Time between two looks at the workers. Engines that become ready within it share their lines.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -78,7 +80,7 @@ pub(super) struct Announcer {
 
 impl Announcer {
     /// Prints the news of a node's workers. Never returns.
-    pub(super) async fn run(mut self, client: Client, fleet: Arc<Fleet>) {
+    pub(super) async fn run(mut self, client: Client, fleet: Arc<Fleet>, stdout: NonBlocking) {
         loop {
             tokio::time::sleep(INTERVAL).await;
             // The router logs it if the node does not answer.
@@ -93,7 +95,7 @@ impl Announcer {
                 tracing::debug!(%error, "cannot refresh the list of engines");
             }
             for paragraph in news {
-                print(&format!("\n{paragraph}"));
+                print(stdout.clone(), &format!("\n{paragraph}"));
             }
         }
     }
@@ -186,11 +188,10 @@ fn label(flag: EngineFlag, kind: EngineKind) -> String {
     }
 }
 
-/// Prints a text. The router goes on if its output is closed.
-pub(super) fn print(text: &str) {
-    if let Err(error) = output::line(text) {
-        tracing::debug!(%error, "cannot write to standard output");
-    }
+/// Prints a text. The router goes on if its output is closed or full.
+pub(super) fn print(mut stdout: NonBlocking, text: &str) {
+    // Writing to the queue cannot fail.
+    let _ = stdout.write_all(format!("{text}\n").as_bytes());
 }
 
 #[cfg(test)]

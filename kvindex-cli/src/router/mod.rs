@@ -38,7 +38,8 @@ pub(crate) struct GatewayArgs {
     /// How engines are chosen: cost, random, round_robin, or length_buckets for P/D groups
     #[arg(long, value_name = "NAME", default_value = "cost")]
     policy: Policy,
-    /// Time for which a request may wait in the queue for a free engine; a stream waits at most 25s; with 0 none waits
+    /// Time for which a request may wait in the queue for a free engine; a stream waits at most 25s; with 0 none waits.
+    /// Requests below the highest --objective wait without a limit, except for streams at a picker
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = units::duration::<0, 300_000>)]
     queue_timeout: Duration,
     /// Priority of the requests whose header x-gateway-inference-objective has this name; repeatable. Higher goes

@@ -5,7 +5,7 @@ use clap::parser::ValueSource;
 use clap::{ArgMatches, Args, Command, FromArgMatches};
 use kvindex_gateway::{AllowedOrigins, Router, RouterOptions, ServingTls};
 use kvindex_net::HostPort;
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use tokio::sync::Notify;
 use super::announcer::{self, Announcer};
 use super::inner_node::{InnerNode, InnerNodeArgs};
 use super::{GatewayArgs, ShutdownSignals};
-use crate::logs::Logs;
+use crate::logs::{Logs, QueuedOutput};
 use crate::output::Output;
 use crate::{failure, units};
 
@@ -51,8 +51,14 @@ pub(super) struct RouterServeArgs {
     #[arg(long)]
     trust_gateway_headers: bool,
     /// Origins of the web pages that may call the router from a browser (CORS), with commas; * for all, or none
-    #[arg(long, value_name = "ORIGINS", default_value = "*")]
+    #[arg(long, value_name = "ORIGINS", default_value = "none")]
     allow_origins: AllowedOrigins,
+    /// Public host names that requests on a loopback address may have, such as that of a reverse proxy, with commas
+    #[arg(long, value_name = "NAMES", value_delimiter = ',')]
+    allow_hosts: Vec<String>,
+    /// Time for which an engine may generate nothing while its peers work, before its begun answers are given up
+    #[arg(long, value_name = "DURATION", default_value = "5m", value_parser = units::time_limit)]
+    stall_timeout: Duration,
     /// File that keeps the last list of engines, so that the router can restart while no node answers [default: none]
     #[arg(long, value_name = "PATH")]
     engines_file: Option<PathBuf>,
@@ -123,7 +129,11 @@ impl RouterServeArgs {
 
     fn options(&self) -> anyhow::Result<RouterOptions> {
         let certificate = self.gateway.certificate()?;
+        let mut gateway = self.gateway.options()?;
+        gateway.rules.abandon_after = self.stall_timeout;
+        let hosts = self.allow_hosts.iter();
         Ok(RouterOptions {
+            allowed_hosts: hosts.map(|name| name.to_ascii_lowercase()).collect(),
             proxy: self.proxy.clone(),
             answer_timeout: self.answer_timeout,
             trusts_gateway_headers: self.trust_gateway_headers,
@@ -131,7 +141,7 @@ impl RouterServeArgs {
             drain_delay: self.drain_delay,
             allowed_origins: self.allow_origins.clone(),
             tls: certificate.map_or(ServingTls::Plaintext, ServingTls::Files),
-            gateway: self.gateway.options()?,
+            gateway,
         })
     }
 }
@@ -144,11 +154,7 @@ struct Ports {
 
 impl Ports {
     async fn bind(args: &RouterServeArgs) -> anyhow::Result<Self> {
-        let clients = match args.listen.parse() {
-            Ok(address) => kvindex_net::listen(address),
-            Err(_) => TcpListener::bind(&args.listen).await,
-        };
-        let clients = clients.map_err(|error| {
+        let clients = listen_by_name(&args.listen).await.map_err(|error| {
             let listen = &args.listen;
             if error.kind() == ErrorKind::InvalidInput {
                 let expected = "must be HOST:PORT, such as 127.0.0.1:8080 or 0.0.0.0:8080";
@@ -186,6 +192,18 @@ impl Ports {
     }
 }
 
+/// Listens on the first address of `HOST:PORT` that can be bound.
+async fn listen_by_name(name: &str) -> io::Result<TcpListener> {
+    let mut result = Err(ErrorKind::AddrNotAvailable.into());
+    for address in tokio::net::lookup_host(name).await? {
+        result = kvindex_net::listen(address);
+        if result.is_ok() {
+            break;
+        }
+    }
+    result
+}
+
 pub(super) fn run(
     mut args: RouterServeArgs,
     format: Output,
@@ -202,10 +220,11 @@ pub(super) fn run(
     // Before any port is bound, so that an unusable file is reported first.
     let mut options = args.options()?;
     let ports = runtime.block_on(Ports::bind(&args))?;
+    let stdout = QueuedOutput::start(io::stdout());
     if !args.node.wants_node() {
         return runtime.block_on(async {
             let router = Router::new(args.gateway.connect()?, options);
-            announcer::print(&ports.addresses(&args.gateway)?);
+            announcer::print(stdout.writer(), &ports.addresses(&args.gateway)?);
             serve(router, ports, &args, &mut signals, std::future::pending()).await
         });
     }
@@ -218,13 +237,13 @@ pub(super) fn run(
     let served = runtime.block_on(async {
         let client = node.connect(&args.gateway)?;
         let router = Router::new(client.clone(), options);
-        announcer::print(&ports.addresses(&args.gateway)?);
+        announcer::print(stdout.writer(), &ports.addresses(&args.gateway)?);
         if let Some(hint) = server_hint(&args, &node, &url_of_commands) {
-            announcer::print(&hint);
+            announcer::print(stdout.writer(), &hint);
         }
         let announcer = Announcer::default();
-        // A task of its own, because a full pipe blocks it.
-        let announcing = tokio::spawn(announcer.run(client, Arc::clone(router.fleet())));
+        let fleet = Arc::clone(router.fleet());
+        let announcing = tokio::spawn(announcer.run(client, fleet, stdout.writer()));
         let node_ended = Notify::new();
         let routing = async {
             let routed = serve(router, ports, &args, &mut signals, node_ended.notified()).await;
@@ -298,7 +317,7 @@ async fn serve(
     tokio::select! {
         served = serving => Ok(served?),
         () = tokio::time::sleep(args.drain_delay + args.drain) => {
-            eprintln!("open responses closed after the drain time of {:?}", args.drain);
+            tracing::warn!("open responses closed after the drain time of {:?}", args.drain);
             Ok(())
         }
         () = signals.next() => Ok(()),

@@ -110,6 +110,67 @@ fn router_serves_engines_as_they_are_and_as_they_become_ready() {
 }
 
 #[test]
+fn router_serves_and_stops_while_nothing_reads_its_log() {
+    let engine = plain_engine("m");
+    let (_unread, log) = std::io::pipe().unwrap();
+    let mut command = router_command(&[&engine.address().to_string()]);
+    let router = KVINDEX.start_server(command.stderr(log));
+    wait_until_served(&router, "m");
+    // A pipe holds the lines of about 150 requests.
+    for _ in 0..500 {
+        assert_eq!(completion(&router, "m").send_blocking().status, 200);
+    }
+    assert!(router.end("-TERM").success());
+}
+
+#[test]
+fn call_cannot_change_a_label_that_a_restart_would_bring_back() {
+    let engine = plain_engine("m");
+    let address = engine.address().to_string();
+    let mut router = KVINDEX.start_server(&mut router_command(&[&address, "--weights", "v1"]));
+    let node = node_url(&mut router);
+    wait_until_served(&router, "m");
+    let register = |flags: &[&str]| {
+        run(&[
+            &["register", &address, "--replace", "--server", &node],
+            flags,
+        ]
+        .concat())
+    };
+    // This makes the worker that of a call, which must not lift the rule.
+    assert_eq!(
+        register(&["--weights", "v1", "--peer-port", "5711"]).code,
+        0
+    );
+    for flags in [&["--weights", "v2"][..], &[]] {
+        let refused = register(flags);
+        assert!(refused.code != 0 && unwrapped(&refused.err).contains("change the label there"));
+    }
+}
+
+#[test]
+fn doctor_names_the_engine_that_rejects_what_another_serves() {
+    let engines = ["m", "m"].map(plain_engine);
+    let [odd, other] = engines
+        .each_ref()
+        .map(|engine| engine.address().to_string());
+    let mut router = KVINDEX.start_server(&mut router_command(&[
+        &odd,
+        &other,
+        "--policy",
+        "round_robin",
+    ]));
+    let node = node_url(&mut router);
+    wait::until_blocking("both engines are registered", || workers(&node).len() == 2);
+    engines[0].answer("/v1/completions", StatusCode::BAD_REQUEST);
+    wait::until_blocking("doctor fails", || {
+        completion(&router, "m").send_blocking();
+        let doctor = run(&["doctor", "--server", &node]);
+        doctor.code != 0 && unwrapped(&doctor.out).contains(&format!("worker {odd} has rejected"))
+    });
+}
+
+#[test]
 fn every_command_names_the_engines_that_are_not_ready() {
     let engines = ["loading", "locked"].map(plain_engine);
     engines[0].answer("/v1/models", StatusCode::SERVICE_UNAVAILABLE);

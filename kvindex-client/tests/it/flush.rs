@@ -25,15 +25,15 @@ async fn reused_tokens(client: &Client) -> u64 {
     hits.models[0].bins[0].tokens
 }
 
-fn report_route(client: &Client) {
+fn report_once(client: &Client) {
     client.report(v1::RequestReport::default());
 }
 
-fn report_progress(client: &Client) {
+fn announce_and_end(client: &Client) {
     drop(client.announce(v1::RoutedRequest::default()));
 }
 
-const BOTH_KINDS: [fn(&Client); 2] = [report_route, report_progress];
+const BOTH_KINDS: [fn(&Client); 2] = [report_once, announce_and_end];
 
 #[tokio::test(flavor = "multi_thread")]
 async fn node_has_the_reports_of_all_clones_after_a_flush() {

@@ -20,7 +20,7 @@ mod llm_d;
 pub(crate) mod mooncake;
 pub(crate) mod nixl;
 mod offloading;
-mod sglang;
+pub(crate) mod sglang;
 mod vllm;
 
 use kvindex_core::EngineKind;

@@ -7,14 +7,14 @@
 //!
 //! The prefill engine begins only once the decode engine has memory for the prompt, so both requests must be open at
 //! once. It stops after one token by itself. The prompts of a batch use the rooms from `ROOM` upwards. SGLang refuses
-//! `n` above 1 for a pair.
+//! `n` above 1 for a pair. Only the prefill engine's response has the log probabilities of the prompt.
 //!
 //! Source: SGLang 1.0.1, `PDRoutingFields` in `srt/entrypoints/openai/protocol.py`, which all its APIs share, and
 //! `_normalize_bootstrap_params` in `srt/managers/io_struct.py`.
 
 use kvindex_engines::{Api, RequestBody};
 use kvindex_scheduler::Plan;
-use serde_json::json;
+use serde_json::{Value, json};
 use std::ops::Range;
 
 use super::PairBodies;
@@ -49,5 +49,66 @@ pub(super) fn pair(plan: &Plan<RouteTarget>, api: Api, mut decode: RequestBody) 
 pub(super) fn add_rank(target: &RouteTarget, body: &mut RequestBody) {
     if let Some(rank) = target.rank {
         body.set_rank(rank);
+    }
+}
+
+/// Returns true if a generate call asks for log probabilities.
+pub(crate) fn returns_logprobs(body: &RequestBody) -> bool {
+    let value = body.raw("return_logprob");
+    value.is_some_and(|json| json != "false")
+}
+
+/// Returns the decode engine's response to a generate call, with the prompt's log probabilities from that of the prefill
+/// engine. These are the lists `meta_info.input_*`. The response to a batch is a list of such responses.
+pub(crate) fn merge_logprobs(prefill: &[u8], decode: &[u8]) -> serde_json::Result<String> {
+    let mut prefill: Value = serde_json::from_slice(prefill)?;
+    let mut decode: Value = serde_json::from_slice(decode)?;
+    for (of_prefill, of_decode) in meta_infos(&mut prefill).zip(meta_infos(&mut decode)) {
+        for (name, value) in of_prefill {
+            let has_items = value.as_array().is_some_and(|items| !items.is_empty());
+            if name.starts_with("input_") && has_items {
+                of_decode.insert(name.clone(), value.take());
+            }
+        }
+    }
+    Ok(decode.to_string())
+}
+
+fn meta_infos(response: &mut Value) -> impl Iterator<Item = &mut serde_json::Map<String, Value>> {
+    let answers = match response {
+        Value::Array(answers) => answers.as_mut_slice(),
+        answer => std::slice::from_mut(answer),
+    };
+    answers
+        .iter_mut()
+        .filter_map(|answer| answer.get_mut("meta_info")?.as_object_mut())
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    #[test]
+    fn each_answer_gets_the_logprobs_of_its_own_prompt() {
+        let answer = |text: &str, input: Value, output: Value| json!({"text": text, "meta_info": {"input_token_logprobs": input, "output_token_logprobs": output}});
+        let of_prefill = |number: u32| answer("", json!([number]), json!([0]));
+        let of_decode = answer("a", json!([]), json!([0, 1]));
+        let whole = |number: u32| answer("a", json!([number]), json!([0, 1]));
+        let merge = |prefill: Value, decode: Value| -> Value {
+            let merged = merge_logprobs(
+                prefill.to_string().as_bytes(),
+                decode.to_string().as_bytes(),
+            );
+            merged.unwrap().parse().unwrap()
+        };
+        assert_eq!(merge(of_prefill(7), of_decode.clone()), whole(7));
+        assert_eq!(
+            merge(
+                json!([of_prefill(7), of_prefill(8)]),
+                json!([of_decode, of_decode])
+            ),
+            json!([whole(7), whole(8)])
+        );
     }
 }

@@ -3,6 +3,7 @@
 use kvindex_engines::ReadMeter;
 use kvindex_resilience::{Blame, Condition, EngineKey, GroupId, Hang, MetricsView, OpenAttempt};
 use parking_lot::Mutex;
+use prometheus_client::metrics::counter::Counter;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,6 +35,10 @@ pub(crate) struct LiveState {
     /// The calls to the engine's tokenizer.
     pub(crate) renders: Mutex<RenderLoad>,
     pub(super) cached_token_reports: CachedTokenReports,
+    /// The attempts that the engine has served.
+    pub(crate) served: Counter,
+    /// Those that it has rejected, for example with status 400 or 401.
+    pub(crate) rejected: Counter,
 }
 
 #[derive(Debug, Default)]

@@ -148,7 +148,7 @@ impl ModelAnswer {
         record.end(if self.status.is_success() {
             RequestEnd::Served
         } else if self.status.is_client_error() {
-            RequestEnd::EngineRefused
+            RequestEnd::EngineRefused(None)
         } else {
             RequestEnd::EngineFailed(None)
         });

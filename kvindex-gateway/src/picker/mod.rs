@@ -120,8 +120,12 @@ impl Picker {
         set_readiness(&health, ServingStatus::NotServing).await;
         let synced = Arc::new(Notify::new());
         let mut tasks = self.follow_engines(Arc::clone(&synced)).await?;
-        let tls = self.options.tls.start(&mut tasks)?;
+        let tls = self
+            .options
+            .tls
+            .start(&mut tasks, &self.pipeline.status.net)?;
         let (routes, admin_server) = self.routes(health_service);
+        let admin_server = admin_server.with_host_check(&admin, &[]);
         tasks.spawn(
             "admin port",
             admin_server.serve(admin, std::future::pending()),

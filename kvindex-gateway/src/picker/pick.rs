@@ -1,6 +1,7 @@
 //! Picks the endpoint for one request with the pipeline, and tells the pipeline what the gateway then did.
 
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use kvindex_net::trace::CONTEXT_HEADERS;
 use kvindex_resilience::{Failure, Outcome, RetryTargets};
 use kvindex_scheduler::FlowId;
 use std::collections::HashSet;
@@ -12,6 +13,7 @@ use crate::budget::Lease;
 use crate::connectors::{HeadedRequest, for_gateway, may_repeat_pull};
 use crate::fleet::Engine;
 use crate::headers::HeaderList;
+use crate::paths;
 use crate::pipeline::{
     CREDENTIAL_HEADERS, ClientRequest, EligibleEngines, FAIRNESS_HEADERS, HeaderAuthor, InFlight,
     OBJECTIVE_HEADERS, PairCaller, RequestHead, Route, RouteOptions, SESSION_HEADERS,
@@ -57,6 +59,12 @@ impl Picker {
         record: &RequestRecord,
     ) -> Result<OpenPick, Refusal> {
         let sent = &exchange.request;
+        // The conformance tests have paths of their own.
+        if let Some(path) = sent.header(":path")
+            && !self.options.test_headers
+        {
+            paths::check_for_picker(path)?;
+        }
         let pipeline = &self.pipeline;
         let head = RequestHead {
             pair_caller: PairCaller::ProxyOrSidecar,
@@ -76,7 +84,7 @@ impl Picker {
         let mut matched = pipeline.prepare_prompt(&request, &eligible()?).await;
         let options = RouteOptions {
             has_fallbacks: self.options.fallbacks > 0,
-            is_retry: false,
+            ..RouteOptions::default()
         };
         let (route, reservations) = pipeline
             .route(&request, &mut matched, eligible, options)
@@ -116,6 +124,7 @@ impl Picker {
         if sent.header(REQUEST_ID) != Some(id.as_str()) {
             headers.push((REQUEST_ID, id));
         }
+        headers.extend(trace_headers(record));
         exchange.forward(
             &addresses,
             headers,
@@ -256,6 +265,12 @@ fn possible_fallbacks(route: &Route) -> Vec<&Arc<Engine>> {
         route.plan.first().rank.is_none_or(has_rank) && may_repeat_pull(&route.plan, engine)
     };
     route.fallbacks.iter().filter(accepts).collect()
+}
+
+fn trace_headers(record: &RequestRecord) -> HeaderList {
+    let headers = record.trace_headers();
+    let with_value = |name| Some((name, headers.get(name)?.to_str().ok()?.to_owned()));
+    CONTEXT_HEADERS.into_iter().filter_map(with_value).collect()
 }
 
 /// Returns the flow of a request.

@@ -28,12 +28,21 @@ pub(crate) struct Caller {
     pub(super) key: FlowId,
 }
 
+/// What engines have made of a key that at least one has served.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum KeyState {
+    /// The last prompt with it was accepted.
+    Accepted,
+    /// It was refused since, or has only been used without a prompt, where engines may check no key.
+    Known,
+}
+
 /// The credentials that engines have accepted.
 #[derive(Debug)]
 pub(crate) struct Callers {
     hasher: RandomState,
     accepted: Cache<u64, ()>,
-    accepted_keys: Cache<FlowId, ()>,
+    keys: Cache<FlowId, KeyState>,
     /// Whether an engine has ever refused a credential.
     are_checked: AtomicBool,
 }
@@ -43,7 +52,7 @@ impl Callers {
         Self {
             hasher: RandomState::new(),
             accepted: Cache::new(REMEMBERED),
-            accepted_keys: Cache::new(REMEMBERED),
+            keys: Cache::new(REMEMBERED),
             are_checked: false.into(),
         }
     }
@@ -86,13 +95,25 @@ impl Callers {
     /// Returns true if an engine has accepted the caller's key in some request. The caller then waits in the queue
     /// although it is unverified, so that it cannot skip the queue by changing a header that engines ignore.
     pub(crate) fn has_accepted_key(&self, caller: Caller) -> bool {
-        self.accepted_keys.get(&caller.key).is_some()
+        self.keys.get(&caller.key) == Some(KeyState::Accepted)
     }
 
     /// Returns true if the engines check credentials, and none has accepted the key in these headers for a prompt.
     pub(crate) fn lacks_accepted_key(&self, headers: &HeaderMap) -> bool {
         let key = flow_of_credential(headers);
-        self.are_checked.load(Ordering::Relaxed) && self.accepted_keys.get(&key).is_none()
+        self.are_checked.load(Ordering::Relaxed) && self.keys.get(&key) != Some(KeyState::Accepted)
+    }
+
+    /// Returns true if an engine has served a request with this key. An engine that refuses it may then be at fault.
+    pub(super) fn is_known(&self, key: FlowId) -> bool {
+        self.keys.get(&key).is_some()
+    }
+
+    /// Records that an engine has served a request without a prompt, such as one for embeddings.
+    pub(super) fn record_served(&self, key: FlowId) {
+        if !self.is_known(key) {
+            self.keys.insert(key, KeyState::Known);
+        }
     }
 
     /// Records the status of an engine's response to a prompt.
@@ -100,11 +121,13 @@ impl Callers {
         match status {
             200..300 => {
                 self.accepted.insert(caller.credential, ());
-                self.accepted_keys.insert(caller.key, ());
+                self.keys.insert(caller.key, KeyState::Accepted);
             }
             401 | 403 => {
                 self.accepted.remove(&caller.credential);
-                self.accepted_keys.remove(&caller.key);
+                if self.is_known(caller.key) {
+                    self.keys.insert(caller.key, KeyState::Known);
+                }
                 if !self.are_checked.swap(true, Ordering::Relaxed) {
                     tracing::info!(
                         "an engine refused a credential; new credentials are routed by load until accepted"

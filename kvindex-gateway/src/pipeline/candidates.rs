@@ -151,7 +151,15 @@ impl EligibleEngines {
         // Without a prefill engine, leave out the decode engines that cannot compute a prompt. They would answer with
         // status 400, which tells the client never to send this request again.
         if !needing_prefill.is_empty() && !self.has_prefill_engine() {
+            let loses_logprobs = self
+                .engines()
+                .all(|engine| request.loses_logprobs_in_pair(engine));
             self.ranks = self.ranks.difference(&needing_prefill);
+            if self.ranks.is_empty() && loses_logprobs {
+                let message = "SGLang's prefill and decode engines cannot return the prompt's log probabilities for this \
+                    request; send it to /generate at a router, without streaming";
+                return Err(Refusal::new(RefusalReason::InvalidBody, message));
+            }
             if self.ranks.is_empty() {
                 let message = "no prefill engine is available, and SGLang's decode engines cannot compute a prompt";
                 return Err(Refusal::no_endpoints(message));

@@ -77,7 +77,7 @@ pub struct GatewayOptions {
     pub engine_trust: ServerTrust,
     /// The API key that probes of the engines have.
     pub probe_key: ProbeKey,
-    /// The limits for retries and ejections. No flag changes them; tests shorten their times.
+    /// The limits for retries and ejections.
     pub rules: Rules,
     /// Whether accepted requests may get headers that explain the choice. They show engines and cached prefixes.
     pub explain_headers: bool,

@@ -14,7 +14,6 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use super::caller::CREDENTIAL_HEADERS;
-use crate::fleet::ResponseForm;
 
 /// Headers that name a request's objective, and its flow: llm-d's, and the Gateway API's.
 pub(crate) const OBJECTIVE_HEADERS: [&str; 2] = [
@@ -30,11 +29,14 @@ pub(crate) const FAIRNESS_HEADERS: [&str; 2] = [
 pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(29);
 /// The part of that time that a stream may spend in the queue. In the rest, its engine must send the status.
 const MAX_STREAM_WAIT: Duration = Duration::from_secs(25);
+/// An outranked request calls `Schedule` again after this time, so that engines which have joined since can get it.
+const RESUBMIT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Options for the requests that wait in the scheduler's queue.
 #[derive(Debug, Clone)]
 pub struct QueueOptions {
     /// Time for which a request may wait, up to 300 s. A stream waits at most 25 s. With zero, no request waits.
+    /// Requests below the highest priority have no limit, except for streams at a picker.
     pub timeout: Duration,
     /// The priority of each objective. Higher goes first, other requests have 0, and negative ones are sheddable.
     pub objectives: BTreeMap<String, i32>,
@@ -66,6 +68,8 @@ pub(crate) enum HeaderAuthor {
 pub(crate) struct TrafficClass {
     pub(super) priority: i32,
     pub(super) flow: FlowId,
+    /// Whether an objective, or the default, has a higher priority.
+    pub(super) is_outranked: bool,
 }
 
 impl TrafficClass {
@@ -108,28 +112,58 @@ impl Objectives {
     pub(super) fn classify(&self, headers: &HeaderMap, author: HeaderAuthor) -> TrafficClass {
         let objective = first_value(headers, &OBJECTIVE_HEADERS);
         let objective = objective.and_then(|name| std::str::from_utf8(name).ok());
-        let priority = objective
+        let mut priority = objective
             .and_then(|name| self.priority_of(name))
             .unwrap_or(0);
-        TrafficClass {
-            priority: match author {
-                HeaderAuthor::Gateway => priority,
-                HeaderAuthor::EndUser => priority.min(0),
-            },
-            flow: flow_of_request(headers, author),
+        let mut highest = self.highest_priority();
+        if author == HeaderAuthor::EndUser {
+            priority = priority.min(0);
+            highest = 0;
         }
+        TrafficClass {
+            priority,
+            flow: flow_of_request(headers, author),
+            is_outranked: priority < highest,
+        }
+    }
+
+    /// Returns the highest priority that a request can have. O(objectives).
+    fn highest_priority(&self) -> i32 {
+        let of_cluster = self.of_cluster.read();
+        let not_replaced = of_cluster
+            .iter()
+            .filter(|(name, _)| !self.configured.contains_key(*name));
+        let priorities = self.configured.iter().chain(not_replaced);
+        priorities.fold(0, |highest, (_, priority)| highest.max(*priority))
     }
 }
 
+/// How long a request may wait in the queue.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Patience {
+    /// Until the timeout of the options.
+    Timeout,
+    /// The same, but a stream must also have its status within [`MAX_SILENCE`].
+    SilentStream,
+    /// Until an engine has a batch slot. A timeout would send a whole batch job to the engines, ahead of later requests
+    /// of a higher priority.
+    Unlimited,
+}
+
 impl QueueOptions {
-    /// Returns how much longer a request may wait, which has arrived `age` ago.
-    ///
-    /// The gateway could keep a stream alive while it waits. It would then have to send status 200 before
-    /// any engine has seen the request, and the client would lose the status of an error.
-    pub(super) fn time_left(&self, form: ResponseForm, age: Duration) -> Duration {
-        match form {
-            ResponseForm::Whole => self.timeout,
-            ResponseForm::Streamed => self.timeout.min(MAX_STREAM_WAIT.saturating_sub(age)),
+    /// Returns the timeout of the next `Schedule` call for a request that has arrived `age` ago, and has `waited` in the
+    /// queue.
+    pub(super) fn time_left(
+        &self,
+        patience: Patience,
+        age: Duration,
+        waited: Duration,
+    ) -> Duration {
+        let left = self.timeout.saturating_sub(waited);
+        match patience {
+            Patience::Unlimited if !self.timeout.is_zero() => RESUBMIT_INTERVAL,
+            Patience::Unlimited | Patience::Timeout => left,
+            Patience::SilentStream => left.min(MAX_STREAM_WAIT.saturating_sub(age)),
         }
     }
 }
@@ -195,6 +229,8 @@ mod tests {
                 let class = classify(author, &[(header, objective)]);
                 assert_eq!(class.priority, expected, "{author:?} {objective}");
                 assert_eq!(class.is_sheddable(), objective == "batch");
+                let highest = if author == Gateway { 10 } else { 0 };
+                assert_eq!(class.is_outranked, expected < highest);
             }
         }
     }
@@ -227,12 +263,15 @@ mod tests {
                 timeout,
                 ..QueueOptions::default()
             };
+            let time_left = |patience, age| options.time_left(patience, age, Duration::ZERO);
             for age in [0, 10, 25, 40].map(seconds) {
-                assert_eq!(options.time_left(ResponseForm::Whole, age), timeout);
-                let left = options.time_left(ResponseForm::Streamed, age);
+                assert_eq!(time_left(Patience::Timeout, age), timeout);
+                let unlimited = options.time_left(Patience::Unlimited, age, age);
+                assert_eq!(unlimited.is_zero(), timeout.is_zero());
+                let left = time_left(Patience::SilentStream, age);
                 assert!(left <= timeout && (left.is_zero() || age + left < MAX_SILENCE));
             }
-            let at_arrival = options.time_left(ResponseForm::Streamed, Duration::ZERO);
+            let at_arrival = time_left(Patience::SilentStream, Duration::ZERO);
             assert_eq!(at_arrival, timeout.min(MAX_STREAM_WAIT));
         }
     }

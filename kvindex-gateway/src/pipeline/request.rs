@@ -7,7 +7,7 @@ use kvindex_engines::{
     Api, ClientName, Demand, RequestBody, RequestForm, TransferOptions, Truncation,
     VLLM_PRIORITY_HEADER, large_work,
 };
-use kvindex_net::trace::{self, Transport};
+use kvindex_scheduler::FlowId;
 use std::error::Error;
 use std::time::Instant;
 
@@ -17,13 +17,12 @@ use super::conversations::Destination;
 use super::conversations::SessionId;
 use super::conversations::named_response;
 use super::model_names::RequestedName;
-use super::queueing::{HeaderAuthor, TrafficClass};
+use super::queueing::{HeaderAuthor, TrafficClass, flow_of_credential};
 use super::transfers::{PairCaller, suits_pull};
 use super::waking::wait_until_awake;
 use crate::fleet::Engine;
 use crate::fleet::ResponseForm;
-use crate::records::OtherRequest;
-use crate::records::RequestRecord;
+use crate::records::{OtherRequest, RequestRecord, StatusRules};
 use crate::refusal::{Refusal, RefusalReason};
 
 /// The ends of the paths that an engine's HTTP server answers by itself.
@@ -66,14 +65,15 @@ pub(crate) struct ClientRequest {
     /// Set if `model` is an adapter, or no engine lists it.
     pub(super) requested_name: Option<RequestedName>,
     pub(super) credentials: HeaderMap,
+    /// The flow of its API key.
+    pub(super) key: FlowId,
+    pub(crate) status_rules: StatusRules,
     pub(super) session: Option<SessionId>,
     pub(super) client: ClientName,
     /// Where the stored response is that the request names.
     pub(super) owner: Option<Destination>,
     pub(crate) record: RequestRecord,
     pub(crate) arrived: Instant,
-    /// Lasts as long as this value. The call to a node is its child.
-    pub(super) span: tracing::Span,
 }
 
 /// What a request's body says.
@@ -187,7 +187,7 @@ impl ClientRequest {
         text: impl Fn() -> Bytes,
     ) -> Result<Self, Refusal> {
         let arrived = Instant::now();
-        let span = trace::span_of("route", Transport::Http, head.headers);
+        head.record.begin_span(head.headers);
         let parse = || head.parse(&text, &pipeline.options.transfer_options);
         let ParsedBody {
             body,
@@ -218,6 +218,12 @@ impl ClientRequest {
         } else {
             ResponseForm::Whole
         };
+        let key = flow_of_credential(head.headers);
+        let status_rules = if pipeline.callers.is_known(key) {
+            StatusRules::KNOWN_KEY
+        } else {
+            StatusRules::UNKNOWN_KEY
+        };
         let mut request = Self {
             api: api.ok_or(if head.is_upgrade {
                 OtherRequest::Upgrade
@@ -237,13 +243,14 @@ impl ClientRequest {
             credentials: credentials
                 .map(|(name, value)| (name.clone(), value.clone()))
                 .collect(),
+            key,
+            status_rules,
             session: SessionId::read(head.headers, body.as_ref()),
             client: ClientName::of_user_agent(head.header("user-agent").unwrap_or_default()),
             requested_name: None,
             owner: None,
             record: head.record.clone(),
             arrived,
-            span,
             body,
         };
         if request.computes {
@@ -255,6 +262,7 @@ impl ClientRequest {
             request.requested_name = pipeline.model_names.look_up(name).await;
         }
         if let Some(id) = named_response(path, request.body.as_ref()) {
+            request.status_rules = StatusRules::NO_REJECTIONS;
             request.owner = pipeline
                 .conversations
                 .owner_of_response(&id, &request, &pipeline.fleet)
@@ -296,9 +304,17 @@ impl ClientRequest {
         self.response_form
     }
 
+    /// Returns true if the request is a stream of events that may wait for longer than a client stays silent.
+    pub(crate) fn is_outranked_stream(&self) -> bool {
+        self.class.is_outranked && self.response_form == ResponseForm::Streamed && self.api.is_ok()
+    }
+
     /// Returns true if this prefill engine may compute the prompt for a decode engine.
     #[deny(clippy::wildcard_enum_match_arm)]
     pub(super) fn can_be_split(&self, engine: &Engine) -> bool {
+        if self.loses_logprobs_in_pair(engine) {
+            return false;
+        }
         if self.pair_caller.proxy_of(engine).is_some() {
             // InferNex's proxy has no other routes.
             return matches!(self.api, Ok(Api::Chat | Api::Completions));
@@ -308,7 +324,10 @@ impl ClientRequest {
             // vLLM transfers one sequence only, and the blocks of the others stay pinned. It also cuts a prompt to fit
             // its answer, so a prefill engine, which answers one token, would compute another prompt.
             EngineKind::Vllm => {
-                self.demand.is_one_sequence && self.demand.truncation_at(kind) != Truncation::ToFit
+                // To score the prompt, the decode engine would compute it again.
+                self.demand.is_one_sequence
+                    && self.demand.truncation_at(kind) != Truncation::ToFit
+                    && !self.demand.scores_prompt
             }
             // SGLang derives a `bootstrap_room` for each prompt, and its decode engines cannot compute a prompt.
             EngineKind::Sglang => true,
@@ -317,5 +336,15 @@ impl ClientRequest {
             _ => false,
         };
         self.api.is_ok() && has_transfer_for_each_sequence
+    }
+
+    /// Returns true if the client would not get the prompt's log probabilities from a pair with this engine. In SGLang,
+    /// only the prefill engine has them, and the router merges only whole responses to the generate call.
+    pub(super) fn loses_logprobs_in_pair(&self, engine: &Engine) -> bool {
+        let is_merged = self.api == Ok(Api::SglangGenerate)
+            && self.response_form == ResponseForm::Whole
+            && self.pair_caller != PairCaller::ProxyOrSidecar
+            && self.pair_caller.proxy_of(engine).is_none();
+        self.demand.scores_prompt && engine.model.kind == EngineKind::Sglang && !is_merged
     }
 }

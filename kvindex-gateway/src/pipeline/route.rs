@@ -14,9 +14,10 @@ use std::time::{Duration, Instant};
 use super::Pipeline;
 use super::candidates::EligibleEngines;
 use super::prompt::PreparedPrompt;
+use super::queueing::Patience;
 use super::request::ClientRequest;
 use super::waking::wait_until_awake;
-use crate::fleet::{Engine, LocalReservation, Rank};
+use crate::fleet::{Engine, LocalReservation, Rank, ResponseForm};
 use crate::records::{BlindReason, Coverage, PickRecord};
 use crate::refusal::Refusal;
 
@@ -76,6 +77,8 @@ pub(crate) struct RouteOptions {
     pub(crate) has_fallbacks: bool,
     /// Whether an earlier choice for this request has failed. It does not wait, and is not shed.
     pub(crate) is_retry: bool,
+    /// Whether the front keeps the request's stream open with comments while it waits.
+    pub(crate) sends_comments: bool,
 }
 
 impl Route {
@@ -132,13 +135,13 @@ struct Routing<'a> {
     options: RouteOptions,
     /// The number of its earlier choices whose engine has left while it waited.
     departures: u32,
-    /// The time that those choices have spent in the queue.
+    /// The time that its earlier calls have spent in the queue.
     waited: Duration,
 }
 
 /// Why a node has returned no route.
 enum NoRoute {
-    /// The request is sheddable. It may be repeated after this time.
+    /// The request is sheddable, and may be repeated after this time. Or it is outranked, and its call has timed out.
     Shed(Duration),
     /// This replica must choose.
     Blind(BlindReason),
@@ -201,8 +204,10 @@ impl Routing<'_> {
         eligible: &impl Fn() -> Result<EligibleEngines, Refusal>,
     ) -> Result<(Route, Reservations), Refusal> {
         let local = self.pipeline.fleet.scheduler.open();
-        if let Some(message) = self.message() {
-            match self.choose_at_node(message).await {
+        while let Some(message) = self.message() {
+            let began = Instant::now();
+            let chosen = self.choose_at_node(message).await;
+            let blind_reason = match chosen {
                 Ok((route, shared)) => {
                     self.prompt.record_match(&route);
                     local.place(self.local_request(), route.placement());
@@ -213,12 +218,19 @@ impl Routing<'_> {
                     };
                     return Ok((route, reservations));
                 }
-                Err(NoRoute::Shed(retry_after)) => return Err(self.shed(retry_after)),
-                Err(NoRoute::Blind(reason)) => self.prompt.set_blind(reason),
-            }
-            // Find the engines again: the call to the node may have failed after a long wait, in which they have
-            // changed.
+                Err(NoRoute::Shed(retry_after)) if self.precedence().is_sheddable => {
+                    return Err(self.shed(retry_after));
+                }
+                Err(NoRoute::Shed(_)) => None,
+                Err(NoRoute::Blind(reason)) => Some(reason),
+            };
+            self.waited += began.elapsed();
+            // Find the engines again: they may have changed during a long wait.
             self.engines = eligible()?;
+            if let Some(reason) = blind_reason {
+                self.prompt.set_blind(reason);
+                break;
+            }
         }
         let route = self.choose_locally(&local)?;
         if matches!(route.reason, Reason::BestMatchBusy | Reason::LeastLoaded) {
@@ -258,6 +270,20 @@ impl Routing<'_> {
             .with_request_priority(self.request.demand.priority_at(self.engines.kind()))
             .with_crosses_flows(self.pipeline.options.queue.trusts_body_priority)
             .with_sheddable(class.is_sheddable() && self.request.computes && !self.options.is_retry)
+            .with_outranked(class.is_outranked)
+    }
+
+    /// Most streams get no comments while they wait. The front would have to send status 200 before any engine has seen
+    /// the request, and the client would lose the status of an error.
+    fn patience(&self) -> Patience {
+        let is_streamed = self.request.response_form() == ResponseForm::Streamed;
+        if is_streamed && !self.options.sends_comments {
+            Patience::SilentStream
+        } else if self.request.class.is_outranked {
+            Patience::Unlimited
+        } else {
+            Patience::Timeout
+        }
     }
 
     fn local_request(&self) -> Request {
@@ -287,9 +313,7 @@ impl Routing<'_> {
         let pipeline = self.pipeline;
         let age = self.request.arrived.elapsed();
         let queue = &pipeline.options.queue;
-        let time_left = queue
-            .time_left(self.request.response_form(), age)
-            .min(queue.timeout.saturating_sub(self.waited));
+        let time_left = queue.time_left(self.patience(), age, self.waited);
         if self.options.is_retry || time_left.is_zero() {
             return Duration::ZERO;
         }
@@ -351,6 +375,7 @@ impl Routing<'_> {
             request_priority: local.precedence.request_priority,
             request_priority_crosses_flows: local.precedence.crosses_flows,
             sheddable: local.precedence.is_sheddable,
+            outranked: local.precedence.is_outranked,
             sequences: local.sequences,
             adapter_on_demand: self.request.has_adapter_on_demand(),
             accepts_pulls: self.request.may_pull
@@ -373,7 +398,7 @@ impl Routing<'_> {
         let _lease = pipeline
             .budget
             .accepted_lease(flow, self.prompt.memory_bytes());
-        let headers = kvindex_net::trace::headers_of(&self.request.span);
+        let headers = self.request.record.trace_headers();
         let call = pipeline.client.schedule_among(message, &engines, headers);
         let (response, reservation) = match call.await {
             Ok(scheduled) => scheduled,

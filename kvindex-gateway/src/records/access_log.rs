@@ -1,14 +1,15 @@
-//! The access log: one line, one count in the metrics, and one report to a node for each request.
+//! The access log: one line, one count in the metrics, one report to a node, and one span for each request.
 //!
 //! A front creates a [`RequestRecord`] when a request begins, and each step adds what it learns. The record is written
 //! when its last handle is dropped, so no way of ending can skip that or do it twice. A record never has a prompt or
 //! a credential, and of a path at most the words of a refused route. See docs/decisions/0061-ends-of-requests.md.
 
-use axum::http::Method;
+use axum::http::{HeaderMap, Method};
 use kvindex_client::Client;
 use kvindex_client::v1::LostPrefix;
+use kvindex_net::trace::{self, Transport};
 use parking_lot::Mutex;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use super::metrics::ResponseMetrics;
@@ -57,6 +58,8 @@ struct OpenRecord {
     lease: Arc<Lease>,
     began: Instant,
     facts: Mutex<RequestFacts>,
+    /// Lasts until the response has ended. The spans of node and engine are its children.
+    span: OnceLock<tracing::Span>,
 }
 
 /// What is known about a request. Times count from its first byte.
@@ -81,6 +84,7 @@ pub(super) struct RequestFacts {
     /// Whether the request asks an engine to compute.
     pub(super) computes: bool,
     attempts: u32,
+    pub(super) rejected_by: Option<RejectingEngine>,
     /// The status that the client has got.
     pub(super) status: Option<u16>,
     pub(super) ttft: Option<Duration>,
@@ -89,6 +93,14 @@ pub(super) struct RequestFacts {
     end: Option<RequestEnd>,
     /// Whether the gateway may close its stream without showing a response.
     is_response_hidden: bool,
+}
+
+/// An engine that has blamed the request for an error.
+#[derive(Debug)]
+pub(super) struct RejectingEngine {
+    pub(super) address: String,
+    /// Empty if it is no worker.
+    pub(super) worker: String,
 }
 
 impl RequestRecord {
@@ -103,6 +115,7 @@ impl RequestRecord {
             lease: Arc::clone(lease),
             began: Instant::now(),
             facts: Mutex::new(facts),
+            span: OnceLock::new(),
         }))
     }
 
@@ -120,6 +133,17 @@ impl RequestRecord {
     /// Returns the request's id, which is a valid value of a header.
     pub(crate) fn id(&self) -> String {
         self.0.facts.lock().id.clone()
+    }
+
+    /// Begins the request's span, within the trace that its headers name.
+    pub(crate) fn begin_span(&self, headers: &HeaderMap) {
+        let begin = || trace::span_of("route", Transport::Http, headers);
+        self.0.span.get_or_init(begin);
+    }
+
+    /// Returns the headers that make another server's span a child of the request's; empty if traces are off.
+    pub(crate) fn trace_headers(&self) -> HeaderMap {
+        self.0.span.get().map(trace::headers_of).unwrap_or_default()
     }
 
     /// Records what the request asks for.
@@ -166,6 +190,14 @@ impl RequestRecord {
     /// Records the worker of the last attempt.
     pub(crate) fn set_worker(&self, worker: &str) {
         worker.clone_into(&mut self.0.facts.lock().worker);
+    }
+
+    /// Records that an engine has rejected an attempt, for example with status 400.
+    pub(crate) fn set_rejected_by(&self, engine: &str, worker: &str) {
+        self.0.facts.lock().rejected_by = Some(RejectingEngine {
+            address: engine.to_owned(),
+            worker: worker.to_owned(),
+        });
     }
 
     /// Records that the request asks an engine to compute.
@@ -223,7 +255,9 @@ impl Drop for OpenRecord {
             .status
             .is_some_and(|status| facts.is_unknown_model(status));
         let end = match (facts.end, self.lease.end()) {
-            (Some(RequestEnd::EngineFailed(_)), _) if is_misspelt => RequestEnd::EngineRefused,
+            (Some(RequestEnd::EngineFailed(_)), _) if is_misspelt => {
+                RequestEnd::EngineRefused(None)
+            }
             (None | Some(RequestEnd::Unreported), Some(lease_end)) => {
                 let refusal = Refusal::from(lease_end);
                 facts.status.get_or_insert(refusal.status());
@@ -234,7 +268,9 @@ impl Drop for OpenRecord {
             (None, None) => RequestEnd::Cancelled,
         };
         let duration = self.began.elapsed();
-        // First, so that the log has every request that the metrics show.
+        if let Some(span) = self.span.get() {
+            facts.describe(span, end);
+        }
         facts.log(end, duration);
         self.ended.metrics.count(facts, end, duration);
         self.ended.traffic.count(facts, end);
@@ -245,6 +281,21 @@ impl RequestFacts {
     /// An unlisted name may be a new adapter, so engines are tried. If they lack it, the client has made the error.
     fn is_unknown_model(&self, status: u16) -> bool {
         self.is_model_unlisted && status == 404
+    }
+
+    /// Adds attributes to the request's span, with OpenTelemetry's names where it has them.
+    fn describe(&self, span: &tracing::Span, end: RequestEnd) {
+        let attributes = [
+            ("kvindex.request_id", Some(self.id.as_str())),
+            ("kvindex.engine", self.engine.as_deref()),
+            ("kvindex.end", Some(end.name())),
+            ("gen_ai.request.model", self.model.as_deref()),
+        ];
+        for (name, value) in attributes {
+            if let Some(value) = value {
+                trace::set_attribute(span, name, value);
+            }
+        }
     }
 
     fn log(&self, end: RequestEnd, duration: Duration) {
@@ -279,6 +330,10 @@ impl RequestFacts {
             prefill = pick.and_then(PickRecord::prefill_of_pair),
             plan = pick.and_then(PickRecord::steps),
             attempts = self.attempts,
+            rejected_by = self
+                .rejected_by
+                .as_ref()
+                .map(|engine| engine.address.as_str()),
             reason = pick.map(|pick| pick.reason),
             outcome = pick.map(|pick| pick.outcome.name()),
             why = pick.and_then(|pick| pick.outcome.reason()),

@@ -1,6 +1,7 @@
 //! Counts the picks of a gateway, and keeps the last ones for its status page.
 
 use kvindex_client::Client;
+use kvindex_net::NetMetrics;
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::family::Family;
@@ -46,6 +47,8 @@ pub(crate) struct GatewayStatus {
     skipped_queue: Counter,
     duration: Histogram,
     pub(crate) open_streams: Gauge,
+    /// The metrics of the served certificate.
+    pub(crate) net: NetMetrics,
     pub(crate) last_picks: Mutex<VecDeque<PickRecord>>,
 }
 
@@ -64,6 +67,7 @@ impl GatewayStatus {
             skipped_queue: Counter::default(),
             duration: Histogram::new(exponential_buckets(0.000_125, 2.0, 15)),
             open_streams: Gauge::default(),
+            net: NetMetrics::default(),
             last_picks: Mutex::default(),
         };
         // Alerts on an increase need these series from the start.

@@ -66,7 +66,7 @@ pub(super) fn result_of(facts: &RequestFacts, end: RequestEnd) -> Option<Request
     let result = match end {
         RequestEnd::Served => RequestResult::Served,
         RequestEnd::Cancelled => RequestResult::Cancelled,
-        RequestEnd::EngineRefused => RequestResult::Invalid,
+        RequestEnd::EngineRefused(_) => RequestResult::Invalid,
         RequestEnd::Refused(reason) if reason.is_fault_of_request() => RequestResult::Invalid,
         RequestEnd::EngineFailed(_) | RequestEnd::Refused(_) => RequestResult::Failed,
         // A known status was a success here, because an error status would have given the request another end.
@@ -79,7 +79,12 @@ pub(super) fn result_of(facts: &RequestFacts, end: RequestEnd) -> Option<Request
 /// Returns the report about a request. Takes the names out of `facts`.
 fn finished_request(facts: &mut RequestFacts, result: RequestResult) -> v1::RequestReport {
     let worker = std::mem::take(&mut facts.worker);
+    let rejected_by = match facts.rejected_by.take() {
+        Some(engine) if result == RequestResult::Served => engine.worker,
+        _ => String::new(),
+    };
     v1::RequestReport {
+        rejected_by,
         // A gateway serves the default tenant of its token.
         request: Some(v1::RoutedRequest {
             model: facts.model.take().unwrap_or_default(),

@@ -2,29 +2,39 @@
 //!
 //! The router decides this, and replaces the engines' CORS headers: a preflight names no model, and the router's own
 //! responses need the headers too. It never allows cookies, because a client's key is an ordinary header.
+//!
+//! Every request of another page is refused, not only its preflight: a POST with the type `text/plain` has none, and
+//! would make an engine compute.
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use kvindex_net::has_foreign_origin;
 use std::str::FromStr;
 use std::sync::Arc;
 
 use crate::refusal::{Refusal, RefusalReason};
+use crate::server::AllowedPage;
 
 /// The methods of the router's routes.
 const METHODS: &str = "GET, POST, DELETE";
 /// Seconds for which a browser may reuse the answer to a preflight, as with vLLM and SGLang.
 const MAX_AGE_SECONDS: u32 = 600;
 
-/// The origins of the web pages that may read the router's responses.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+/// The origins of the web pages that may call the router, besides its own. The default is none.
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AllowedOrigins {
     /// Every origin.
-    #[default]
     Any,
     /// Only these origins, such as `https://chat.example.com`.
     Listed(Vec<String>),
+}
+
+impl Default for AllowedOrigins {
+    fn default() -> Self {
+        Self::Listed(Vec::new())
+    }
 }
 
 /// A text that names no [`AllowedOrigins`].
@@ -68,7 +78,7 @@ impl AllowedOrigins {
 /// Returns the response to a preflight request. Adds the CORS headers to any other response to a web page.
 pub(super) async fn answer(
     State(allowed): State<Arc<AllowedOrigins>>,
-    request: Request,
+    mut request: Request,
     next: Next,
 ) -> Response {
     let Some(origin) = request.headers().get(header::ORIGIN).cloned() else {
@@ -79,16 +89,19 @@ pub(super) async fn answer(
         && request
             .headers()
             .contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
-    let mut response = if !is_preflight {
-        let mut response = next.run(request).await;
-        remove_cors_headers(response.headers_mut());
-        response
-    } else if grant.is_some() {
-        accept_preflight(request.headers())
-    } else {
+    let mut response = if grant.is_none() && has_foreign_origin(&request) {
         let message =
             "origin: this page may not call the router; its operator can add it to --allow-origins";
         Refusal::new(RefusalReason::OtherOrigin, message).into_response()
+    } else if is_preflight {
+        accept_preflight(request.headers())
+    } else {
+        if grant.is_some() {
+            request.extensions_mut().insert(AllowedPage);
+        }
+        let mut response = next.run(request).await;
+        remove_cors_headers(response.headers_mut());
+        response
     };
     let headers = response.headers_mut();
     headers.append(header::VARY, HeaderValue::from_static("origin"));

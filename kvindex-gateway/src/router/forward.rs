@@ -23,6 +23,7 @@ use crate::connectors::{Dispatch, HeadedRequest, MAX_PULL_WAIT};
 use crate::fleet::ResponseForm;
 use crate::headers::{HeaderList, RANK, is_reserved};
 use crate::pipeline::{InFlight, Route, RouteTarget};
+use crate::records::StatusRules;
 use crate::refusal::{Refusal, RefusalReason};
 
 /// The most bytes that are kept back before the first output. Opening events and comments have far fewer.
@@ -51,6 +52,7 @@ pub(super) struct Forwarding<'a> {
     pub(super) router: &'a Router,
     pub(super) route: &'a Route,
     pub(super) response_form: ResponseForm,
+    pub(super) status_rules: StatusRules,
     /// Headers for the client that explain the choice.
     pub(super) explanation: &'a HeaderList,
     pub(super) keep_alive: &'a KeepAlive,
@@ -162,7 +164,9 @@ impl Forwarding<'_> {
             authority,
             is_https: false,
         };
-        match self.exchange(&proxy, call, self.response_form).await {
+        // A proxy does not tell which engine has rejected a request.
+        let rules = StatusRules::NO_REJECTIONS;
+        match self.exchange(&proxy, call, self.response_form, rules).await {
             // InferNex's proxy refuses an engine that it has not discovered yet, which takes it 10 s by default.
             Ok(response) if response.status() == StatusCode::BAD_REQUEST => {
                 Err(AttemptError::answered(None, response).of_proxy(true))
@@ -205,7 +209,9 @@ impl Forwarding<'_> {
                 .map(|rank| (HeaderName::from_static(RANK), HeaderValue::from(rank))),
         );
         let engine = &target.engine;
-        let sent = self.exchange(&engine.address, call, form).await;
+        let sent = self
+            .exchange(&engine.address, call, form, self.status_rules)
+            .await;
         if sent
             .as_ref()
             .is_err_and(|error| error.failure == Some(Failure::NotSent))
@@ -223,6 +229,7 @@ impl Forwarding<'_> {
         address: &EngineAddress,
         call: EngineCall,
         form: ResponseForm,
+        status_rules: StatusRules,
     ) -> Result<Response, AttemptError> {
         let http = &self.router.pipeline.fleet.http;
         let limit = self.time_limit();
@@ -242,7 +249,7 @@ impl Forwarding<'_> {
                 (Bytes::new(), Some(head.status))
             };
             let body = Body::from_stream(stream::iter([Ok(start)]).chain(rest));
-            let failure = error_status.and_then(|status| Failure::of_status(status.as_u16()));
+            let failure = error_status.and_then(|status| status_rules.failure_of(status));
             Ok((Response::from_parts(head, body), failure))
         };
         match timeout(limit, first_output).await {

@@ -2,13 +2,13 @@
 //!
 //! The router keeps the start of a stream back until its first output. If that takes until [`MAX_SILENCE`] after the
 //! request's arrival, the client gets the headers of the engine that has accepted the request. From then on it gets a
-//! comment whenever an engine sends anything but output. Neither ties the request to that engine. While the prefill
-//! engine of a pair computes the prompt, the router sends both itself.
+//! comment whenever an engine sends anything but output. Neither ties the request to that engine. The router sends both
+//! itself while the prefill engine of a pair computes the prompt, and while a request of a lower priority waits.
 //!
 //! [`MAX_SILENCE`]: crate::pipeline::MAX_SILENCE
 
 use axum::body::{Body, Bytes, to_bytes};
-use axum::http::HeaderMap;
+use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::Response;
 use futures_util::{StreamExt, stream};
 use serde_json::{Value, json};
@@ -74,7 +74,7 @@ impl KeepAlive {
         });
     }
 
-    /// Keeps the stream alive during `call`, which is not streamed and so brings neither headers nor comments.
+    /// Keeps the stream alive during `call`, which brings neither headers nor comments.
     pub(super) async fn during<T>(
         &self,
         call: impl Future<Output = T>,
@@ -153,6 +153,12 @@ impl EarlyResponse {
     }
 }
 
+/// Returns the headers of a stream that the router begins by itself.
+pub(super) fn event_stream_headers() -> HeaderMap {
+    let content_type = HeaderValue::from_static("text/event-stream");
+    HeaderMap::from_iter([(header::CONTENT_TYPE, content_type)])
+}
+
 /// Returns the body of a response for a stream that has begun. An error becomes an event. Without an `error_form`, the
 /// stream can have no event, and is broken off.
 async fn continuation(response: Response, error_form: Option<ErrorForm>) -> Body {
@@ -206,12 +212,6 @@ mod tests {
         longest_silence: Duration,
     }
 
-    fn stream_headers() -> HeaderMap {
-        let mut headers = HeaderMap::new();
-        headers.insert("content-type", "text/event-stream".parse().unwrap());
-        headers
-    }
-
     async fn play(steps: Vec<Step>, status: StatusCode, body: &'static str) -> Seen {
         let mut last_sign = Instant::now();
         let due = last_sign + MAX_SILENCE;
@@ -222,12 +222,14 @@ mod tests {
                 sleep(Duration::from_secs(1)).await;
                 match step {
                     Step::Nothing => {}
-                    Step::Headers => keep_alive.record_headers(stream_headers(), due),
+                    Step::Headers => keep_alive.record_headers(event_stream_headers(), due),
                     Step::Filler => keep_alive.record_filler(),
                     Step::Failure => keep_alive.record_failure(),
                     Step::Prefill(seconds) => {
                         let prefill = sleep(Duration::from_secs(seconds));
-                        keep_alive.during(prefill, stream_headers(), due).await;
+                        keep_alive
+                            .during(prefill, event_stream_headers(), due)
+                            .await;
                     }
                 }
             }

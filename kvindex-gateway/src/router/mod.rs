@@ -5,7 +5,6 @@ mod events;
 mod forward;
 mod keep_alive;
 mod pairs;
-mod paths;
 mod readiness;
 mod relay;
 mod retries;
@@ -33,6 +32,7 @@ use crate::connectors::infernex;
 use crate::fleet::{AddressForm, EnginesFile, Fleet};
 use crate::headers::HeaderList;
 use crate::models::{MODELS_PATH, ModelAnswer, ModelCatalog, ModelQuery};
+use crate::paths;
 use crate::pipeline::{
     ClientRequest, EligibleEngines, GatewayOptions, HeaderAuthor, PairCaller, Pipeline,
     PreparedPrompt, RequestHead, Route, flow_of_request,
@@ -68,6 +68,8 @@ pub struct RouterOptions {
     pub trusts_gateway_headers: bool,
     /// The web pages that may call the router from a browser.
     pub allowed_origins: AllowedOrigins,
+    /// The public host names by which clients may call a loopback listener, in lower case.
+    pub allowed_hosts: Vec<String>,
     /// File that keeps the last list of engines, so that the router can restart while no node answers.
     pub engines_file: Option<PathBuf>,
     /// Time for which a stopping router still accepts requests, while load balancers notice that it is not ready.
@@ -83,6 +85,7 @@ impl Default for RouterOptions {
             answer_timeout: None,
             trusts_gateway_headers: false,
             allowed_origins: AllowedOrigins::default(),
+            allowed_hosts: Vec::new(),
             engines_file: None,
             drain_delay: Duration::ZERO,
         }
@@ -165,7 +168,10 @@ impl Router {
         shutdown: BoxFuture<'_, ()>,
     ) -> Result<(), ServeError> {
         let mut tasks = self.follow_engines().await;
-        let tls = self.options.tls.start(&mut tasks)?;
+        let tls = self
+            .options
+            .tls
+            .start(&mut tasks, &self.pipeline.status.net)?;
         let readiness = Readiness::new(Arc::clone(self.fleet()));
         let shutdown = async {
             shutdown.await;
@@ -173,7 +179,8 @@ impl Router {
             tokio::time::sleep(self.options.drain_delay).await;
         };
         if let Some(admin) = admin {
-            let server = admin_server(&self.pipeline, readiness.routes());
+            let server = admin_server(&self.pipeline, readiness.routes())
+                .with_host_check(&admin, &self.options.allowed_hosts);
             tasks.spawn("admin port", server.serve(admin, std::future::pending()));
         }
         let allowed_origins = Arc::new(self.options.allowed_origins.clone());
@@ -191,13 +198,15 @@ impl Router {
             .merge(readiness.routes())
             .fallback(unknown_route)
             .method_not_allowed_fallback(unknown_route)
-            .layer(from_fn_with_state(allowed_origins, cors::answer))
             .with_state(Arc::clone(&self));
         let server = Server {
             routes,
             tls,
             budget: Arc::clone(&self.pipeline.budget),
         };
+        let mut server = server.with_host_check(&listener, &self.options.allowed_hosts);
+        let cors = from_fn_with_state(allowed_origins, cors::answer);
+        server.routes = server.routes.layer(cors);
         serve_until_failure(
             tasks,
             &self.pipeline.client,
@@ -258,6 +267,7 @@ impl Router {
             )
             .await;
         let path = paths::at_engine(&parts.uri);
+        headers.extend(downstream.record.trace_headers());
         let call = EngineCall {
             method: parts.method,
             path,

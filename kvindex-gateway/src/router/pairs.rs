@@ -4,16 +4,18 @@
 //! then abort their halves.
 
 use axum::body::{Bytes, to_bytes};
-use axum::http::{HeaderMap, header};
+use axum::http::header;
 use axum::response::Response;
 use futures_util::FutureExt;
 use kvindex_engines::{EngineCall, RequestBody};
 use kvindex_resilience::Failure;
+use std::fmt::Display;
 use std::pin::pin;
 use std::sync::Arc;
 
-use super::forward::{AttemptError, Forwarding, Writing, insert, watched, with_body};
-use crate::connectors::{Handover, MissingLink, PairBodies, mooncake, nixl};
+use super::forward::{AttemptError, Forwarding, Writing, watched, with_body};
+use super::keep_alive::event_stream_headers;
+use crate::connectors::{Handover, MissingLink, PairBodies, mooncake, nixl, sglang};
 use crate::fleet::ResponseForm;
 use crate::pipeline::{InFlight, PairHalf};
 use crate::refusal::MAX_BODY;
@@ -69,11 +71,16 @@ impl Forwarding<'_> {
     pub(super) async fn call_at_once(
         &self,
         flight: &mut InFlight,
-        call: EngineCall,
+        mut call: EngineCall,
         bodies: PairBodies,
         writing: Writing,
     ) -> Result<Response, AttemptError> {
         let PairBodies { prefill, decode } = bodies;
+        let is_merged =
+            self.response_form == ResponseForm::Whole && sglang::returns_logprobs(&decode);
+        if is_merged {
+            call.headers.remove(header::ACCEPT_ENCODING);
+        }
         let for_prefill = watched(prefill_call(&call, prefill), Arc::clone(&writing));
         let for_decode = watched(self.decode_call(call, decode), writing);
         let responder = self.route.plan.responder();
@@ -100,14 +107,21 @@ impl Forwarding<'_> {
         if let Ok(PrefillAnswer::Computed(response)) = &computed {
             flight.record_prefill_response(response);
         }
-        // Output shows that the blocks have arrived, whatever has become of the prefill engine since.
-        if let Some(response) = output {
-            return Ok(response);
-        }
-        let failed = match computed {
-            Ok(PrefillAnswer::Computed(_)) => return decoding.await,
-            Ok(PrefillAnswer::Rejected(response)) => Ok(response),
-            Err(error) => Err(error),
+        let failed = match (computed, output) {
+            (Ok(PrefillAnswer::Computed(prefill)), output) => {
+                let response = match output {
+                    Some(response) => response,
+                    None => decoding.await?,
+                };
+                if is_merged && response.status().is_success() {
+                    return with_prompt_logprobs(response, &prefill).await;
+                }
+                return Ok(response);
+            }
+            // Output shows that the blocks have arrived, whatever has become of the prefill engine since.
+            (_, Some(response)) if !is_merged => return Ok(response),
+            (Ok(PrefillAnswer::Rejected(response)), _) => Ok(response),
+            (Err(error), _) => Err(error),
         };
         flight.excuse(PairHalf::Decode);
         failed
@@ -133,10 +147,9 @@ impl Forwarding<'_> {
         if self.response_form == ResponseForm::Whole {
             return prefill.await;
         }
-        let mut headers = HeaderMap::new();
-        insert(&mut headers, "content-type", "text/event-stream");
+        let headers = self.explained(event_stream_headers());
         self.keep_alive
-            .during(prefill, self.explained(headers), self.silent_until)
+            .during(prefill, headers, self.silent_until)
             .await
     }
 
@@ -160,6 +173,19 @@ impl Forwarding<'_> {
             );
         }
     }
+}
+
+/// Returns the decode engine's response with the log probabilities that only the prefill engine has computed.
+async fn with_prompt_logprobs(decoded: Response, prefill: &[u8]) -> Result<Response, AttemptError> {
+    let incomplete = |cause: &dyn Display| {
+        let cause = format!("the responses of the pair cannot be merged: {cause}");
+        AttemptError::unanswered(Failure::Broken, cause)
+    };
+    let (head, body) = decoded.into_parts();
+    let body = to_bytes(body, MAX_BODY).await;
+    let body = body.map_err(|error| incomplete(&error))?;
+    let merged = sglang::merge_logprobs(prefill, &body).map_err(|error| incomplete(&error))?;
+    Ok(Response::from_parts(head, merged.into()))
 }
 
 fn prefill_call(of_client: &EngineCall, body: RequestBody) -> EngineCall {

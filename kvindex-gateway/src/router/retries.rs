@@ -1,5 +1,6 @@
 //! Sends a request to the best engine, and to others while that fails and the breakers allow it.
 
+use axum::http::{StatusCode, header};
 use axum::response::Response;
 use futures_util::FutureExt;
 use kvindex_engines::RequestBody;
@@ -9,6 +10,7 @@ use std::sync::Arc;
 use tokio::sync::oneshot;
 
 use super::forward::{AttemptError, Forwarding, Writing, insert};
+use super::keep_alive::{KeepAlive, event_stream_headers};
 use super::relay::relay;
 use super::{Downstream, KeptRequest, Router};
 use crate::budget::Lease;
@@ -43,7 +45,7 @@ impl Router {
         mut kept: KeptRequest,
         downstream: Downstream<'_>,
     ) -> Result<Response, Refusal> {
-        let mut next = self.route(&mut kept, None).await?;
+        let mut next = self.route_first(&mut kept, downstream.keep_alive).await?;
         let status = &self.pipeline.status;
         status.record_pick(next.route.pick_record(&kept.request, &kept.matched));
         let attempts = kept
@@ -51,6 +53,7 @@ impl Router {
             .open_attempts(&self.fleet().supervisor, &next.route);
         let mut kept = Some(kept);
         let mut served_by = ServedBy::Pick;
+        let mut rejection = None;
         loop {
             let failed = match self.attempt(&mut kept, next, &attempts, downstream).await {
                 Ok(response) => {
@@ -60,14 +63,44 @@ impl Router {
                 Err(failed) => failed,
             };
             let Some(reserved) = failed.next else {
-                downstream
-                    .record
-                    .end(RequestEnd::EngineFailed(failed.error.failure));
-                return Ok(*failed.error.response);
+                // If a retry fails for another reason than the request, the rejection tells the client more.
+                let is_invalid = failed.error.engine_status == Some(StatusCode::BAD_REQUEST);
+                let error = match rejection {
+                    Some(rejection) if !is_invalid => rejection,
+                    _ => failed.error,
+                };
+                downstream.record.end(RequestEnd::of_failure(error.failure));
+                return Ok(*error.response);
             };
+            if failed.error.failure == Some(Failure::Rejected) {
+                rejection = Some(failed.error);
+            }
             next = *reserved;
             served_by = ServedBy::Fallback;
         }
+    }
+
+    /// Chooses the engines of the first attempt. Keeps the stream of a lower priority open, however long that takes.
+    async fn route_first(
+        &self,
+        kept: &mut KeptRequest,
+        keep_alive: &KeepAlive,
+    ) -> Result<ReservedRoute, Refusal> {
+        if !kept.request.is_outranked_stream() {
+            return self.route(kept, None).await;
+        }
+        // The client may get the router's own headers, which name no compression.
+        kept.call.headers.remove(header::ACCEPT_ENCODING);
+        let silent_until = (kept.request.arrived + MAX_SILENCE).into();
+        let options = RouteOptions {
+            sends_comments: true,
+            ..RouteOptions::default()
+        };
+        // Boxed, because few requests need it.
+        let routing = Box::pin(self.route_with(kept, None, options));
+        keep_alive
+            .during(routing, event_stream_headers(), silent_until)
+            .await
     }
 
     async fn route(
@@ -75,11 +108,20 @@ impl Router {
         kept: &mut KeptRequest,
         retry: Option<Retry>,
     ) -> Result<ReservedRoute, Refusal> {
-        let eligible = || EligibleEngines::find(&kept.request, self.fleet(), retry.clone());
         let options = RouteOptions {
             is_retry: retry.is_some(),
             ..RouteOptions::default()
         };
+        self.route_with(kept, retry, options).await
+    }
+
+    async fn route_with(
+        &self,
+        kept: &mut KeptRequest,
+        retry: Option<Retry>,
+        options: RouteOptions,
+    ) -> Result<ReservedRoute, Refusal> {
+        let eligible = || EligibleEngines::find(&kept.request, self.fleet(), retry.clone());
         let (route, reservations) = self
             .pipeline
             .route(&kept.request, &mut kept.matched, eligible, options)
@@ -181,6 +223,7 @@ impl Router {
             router: self,
             route,
             response_form: request.response_form(),
+            status_rules: request.status_rules,
             explanation: &explanation,
             keep_alive,
             silent_until: (request.arrived + MAX_SILENCE).into(),
@@ -278,16 +321,20 @@ fn end_failed_attempt(
     is_body_kept: bool,
     record: &RequestRecord,
 ) {
-    // Do not warn about an unknown model: the access log has the request, and no operator needs to act.
-    let is_client_error = error
+    // Do not warn about a client's mistake: the access log has the request, and no operator needs to act.
+    let is_unknown_model = error
         .engine_status
         .is_some_and(|status| record.is_unknown_model(status.as_u16()));
+    let is_client_error = is_unknown_model || error.failure == Some(Failure::Rejected);
     if !is_client_error && let Some(engine) = flight.awaited_engine() {
         let address = &engine.address.authority;
         tracing::warn!(engine = address, worker = engine.worker, is_body_kept, error = %error.cause, "forwarding failed");
     }
+    if let (Some(Failure::Rejected), Some(engine)) = (error.failure, flight.awaited_engine()) {
+        record.set_rejected_by(&engine.address.authority, &engine.worker);
+    }
     if let Some(status) = error.engine_status {
         flight.on_failed_status(status);
     }
-    flight.end_attempt(RequestEnd::EngineFailed(error.failure), is_body_kept);
+    flight.end_attempt(RequestEnd::of_failure(error.failure), is_body_kept);
 }

@@ -1,6 +1,7 @@
 //! The HTTP server of picker and router. Each connection and each HTTP/2 stream is a task with a [`Lease`], and is dropped
 //! when the lease is ended. A handler finds its lease in the request's extensions, as `Arc<Lease>`.
 
+mod hosts;
 mod idle;
 mod response_body;
 mod stream_table;
@@ -28,6 +29,7 @@ use tokio::time::{Instant, interval, sleep};
 use crate::budget::{Budget, CLIENT_TIMEOUT, Lease, Wait};
 use crate::refusal::Refusal;
 use crate::tls::Acceptor;
+pub(crate) use hosts::AllowedPage;
 use idle::{HeadTimer, detect_vanished_client};
 use response_body::LeasedBody;
 use stream_table::{StreamTable, WatchedSocket};

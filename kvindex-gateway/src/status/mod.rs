@@ -6,7 +6,12 @@ use axum::extract::State;
 use axum::http::header::CONTENT_TYPE;
 use axum::response::IntoResponse;
 use axum::routing::get;
-use prometheus_client::metrics::gauge::ConstGauge;
+use kvindex_net::register_dropped_log_lines;
+use prometheus_client::encoding::text::{encode, encode_registry};
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
+use prometheus_client::registry::Registry;
 use std::sync::Arc;
 
 use crate::budget::Budget;
@@ -84,9 +89,12 @@ async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
     ] {
         registry.register(name, help, ConstGauge::new(value.cast_signed()));
     }
+    register_failing_engines(&mut registry, &engines);
+    register_rejections(&mut registry, &engines);
     let mut text = String::new();
     // Writing to a string cannot fail.
-    let _ = prometheus_client::encoding::text::encode(&mut text, &registry);
+    let _ = encode_registry(&mut text, &registry);
+    let _ = encode(&mut text, &shared_with_nodes(&pipeline));
     (
         [(
             CONTENT_TYPE,
@@ -94,4 +102,47 @@ async fn metrics(State(pipeline): State<Arc<Pipeline>>) -> impl IntoResponse {
         )],
         text,
     )
+}
+
+/// Registers a series for each failing engine, so that an alert can name it.
+fn register_failing_engines(registry: &mut Registry, engines: &[Arc<Engine>]) {
+    let failing = Family::<[(&str, String); 2], Gauge>::default();
+    for engine in engines {
+        let reason = engine.condition_name();
+        if Condition::FAILURES.contains(&reason) {
+            let address = engine.address.authority.clone();
+            let labels = [("engine", address), ("reason", reason.to_owned())];
+            failing.get_or_create(&labels).set(1);
+        }
+    }
+    let help = "1 for each ready engine that fails or is unreachable, by address and reason";
+    registry.register("failing_engine", help, failing);
+}
+
+/// Registers the attempts of each engine that has rejected any. The series end with their engine.
+fn register_rejections(registry: &mut Registry, engines: &[Arc<Engine>]) {
+    let attempts = Family::<[(&str, String); 2], Counter>::default();
+    let rejecting = engines
+        .iter()
+        .filter(|engine| engine.state.rejected.get() > 0);
+    for engine in rejecting {
+        let state = &engine.state;
+        for (result, count) in [("served", &state.served), ("rejected", &state.rejected)] {
+            let address = engine.address.authority.clone();
+            let labels = [("engine", address), ("result", result.to_owned())];
+            attempts.get_or_create(&labels).inc_by(count.get());
+        }
+    }
+    let help = "Attempts that an engine has served, or rejected with status 400, 401 or 403; only of engines that have \
+        rejected any";
+    registry.register("engine_attempts", help, attempts);
+}
+
+/// Returns the metrics that have the same names as at a node, so that the same alerts cover them.
+fn shared_with_nodes(pipeline: &Pipeline) -> Registry {
+    let mut registry = Registry::default();
+    register_dropped_log_lines(&mut registry);
+    let with_prefix = registry.sub_registry_with_prefix("kvindex");
+    pipeline.status.net.register_certificates(with_prefix);
+    registry
 }

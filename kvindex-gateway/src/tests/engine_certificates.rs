@@ -32,7 +32,10 @@ impl TlsEngine {
             ca: None,
         });
         let mut tasks = Tasks::default();
-        let acceptor = tls.start(&mut tasks).unwrap().unwrap();
+        let acceptor = tls
+            .start(&mut tasks, &kvindex_net::NetMetrics::default())
+            .unwrap()
+            .unwrap();
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("https://{}", listener.local_addr().unwrap());
         let worker = Worker::start();

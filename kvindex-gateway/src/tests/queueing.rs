@@ -163,6 +163,28 @@ async fn accepted_key_cannot_skip_the_queue_by_a_header_that_engines_ignore() {
     join_all(FRONTS.map(run)).await;
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn lower_priority_outlasts_the_timeout_unless_a_picker_must_let_its_stream_go() {
+    let rig = Rig::start(Front::Picker, options(Duration::from_millis(1))).await;
+    let _running = occupy_only_engine(&rig).await;
+    let long = prompt(&"a".repeat(LONG));
+    let mut streamed = long.clone();
+    streamed["stream"] = true.into();
+    let others = async {
+        until_waiting(&rig, 1).await;
+        for (headers, request) in [(&[(OBJECTIVE, "chat")][..], &long), (&[], &streamed)] {
+            let reply = rig.post_beside_others(PATH, headers, request).await;
+            assert_eq!(reply.status, 200);
+        }
+        until_waiting(&rig, 1).await;
+    };
+    let of_job = prompt(&"b".repeat(LONG));
+    tokio::select! {
+        reply = rig.post_beside_others(PATH, &[], &of_job) => panic!("{reply:?}"),
+        () = others => {}
+    }
+}
+
 /// How the later of two equal requests claims to be urgent.
 #[derive(Debug, Clone, Copy)]
 enum Urgency {

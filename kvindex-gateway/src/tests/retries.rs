@@ -11,7 +11,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::Instant;
 
-use super::rig::{FRONTS, Front, PATH, Rig, gateway_options, prompt, with};
+use super::rig::{FRONTS, Front, PATH, Rig, WRONG_KEY, gateway_options, prompt, with};
 use super::worker::Worker;
 use crate::budget::IDLE_TIMEOUT;
 use crate::{GatewayOptions, ProbeKey, Rules};
@@ -86,6 +86,80 @@ async fn requests_that_one_engine_refuses_are_all_served_by_the_other() {
         assert_eq!(rig.condition(&rig.engines[0]), "ready", "{status}");
     };
     join_all([404, 429, 503].map(run)).await;
+}
+
+/// The odd engine has another API key, or lacks a flag that the requests need.
+#[tokio::test(flavor = "multi_thread")]
+async fn engine_that_alone_rejects_requests_fails_none_at_a_router_and_attracts_none_at_a_picker() {
+    const REQUESTS: usize = 20;
+    let run = async |(front, status)| {
+        let rig = Rig::start(front, gateway_options()).await;
+        assert_eq!(rig.post(KEY, &prompt("a")).await.status, 200);
+        rig.engines[0].fail_prompts(status, "");
+        // A request that never ends makes the other engine look busier.
+        let text = "c".repeat(4800);
+        rig.announce(&rig.engines[1], 1, &text).await;
+        let never = with(prompt(&text), "answer", "never");
+        let calls_before = calls(&rig);
+        let send = async {
+            let mut failed = 0;
+            for number in 0..REQUESTS {
+                wait::until("only the long request is open", async || {
+                    calls(&rig) > calls_before && rig.client.stats().open_reservations == 1
+                })
+                .await;
+                rig.client.flush().await.unwrap();
+                let request = prompt(&number.to_string());
+                let reply = rig.post_beside_others(PATH, &[("authorization", KEY)], &request);
+                failed += usize::from(reply.await.status != 200);
+            }
+            failed
+        };
+        let failed = tokio::select! {
+            reply = rig.post_beside_others(PATH, &[("authorization", KEY)], &never) => panic!("{reply:?}"),
+            failed = send => failed,
+        };
+        let allowed = if front == Front::Router {
+            0
+        } else {
+            REQUESTS / 2
+        };
+        assert!(failed <= allowed, "{front:?}, {status}: {failed}");
+    };
+    let cases = FRONTS.map(|front| [400, 401, 403].map(|status| (front, status)));
+    join_all(cases.into_iter().flatten().map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn mistake_of_a_client_reaches_two_engines_and_an_unknown_key_one() {
+    let rig = router_with_four_engines().await;
+    assert_eq!(rig.post(WRONG_KEY, &prompt("a")).await.status, 401);
+    assert_eq!(calls(&rig), 1);
+    let invalid = with(prompt("a"), "answer", "invalid");
+    assert_eq!(rig.post(KEY, &invalid).await.status, 400);
+    assert_eq!(calls(&rig), 3);
+    for _ in 0..30 {
+        assert_eq!(rig.post(KEY, &invalid).await.status, 400);
+    }
+    // One free retry at each further engine, the reserve, and a fifth of the requests.
+    assert!(calls(&rig) <= 3 + 30 + 2 + 10 + 6);
+    for engine in &rig.engines {
+        assert_eq!(rig.condition(engine), "ready");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn invalid_request_gets_its_error_whatever_the_other_engine_answers() {
+    let run = async |status| {
+        let rig = Rig::start(Front::Router, gateway_options()).await;
+        assert_eq!(rig.post(KEY, &prompt("a")).await.status, 200);
+        let text = "c".repeat(4800);
+        rig.announce(&rig.engines[0], 1, &text).await;
+        rig.engines[1].fail_prompts(status, "");
+        let invalid = with(prompt(&text), "answer", "invalid");
+        assert_eq!(rig.post(KEY, &invalid).await.status, 400, "{status}");
+    };
+    join_all([401, 429, 500].map(run)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -139,8 +139,47 @@ async fn administrative_routes_reach_no_engine() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn web_page_can_read_every_response() {
-    let rig = TwoModels::start(RouterOptions::default()).await;
+async fn foreign_page_or_host_reaches_no_engine_by_default() {
+    let options = RouterOptions {
+        allowed_hosts: vec!["llm.example.com".into()],
+        ..RouterOptions::default()
+    };
+    let rig = TwoModels::start(options).await;
+    let cases: [(&[(&str, &str)], u16); 7] = [
+        (&[("origin", PAGE), ("content-type", "text/plain")], 403),
+        (&[("origin", "null")], 403),
+        (&[("host", "evil.example")], 403),
+        (
+            &[("host", "evil.example"), ("origin", "http://evil.example")],
+            403,
+        ),
+        (&[("host", "localhost:8080")], 200),
+        (&[("host", "llm.example.com")], 200),
+        (
+            &[
+                ("host", "llm.example.com"),
+                ("origin", "https://llm.example.com"),
+            ],
+            200,
+        ),
+    ];
+    for (headers, status) in cases {
+        let mut request = rig.request("POST", "/score").body(r#"{"model": "a"}"#);
+        for (name, value) in headers {
+            request = request.header(name, value);
+        }
+        assert_eq!(request.send().await.status, status, "{headers:?}");
+    }
+    assert_eq!(rig.engines[0].requests_to("/v1/score").len(), 3);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn allowed_web_page_can_read_every_response() {
+    let options = RouterOptions {
+        allowed_origins: "*".parse().unwrap(),
+        ..RouterOptions::default()
+    };
+    let rig = TwoModels::start(options).await;
     let preflight = rig.preflight(PAGE).send().await;
     assert_eq!(preflight.status, 200);
     assert_eq!(preflight.header(ALLOW_ORIGIN), Some("*"));
@@ -173,7 +212,9 @@ async fn only_listed_origins_are_allowed_whatever_engines_say() {
         assert_eq!(preflight.status, status);
         assert_eq!(preflight.header(ALLOW_ORIGIN), allowed);
         let request = rig.request("POST", "/score").header("origin", origin);
+        let request = request.header("host", "llm.example.com");
         let response = request.json(&json!({"model": "a"})).send().await;
+        assert_eq!(response.status, status);
         assert_eq!(response.header(ALLOW_ORIGIN), allowed);
     }
 }

@@ -203,7 +203,7 @@ impl Chooser<'_> {
         let is_trial = pull.tokens >= MIN_TRIAL_TOKENS
             && pull.price > pull.copy
             && pull.copy < pull.saving
-            && -pull.gain() < self.situation.pulls.price.trial_budget();
+            && -pull.gain() < self.situation.pulls.trial_budget(pull.tokens);
         (pull.gain() > 0.0 || is_trial).then_some(pull)
     }
 }

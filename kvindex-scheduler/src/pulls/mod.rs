@@ -37,6 +37,15 @@ pub(crate) struct Pulls {
 }
 
 impl Pulls {
+    /// Returns the seconds that a trial with this many tokens may be expected to lose.
+    pub(crate) fn trial_budget(&self, tokens: u32) -> f64 {
+        if self.open.is_empty() {
+            self.price.trial_budget() + self.price.benefit_of_doubt(tokens)
+        } else {
+            self.price.trial_budget()
+        }
+    }
+
     /// Returns those of `holders` that a request may name as sources. Its prefixes were looked up at `matched_at`.
     pub(crate) fn readable(
         &self,

@@ -159,6 +159,10 @@ struct PullEnd {
 }
 
 impl OpenPulls {
+    pub(super) fn is_empty(&self) -> bool {
+        self.pulls.is_empty()
+    }
+
     pub(super) fn forget_counter(&mut self, engine: EngineId) {
         self.counters.remove(&engine);
     }

@@ -3,18 +3,21 @@
 //! Each timed pull moves the price a part of the way to what it took, as a factor. The two terms share that move by
 //! their parts of the pull's price, so short pulls teach the fixed time, and long ones the time for a token.
 //!
-//! For example, the price of 50,000 tokens starts at 1.03 s, and the first such pull takes 0.26 s. That is a quarter, and
-//! a first sample counts half, so the price halves. Later samples count less, down to a tenth.
+//! For example, the price of 50,000 tokens starts at 5 s, which assumes a slow link. The first such pull takes 2 s,
+//! and a first sample counts in full. The second counts half, and later ones less, down to a tenth.
 //!
 //! A price that is too high stops all pulls, and nothing would correct it. So a pull that seems to lose time is still
-//! planned now and then, as a *trial*. Trials may lose 2 % of the time that the requests need anyway.
+//! planned now and then, as a *trial*. Trials may lose 2 % of the time that the requests need anyway. Until the
+//! first sample, one pull at a time is also tried if it would gain time on a fast link.
 
 use std::time::Duration;
 
 /// Seconds for a pull, and for each of its tokens, until they are learnt. The second is for a dense model of about 30 B
-/// parameters at 100 Gbit/s, which is slow for a cluster of GPUs.
+/// parameters at 20 Gbit/s. A price that is too low would start many slow pulls before the first has ended.
 const FIXED_PRIOR: f64 = 0.03;
-const PER_TOKEN_PRIOR: f64 = 20e-6;
+const PER_TOKEN_PRIOR: f64 = 100e-6;
+/// The same at 100 Gbit/s.
+const PER_TOKEN_ON_FAST_LINK: f64 = 20e-6;
 /// Limits of the two, in seconds. From both ends, a few samples lead back.
 const MIN_FIXED: f64 = 0.001;
 const MAX_FIXED: f64 = 2.0;
@@ -35,7 +38,8 @@ pub(crate) struct Price {
     fixed: f64,
     per_token: f64,
     weight: f64,
-    sampled_at: Duration,
+    /// `None` before the first sample.
+    sampled_at: Option<Duration>,
     /// Seconds that the next pull may be expected to lose.
     trial_budget: f64,
 }
@@ -53,7 +57,7 @@ impl Default for Price {
             fixed: FIXED_PRIOR,
             per_token: PER_TOKEN_PRIOR,
             weight: MIN_WEIGHT,
-            sampled_at: Duration::ZERO,
+            sampled_at: None,
             trial_budget: 0.0,
         }
     }
@@ -70,8 +74,16 @@ impl Price {
         self.per_token * f64::from(tokens)
     }
 
-    pub(crate) fn trial_budget(&self) -> f64 {
+    pub(super) fn trial_budget(&self) -> f64 {
         self.trial_budget
+    }
+
+    /// Returns the seconds by which the price would be too high on a fast link; 0 once a pull has been timed.
+    pub(super) fn benefit_of_doubt(&self, tokens: u32) -> f64 {
+        match self.sampled_at {
+            None => (PER_TOKEN_PRIOR - PER_TOKEN_ON_FAST_LINK) * f64::from(tokens),
+            Some(_) => 0.0,
+        }
     }
 
     /// Records the seconds of the prefill of a request that was offered sources.
@@ -88,13 +100,16 @@ impl Price {
     pub(super) fn record(&mut self, now: Duration, tokens: u32, range: TimeRange) -> f64 {
         let expected = self.seconds(tokens);
         if (range.least..=range.most).contains(&expected) {
+            self.sampled_at.get_or_insert(now);
             return expected;
         }
         let measured = expected.max(range.least).min(range.most).max(MIN_FIXED);
-        let age = now.saturating_sub(self.sampled_at);
-        let weight = MIN_WEIGHT.max(self.weight * (-age.div_duration_f64(MEMORY)).exp());
+        let weight = self.sampled_at.map_or(0.0, |sampled_at| {
+            let age = now.saturating_sub(sampled_at);
+            MIN_WEIGHT.max(self.weight * (-age.div_duration_f64(MEMORY)).exp())
+        });
         self.weight = MAX_WEIGHT.min(weight + 1.0);
-        self.sampled_at = now;
+        self.sampled_at = Some(now);
 
         let error = (measured / expected).clamp(1.0 / MAX_ERROR, MAX_ERROR);
         let step = error.ln() / (weight + 1.0);

@@ -159,16 +159,22 @@ impl Order {
         }
     }
 
-    /// Returns true if a higher priority, or another flow of the same one, is active.
+    /// Returns true if a higher priority is configured or active, or another flow of the same one is active.
     pub(super) fn has_rival(&self, now: Duration, precedence: Precedence) -> bool {
+        if precedence.is_outranked {
+            return true;
+        }
         let Some((key, level)) = self.levels.first_key_value() else {
             return false;
         };
-        let is_outranked =
+        let has_more_urgent_requests =
             |flow: &Flow| now < flow.top_until && flow.top_priority > precedence.request_priority;
         *key != LevelKey::of(precedence)
             || level.flows.len() > 1
-            || level.flows.get(&precedence.flow).is_some_and(is_outranked)
+            || level
+                .flows
+                .get(&precedence.flow)
+                .is_some_and(has_more_urgent_requests)
     }
 
     pub(super) fn insert(&mut self, precedence: Precedence, key: OrderKey, tokens: u64) {

@@ -72,7 +72,8 @@ impl Scheduler {
             return;
         };
         let precedence = pending.request.precedence;
-        if precedence.is_sheddable {
+        // Outranked requests would fill the engines' own queues, where the higher priority cannot pass them.
+        if precedence.is_sheddable || precedence.is_outranked {
             let choice = self.choose_now(now, id);
             self.queue.remove(id);
             decisions.push((id, choice.map(|choice| refusal(&choice))));

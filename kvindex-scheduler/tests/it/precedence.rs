@@ -262,6 +262,52 @@ fn short_prompt_of_a_rival_passes_a_flood_at_a_full_engine() {
     }
 }
 
+/// The example of docs/scheduling.md. The job's caller submits a request again when it is refused, as a router does.
+#[test]
+fn chat_that_was_idle_waits_for_at_most_one_answer_of_a_job_whose_prompts_are_all_served() {
+    const PROMPTS: usize = 1000;
+    let mut fleet = full_engine();
+    fleet.drain();
+    let of_job = Precedence::default().with_outranked(true);
+    let submit = |fleet: &mut Fleet, precedence| {
+        let prompt = fleet.prompt(100);
+        fleet.submit(Job::new(prompt, 200).with(precedence))
+    };
+    let alone = submit(&mut fleet, of_job);
+    let began = fleet.rig.now;
+    fleet.drain();
+    let answer_time = fleet.rig.now - began;
+
+    let mut questions = Vec::new();
+    let count = |fleet: &Fleet, holds: fn(&Job) -> bool| {
+        let jobs = fleet.jobs[alone + 1..].iter();
+        jobs.filter(|job| job.request.precedence == of_job && holds(job))
+            .count()
+    };
+    for second in 1.. {
+        for _ in count(&fleet, |job| job.retry_after.is_none())..PROMPTS {
+            submit(&mut fleet, of_job);
+        }
+        if count(&fleet, |job| job.engine.is_some()) == PROMPTS {
+            break;
+        }
+        fleet.run(SECOND);
+        if second % 45 == 0 {
+            questions.push(submit(&mut fleet, with_priority(10)));
+        }
+    }
+    fleet.drain();
+    assert_eq!(count(&fleet, |job| job.first_token.is_some()), PROMPTS);
+    assert!(questions.len() > 3);
+    for question in questions {
+        let ttft = fleet.jobs[question].time_to_first_token();
+        assert!(
+            ttft <= answer_time.mul_f64(1.2),
+            "{ttft:?} of {answer_time:?}"
+        );
+    }
+}
+
 #[test]
 fn sheddable_request_is_served_if_its_wait_is_short() {
     let mut rig = Rig::new(1);

@@ -36,6 +36,20 @@ fn connected(count: u32) -> Rig {
     rig
 }
 
+/// Like [`connected`], after a first pull has shown that the links are fast.
+fn with_fast_links(count: u32) -> Rig {
+    let mut rig = connected(count);
+    measure_fast_link(&mut rig);
+    rig
+}
+
+fn measure_fast_link(rig: &mut Rig) {
+    let source = (1..).find(|source| would_pull(rig, *source, 0)).unwrap();
+    pull(rig, source, 0, FAST, PREFIX);
+    rig.pass(600 * SECOND);
+    outcomes(rig);
+}
+
 fn set_tier(rig: &mut Rig, engine: u32, tier: PeerTier) {
     rig.scheduler
         .set_peer_tier(rig.now, EngineId(engine), Some(tier));
@@ -146,7 +160,7 @@ fn held_by_first(count: usize) -> Offer {
 
 #[test]
 fn pull_changes_the_choice_only_while_the_holder_is_busy() {
-    let mut rig = connected(2);
+    let mut rig = with_fast_links(2);
     let at_idle_holder = rig.assign(request(1, TOKENS), &held_by_first(2));
     assert_eq!(at_idle_holder.placement().plan, Plan::serve(EngineId(0)));
     rig.finish(rig.last(), Ending::Cancelled);
@@ -170,8 +184,8 @@ fn pull_changes_the_choice_only_while_the_holder_is_busy() {
 
 #[test]
 fn request_does_not_move_for_a_small_gain() {
-    let mut rig = connected(2);
-    rig.send(request(9, 20_000), &only(0));
+    let mut rig = with_fast_links(2);
+    rig.send(request(9, 23_000), &only(0));
     assert!(rig.load(0).backlog > rig.scheduler.pull_time(PREFIX) + FAST / 2);
     assert_eq!(rig.send(request(1, TOKENS), &held_by_first(2)), 0);
 }
@@ -202,7 +216,7 @@ fn earlier_turn_is_pulled_beyond_the_matched_prefix_and_its_lack_blames_no_sourc
         (KNOWN / 2, 0, KNOWN / 2),
         (KNOWN, KNOWN, PREFIX - KNOWN),
     ] {
-        let mut rig = connected(2);
+        let mut rig = with_fast_links(2);
         let turn = request(1, TOKENS)
             .with_known_tokens(KNOWN)
             .with_hint(Hint::Sent(EngineId(0), PREFIX + 1));
@@ -231,7 +245,7 @@ fn prefill_engine_of_a_pair_pulls() {
 
 #[test]
 fn fallbacks_are_ranked_without_pulls() {
-    let mut rig = connected(3);
+    let mut rig = with_fast_links(3);
     occupy_holder(&mut rig);
     let assignment = rig.assign(request(1, TOKENS).with_fallbacks(1), &held_by_first(3));
     assert_eq!(source_of(&assignment), Some(0));
@@ -241,7 +255,7 @@ fn fallbacks_are_ranked_without_pulls() {
 #[test]
 fn large_group_is_split_and_its_shortlist_has_the_peers_of_a_source() {
     const ENGINES: u32 = 400;
-    let mut rig = connected(ENGINES);
+    let mut rig = with_fast_links(ENGINES);
     for engine in 0..ENGINES {
         let status = status(&rig, engine);
         assert!((47..96).contains(&status.peers), "{status:?}");
@@ -301,7 +315,7 @@ fn request_with_an_adapter_never_pulls() {
 
 #[test]
 fn pulls_queue_on_links() {
-    let mut rig = connected(12);
+    let mut rig = with_fast_links(12);
     let offer = |puller| with_sources(only(puller), &[0, 1]);
     let sources = Vec::from_iter(
         (2..12)
@@ -517,7 +531,7 @@ fn source_cools_down_after_a_bad_pull_and_is_connected_again_after_that() {
         (FAST, 0, PullOutcome::Failed),
         (FROZEN, PREFIX, PullOutcome::Slow),
     ] {
-        let mut rig = connected(3);
+        let mut rig = with_fast_links(3);
         pull(&mut rig, 0, 1, time, cached_tokens);
         assert_eq!(outcomes(&mut rig), [outcome]);
         assert_eq!(connect(&mut rig), []);
@@ -636,4 +650,15 @@ fn response_decides_if_the_counter_stops_or_goes_back() {
         rig.pass(12 * SECOND);
         assert_eq!(outcomes(&mut rig), [PullOutcome::Done]);
     }
+}
+
+#[test]
+fn unmeasured_link_gets_one_pull_at_a_time() {
+    let mut rig = connected(4);
+    assert_eq!(begin(&mut rig, 0, 1), Some(0));
+    assert_eq!(begin(&mut rig, 2, 3), None);
+
+    let mut rig = with_fast_links(4);
+    assert_eq!(begin(&mut rig, 0, 1), Some(0));
+    assert_eq!(begin(&mut rig, 2, 3), Some(2));
 }

@@ -1,55 +1,39 @@
 //! Checks where a request comes from. Without an access file, this is all that protects a node: it accepts changes only
 //! from its own machine, and must tell them from the requests that a browser on that machine sends for a web page.
 
-use axum::http::{HeaderMap, Request, Version, header};
+use axum::http::Request;
 
 use super::caller::Denied;
-use kvindex_net::{ConnectionInfo, Host, HostPort};
+use kvindex_net::{ConnectionInfo, HostCheck, has_foreign_origin};
 
 /// Headers by which a proxy says that it passes on another machine's request.
 const FORWARDING_HEADERS: [&str; 3] = ["forwarded", "x-forwarded-for", "x-real-ip"];
 
-/// Ends of names that public DNS does not resolve. Not `.local`, because any machine on the link can answer for it.
-const PRIVATE_SUFFIXES: [&str; 4] = [".localhost", ".cluster.local", ".internal", ".svc"];
-
 /// Refuses a request that a browser sends for a page of another origin.
-/// Source: <https://fetch.spec.whatwg.org/#origin-header>, <https://www.w3.org/TR/fetch-metadata/>.
 pub(super) fn check_origin<B>(request: &Request<B>) -> Result<(), Denied> {
-    let headers = request.headers();
-    // The first header also holds behind a proxy that replaces the host, but browsers omit it on plain HTTP.
-    let is_own = match (text(headers, "sec-fetch-site"), text(headers, "origin")) {
-        (Some(site), _) => matches!(site, "same-origin" | "none"),
-        (None, Some(origin)) => {
-            let authorities = origin.split_once("://").zip(authority(request));
-            authorities.is_some_and(|((_, page), node)| page.eq_ignore_ascii_case(node))
-        }
-        (None, None) => true,
-    };
-    if is_own {
-        Ok(())
-    } else {
+    if has_foreign_origin(request) {
         Err(Denied::ForeignOrigin)
+    } else {
+        Ok(())
     }
 }
 
-/// Refuses a request that may come from a web page whose own name now resolves to this node (DNS rebinding). The
-/// browser then treats the node as the page's origin, and only the host name shows the difference.
+/// Refuses a request that may come from a web page whose own name now resolves to this node.
 pub(super) fn check_host<B>(
     request: &Request<B>,
     connection: ConnectionInfo,
     known_hosts: &[String],
 ) -> Result<(), Denied> {
-    // Browsers use HTTP/2 only with TLS, and no certificate of the node has the page's name.
-    let may_be_rebound = !connection.is_tls && request.version() != Version::HTTP_2;
-    // Other clients on other machines use names that the node cannot know.
-    let is_from_page =
-        text(request.headers(), "origin").is_some_and(|origin| !origin.starts_with("https://"));
-    match authority(request).filter(|_| may_be_rebound && (connection.is_loopback || is_from_page))
-    {
-        Some(host) if !is_known(host, known_hosts) => Err(Denied::UnknownHost {
+    let check = HostCheck {
+        is_loopback: connection.is_loopback,
+        is_tls: connection.is_tls,
+        known_hosts,
+    };
+    match check.unknown_host(request) {
+        Some(host) => Err(Denied::UnknownHost {
             host: host.to_owned(),
         }),
-        _ => Ok(()),
+        None => Ok(()),
     }
 }
 
@@ -66,36 +50,6 @@ pub(super) fn check_local<B>(
     } else {
         Err(Denied::RemoteChange)
     }
-}
-
-/// Returns whether a host is listed, or is one that the author of a web page cannot control.
-fn is_known(authority: &str, known_hosts: &[String]) -> bool {
-    match HostPort::parse_or(authority, 0).map(|address| address.host) {
-        Ok(Host::Ip(_) | Host::Zoned(..)) => true,
-        Ok(Host::Name(name)) => {
-            let name = name.trim_end_matches('.').to_ascii_lowercase();
-            let is_private =
-                !name.contains('.') || PRIVATE_SUFFIXES.iter().any(|suffix| name.ends_with(suffix));
-            is_private || known_hosts.contains(&name)
-        }
-        Err(_) => false,
-    }
-}
-
-/// Returns the host and port to which the request is addressed.
-fn authority<B>(request: &Request<B>) -> Option<&str> {
-    let of_uri = request
-        .uri()
-        .authority()
-        .map(|authority| authority.as_str());
-    of_uri.or_else(|| text(request.headers(), header::HOST.as_str()))
-}
-
-/// Returns a header's value; empty if it is not text.
-fn text<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
-    headers
-        .get(name)
-        .map(|value| value.to_str().unwrap_or_default())
 }
 
 #[cfg(test)]

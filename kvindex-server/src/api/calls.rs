@@ -400,6 +400,15 @@ impl Api {
         let guard = caller.lock_registration(&definition.spec.tenant).await;
         self.check_registration(caller, &definition)?;
         self.check_bound_endpoints(&definition)?;
+        if self.node.would_restore_other_label(&definition) {
+            let rule = "differs from this worker's label in the node's configuration, on the router's command line or on \
+                its pod, which a restart would bring back; change the label there";
+            return Err(ApiError::for_field(
+                ApiErrorKind::Precondition,
+                "weights",
+                rule,
+            ));
+        }
         let without_events = definition.lacks_events();
         let pair_problem = self.node.pair_problem(&definition);
         let cluster = Arc::clone(&self.cluster);

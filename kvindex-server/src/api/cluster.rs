@@ -2,6 +2,7 @@
 
 use futures_util::future::join_all;
 use std::time::Duration;
+use std::time::SystemTime;
 
 use kvindex_core::WorkerId;
 use kvindex_core::internal::replication::Agreement;
@@ -160,6 +161,11 @@ impl Api {
             }
         };
         let (nodes, disk_faults) = tokio::join!(join_all(nodes), disk_faults);
+        let expired = self
+            .node
+            .metrics()
+            .net()
+            .expired_certificates(SystemTime::now());
         let shards = cluster.status();
         if request.digests {
             // Reads every worker.
@@ -173,6 +179,7 @@ impl Api {
             node_id: identity.map_or(0, |identity| identity.node.0),
             warning: outage_warning(&nodes),
             disk_faults,
+            expired_certificates: expired.into_iter().map(str::to_owned).collect(),
             nodes,
             shards: shards
                 .into_iter()

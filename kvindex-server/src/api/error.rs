@@ -237,7 +237,8 @@ pub(crate) fn http_code_name(status: StatusCode) -> &'static str {
     let mut kinds = ApiErrorKind::VARIANTS.iter();
     match kinds.find(|kind| kind.http_status() == status) {
         Some(kind) => kind.name(),
-        None if status.is_success() => "ok",
+        None if status.is_success() || status.is_redirection() => "ok",
+        None if status.is_client_error() => ApiErrorKind::Invalid.name(),
         None => "internal",
     }
 }

@@ -124,6 +124,7 @@ fn engine_traffic(node: &Node, worker: &WorkerDefinition, sums: EngineSums) -> v
         hit_rate: sums.tokens.hit_rate(),
         requests: sums.requests,
         errors: sums.errors,
+        rejected: sums.rejected,
         ttft_mean_ms: sums.ttft_mean_ms(),
         ..v1::EngineTraffic::default()
     };
@@ -154,7 +155,7 @@ fn status_of(outcome: &ScrapeOutcome) -> EngineStatus {
     match outcome {
         ScrapeOutcome::Read(metrics) if metrics.is_asleep => EngineStatus::Asleep,
         ScrapeOutcome::Read(_) => EngineStatus::Up,
-        ScrapeOutcome::NoResponse => EngineStatus::Unreachable,
+        ScrapeOutcome::NoResponse | ScrapeOutcome::TimedOut(_) => EngineStatus::Unreachable,
         ScrapeOutcome::Refused(_) | ScrapeOutcome::OverLimit(_) => EngineStatus::Unknown,
     }
 }

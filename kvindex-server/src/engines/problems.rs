@@ -48,7 +48,7 @@ pub(super) fn of_scrape(outcome: &ScrapeOutcome) -> Option<EngineProblem> {
             format!("the response has status {status}"),
             "let the nodes read /metrics; until then, each picker and router reads it",
         ),
-        ScrapeOutcome::OverLimit(cause) => (
+        ScrapeOutcome::OverLimit(cause) | ScrapeOutcome::TimedOut(cause) => (
             cause.clone(),
             "check that the address is that of an engine, and turn off metrics with many labels",
         ),

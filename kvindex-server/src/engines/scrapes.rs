@@ -207,7 +207,9 @@ impl MetricsReader {
                 _ => CallQueue::Failing,
             };
             interval = match outcome {
-                ScrapeOutcome::OverLimit(_) => MAX_READ_INTERVAL.min(interval * 2),
+                ScrapeOutcome::OverLimit(_) | ScrapeOutcome::TimedOut(_) => {
+                    MAX_READ_INTERVAL.min(interval * 2)
+                }
                 _ => READ_INTERVAL,
             };
             let scrape = self
@@ -269,6 +271,7 @@ impl MetricsReader {
             }
             Ok((status, _)) => ScrapeOutcome::Refused(status.as_u16()),
             Err(MetricsError::Call(_)) => ScrapeOutcome::NoResponse,
+            Err(error @ MetricsError::Timeout(_)) => ScrapeOutcome::TimedOut(error.to_string()),
             Err(error) => ScrapeOutcome::OverLimit(error.to_string()),
         }
     }

@@ -94,6 +94,8 @@ pub struct Node {
     /// Notified after a change of the registry.
     registry_changed: Notify,
     awaited: AwaitedWorkers,
+    /// The workers of the configuration, each with its label of the weights.
+    configured_labels: RwLock<BTreeMap<WorkerId, Option<String>>>,
     reports: EngineReports,
     scrapes: Scrapes,
     feed: Feed,
@@ -132,6 +134,7 @@ impl Node {
             registry: RwLock::default(),
             registry_changed: Notify::new(),
             awaited: AwaitedWorkers::default(),
+            configured_labels: RwLock::default(),
             reports: EngineReports::default(),
             scrapes: Scrapes::default(),
             feed: Feed::new(config.limits.watch_buffer),
@@ -358,6 +361,11 @@ impl Node {
     #[must_use]
     pub fn registered_worker(&self, worker: &WorkerId) -> Option<RegisteredWorker> {
         self.registry.read().get(worker).cloned()
+    }
+
+    /// Returns true if the node does not receive the log of some shard.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        self.lags.load().iter().any(is_cut_off)
     }
 
     /// Replaces the configured workers whose registration is pending.

@@ -376,6 +376,7 @@ impl Node {
     pub fn list_workers(&self) -> Vec<ListedWorker> {
         let indexed = self.index.load().workers();
         let known = self.registered_workers();
+        let shared_peers = self.workers_with_shared_peer_address();
         let pair_faults: Vec<Option<PairFault>> = {
             let definitions = known.iter().map(|known| &known.definition);
             let pairs = PairCheck::new(definitions.clone());
@@ -392,7 +393,7 @@ impl Node {
                     .and_then(|at| indexed.get(at))
                     .map_or(&[][..], |w| w.streams.as_slice());
                 let report = self.listed_report(&known.definition, pair_fault.as_ref());
-                let pull_key = self.confirmed_pull_key(&known.definition);
+                let pull_key = self.confirmed_pull_key(&known.definition, &shared_peers);
                 let shard = ShardId(
                     self.index
                         .load()

@@ -41,8 +41,16 @@ pub(crate) enum ScrapeOutcome {
     NoResponse,
     /// The engine responds with an error status.
     Refused(u16),
-    /// The response is too large or too slow, as the text says.
+    /// The response is too large, as the text says.
     OverLimit(String),
+    /// The response has not arrived in time, as the text says. The engine may be frozen.
+    TimedOut(String),
+}
+
+impl ScrapeOutcome {
+    pub(crate) fn is_unanswered(&self) -> bool {
+        matches!(self, Self::NoResponse | Self::TimedOut(_))
+    }
 }
 
 /// An attempt to read a target.

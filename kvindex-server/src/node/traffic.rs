@@ -143,13 +143,26 @@ impl NodeTraffic<'_> {
         logs.log.add_request(step, report);
         let prompt_step = request.and_then(v1::RoutedRequest::prompt_step);
         let worker = prompt_step.map_or("", |step| &step.worker_id);
-        if let Some(engine) = logs.engines.get_mut(worker) {
-            engine.add_request(step, report);
-        } else if self.is_worker_of(key, worker) {
-            let engine = logs.engines.entry(worker.to_owned()).or_default();
+        if let Some(engine) = self.engine_log(key, &mut logs, worker) {
             engine.add_request(step, report);
         }
+        if let Some(engine) = self.engine_log(key, &mut logs, &report.rejected_by) {
+            engine.add_rejection(step);
+        }
         true
+    }
+
+    /// Returns `None` unless the worker is one of the model's.
+    fn engine_log<'a>(
+        self,
+        key: &TrafficKey,
+        logs: &'a mut ModelLogs,
+        worker: &str,
+    ) -> Option<&'a mut EngineLog> {
+        if !logs.engines.contains_key(worker) && self.is_worker_of(key, worker) {
+            logs.engines.insert(worker.to_owned(), EngineLog::default());
+        }
+        logs.engines.get_mut(worker)
     }
 
     /// Adds the increase of an engine's own counters.

@@ -7,12 +7,13 @@
 
 use kvindex_core::{StreamId, WorkerId};
 use kvindex_engines::workers::{
-    NoPulls, PairCheck, PairFault, PullKey, TransferSettings, WorkerDefinition,
+    KvProperty, NoPulls, PairCheck, PairFault, PullKey, TransferSettings, WorkerDefinition,
 };
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::time::Instant;
 
-use super::{EngineProblem, Node};
+use super::{EngineProblem, Node, WorkerOrigin};
 
 /// An engine's last complete account of its transfers.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -63,10 +64,58 @@ impl Node {
         })
     }
 
-    /// Returns the worker's key for pulls, or why it has none on this node.
-    pub(super) fn confirmed_pull_key(&self, worker: &WorkerDefinition) -> Result<PullKey, NoPulls> {
+    /// Records the labels of the workers in the configuration.
+    pub(crate) fn set_configured_labels(&self, workers: &[WorkerDefinition]) {
+        let labels = workers
+            .iter()
+            .map(|worker| (worker.spec.id.clone(), label_of(worker)));
+        *self.configured_labels.write() = labels.collect();
+    }
+
+    /// Returns true if the configuration or a pod gives the worker another label of its weights. That label would come
+    /// back after a restart, and engines with different weights could then pull from each other.
+    pub(crate) fn would_restore_other_label(&self, worker: &WorkerDefinition) -> bool {
+        let id = &worker.spec.id;
+        let configured = self.configured_labels.read().get(id).cloned();
+        let of_pod = self
+            .registered_worker(id)
+            .filter(|known| known.origin == WorkerOrigin::Discovered)
+            .map(|known| label_of(&known.definition));
+        configured
+            .or(of_pod)
+            .is_some_and(|label| label != label_of(worker))
+    }
+
+    /// Returns the workers that have the peer address of another worker of their tenant. Only one engine can listen
+    /// there, and its weights may be those of either. O(ranks of all workers).
+    pub(crate) fn workers_with_shared_peer_address(&self) -> BTreeSet<WorkerId> {
+        let registry = self.registry.read();
+        let mut owners = BTreeMap::new();
+        let mut shared = BTreeSet::new();
+        let definitions = registry.all().map(|known| &known.definition);
+        for worker in definitions.filter(|worker| !worker.transfer.is_empty()) {
+            let ranks = worker.ranks().into_iter();
+            for peer in ranks.filter_map(|rank| worker.peer_address(rank)) {
+                let address = (&worker.spec.tenant, peer.host, peer.port);
+                if let Some(other) = owners.insert(address, &worker.spec.id) {
+                    shared.extend([other.clone(), worker.spec.id.clone()]);
+                }
+            }
+        }
+        shared
+    }
+
+    /// Returns the worker's key for pulls, or why it has none on this node. `shared` is the result of
+    /// [`Self::workers_with_shared_peer_address`].
+    pub(super) fn confirmed_pull_key(
+        &self,
+        worker: &WorkerDefinition,
+        shared: &BTreeSet<WorkerId>,
+    ) -> Result<PullKey, NoPulls> {
         let key = worker.pull_key()?;
-        if self.is_identity_confirmed(&worker.spec.id) {
+        if shared.contains(&worker.spec.id) {
+            Err(NoPulls::SharedPeerAddress)
+        } else if self.is_identity_confirmed(&worker.spec.id) {
             Ok(key)
         } else {
             Err(NoPulls::NotAsked)
@@ -88,6 +137,11 @@ impl Node {
         let fault = PairCheck::new(others).fault_of(worker)?;
         Some(EngineProblem::from(&fault))
     }
+}
+
+fn label_of(worker: &WorkerDefinition) -> Option<String> {
+    let label = worker.transfer.property(KvProperty::Weights);
+    label.map(str::to_owned)
 }
 
 fn streams_of(worker: &WorkerDefinition) -> Vec<StreamId> {

@@ -181,6 +181,8 @@ pub(crate) struct RequestTerms {
     pub(crate) request_priority: i64,
     pub(crate) request_priority_crosses_flows: bool,
     pub(crate) is_sheddable: bool,
+    #[serde(default)]
+    pub(crate) is_outranked: bool,
     pub(crate) queue_timeout: Duration,
     pub(crate) is_streamed: bool,
     pub(crate) always_split: bool,

@@ -155,7 +155,7 @@ impl ScheduleStatistics {
             queue_overflows: queue.overflows + self.overflows,
             shed_requests: self.shed,
             pull_problems: Vec::new(),
-            pulls: self.pulls.describe_model(scheduler, &engines),
+            pulls: self.pulls.describe_model(scheduler, fleet, &engines),
             engines,
             decisions: self
                 .decisions

@@ -25,6 +25,11 @@ export function drawPulls(schedules) {
   const unused = models.filter((model) => !model.pulls.accepted).map(modelName);
   const notes = [];
   if (unused.length > 0) notes.push(`No recent request for ${someNames(unused, MAX_MODELS)} has allowed a pull, for example because of --no-pulls.`);
+  const unproven = models.filter((model) => !model.pulls.proven && allPulls(model.pulls) > 0).map(modelName);
+  if (unproven.length > 0) {
+    notes.push(`By the engines' counters, no block of a pull for ${someNames(unproven, MAX_MODELS)} has arrived.`);
+    notes.push("The likely causes are different hash seeds (PYTHONHASHSEED), a closed port, or a wrong host of a peer tier.");
+  }
   if (models.length > MAX_MODELS) notes.push(`These are the busiest of ${models.length} models.`);
   if (engines.length > MAX_ENGINES) notes.push(`These are ${MAX_ENGINES} of ${number(engines.length)} engines; those that are no source or lack connections come first.`);
   setText("pull-note", notes.join(" "));

@@ -126,6 +126,7 @@ impl StaticWorkers {
         if self.listed.as_ref() == Some(&workers) {
             return;
         }
+        self.node.set_configured_labels(&workers);
         let before = self.listed.replace(workers.clone()).unwrap_or_default();
         self.to_unregister.extend(before.iter().map(removal_entry));
         if self.reconciler.cluster().settings().is_alone() {

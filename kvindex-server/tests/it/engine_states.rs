@@ -104,6 +104,46 @@ async fn metrics_that_the_node_cannot_read_exclude_no_engine() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn engine_whose_metrics_have_stopped_is_chosen_only_by_name() {
+    let mut node = TestNode::start().await;
+    let frozen = start_engine(&mut node, "a", AWAKE).await;
+    let _other = start_engine(&mut node, "b", AWAKE).await;
+    let wait_until_readable = async |is_readable| {
+        wait::until("the node has called for the metrics", async || {
+            let state = state_of(&node, &frozen).await;
+            state.is_some_and(|state| state.readable == is_readable)
+        })
+        .await;
+    };
+    wait_until_readable(true).await;
+    frozen.hang("/metrics");
+    wait_until_readable(false).await;
+    for _ in 0..10 {
+        let response = schedule(&node, &[]).await;
+        assert_eq!(response["plan"][0]["engine"]["worker_id"], "b");
+    }
+    wait_until_chosen(&node, "a").await;
+    let url = format!("http://{}", frozen.address());
+    let refusal = schedule(&node, &[&url]).await.to_string();
+    assert!(refusal.contains("HOST:PORT"), "{refusal}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_that_is_cut_off_schedules_only_among_candidates() {
+    let mut cluster = TestCluster::start_three().await;
+    let _engine = start_engine(cluster.node(0), "a", AWAKE).await;
+    cluster.wait_equal().await;
+    cluster.stop(1).await;
+    cluster.stop(2).await;
+    let node = cluster.node_ref(0);
+    wait::until("the node refuses", async || {
+        schedule(node, &[]).await.to_string().contains("cut off")
+    })
+    .await;
+    wait_until_chosen(node, "a").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn refused_page_is_a_problem_of_its_worker() {
     let mut node = TestNode::start().await;
     let engine = start_engine(&mut node, "a", AWAKE).await;

@@ -251,6 +251,29 @@ async fn engines_that_may_differ_neither_pull_nor_connect() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn engines_that_share_a_peer_address_do_not_pull() {
+    let node = TestNode::start().await;
+    let _pair = start_pair(&node, 1).await;
+    let mistyped = Peer::new("c", 5710).with("weights", "");
+    let _mistyped = mistyped.join(&node, 1).await;
+    wait_for_no_pull(&node).await;
+    let (_, workers) = node.http("GET", "/v1/workers", "").await;
+    assert_eq!(workers.matches("the same host and port").count(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn engine_that_is_listed_by_name_is_a_source_at_its_ip_address() {
+    let node = TestNode::start().await;
+    let source = Peer::new("a", 5710);
+    let by_name = format!("localhost:{}", source.engine.address().port());
+    let source = source.with("address", &by_name).join(&node, 1).await;
+    let _puller = Peer::new("b", 5720).join(&node, 1).await;
+    source.store(PROMPT_TOKENS, "CPU");
+    let response = wait_for_pull(&node).await;
+    assert_eq!(response["plan"][0]["pull"]["host"], "127.0.0.1");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn prefix_of_an_adapter_is_not_pulled() {
     let node = TestNode::start().await;
     let [source, _puller] = start_pair(&node, 1).await;

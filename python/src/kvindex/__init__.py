@@ -2,10 +2,10 @@
 
 There are three kinds of calls:
 
-- `schedule` chooses the engine for a request, by caches and by the load of all routers. Start here. It never raises.
+- `schedule` chooses the engine for a request, by caches and by the load of all routers. Start here.
 - Routing calls (`match_tokens`, `match_hashes`, `match`, `match_batch`) *fail open*: they end within a deadline (20 ms
-  by default) and return an `Answer`, which is `Unknown` if no node answers in time or the query is rejected. They
-  never raise, because a user's request must not fail when the index is down.
+  by default) and return an `Answer`, which is `Unknown` if no node answers in time. A user's request must not fail
+  when the index is down. Like `schedule`, they raise only for a mistake in the call.
 - Admin calls (`register`, `unregister`, `clear`, `drain`, `undrain`, `publish`, `list_workers`, `tokenize`, `explain`,
   `watch`, `cluster_status`) raise `CallError`, which tells whether a retry may succeed.
 

@@ -126,7 +126,8 @@ _RETRYABLE = (
 
 
 class CallError(Exception):
-    """A failed admin call. Invalid arguments raise Python's own exceptions instead, such as `TypeError`."""
+    """A failed admin call, or any call that the node has refused as invalid. Arguments that cannot be sent raise Python's
+    own exceptions instead, such as `TypeError`."""
 
     def __init__(self, code: str, message: str, *, retryable: bool) -> None:
         super().__init__(f"{code}: {message}")
@@ -150,11 +151,12 @@ def call_error(error: Exception) -> CallError:
 
 
 def unknown(error: Exception) -> Unknown:
-    """Converts any exception to the result of a routing call, because routing calls must not raise."""
-    if isinstance(error, CallError):
-        return Unknown(error.code, error.message)
-    code, message = _parts(error)
-    return Unknown(_word(code), message)
+    """Converts the exception of a routing call to its result. Raises `CallError` if the node has found a mistake in
+    the call, because no later call would work either."""
+    failed = error if isinstance(error, CallError) else call_error(error)
+    if failed.code == "invalid_argument":
+        raise failed
+    return Unknown(failed.code, failed.message)
 
 
 def of_result(result: query_pb2.MatchResult) -> Answer:

@@ -62,11 +62,11 @@ class Client(RouteReports):
     def schedule(
         self, prompt: query_pb2.Prompt, candidates: Candidates = (), **more: Any
     ) -> Reservation:
-        """Chooses and reserves an engine. Waits while the request is in the queue, and never raises. `more`: fields of
+        """Chooses and reserves an engine. Waits while the request is in the queue, and raises only for a mistake in
+        the call. `more`: fields of
         `ScheduleRequest`, such as `conversation`, `streamed`, `priority`, `flow`, `sheddable`, `sequences` and
         `accepts_pulls`."""
-        with ScheduleCall(self._scheduling) as call:
-            call.begin(prompt, candidates, more)
+        with ScheduleCall(self._scheduling, prompt, candidates, more) as call:
             while not call.is_done:
                 request = call.prepare()
                 call.receive(self._call(_calls.SCHEDULE, request, call.timeout))
@@ -91,35 +91,27 @@ class Client(RouteReports):
     def match_tokens(self, model: str, tokens: Tokens, **more: Any) -> Answer:
         """Returns the length of the cached prefix of these tokens: in `workers` for the best 16, and in `lengths` for
         all workers. `more`: see `prompt_of_tokens`."""
-        try:
-            request = best_and_lengths(prompt_of_tokens(model, tokens, **more))
-        except Exception as error:  # an invalid prompt must not raise either
-            return unknown(error)
+        request = best_and_lengths(prompt_of_tokens(model, tokens, **more))
         return self.match(request)
 
     def match_hashes(self, model: str, block_size: int, **more: Any) -> Answer:
         """Like `match_tokens`, with block hashes: `sequence=` or `engine=`, see `prompt_of_hashes`."""
-        try:
-            request = best_and_lengths(prompt_of_hashes(model, block_size, **more))
-        except Exception as error:
-            return unknown(error)
+        request = best_and_lengths(prompt_of_hashes(model, block_size, **more))
         return self.match(request)
 
     def match(self, request: query_pb2.MatchRequest) -> Answer:
         """Like `match_tokens`, with all options of a query; see `question`."""
+        announced = self._announce(request)
+        timeout = self.settings.routing_timeout
         try:
-            return Known(
-                self._call(
-                    _calls.MATCH, self._announce(request), self.settings.routing_timeout
-                )
-            )
-        except Exception as error:  # routing calls never raise
+            return Known(self._call(_calls.MATCH, announced, timeout))
+        except Exception as error:
             return unknown(error)
 
     def match_batch(self, requests: Sequence[query_pb2.MatchRequest]) -> list[Answer]:
         """Sends many queries in one call. Returns one answer for each, in the same order."""
+        batch = query_pb2.MatchBatchRequest(requests=map(self._announce, requests))
         try:
-            batch = query_pb2.MatchBatchRequest(requests=map(self._announce, requests))
             response = self._call(
                 _calls.MATCH_BATCH, batch, self.settings.routing_timeout
             )

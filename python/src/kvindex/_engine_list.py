@@ -62,6 +62,8 @@ class EngineList:
 
 
 def candidate_sets(names: Names) -> list[schedule_pb2.CandidateSet]:
+    if isinstance(names, str):
+        raise TypeError("candidates must be a list of names, not one text")
     given = list(names)
     plain = [entry for entry in given if isinstance(entry, str)]
     sets = [entry for entry in given if not isinstance(entry, str)]

@@ -27,13 +27,24 @@ class RouteReports:
         """Like `routed`, at the end of the response, with its `usage.prompt_tokens_details.cached_tokens`."""
         self._report(worker, schedule_pb2.REQUEST_STATE_ENDED, cached_tokens)
 
-    def _report(self, worker: query_pb2.WorkerMatch, state: schedule_pb2.RequestState.ValueType, cached_tokens: Optional[int]) -> None:
+    def _report(
+        self,
+        worker: query_pb2.WorkerMatch,
+        state: schedule_pb2.RequestState.ValueType,
+        cached_tokens: Optional[int],
+    ) -> None:
         self._will_report = True
         with contextlib.suppress(Exception):
             if worker.sample_id:
-                step = schedule_pb2.ReservedStep(kind=schedule_pb2.STEP_KIND_SERVE, worker_id=worker.worker_id, dp_rank=worker.dp_rank)
+                step = schedule_pb2.ReservedStep(
+                    kind=schedule_pb2.STEP_KIND_SERVE,
+                    worker_id=worker.worker_id,
+                    dp_rank=worker.dp_rank,
+                )
                 report = schedule_pb2.RequestReport(
-                    request=schedule_pb2.RoutedRequest(sample_id=worker.sample_id, plan=[step]),
+                    request=schedule_pb2.RoutedRequest(
+                        sample_id=worker.sample_id, plan=[step]
+                    ),
                     state=state,
                     cached_tokens=cached_tokens,
                 )

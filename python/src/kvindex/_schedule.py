@@ -52,7 +52,11 @@ class Reporter:
         self._started = self._closed = False
 
     def report(
-        self, progress: schedule_pb2.RequestReport, *, is_open: bool, is_news: bool = True
+        self,
+        progress: schedule_pb2.RequestReport,
+        *,
+        is_open: bool,
+        is_news: bool = True,
     ) -> None:
         request_id = progress.request.request_id
         with self._condition:
@@ -244,7 +248,9 @@ class Reservation:
         """Ends a request that was not sent, or that the engine refused for the request's own fault."""
         # A request that has left the queue has had no engine, and does not count in `traffic`.
         has_plan = self._record is not None and bool(self._record.plan)
-        self._report("cancelled", result="REQUEST_RESULT_CANCELLED" if has_plan else None)
+        self._report(
+            "cancelled", result="REQUEST_RESULT_CANCELLED" if has_plan else None
+        )
 
     def fail(self) -> None:
         """Ends a request that failed because of its engine. The scheduler avoids that engine for a few seconds."""
@@ -351,7 +357,14 @@ class ScheduleCall:
     2. if `waits`, waits up to `time_left()` for the future `decision`, and calls `end_wait`.
     """
 
-    def __init__(self, scheduling: Scheduling) -> None:
+    def __init__(
+        self,
+        scheduling: Scheduling,
+        prompt: query_pb2.Prompt,
+        candidates: Candidates,
+        more: dict[str, Any],
+    ) -> None:
+        """Raises `TypeError` or `ValueError` for an argument that cannot be sent."""
         self.reservation = Reservation(scheduling.reporter)
         self.is_done = False
         self.waits = False
@@ -359,10 +372,6 @@ class ScheduleCall:
         self._lease = _new_lease()
         self._engines: Optional[EngineList] = None
         self._is_repeated = False
-
-    def begin(
-        self, prompt: query_pb2.Prompt, candidates: Candidates, more: dict[str, Any]
-    ) -> None:
         more.setdefault("queue_timeout_ms", _DEFAULT_QUEUE_TIMEOUT_MS)
         self._request = schedule_pb2.ScheduleRequest(
             prompt=prompt,
@@ -437,7 +446,8 @@ class ScheduleCall:
         return self
 
     def __exit__(self, _: object, error: Optional[BaseException], *__: object) -> bool:
-        """Gives up the request's place after an error or a cancellation. Only the cancellation is raised."""
+        """Gives up the request's place after an error or a cancellation. Only a cancellation and a mistake in the call are
+        raised."""
         self._scheduling.wait_lists.leave(self._lease["request_id"])
         if error is not None:
             self._scheduling.wait_lists.abandon(self._lease["request_id"])

@@ -198,6 +198,7 @@ def metrics():
         "## Node",
         table(heads, node),
         "## Picker and router",
-        "The router's names begin with `kvindex_router_`. It has no `open_streams`.",
+        "The router's names begin with `kvindex_router_`. It has no `open_streams`. Both also have the node's "
+        "`kvindex_log_dropped_lines_total` and `kvindex_tls_*`.",
         table(heads, picker),
     )

@@ -6,12 +6,12 @@ import zlib
 
 from rig.engines import (
     ADAPTER,
+    ALIAS,
     CHAT,
     COMPLETIONS,
     MESSAGES,
     MODEL,
     RESPONSES,
-    ALIAS,
     SGLANG_GENERATE,
     VLLM_GENERATE,
 )

@@ -2,12 +2,30 @@
 //!
 //! It refuses a request that does not fit into its memory. It avoids an engine that accepts no connection, as a health
 //! check once a second would.
+//!
+//! It has Envoy's outlier detection by `consecutive_5xx`, with the default numbers, except that half of the engines may be
+//! ejected instead of a tenth. Like Envoy, it neither retries nor counts a status 400 or 401.
 
 use std::collections::BTreeMap;
 
 use super::Balancer;
 use super::network::{Answer, Call, Network, Reply};
 use super::server::State;
+
+const CONSECUTIVE_ERRORS: u32 = 5;
+/// An ejection lasts this long, times the number of recent ejections.
+const BASE_EJECTION_S: f64 = 30.0;
+const MAX_EJECTION_S: f64 = 300.0;
+/// Each interval without an ejection lowers that number by one.
+const INTERVAL_S: f64 = 10.0;
+
+/// What outlier detection knows about an engine.
+#[derive(Debug, Clone, Copy, Default)]
+struct Outlier {
+    consecutive_errors: u32,
+    ejections: f64,
+    ejected_until_s: f64,
+}
 
 /// A request at an engine.
 struct Forwarded {
@@ -21,6 +39,7 @@ pub(super) struct Baseline {
     /// By engine.
     requests: Vec<usize>,
     is_reachable: Vec<bool>,
+    outliers: Vec<Outlier>,
     dice: fastrand::Rng,
 }
 
@@ -31,6 +50,7 @@ impl Baseline {
             bytes: 0,
             requests: vec![0; network.servers.len()],
             is_reachable: vec![true; network.servers.len()],
+            outliers: vec![Outlier::default(); network.servers.len()],
             dice: fastrand::Rng::with_seed(network.case.seed),
         }
     }
@@ -38,6 +58,11 @@ impl Baseline {
     fn forward(&mut self, network: &mut Network<'_>, order: usize, tried: Option<usize>) {
         let mut engines = Vec::from_iter(0..self.requests.len());
         engines.retain(|engine| self.is_reachable[*engine] && Some(*engine) != tried);
+        let is_in_service = |engine: &usize| self.outliers[*engine].ejected_until_s <= network.now;
+        // Envoy's panic mode: ejected engines are better than none.
+        if engines.iter().any(is_in_service) {
+            engines.retain(is_in_service);
+        }
         self.dice.shuffle(&mut engines);
         let Some(engine) = engines
             .into_iter()
@@ -49,6 +74,23 @@ impl Baseline {
         let call = network.send(engine, Some(order));
         let may_retry = tried.is_none();
         self.open.insert(order, Forwarded { call, may_retry });
+    }
+
+    fn record_error(&mut self, now: f64, engine: usize) {
+        let is_ejected = |outlier: &&Outlier| outlier.ejected_until_s > now;
+        let may_eject =
+            2 * (self.outliers.iter().filter(is_ejected).count() + 1) <= self.outliers.len();
+        let outlier = &mut self.outliers[engine];
+        outlier.consecutive_errors += 1;
+        if outlier.consecutive_errors < CONSECUTIVE_ERRORS {
+            return;
+        }
+        outlier.consecutive_errors = 0;
+        if may_eject && outlier.ejected_until_s <= now {
+            let quiet_intervals = ((now - outlier.ejected_until_s) / INTERVAL_S).floor();
+            outlier.ejections = (outlier.ejections - quiet_intervals).max(0.0) + 1.0;
+            outlier.ejected_until_s = now + MAX_EJECTION_S.min(BASE_EJECTION_S * outlier.ejections);
+        }
     }
 
     fn take(&mut self, order: usize) -> Forwarded {
@@ -83,9 +125,15 @@ impl Balancer for Baseline {
         if reply == Reply::NotConnected {
             self.is_reachable[call.engine] = false;
         }
+        if matches!(reply, Reply::Served | Reply::Rejected) {
+            self.outliers[call.engine].consecutive_errors = 0;
+        } else {
+            self.record_error(network.now, call.engine);
+        }
         let forwarded = self.take(order);
         match reply {
             Reply::Served => self.finish(network, order, Answer::Served),
+            Reply::Rejected => self.finish(network, order, Answer::Failed),
             _ if forwarded.may_retry => self.forward(network, order, Some(call.engine)),
             _ => self.finish(network, order, Answer::Failed),
         }

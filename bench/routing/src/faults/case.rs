@@ -36,6 +36,7 @@ pub(crate) enum Fault {
     Pause,
     Refusals,
     Errors,
+    OddEngine,
     Crash,
     BadClient,
     LongAnswers,
@@ -45,12 +46,13 @@ pub(crate) enum Fault {
 
 impl Fault {
     /// Their number has no divisor in common with that of the kinds of loads, so the seeds combine each with each.
-    pub(crate) const ALL: [Self; 10] = [
+    pub(crate) const ALL: [Self; 11] = [
         Self::Death,
         Self::Hang,
         Self::Pause,
         Self::Refusals,
         Self::Errors,
+        Self::OddEngine,
         Self::Crash,
         Self::BadClient,
         Self::LongAnswers,
@@ -69,6 +71,7 @@ impl Fault {
             Self::Pause => "all engines pause",
             Self::Refusals => "engines refuse when full",
             Self::Errors => "engines answer with errors",
+            Self::OddEngine => "an engine rejects what others serve",
             Self::Crash => "a request crashes engines",
             Self::BadClient => "a client's requests always fail",
             Self::LongAnswers => "very long answers",
@@ -83,6 +86,8 @@ impl Fault {
 pub(super) enum Effect {
     Harmless,
     Error,
+    /// Engines reject it with status 400.
+    Rejection,
     Crash,
 }
 
@@ -97,6 +102,11 @@ pub(super) struct Order {
 impl Order {
     pub(super) fn bytes(&self) -> usize {
         REQUEST_BYTES + TOKEN_BYTES * self.request.tokens as usize
+    }
+
+    /// A third of the conversations has tools.
+    pub(super) fn has_tools(&self) -> bool {
+        self.request.conversation.is_multiple_of(3)
     }
 
     pub(super) fn is_streamed(&self) -> bool {
@@ -132,6 +142,8 @@ pub(crate) struct Case {
     pub(super) needs_key: bool,
     /// Whether the engines' metrics count their steps.
     pub(super) counts_steps: bool,
+    /// Whether the operator has set `--stall-timeout 30s`, which is shorter than many pauses.
+    pub(super) has_short_stall_timeout: bool,
 }
 
 impl Case {
@@ -162,6 +174,7 @@ impl Case {
             memory_bytes: MEMORY_BYTES,
             needs_key: dice.chance(0.3),
             counts_steps: dice.chance(0.8),
+            has_short_stall_timeout: dice.chance(0.5),
         };
         let mut duration_s = scenario.traffic.measured.end;
         if fault != Fault::Overload && duration_s < MIN_DURATION_S {
@@ -177,6 +190,12 @@ impl Case {
             Fault::Errors => {
                 let state = dice.one_of(&[State::Failing, State::FailingRequests]);
                 case.add_outages(state, begins_s, dice);
+            }
+            Fault::OddEngine => {
+                let state = dice.one_of(&[State::WithOtherKey, State::WithoutToolParser]);
+                case.description += &format!("; 1 {state:?}");
+                let engine = dice.below(case.fleet.len());
+                case.change(begins_s, engine, state);
             }
             Fault::Pause => case.add_pause(begins_s, dice),
             Fault::Refusals => {
@@ -285,6 +304,7 @@ impl Case {
     fn add_bad_client(&mut self, begins_s: f64, dice: &mut Dice) {
         let share = dice.scale(0.05..1.0);
         let flow = dice.one_of(&[0, u64::MAX]);
+        let effect = dice.one_of(&[Effect::Error, Effect::Rejection]);
         for number in 0..self.orders.len() {
             if self.orders[number].at_s < begins_s || !dice.chance(share) {
                 continue;
@@ -292,7 +312,7 @@ impl Case {
             let mut order = self.orders[number].clone();
             order.at_s += dice.uniform(0.0..1.0);
             order.request.client.flow = flow;
-            order.effect = Effect::Error;
+            order.effect = effect;
             self.orders.push(order);
         }
     }

@@ -105,6 +105,9 @@ fn id_of(order: usize) -> RequestId {
 impl Gateway {
     pub(super) fn new(network: &Network<'_>, omission: Option<Omission>) -> Self {
         let mut rules = Rules::default();
+        if network.case.has_short_stall_timeout {
+            rules.abandon_after = Duration::from_secs(30);
+        }
         match omission {
             Some(Omission::Witness) => rules.needs_witness = false,
             Some(Omission::HarmLimit) => rules.engines_after_harm = u8::MAX,
@@ -394,7 +397,7 @@ impl Balancer for Gateway {
         let Some(order) = call.order else {
             let result = match reply {
                 Reply::FirstOutput | Reply::Served => Probe::Served,
-                Reply::Unauthorized => Probe::Rejected,
+                Reply::Rejected => Probe::Rejected,
                 Reply::Refused => Probe::Refused,
                 Reply::NotConnected => Probe::NotListening,
                 Reply::Error | Reply::Broken => Probe::Failed,
@@ -427,7 +430,7 @@ impl Balancer for Gateway {
             Reply::Refused => self.fail(network, order, Failure::Refused),
             Reply::Error => self.fail(network, order, Failure::Error),
             Reply::Broken => self.fail(network, order, Failure::Broken),
-            Reply::Unauthorized => unreachable!("every client has a key"),
+            Reply::Rejected => self.fail(network, order, Failure::Rejected),
         }
     }
 

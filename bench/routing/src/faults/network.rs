@@ -6,7 +6,7 @@ use std::time::Duration;
 use kvindex_demo::model::{EngineEvent, Job};
 
 use super::Tally;
-use super::case::{Case, Change, Effect};
+use super::case::{Case, Change, Effect, Order};
 use super::server::{Server, State};
 
 /// Seconds from a balancer to an engine.
@@ -33,7 +33,8 @@ pub(super) enum Reply {
     FirstOutput,
     Served,
     NotConnected,
-    Unauthorized,
+    /// Status 400 or 401.
+    Rejected,
     Refused,
     Error,
     Broken,
@@ -261,7 +262,9 @@ impl<'a> Network<'a> {
         let server = &mut self.servers[call.engine];
         let reply = match (server.state(), order.map(|order| order.effect)) {
             (State::Dead, _) => Reply::NotConnected,
-            (_, None) if self.case.needs_key => Reply::Unauthorized,
+            (_, None) if self.case.needs_key => Reply::Rejected,
+            (State::WithOtherKey, _) | (_, Some(Effect::Rejection)) => Reply::Rejected,
+            (State::WithoutToolParser, _) if order.is_some_and(Order::has_tools) => Reply::Rejected,
             (State::Limited(limit), _) if server.requests() >= limit => Reply::Refused,
             (State::Failing, _) | (State::FailingRequests, Some(_)) => Reply::Error,
             (_, Some(Effect::Error)) => Reply::Error,

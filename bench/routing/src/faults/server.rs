@@ -18,6 +18,10 @@ pub(super) enum State {
     Failing,
     /// It answers requests with an error, but serves probes.
     FailingRequests,
+    /// It rejects requests and probes with status 401.
+    WithOtherKey,
+    /// It rejects the requests that have tools with status 400.
+    WithoutToolParser,
 }
 
 pub(super) struct Server {

@@ -70,6 +70,9 @@ pub enum NoPulls {
         "the host of the engine's peer tier is not an address at which other machines reach it"
     )]
     LocalPeerHost,
+    /// Another worker has the same peer address, so a pull could reach either engine.
+    #[error("another worker has the same host and port for its peer tier")]
+    SharedPeerAddress,
 }
 
 impl NoPulls {
@@ -95,6 +98,9 @@ impl NoPulls {
             }
             Self::LocalPeerHost => {
                 r#"set "host" of the p2p tier in the engine's --kv-transfer-config to the IP address of its machine or pod"#
+            }
+            Self::SharedPeerAddress => {
+                "give each engine's p2p tier a port of its own, and register each engine with its --peer-port"
             }
         }
     }

@@ -258,6 +258,20 @@ impl WorkerDefinition {
         Some(PeerAddress { host, port })
     }
 
+    /// Returns the engine's host name if no source tells the host of its peer tier. The name must then be resolved: vLLM
+    /// knows a peer only by the text `host:port`, and a peer tier usually has an IP address.
+    pub(crate) fn peer_host_name(&self) -> Option<String> {
+        let facts = &self.transfer;
+        let is_known = facts.sources().any(|source| source.peer_host.is_some());
+        if is_known || !facts.has_peer_tier() {
+            return None;
+        }
+        match self.address()?.host {
+            Host::Name(name) => Some(name),
+            Host::Ip(_) | Host::Zoned(..) => None,
+        }
+    }
+
     /// Returns the capacity of one rank's host tier in tokens. vLLM may tell it only after its first step.
     #[must_use]
     pub fn host_tier_tokens(&self) -> Option<u64> {

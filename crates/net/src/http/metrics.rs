@@ -6,6 +6,7 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
+use std::time::{SystemTime, UNIX_EPOCH};
 use strum::VariantArray;
 
 use crate::path::PathState;
@@ -69,16 +70,7 @@ impl NetMetrics {
             "Failed attempts to accept a connection, for example for lack of file descriptors",
             self.accept_failures.clone(),
         );
-        registry.register(
-            "tls_certificate_expiry_seconds",
-            "Expiry of the certificate in use, in seconds since 1970",
-            self.expiry.clone(),
-        );
-        registry.register(
-            "tls_reloads",
-            "New certificates, by result: taken or refused",
-            self.reloads.clone(),
-        );
+        self.register_certificates(registry);
         registry.register(
             "degrade_state_current",
             "State of the path to a peer: 0 normal, 1 limited, 2 blocked",
@@ -89,6 +81,31 @@ impl NetMetrics {
             "State changes of the path to a peer",
             self.transitions.clone(),
         );
+    }
+
+    /// Registers only the metrics of certificates.
+    pub fn register_certificates(&self, registry: &mut Registry) {
+        registry.register(
+            "tls_certificate_expiry_seconds",
+            "Expiry of the certificate in use, in seconds since 1970",
+            self.expiry.clone(),
+        );
+        registry.register(
+            "tls_reloads",
+            "New certificates, by result: taken or refused",
+            self.reloads.clone(),
+        );
+    }
+
+    /// Returns the listeners, `public` and `peer`, whose certificate in use has expired at `now`.
+    #[must_use]
+    pub fn expired_certificates(&self, now: SystemTime) -> Vec<&'static str> {
+        let seconds = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
+        let has_expired = |listener: &&'static str| {
+            let expiry = self.expiry.get(&ListenerLabels { listener });
+            expiry.is_some_and(|expiry| expiry.get() < seconds.cast_signed())
+        };
+        ["public", "peer"].into_iter().filter(has_expired).collect()
     }
 
     pub(super) fn opened(&self, listener: &'static str) {

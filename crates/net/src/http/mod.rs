@@ -5,8 +5,10 @@ mod allowance;
 mod client;
 mod coalescing;
 mod connector;
+mod dropped_logs;
 mod limiter;
 mod metrics;
+mod origin;
 mod protocol_detection;
 mod response_body;
 mod server;
@@ -15,8 +17,10 @@ mod tls;
 pub use allowance::{MAX_OVERHEAD_BYTES, ReceivedBody};
 pub use client::{HttpClient, HttpClientOptions, HttpError, ServerTrust, next_chunk, read_body};
 pub use connector::ConnectionBudget;
+pub use dropped_logs::{count_dropped_log_lines_with, register_dropped_log_lines};
 pub use limiter::{ConnectionLimiter, is_within_fair_share};
 pub use metrics::NetMetrics;
+pub use origin::{HostCheck, has_foreign_origin};
 pub use response_body::size_hint_with;
 pub use server::{
     ByteStream, ConnectionInfo, RequestHandler, Server, Timeouts, TlsMode, mark_authorized, serve,

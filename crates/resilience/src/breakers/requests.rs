@@ -6,6 +6,7 @@
 //! its first answer, and the tokens allow one retry for five requests.
 
 use super::Breakers;
+use super::watching::COMPARISON_TIME;
 use crate::breaker::Breaker;
 use crate::errors::{Evidence, UnsettledError};
 use crate::{Attempt, Blame, EngineKey, Failure, GroupId, History, Outcome};
@@ -98,12 +99,16 @@ impl Breakers {
                 Ending::Cancelled
             }
             Outcome::Failed { failure, may_retry } => {
+                let breaker = self.engines.get(&engine);
+                let may_reject_everything =
+                    breaker.is_some_and(|breaker| breaker.may_reject_everything(now, history.flow));
                 self.record_failure(now, history, &attempt, failure);
                 let is_lone = !may_retry && history.unsettled.is_some();
                 let is_suspect = match failure {
                     Failure::NotSent | Failure::Left => return Ending::Failed,
                     Failure::TimedOut => false,
                     Failure::Refused => true,
+                    Failure::Rejected => may_reject_everything || self.has_confirmed_error(engine),
                     Failure::Error | Failure::Broken => is_lone || self.has_confirmed_error(engine),
                 };
                 // Blame the engine only if a peer is clean for this flow. Otherwise a client whose requests fail
@@ -138,8 +143,9 @@ impl Breakers {
             .collect();
         let is_fit =
             |breaker: &Breaker| breaker.takes_requests() && !breaker.silence.is_silent(&self.rules);
-        // A doubtful engine is better than an error, but not better than the engine where the request still waits.
-        if after == Failure::Left || any_responder(&targets, is_fit) {
+        // A doubtful engine is better than an error. But it is not better than the engine where the request still waits,
+        // or than a rejection, which is probably right.
+        if matches!(after, Failure::Left | Failure::Rejected) || any_responder(&targets, is_fit) {
             targets.retain(|(_, breaker)| is_fit(breaker));
         }
         let is_clean = |breaker: &Breaker| breaker.is_clean_for(history.flow);
@@ -147,6 +153,15 @@ impl Breakers {
         if !is_free && any_responder(&targets, is_clean) {
             targets.retain(|(_, breaker)| is_clean(breaker));
             is_free = true;
+        }
+        // An engine that fails all new requests still finishes older answers, and each of them makes it look clean.
+        let recently = self
+            .ticked_at
+            .unwrap_or_default()
+            .saturating_sub(COMPARISON_TIME);
+        let has_no_recent_error = |breaker: &Breaker| breaker.error_at < Some(recently);
+        if any_responder(&targets, has_no_recent_error) {
+            targets.retain(|(_, breaker)| has_no_recent_error(breaker));
         }
         let group = self.groups.get(&history.group);
         let has_token = group.is_some_and(|group| group.retry_tokens >= 1.0);
@@ -168,6 +183,7 @@ impl Breakers {
 
     /// Records that the request has no further attempt.
     pub fn finish(&mut self, now: Duration, mut history: History) {
+        history.unsettled.take_if(|error| error.is_rejection);
         if let Some(error) = &mut history.unsettled {
             // A client whose requests fail at the peers too must not make an engine fail its trial.
             let mut peers = self.peers_in_service(error.engine);
@@ -193,21 +209,23 @@ impl Breakers {
         if failure != Failure::NotSent {
             history.unsettled = None;
         }
-        self.update(now, engine, |breaker| match failure {
-            Failure::NotSent | Failure::Left | Failure::TimedOut => {}
-            Failure::Refused => breaker.failed_flows.insert(history.flow),
-            Failure::Error | Failure::Broken => {
-                breaker.failed_flows.insert(history.flow);
-                breaker.error_at = Some(now);
-                breaker.probing.is_wanted = true;
-                if is_first && blame == Blame::Own {
-                    let run = breaker.run.number;
-                    history.unsettled = Some(UnsettledError {
-                        engine,
-                        run,
-                        is_trial,
-                    });
+        self.update(now, engine, |breaker| {
+            match failure {
+                Failure::NotSent | Failure::Left | Failure::TimedOut => return,
+                Failure::Refused | Failure::Rejected => {}
+                Failure::Error | Failure::Broken => {
+                    breaker.error_at = Some(now);
+                    breaker.probing.is_wanted = true;
                 }
+            }
+            breaker.failed_flows.insert(history.flow);
+            if failure != Failure::Refused && is_first && blame == Blame::Own {
+                history.unsettled = Some(UnsettledError {
+                    engine,
+                    run: breaker.run.number,
+                    is_trial,
+                    is_rejection: failure == Failure::Rejected,
+                });
             }
         });
     }

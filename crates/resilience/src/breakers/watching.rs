@@ -2,7 +2,7 @@
 //!
 //! Silence counts against an engine only while it has a *witness*: a peer that works. For example, engine A stops at
 //! 0 s and B is idle. At 3 s, A is silent and both are probed. B serves its probe, so A is *alone* from then on. At
-//! 7 s, A is ejected, and its requests without generated tokens leave. At 33 s, the others are given up too. If B had
+//! 7 s, A is ejected, and its requests without generated tokens leave. At 303 s, the others are given up too. If B had
 //! stopped as well, nothing would have happened.
 
 use super::{Action, Breakers};
@@ -17,7 +17,7 @@ use std::time::Duration;
 const WITNESS_TIME: Duration = Duration::from_secs(3);
 /// The time in which peers must have served without any error, for lone errors to count. It covers a client's usual
 /// pauses between retries, in which its bad request would reach a peer.
-const COMPARISON_TIME: Duration = Duration::from_secs(10);
+pub(super) const COMPARISON_TIME: Duration = Duration::from_secs(10);
 
 /// What the peers of a silent engine show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -50,6 +50,7 @@ fn requests_that_fail_everywhere_eject_nothing() {
         failed(Failure::Error),
         failed(Failure::Broken),
         failed(Failure::Refused),
+        failed(Failure::Rejected),
         failed(Failure::TimedOut),
         LONE_ERROR,
     ] {
@@ -225,4 +226,53 @@ fn long_answer_does_not_keep_requests_from_a_half_open_engine() {
         rig.pass(1);
         assert!(rig.excluded().is_empty(), "{form:?}");
     }
+}
+
+const LONE_REJECTION: Outcome = Outcome::Failed {
+    failure: Failure::Rejected,
+    may_retry: false,
+};
+
+/// Lets the first engine reject a request that gets no retry. Returns what the scheduler is told.
+fn reject(rig: &mut Rig, flow: FlowId) -> Ending {
+    let mut history = rig.breakers.arrive(GROUP, flow);
+    let attempt = rig.begin(&mut history, 0);
+    let ending = rig
+        .breakers
+        .end(rig.now, &mut history, attempt, LONE_REJECTION);
+    rig.breakers.finish(rig.now, history);
+    rig.act();
+    ending
+}
+
+#[test]
+fn rejections_eject_only_if_another_engine_serves_the_requests() {
+    let is_odd = |engine| match engine {
+        0 => failed(Failure::Rejected),
+        _ => Outcome::Served,
+    };
+    let mut rig = Rig::new(2);
+    let confirmed = errors_until_ejection(&mut rig, |rig| drop(rig.send(USER, 0, is_odd)));
+    assert_eq!(confirmed, Some(3));
+
+    let mut rig = Rig::new(2);
+    let lone = errors_until_ejection(&mut rig, |rig| {
+        reject(rig, USER);
+        rig.serve(USER, 1);
+    });
+    assert_eq!((lone, rig.engines[0].probes), (None, 0));
+}
+
+#[test]
+fn scheduler_avoids_an_engine_that_only_rejects_but_not_for_one_clients_mistakes() {
+    let mut rig = Rig::new(2);
+    rig.serve(OTHER_USER, 0);
+    for _ in 0..5 {
+        assert_eq!(reject(&mut rig, USER), Ending::Cancelled);
+    }
+    assert_eq!(reject(&mut rig, OTHER_USER), Ending::Failed);
+
+    let mut rig = Rig::new(2);
+    assert_eq!(reject(&mut rig, USER), Ending::Cancelled);
+    assert_eq!(reject(&mut rig, USER), Ending::Failed);
 }

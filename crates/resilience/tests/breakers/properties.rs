@@ -7,9 +7,10 @@ use kvindex_resilience::{
 };
 use kvindex_scheduler::FlowId;
 
-const FAILURES: [Failure; 6] = [
+const FAILURES: [Failure; 7] = [
     Failure::NotSent,
     Failure::Refused,
+    Failure::Rejected,
     Failure::Error,
     Failure::Broken,
     Failure::Left,
@@ -84,7 +85,10 @@ fn end(rig: &mut Rig, rng: &mut Rng, mut request: Request) -> Option<Request> {
     let target = pick(rng, &targets.engines);
     request.called.push(target);
     assert!(request.called.len() <= 5);
-    request.is_suspect |= matches!(failure, Failure::Error | Failure::Broken | Failure::Left);
+    request.is_suspect |= matches!(
+        failure,
+        Failure::Rejected | Failure::Error | Failure::Broken | Failure::Left
+    );
     request.attempt = rig.begin(&mut request.history, rig.index_of(target));
     Some(request)
 }

@@ -144,3 +144,18 @@ fn prefill_engine_serves_a_request_again_and_does_not_confirm_the_errors_of_deco
     }
     assert_eq!(rig.ejections(), 0);
 }
+
+#[test]
+fn retry_avoids_an_engine_that_fails_new_requests_and_still_finishes_old_ones() {
+    let mut rig = Rig::new(3);
+    rig.send(USER, 1, |_| Outcome::Failed {
+        failure: Failure::Error,
+        may_retry: false,
+    });
+    rig.serve(USER, 1);
+    let outcome_at = |engine| match engine {
+        2 => Outcome::Served,
+        _ => failed(Failure::Error),
+    };
+    assert_eq!(rig.send(USER, 0, outcome_at), [0, 2]);
+}

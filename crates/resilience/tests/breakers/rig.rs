@@ -162,9 +162,9 @@ impl Rig {
         }
     }
 
-    /// Returns the seconds until `is_reached` holds, or `None` if it does not within five minutes.
+    /// Returns the seconds until `is_reached` holds, or `None` if it does not within ten minutes.
     pub(crate) fn seconds_until(&mut self, is_reached: impl Fn(&Self) -> bool) -> Option<u32> {
-        (1..300).find(|_| {
+        (1..600).find(|_| {
             self.tick();
             is_reached(self)
         })

@@ -37,7 +37,7 @@ fn requests_without_tokens_leave_first_and_begun_answers_much_later() {
     assert_eq!(rig.condition(0), "stalled");
     assert_eq!(rig.engines[0].verdicts, [Stay, Stay, Stay, Leave, Leave]);
     let seconds = rig.seconds_until(|rig| rig.engines[0].verdicts[0] != Stay);
-    assert_eq!(seconds, Some(26));
+    assert_eq!(seconds, Some(296));
     assert_eq!(
         rig.engines[0].verdicts,
         [Leave, EndWithError, Stay, Leave, Leave]
@@ -299,7 +299,7 @@ fn pause_of_most_engines_ends_no_begun_answer() {
             rig.pause(engine);
         }
         rig.resume(paused);
-        rig.pass(100);
+        rig.pass(400);
         // They do not resume at once.
         rig.resume(1);
         rig.pass(20);

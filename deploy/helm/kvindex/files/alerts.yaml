@@ -8,7 +8,7 @@ groups:
         expr: 'up{job=~".*kvindex.*", job!~".*-(picker|router)"} == 0'
         for: 1m
         labels:
-          severity: critical
+          severity: warning
         annotations:
           summary: "{{ $labels.instance }} cannot be scraped"
           description: "A cluster of three nodes tolerates the loss of one. After the loss of two, no change can be committed."
@@ -398,7 +398,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} rejected its new certificate for the {{ $labels.listener }} port"
-          description: "The node uses the previous certificate until that expires."
+          description: "It uses the previous certificate until that expires."
           runbook_url: docs/runbook.md#kvindexcertificaterefused
       - alert: KvindexPeerUnreachable
         expr: 'max by (namespace, job, instance, peer) (kvindex_degrade_state_current) == 2'
@@ -460,7 +460,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "The scheduler of {{ $labels.model }} rejects {{ $value | humanize }} claims per second: {{ $labels.reason }}"
+          summary: 'A router reports requests for {{ $labels.model }} that the scheduler does not believe: {{ $value | printf "%.2f" }} per second, {{ $labels.reason }}'
           description: "A caller reports requests that its engines do not have, or too many. Choices may be worse."
           runbook_url: docs/runbook.md#kvindexclaimsrejected
   # Each rule covers routers and pickers. rate() drops the names of their series, but the label instance tells them apart.
@@ -514,14 +514,25 @@ groups:
           runbook_url: docs/runbook.md#kvindexrequestsrefused
       - alert: KvindexEnginesFailing
         expr: |
-          max by (namespace, job) ({__name__=~"kvindex_picker_failing_endpoints|kvindex_router_failing_endpoints"}) > 0
+          max by (namespace, job, engine) ({__name__=~"kvindex_picker_failing_engine|kvindex_router_failing_engine"}) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.job }} has ejected {{ $value }} ready engines"
-          description: "These engines fail, hang or are unreachable. The others get their requests."
+          summary: "The engine {{ $labels.engine }} fails, hangs or is unreachable"
+          description: "{{ $labels.job }} has ejected it. The other engines get its requests."
           runbook_url: docs/runbook.md#kvindexenginesfailing
+      - alert: KvindexEngineRejectsRequests
+        expr: |
+          (sum by (namespace, job, engine) (increase({__name__=~"kvindex_picker_engine_attempts_total|kvindex_router_engine_attempts_total", result="rejected"}[5m])) >= 5)
+            / sum by (namespace, job, engine) (increase({__name__=~"kvindex_picker_engine_attempts_total|kvindex_router_engine_attempts_total"}[5m])) > 0.2
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The engine {{ $labels.engine }} rejects {{ $value | humanizePercentage }} of its requests"
+          description: "It answers with status 400, 401 or 403. If only this engine does, it has another API key or other flags."
+          runbook_url: docs/runbook.md#kvindexenginerejectsrequests
       - alert: KvindexPicksBlind
         expr: |
           sum by (namespace, job) (rate({__name__=~"kvindex_picker_blind_total|kvindex_router_blind_total", reason!~"multimodal|too_large|hidden_identity|stored_prompt|not_indexed|no_render_route"}[5m]))

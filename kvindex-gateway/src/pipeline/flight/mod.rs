@@ -12,7 +12,7 @@ use axum::http::StatusCode;
 use kvindex_client::{Reservation, v1};
 use kvindex_engines::{Api, RequestBody, ResponseEvent, ResponseReader, ResponseUsage};
 use kvindex_resilience::{AttemptWork, Blame, Outcome};
-use kvindex_scheduler::{Ending, Placement, Plan, Request};
+use kvindex_scheduler::{Ending, FlowId, Placement, Plan, Request};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -27,7 +27,7 @@ use super::route::{Reservations, Route, RouteTarget};
 use crate::fleet::{
     Attempts, AwaitedParty, Effort, Engine, ResponseForm, ResponseKind, Supervisor, cached_tokens,
 };
-use crate::records::{RequestEnd, RequestRecord, TokenUsage};
+use crate::records::{RequestEnd, RequestRecord, StatusRules, TokenUsage};
 use stage::Stage;
 pub(crate) use transfers::PairHalf;
 use transfers::PullProgress;
@@ -44,6 +44,9 @@ pub(crate) struct InFlight {
     /// The engines that work on the request. The last one sends the response.
     stages: Vec<Stage>,
     caller: Option<Caller>,
+    /// The flow of the request's API key.
+    key: FlowId,
+    status_rules: StatusRules,
     /// `None` at other routes, which a healthy engine may lack.
     api: Option<Api>,
     /// The request's adapter or unlisted name, until the response's status has told whether the engine serves it.
@@ -178,6 +181,8 @@ impl InFlight {
             attempts,
             stages,
             caller: matched.caller,
+            key: request.key,
+            status_rules: request.status_rules,
             api: request.api.ok(),
             requested_name: if tells_about_name {
                 request.requested_name.clone()
@@ -234,19 +239,31 @@ impl InFlight {
     /// Records the status of the response. Returns false if the engine has refused the request; the client must learn
     /// nothing about the choice then.
     pub(crate) fn on_status(&mut self, status: StatusCode) -> bool {
-        if let Some(caller) = self.caller {
-            self.pipeline.callers.record_status(caller, status.as_u16());
-        }
+        self.record_key_status(status);
         self.record_name_status(status);
         let is_accepted = status.is_success() || status == StatusCode::SWITCHING_PROTOCOLS;
         if is_accepted {
             self.confirm();
         } else if self.is_missing_route(status) {
-            self.end(RequestEnd::EngineRefused);
+            self.end(RequestEnd::EngineRefused(None));
         } else {
-            self.end(RequestEnd::of_engine_error(status));
+            self.end_with_error(status);
         }
         is_accepted
+    }
+
+    fn end_with_error(&mut self, status: StatusCode) {
+        self.end(RequestEnd::of_engine_error(status, self.status_rules));
+    }
+
+    /// Learns from a status whether engines accept the request's API key.
+    fn record_key_status(&self, status: StatusCode) {
+        let callers = &self.pipeline.callers;
+        if let Some(caller) = self.caller {
+            callers.record_status(caller, status.as_u16());
+        } else if status.is_success() && self.effort == Effort::Computation {
+            callers.record_served(self.key);
+        }
     }
 
     /// Returns true if the status may only mean that the engine lacks the request's route, which is no fault.
@@ -322,7 +339,7 @@ impl InFlight {
                 }
                 ResponseEvent::Usage(usage) => self.usage = Some(usage),
                 ResponseEvent::End => self.has_last_event = true,
-                ResponseEvent::Error(status) => self.end(RequestEnd::of_engine_error(status)),
+                ResponseEvent::Error(status) => self.end_with_error(status),
             }
         }
     }
@@ -442,6 +459,10 @@ impl InFlight {
     /// Records the status with which an engine has failed the attempt. A missing route counts for the limits on retries,
     /// but does not make the schedulers avoid the engine.
     pub(crate) fn on_failed_status(&mut self, status: StatusCode) {
+        // An error event comes with status 200.
+        if !status.is_success() {
+            self.record_key_status(status);
+        }
         self.record_name_status(status);
         if self.is_missing_route(status) {
             self.effort = Effort::Lookup;

@@ -1,6 +1,6 @@
 //! Counts a request as the load of one engine, and as an attempt at that engine's breaker.
 
-use kvindex_resilience::{Attempt, AttemptWork, Outcome};
+use kvindex_resilience::{Attempt, AttemptWork, Failure, Outcome};
 use kvindex_scheduler::Ending;
 use std::sync::Arc;
 
@@ -58,8 +58,19 @@ impl Stage {
 
     /// Returns what the schedulers are to be told.
     pub(super) fn end(self, attempts: &Attempts, outcome: Outcome) -> Ending {
-        self.attempt
-            .map_or(Ending::Cancelled, |attempt| attempts.end(attempt, outcome))
+        let Some(attempt) = self.attempt else {
+            return Ending::Cancelled;
+        };
+        let state = &self.engine.state;
+        match outcome {
+            Outcome::Served => drop(state.served.inc()),
+            Outcome::Failed {
+                failure: Failure::Rejected,
+                ..
+            } => drop(state.rejected.inc()),
+            Outcome::Failed { .. } | Outcome::Cancelled => {}
+        }
+        attempts.end(attempt, outcome)
     }
 
     pub(super) fn destination(&self) -> Destination {

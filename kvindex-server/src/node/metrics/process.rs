@@ -26,6 +26,7 @@ pub(crate) fn registry() -> Registry {
         })
         .set(1);
     registry.register("kvindex_build", "Version of kvindex, as a label", build);
+    kvindex_net::register_dropped_log_lines(&mut registry);
     // Values that cannot be read are omitted, for example on systems without /proc.
     if let Some(usage) = kvindex_os::process_usage() {
         register_usage(&mut registry, &usage);

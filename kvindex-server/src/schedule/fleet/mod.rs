@@ -159,7 +159,7 @@ impl ModelFleet {
             read_at: Some(Instant::now()),
             ..Self::default()
         };
-        next.sort_engines();
+        next.sort_engines(node);
         next.adapters = if next.has_reports_of(self) {
             Arc::clone(&self.adapters)
         } else {
@@ -168,7 +168,7 @@ impl ModelFleet {
         next
     }
 
-    fn sort_engines(&mut self) {
+    fn sort_engines(&mut self, node: &Node) {
         for (engine, stream) in self.roster.engines.iter().zip(&self.streams) {
             self.trust_counts[stream.state as usize] += 1;
             if stream.state != TrustState::Pending {
@@ -181,15 +181,18 @@ impl ModelFleet {
                 self.withdrawn.insert(engine.id);
             }
         }
-        self.unusable = self.withdrawn.union(&self.probably_down());
+        self.unusable = self.withdrawn.union(&self.probably_down(node));
     }
 
-    /// Returns the engines of workers with a disconnected stream. Such an engine is probably down, and would look idle.
-    /// But if most engines of its role are disconnected, the fault is probably on this node's side.
-    fn probably_down(&self) -> EngineSet {
+    /// Returns the engines of workers with a disconnected stream, or whose metrics do not answer. Such an engine is
+    /// probably down or frozen, and would look idle. But if that holds for most engines of its role, the fault is
+    /// probably on this node's side.
+    fn probably_down(&self, node: &Node) -> EngineSet {
         let mut disconnected = EngineSet::default();
         for (engine, stream) in self.engines().iter().zip(&self.streams) {
-            if !stream.is_connected && !disconnected.contains(engine.id) {
+            let scrape = engine.last_scrape(node);
+            let is_silent = scrape.is_some_and(|scrape| scrape.outcome.is_unanswered());
+            if (is_silent || !stream.is_connected) && !disconnected.contains(engine.id) {
                 let worker = &engine.stream.worker;
                 let ranks = self.named(worker.as_str(), None);
                 disconnected.extend(

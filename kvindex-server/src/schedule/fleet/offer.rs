@@ -229,6 +229,7 @@ fn precedence(terms: &RequestTerms) -> Precedence {
         .with_request_priority(terms.request_priority)
         .with_crosses_flows(terms.request_priority_crosses_flows)
         .with_sheddable(terms.is_sheddable)
+        .with_outranked(terms.is_outranked)
 }
 
 fn policy(policy: v1::SchedulePolicy) -> Policy {

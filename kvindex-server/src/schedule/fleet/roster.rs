@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::candidates::ResolvedSet;
-use crate::node::{Node, RegisteredWorker};
+use crate::node::{Node, RegisteredWorker, ScrapeTarget, TargetScrape};
 use crate::schedule::messages::ModelKey;
 use crate::schedule::pulls::peers::DefinedPeer;
 
@@ -20,6 +20,8 @@ pub(crate) struct FleetEngine {
     pub(crate) id: EngineId,
     pub(crate) stream: StreamId,
     pub(crate) address: Option<String>,
+    /// The metrics endpoint that shows the rank.
+    pub(crate) scrape_target: Option<ScrapeTarget>,
     /// Whether the worker is drained, or its pod is not ready.
     pub(crate) is_withdrawn: bool,
     /// `None` if the worker's definition has none.
@@ -31,6 +33,10 @@ pub(crate) struct FleetEngine {
 }
 
 impl FleetEngine {
+    pub(crate) fn last_scrape(&self, node: &Node) -> Option<Arc<TargetScrape>> {
+        node.scrapes().get(self.scrape_target.as_ref()?)
+    }
+
     /// Returns the engine as a candidate. `role` and `group` apply only where its definition has none.
     pub(crate) fn candidate(&self, role: Option<Role>, group: Option<&Arc<str>>) -> Candidate {
         Candidate::new(self.id)
@@ -81,6 +87,8 @@ impl Roster {
         let registry_version = Some(node.registry_version());
         let numberings = Vec::from_iter(node.index().internal().stream_numberings());
 
+        let shared_peers = node.workers_with_shared_peer_address();
+
         let mut next = Self {
             registry_version,
             ..Self::default()
@@ -94,15 +102,24 @@ impl Roster {
                     dp_rank,
                 };
                 let own_address = worker.definition.rank_address(dp_rank);
+                let address = own_address.or_else(|| spec.address.clone());
+                let scrape_target = address
+                    .clone()
+                    .map(|address| ScrapeTarget::new(spec, address));
+                let mut peer = DefinedPeer::of(&worker.definition, dp_rank);
+                if shared_peers.contains(&spec.id) {
+                    peer = None;
+                }
                 next.engines.push(FleetEngine {
                     id: self.engine_of(&stream).unwrap_or_else(&mut add_engine),
                     stream,
-                    address: own_address.or_else(|| spec.address.clone()),
+                    address,
+                    scrape_target,
                     is_withdrawn: worker.drained || worker.definition.pod_unready,
                     role: spec.role.as_deref().map(|role| Role::of_label(Some(role))),
                     group: spec.pd_group.as_deref().map(Arc::from),
                     registration: worker.registration,
-                    peer: DefinedPeer::of(&worker.definition, dp_rank).map(Arc::new),
+                    peer: peer.map(Arc::new),
                 });
             }
         }

@@ -11,6 +11,7 @@
 //! | is drained, or its pod is not ready or terminates | yes | yes |
 //! | sleeps, is stalled, or its metrics cannot be read | yes | no |
 //! | has a stream that is suspect or disconnected | yes | no |
+//! | has the peer address of another worker | no | no |
 //! | has restarted, and has not been asked for its weights since | no | no |
 
 use kvindex_core::DpRank;
@@ -22,7 +23,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-use crate::node::{Node, ScrapeTarget, StreamCondition, TargetScrape, TrustState};
+use crate::node::{Node, StreamCondition, TargetScrape, TrustState};
 use crate::schedule::fleet::roster::FleetEngine;
 
 /// An engine is stalled if it has had requests for this long without finishing a step. A step of 16,384 tokens, vLLM's
@@ -35,21 +36,16 @@ pub(crate) struct DefinedPeer {
     pub(crate) key: PullKey,
     pub(crate) address: PeerAddress,
     host_tokens: Option<u64>,
-    /// The metrics endpoint that shows the rank.
-    target: ScrapeTarget,
 }
 
 impl DefinedPeer {
     /// Returns `None` if the worker must not pull.
     pub(crate) fn of(worker: &WorkerDefinition, rank: DpRank) -> Option<Self> {
         let key = worker.pull_key().ok()?;
-        let own_address = worker.rank_address(rank);
-        let metrics_address = own_address.or_else(|| worker.spec.address.clone())?;
         Some(Self {
             key,
             address: worker.peer_address(rank)?,
             host_tokens: worker.host_tier_tokens(),
-            target: ScrapeTarget::new(&worker.spec, metrics_address),
         })
     }
 
@@ -91,6 +87,8 @@ pub(crate) struct FleetPeers {
     peers: BTreeMap<EngineId, Arc<DefinedPeer>>,
     pub(crate) sources: EngineSet,
     last_steps: BTreeMap<EngineId, LastStep>,
+    /// Whether a peer's own counters show that blocks of another engine have arrived since its start.
+    pub(crate) has_received_blocks: bool,
 }
 
 impl FleetPeers {
@@ -111,10 +109,11 @@ impl FleetPeers {
             }
             next.peers.insert(engine.id, Arc::clone(peer));
 
-            let scrape = node.scrapes().get(&peer.target);
+            let scrape = engine.last_scrape(node);
             let Some(metrics) = scrape.as_deref().and_then(TargetScrape::metrics) else {
                 continue;
             };
+            next.has_received_blocks |= metrics.pulls.is_some_and(|pulls| pulls.transfers > 0);
             let last_step = LastStep::next(self.last_steps.get(&engine.id).copied(), metrics);
             if let Some(step) = last_step {
                 next.last_steps.insert(engine.id, step);

@@ -60,6 +60,7 @@ impl PullStatistics {
     pub(crate) fn describe_model(
         &self,
         scheduler: &Scheduler,
+        fleet: &ModelFleet,
         engines: &[v1::EngineSchedule],
     ) -> Option<v1::ModelPulls> {
         let has_peer_tier = engines.iter().any(|engine| engine.peer.is_some());
@@ -68,6 +69,7 @@ impl PullStatistics {
         }
         Some(v1::ModelPulls {
             ms_per_10k_tokens: in_ms(scheduler.pull_time(PRICED_TOKENS)),
+            proven: fleet.peers.has_received_blocks,
             ..self.totals
         })
     }

@@ -30,7 +30,7 @@ class ClusterStatusRequest(_message.Message):
     def __init__(self, digests: bool = ..., probe: bool = ...) -> None: ...
 
 class ClusterStatusResponse(_message.Message):
-    __slots__ = ("cluster_id", "node_id", "nodes", "shards", "waits_for", "warning", "disk_faults")
+    __slots__ = ("cluster_id", "node_id", "nodes", "shards", "waits_for", "warning", "disk_faults", "expired_certificates")
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
     NODES_FIELD_NUMBER: _ClassVar[int]
@@ -38,6 +38,7 @@ class ClusterStatusResponse(_message.Message):
     WAITS_FOR_FIELD_NUMBER: _ClassVar[int]
     WARNING_FIELD_NUMBER: _ClassVar[int]
     DISK_FAULTS_FIELD_NUMBER: _ClassVar[int]
+    EXPIRED_CERTIFICATES_FIELD_NUMBER: _ClassVar[int]
     cluster_id: str
     node_id: int
     nodes: _containers.RepeatedCompositeFieldContainer[ClusterNode]
@@ -45,7 +46,8 @@ class ClusterStatusResponse(_message.Message):
     waits_for: str
     warning: str
     disk_faults: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardState, _Mapping]]] = ..., waits_for: _Optional[str] = ..., warning: _Optional[str] = ..., disk_faults: _Optional[_Iterable[str]] = ...) -> None: ...
+    expired_certificates: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., nodes: _Optional[_Iterable[_Union[ClusterNode, _Mapping]]] = ..., shards: _Optional[_Iterable[_Union[ShardState, _Mapping]]] = ..., waits_for: _Optional[str] = ..., warning: _Optional[str] = ..., disk_faults: _Optional[_Iterable[str]] = ..., expired_certificates: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ClusterNode(_message.Message):
     __slots__ = ("node_id", "peer_address", "address", "voter", "down")

@@ -770,11 +770,11 @@ class AwaitedWorker(_message.Message):
     def __init__(self, worker_id: _Optional[str] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class EngineState(_message.Message):
-    __slots__ = ("tenant", "model", "address", "reading_id", "age_ms", "readable", "asleep", "progress", "running", "waiting", "ranks")
+    __slots__ = ("tenant", "model", "address", "scrape_id", "age_ms", "readable", "asleep", "progress", "running", "waiting", "ranks")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     ADDRESS_FIELD_NUMBER: _ClassVar[int]
-    READING_ID_FIELD_NUMBER: _ClassVar[int]
+    SCRAPE_ID_FIELD_NUMBER: _ClassVar[int]
     AGE_MS_FIELD_NUMBER: _ClassVar[int]
     READABLE_FIELD_NUMBER: _ClassVar[int]
     ASLEEP_FIELD_NUMBER: _ClassVar[int]
@@ -785,7 +785,7 @@ class EngineState(_message.Message):
     tenant: str
     model: str
     address: str
-    reading_id: int
+    scrape_id: int
     age_ms: int
     readable: bool
     asleep: bool
@@ -793,7 +793,7 @@ class EngineState(_message.Message):
     running: int
     waiting: int
     ranks: _containers.RepeatedCompositeFieldContainer[RankGauges]
-    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., address: _Optional[str] = ..., reading_id: _Optional[int] = ..., age_ms: _Optional[int] = ..., readable: bool = ..., asleep: bool = ..., progress: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., ranks: _Optional[_Iterable[_Union[RankGauges, _Mapping]]] = ...) -> None: ...
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., address: _Optional[str] = ..., scrape_id: _Optional[int] = ..., age_ms: _Optional[int] = ..., readable: bool = ..., asleep: bool = ..., progress: _Optional[int] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., ranks: _Optional[_Iterable[_Union[RankGauges, _Mapping]]] = ...) -> None: ...
 
 class RankGauges(_message.Message):
     __slots__ = ("rank", "running", "waiting", "kv_usage")
@@ -1069,30 +1069,6 @@ class HotPrefix(_message.Message):
     held_by: int
     sequence_hashes: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., lora_name: _Optional[str] = ..., block_size: _Optional[int] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., sequence_hash: _Optional[int] = ..., share: _Optional[float] = ..., per_s: _Optional[float] = ..., held_by: _Optional[int] = ..., sequence_hashes: _Optional[_Iterable[int]] = ...) -> None: ...
-
-class ReportRouteRequest(_message.Message):
-    __slots__ = ("sample_id", "worker_id", "dp_rank", "served", "cached_tokens", "prompt_tokens", "unmatched", "pull_tokens")
-    SAMPLE_ID_FIELD_NUMBER: _ClassVar[int]
-    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
-    DP_RANK_FIELD_NUMBER: _ClassVar[int]
-    SERVED_FIELD_NUMBER: _ClassVar[int]
-    CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    UNMATCHED_FIELD_NUMBER: _ClassVar[int]
-    PULL_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    sample_id: int
-    worker_id: str
-    dp_rank: int
-    served: bool
-    cached_tokens: int
-    prompt_tokens: int
-    unmatched: str
-    pull_tokens: int
-    def __init__(self, sample_id: _Optional[int] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., served: bool = ..., cached_tokens: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., unmatched: _Optional[str] = ..., pull_tokens: _Optional[int] = ...) -> None: ...
-
-class ReportRouteResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
 
 class HitsRequest(_message.Message):
     __slots__ = ("model", "tenant", "minutes")

@@ -41,14 +41,23 @@ class BlindReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     BLIND_REASON_NOT_INDEXED: _ClassVar[BlindReason]
     BLIND_REASON_SUSPECT: _ClassVar[BlindReason]
 
-class ProgressState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+class RequestState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
-    PROGRESS_STATE_UNSPECIFIED: _ClassVar[ProgressState]
-    PROGRESS_STATE_SENT: _ClassVar[ProgressState]
-    PROGRESS_STATE_PREFILLED: _ClassVar[ProgressState]
-    PROGRESS_STATE_ENDED: _ClassVar[ProgressState]
-    PROGRESS_STATE_CANCELLED: _ClassVar[ProgressState]
-    PROGRESS_STATE_FAILED: _ClassVar[ProgressState]
+    REQUEST_STATE_UNSPECIFIED: _ClassVar[RequestState]
+    REQUEST_STATE_SENT: _ClassVar[RequestState]
+    REQUEST_STATE_PREFILLED: _ClassVar[RequestState]
+    REQUEST_STATE_ENDED: _ClassVar[RequestState]
+    REQUEST_STATE_CANCELLED: _ClassVar[RequestState]
+    REQUEST_STATE_FAILED: _ClassVar[RequestState]
+
+class RequestResult(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    REQUEST_RESULT_UNSPECIFIED: _ClassVar[RequestResult]
+    REQUEST_RESULT_SERVED: _ClassVar[RequestResult]
+    REQUEST_RESULT_CANCELLED: _ClassVar[RequestResult]
+    REQUEST_RESULT_INVALID: _ClassVar[RequestResult]
+    REQUEST_RESULT_FAILED: _ClassVar[RequestResult]
+    REQUEST_RESULT_UNKNOWN: _ClassVar[RequestResult]
 SCHEDULE_POLICY_UNSPECIFIED: SchedulePolicy
 SCHEDULE_POLICY_COST: SchedulePolicy
 SCHEDULE_POLICY_RANDOM: SchedulePolicy
@@ -71,15 +80,21 @@ SCHEDULE_REASON_PULL: ScheduleReason
 BLIND_REASON_UNSPECIFIED: BlindReason
 BLIND_REASON_NOT_INDEXED: BlindReason
 BLIND_REASON_SUSPECT: BlindReason
-PROGRESS_STATE_UNSPECIFIED: ProgressState
-PROGRESS_STATE_SENT: ProgressState
-PROGRESS_STATE_PREFILLED: ProgressState
-PROGRESS_STATE_ENDED: ProgressState
-PROGRESS_STATE_CANCELLED: ProgressState
-PROGRESS_STATE_FAILED: ProgressState
+REQUEST_STATE_UNSPECIFIED: RequestState
+REQUEST_STATE_SENT: RequestState
+REQUEST_STATE_PREFILLED: RequestState
+REQUEST_STATE_ENDED: RequestState
+REQUEST_STATE_CANCELLED: RequestState
+REQUEST_STATE_FAILED: RequestState
+REQUEST_RESULT_UNSPECIFIED: RequestResult
+REQUEST_RESULT_SERVED: RequestResult
+REQUEST_RESULT_CANCELLED: RequestResult
+REQUEST_RESULT_INVALID: RequestResult
+REQUEST_RESULT_FAILED: RequestResult
+REQUEST_RESULT_UNKNOWN: RequestResult
 
 class ScheduleRequest(_message.Message):
-    __slots__ = ("prompt", "candidates", "total_tokens", "conversation", "streamed", "request_id", "queue_timeout_ms", "wait_ms", "lease_ms", "policy", "fallbacks", "always_split", "scope", "previous", "unmatched", "skip_hits", "priority", "flow", "request_priority", "request_priority_crosses_flows", "sheddable", "sequences", "max_output_tokens", "keep_candidates", "candidates_id", "excluded", "client_id", "adapter_on_demand", "accepts_pulls")
+    __slots__ = ("prompt", "candidates", "total_tokens", "conversation", "streamed", "request_id", "queue_timeout_ms", "lease_ms", "policy", "fallbacks", "always_split", "scope", "previous", "unmatched", "priority", "flow", "request_priority", "request_priority_crosses_flows", "sheddable", "sequences", "max_output_tokens", "keep_candidates", "candidates_id", "excluded", "client_id", "adapter_on_demand", "accepts_pulls", "outranked")
     PROMPT_FIELD_NUMBER: _ClassVar[int]
     CANDIDATES_FIELD_NUMBER: _ClassVar[int]
     TOTAL_TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -87,7 +102,6 @@ class ScheduleRequest(_message.Message):
     STREAMED_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     QUEUE_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
-    WAIT_MS_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     POLICY_FIELD_NUMBER: _ClassVar[int]
     FALLBACKS_FIELD_NUMBER: _ClassVar[int]
@@ -95,7 +109,6 @@ class ScheduleRequest(_message.Message):
     SCOPE_FIELD_NUMBER: _ClassVar[int]
     PREVIOUS_FIELD_NUMBER: _ClassVar[int]
     UNMATCHED_FIELD_NUMBER: _ClassVar[int]
-    SKIP_HITS_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
     FLOW_FIELD_NUMBER: _ClassVar[int]
     REQUEST_PRIORITY_FIELD_NUMBER: _ClassVar[int]
@@ -109,6 +122,7 @@ class ScheduleRequest(_message.Message):
     CLIENT_ID_FIELD_NUMBER: _ClassVar[int]
     ADAPTER_ON_DEMAND_FIELD_NUMBER: _ClassVar[int]
     ACCEPTS_PULLS_FIELD_NUMBER: _ClassVar[int]
+    OUTRANKED_FIELD_NUMBER: _ClassVar[int]
     prompt: _query_pb2.Prompt
     candidates: _containers.RepeatedCompositeFieldContainer[CandidateSet]
     total_tokens: int
@@ -116,7 +130,6 @@ class ScheduleRequest(_message.Message):
     streamed: bool
     request_id: int
     queue_timeout_ms: int
-    wait_ms: int
     lease_ms: int
     policy: SchedulePolicy
     fallbacks: int
@@ -124,7 +137,6 @@ class ScheduleRequest(_message.Message):
     scope: int
     previous: PreviousTurn
     unmatched: str
-    skip_hits: bool
     priority: int
     flow: str
     request_priority: int
@@ -138,7 +150,8 @@ class ScheduleRequest(_message.Message):
     client_id: int
     adapter_on_demand: bool
     accepts_pulls: bool
-    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., queue_timeout_ms: _Optional[int] = ..., wait_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., skip_hits: bool = ..., priority: _Optional[int] = ..., flow: _Optional[str] = ..., request_priority: _Optional[int] = ..., request_priority_crosses_flows: bool = ..., sheddable: bool = ..., sequences: _Optional[int] = ..., max_output_tokens: _Optional[int] = ..., keep_candidates: bool = ..., candidates_id: _Optional[str] = ..., excluded: _Optional[_Iterable[int]] = ..., client_id: _Optional[int] = ..., adapter_on_demand: bool = ..., accepts_pulls: bool = ...) -> None: ...
+    outranked: bool
+    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., queue_timeout_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., priority: _Optional[int] = ..., flow: _Optional[str] = ..., request_priority: _Optional[int] = ..., request_priority_crosses_flows: bool = ..., sheddable: bool = ..., sequences: _Optional[int] = ..., max_output_tokens: _Optional[int] = ..., keep_candidates: bool = ..., candidates_id: _Optional[str] = ..., excluded: _Optional[_Iterable[int]] = ..., client_id: _Optional[int] = ..., adapter_on_demand: bool = ..., accepts_pulls: bool = ..., outranked: bool = ...) -> None: ...
 
 class CandidateSet(_message.Message):
     __slots__ = ("names", "dp_rank", "role", "pd_group")
@@ -185,14 +198,14 @@ class ScheduleResponse(_message.Message):
     best_match_tokens: int
     waited_ms: int
     blind: BlindReason
-    reservation: Reservation
+    reservation: RoutedRequest
     freshness: _query_pb2.Freshness
     retry_after_ms: int
     candidates_id: str
     unknown_candidates: bool
     wait_list_id: int
     prefill_tokens_per_s: int
-    def __init__(self, plan: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., fallbacks: _Optional[_Iterable[_Union[ScheduledEngine, _Mapping]]] = ..., reason: _Optional[_Union[ScheduleReason, str]] = ..., best_match_tokens: _Optional[int] = ..., waited_ms: _Optional[int] = ..., blind: _Optional[_Union[BlindReason, str]] = ..., reservation: _Optional[_Union[Reservation, _Mapping]] = ..., freshness: _Optional[_Union[_query_pb2.Freshness, _Mapping]] = ..., retry_after_ms: _Optional[int] = ..., candidates_id: _Optional[str] = ..., unknown_candidates: bool = ..., wait_list_id: _Optional[int] = ..., prefill_tokens_per_s: _Optional[int] = ...) -> None: ...
+    def __init__(self, plan: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., fallbacks: _Optional[_Iterable[_Union[ScheduledEngine, _Mapping]]] = ..., reason: _Optional[_Union[ScheduleReason, str]] = ..., best_match_tokens: _Optional[int] = ..., waited_ms: _Optional[int] = ..., blind: _Optional[_Union[BlindReason, str]] = ..., reservation: _Optional[_Union[RoutedRequest, _Mapping]] = ..., freshness: _Optional[_Union[_query_pb2.Freshness, _Mapping]] = ..., retry_after_ms: _Optional[int] = ..., candidates_id: _Optional[str] = ..., unknown_candidates: bool = ..., wait_list_id: _Optional[int] = ..., prefill_tokens_per_s: _Optional[int] = ...) -> None: ...
 
 class PlanStep(_message.Message):
     __slots__ = ("kind", "engine", "pull")
@@ -266,7 +279,7 @@ class ScheduledEngine(_message.Message):
     state: _query_pb2.TrustState
     def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., address: _Optional[str] = ..., cached_tokens: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., device_tokens: _Optional[int] = ..., block_size: _Optional[int] = ..., state: _Optional[_Union[_query_pb2.TrustState, str]] = ...) -> None: ...
 
-class Reservation(_message.Message):
+class RoutedRequest(_message.Message):
     __slots__ = ("request_id", "model", "tenant", "plan", "prompt_tokens", "cached_tokens", "conversation", "lease_ms", "sample_id", "unmatched", "sequences", "unverified")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
@@ -306,31 +319,37 @@ class ReservedStep(_message.Message):
     pulled_tokens: int
     def __init__(self, kind: _Optional[_Union[StepKind, str]] = ..., worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., pulled_tokens: _Optional[int] = ...) -> None: ...
 
-class ReportProgressRequest(_message.Message):
-    __slots__ = ("requests", "skip_traffic")
-    REQUESTS_FIELD_NUMBER: _ClassVar[int]
-    SKIP_TRAFFIC_FIELD_NUMBER: _ClassVar[int]
-    requests: _containers.RepeatedCompositeFieldContainer[Progress]
-    skip_traffic: bool
-    def __init__(self, requests: _Optional[_Iterable[_Union[Progress, _Mapping]]] = ..., skip_traffic: bool = ...) -> None: ...
+class ReportRequest(_message.Message):
+    __slots__ = ("reports",)
+    REPORTS_FIELD_NUMBER: _ClassVar[int]
+    reports: _containers.RepeatedCompositeFieldContainer[RequestReport]
+    def __init__(self, reports: _Optional[_Iterable[_Union[RequestReport, _Mapping]]] = ...) -> None: ...
 
-class Progress(_message.Message):
-    __slots__ = ("reservation", "state", "first_token_ms", "token_ms", "cached_tokens", "output_tokens")
-    RESERVATION_FIELD_NUMBER: _ClassVar[int]
+class RequestReport(_message.Message):
+    __slots__ = ("request", "state", "ttft_ms", "token_ms", "cached_tokens", "output_tokens", "prompt_tokens", "result", "loss", "rejected_by")
+    REQUEST_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
-    FIRST_TOKEN_MS_FIELD_NUMBER: _ClassVar[int]
+    TTFT_MS_FIELD_NUMBER: _ClassVar[int]
     TOKEN_MS_FIELD_NUMBER: _ClassVar[int]
     CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
     OUTPUT_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    reservation: Reservation
-    state: ProgressState
-    first_token_ms: float
+    PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    RESULT_FIELD_NUMBER: _ClassVar[int]
+    LOSS_FIELD_NUMBER: _ClassVar[int]
+    REJECTED_BY_FIELD_NUMBER: _ClassVar[int]
+    request: RoutedRequest
+    state: RequestState
+    ttft_ms: float
     token_ms: float
     cached_tokens: int
     output_tokens: int
-    def __init__(self, reservation: _Optional[_Union[Reservation, _Mapping]] = ..., state: _Optional[_Union[ProgressState, str]] = ..., first_token_ms: _Optional[float] = ..., token_ms: _Optional[float] = ..., cached_tokens: _Optional[int] = ..., output_tokens: _Optional[int] = ...) -> None: ...
+    prompt_tokens: int
+    result: RequestResult
+    loss: _query_pb2.LostPrefix
+    rejected_by: str
+    def __init__(self, request: _Optional[_Union[RoutedRequest, _Mapping]] = ..., state: _Optional[_Union[RequestState, str]] = ..., ttft_ms: _Optional[float] = ..., token_ms: _Optional[float] = ..., cached_tokens: _Optional[int] = ..., output_tokens: _Optional[int] = ..., prompt_tokens: _Optional[int] = ..., result: _Optional[_Union[RequestResult, str]] = ..., loss: _Optional[_Union[_query_pb2.LostPrefix, _Mapping]] = ..., rejected_by: _Optional[str] = ...) -> None: ...
 
-class ReportProgressResponse(_message.Message):
+class ReportResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
@@ -389,7 +408,7 @@ class PullProblem(_message.Message):
     def __init__(self, worker_id: _Optional[str] = ..., message: _Optional[str] = ..., remedy: _Optional[str] = ...) -> None: ...
 
 class EngineSchedule(_message.Message):
-    __slots__ = ("worker_id", "dp_rank", "requests", "waiting_requests", "backlog_tokens", "context_tokens", "other_requests", "slowness", "first_token_ms", "backlog_ms", "places", "occupancy", "discounted_requests", "peer")
+    __slots__ = ("worker_id", "dp_rank", "requests", "waiting_requests", "backlog_tokens", "context_tokens", "other_requests", "slowness", "ttft_ms", "backlog_ms", "batch_slots", "occupancy", "discounted_requests", "peer")
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
@@ -398,9 +417,9 @@ class EngineSchedule(_message.Message):
     CONTEXT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     OTHER_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     SLOWNESS_FIELD_NUMBER: _ClassVar[int]
-    FIRST_TOKEN_MS_FIELD_NUMBER: _ClassVar[int]
+    TTFT_MS_FIELD_NUMBER: _ClassVar[int]
     BACKLOG_MS_FIELD_NUMBER: _ClassVar[int]
-    PLACES_FIELD_NUMBER: _ClassVar[int]
+    BATCH_SLOTS_FIELD_NUMBER: _ClassVar[int]
     OCCUPANCY_FIELD_NUMBER: _ClassVar[int]
     DISCOUNTED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
@@ -412,16 +431,16 @@ class EngineSchedule(_message.Message):
     context_tokens: int
     other_requests: int
     slowness: float
-    first_token_ms: float
+    ttft_ms: float
     backlog_ms: float
-    places: int
+    batch_slots: int
     occupancy: float
     discounted_requests: int
     peer: PeerSchedule
-    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., requests: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., context_tokens: _Optional[int] = ..., other_requests: _Optional[int] = ..., slowness: _Optional[float] = ..., first_token_ms: _Optional[float] = ..., backlog_ms: _Optional[float] = ..., places: _Optional[int] = ..., occupancy: _Optional[float] = ..., discounted_requests: _Optional[int] = ..., peer: _Optional[_Union[PeerSchedule, _Mapping]] = ...) -> None: ...
+    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., requests: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., context_tokens: _Optional[int] = ..., other_requests: _Optional[int] = ..., slowness: _Optional[float] = ..., ttft_ms: _Optional[float] = ..., backlog_ms: _Optional[float] = ..., batch_slots: _Optional[int] = ..., occupancy: _Optional[float] = ..., discounted_requests: _Optional[int] = ..., peer: _Optional[_Union[PeerSchedule, _Mapping]] = ...) -> None: ...
 
 class ModelPulls(_message.Message):
-    __slots__ = ("done", "slow", "failed", "unknown", "pulled_tokens", "timed", "total_ms", "ms_per_10k_tokens", "accepted")
+    __slots__ = ("done", "slow", "failed", "unknown", "pulled_tokens", "timed", "total_ms", "ms_per_10k_tokens", "accepted", "proven")
     DONE_FIELD_NUMBER: _ClassVar[int]
     SLOW_FIELD_NUMBER: _ClassVar[int]
     FAILED_FIELD_NUMBER: _ClassVar[int]
@@ -431,6 +450,7 @@ class ModelPulls(_message.Message):
     TOTAL_MS_FIELD_NUMBER: _ClassVar[int]
     MS_PER_10K_TOKENS_FIELD_NUMBER: _ClassVar[int]
     ACCEPTED_FIELD_NUMBER: _ClassVar[int]
+    PROVEN_FIELD_NUMBER: _ClassVar[int]
     done: int
     slow: int
     failed: int
@@ -440,25 +460,26 @@ class ModelPulls(_message.Message):
     total_ms: float
     ms_per_10k_tokens: float
     accepted: bool
-    def __init__(self, done: _Optional[int] = ..., slow: _Optional[int] = ..., failed: _Optional[int] = ..., unknown: _Optional[int] = ..., pulled_tokens: _Optional[int] = ..., timed: _Optional[int] = ..., total_ms: _Optional[float] = ..., ms_per_10k_tokens: _Optional[float] = ..., accepted: bool = ...) -> None: ...
+    proven: bool
+    def __init__(self, done: _Optional[int] = ..., slow: _Optional[int] = ..., failed: _Optional[int] = ..., unknown: _Optional[int] = ..., pulled_tokens: _Optional[int] = ..., timed: _Optional[int] = ..., total_ms: _Optional[float] = ..., ms_per_10k_tokens: _Optional[float] = ..., accepted: bool = ..., proven: bool = ...) -> None: ...
 
 class PeerSchedule(_message.Message):
-    __slots__ = ("peers", "connected_peers", "rest_ms", "host_fill", "source_pulls", "bad_source_pulls", "is_source")
+    __slots__ = ("peers", "connected_peers", "cooldown_ms", "host_fill", "source_pulls", "bad_source_pulls", "is_source")
     PEERS_FIELD_NUMBER: _ClassVar[int]
     CONNECTED_PEERS_FIELD_NUMBER: _ClassVar[int]
-    REST_MS_FIELD_NUMBER: _ClassVar[int]
+    COOLDOWN_MS_FIELD_NUMBER: _ClassVar[int]
     HOST_FILL_FIELD_NUMBER: _ClassVar[int]
     SOURCE_PULLS_FIELD_NUMBER: _ClassVar[int]
     BAD_SOURCE_PULLS_FIELD_NUMBER: _ClassVar[int]
     IS_SOURCE_FIELD_NUMBER: _ClassVar[int]
     peers: int
     connected_peers: int
-    rest_ms: int
+    cooldown_ms: int
     host_fill: float
     source_pulls: int
     bad_source_pulls: int
     is_source: bool
-    def __init__(self, peers: _Optional[int] = ..., connected_peers: _Optional[int] = ..., rest_ms: _Optional[int] = ..., host_fill: _Optional[float] = ..., source_pulls: _Optional[int] = ..., bad_source_pulls: _Optional[int] = ..., is_source: bool = ...) -> None: ...
+    def __init__(self, peers: _Optional[int] = ..., connected_peers: _Optional[int] = ..., cooldown_ms: _Optional[int] = ..., host_fill: _Optional[float] = ..., source_pulls: _Optional[int] = ..., bad_source_pulls: _Optional[int] = ..., is_source: bool = ...) -> None: ...
 
 class ScheduleDecision(_message.Message):
     __slots__ = ("age_ms", "plan", "reason", "prompt_tokens", "cached_tokens", "best_match_tokens", "backlog_tokens", "waited_ms")

@@ -12,40 +12,31 @@ from google.protobuf.internal import builder as _builder
 _sym_db = _symbol_database.Default()
 
 
-from kvindex.v1 import query_pb2 as kvindex_dot_v1_dot_query__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18kvindex/v1/traffic.proto\x12\nkvindex.v1\x1a\x16kvindex/v1/query.proto\"V\n\x15ReportRequestsRequest\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12-\n\x08requests\x18\x02 \x03(\x0b\x32\x1b.kvindex.v1.FinishedRequest\"\x9e\x02\n\x0f\x46inishedRequest\x12\r\n\x05model\x18\x01 \x01(\t\x12\x11\n\tworker_id\x18\x02 \x01(\t\x12)\n\x06result\x18\x03 \x01(\x0e\x32\x19.kvindex.v1.RequestResult\x12\x1b\n\x0e\x66irst_token_ms\x18\x04 \x01(\x01H\x00\x88\x01\x01\x12\x1a\n\rprompt_tokens\x18\x05 \x01(\x04H\x01\x88\x01\x01\x12\x1a\n\rcached_tokens\x18\x06 \x01(\x04H\x02\x88\x01\x01\x12)\n\x04loss\x18\x07 \x01(\x0b\x32\x16.kvindex.v1.LostPrefixH\x03\x88\x01\x01\x42\x11\n\x0f_first_token_msB\x10\n\x0e_prompt_tokensB\x10\n\x0e_cached_tokensB\x07\n\x05_loss\"\x18\n\x16ReportRequestsResponse\"_\n\x0eTrafficRequest\x12\x12\n\x05model\x18\x01 \x01(\tH\x00\x88\x01\x01\x12\x13\n\x06tenant\x18\x02 \x01(\tH\x01\x88\x01\x01\x12\x0f\n\x07minutes\x18\x03 \x01(\rB\x08\n\x06_modelB\t\n\x07_tenant\"\xb0\x01\n\x0fTrafficResponse\x12(\n\x05total\x18\x01 \x01(\x0b\x32\x19.kvindex.v1.TrafficSeries\x12(\n\x06models\x18\x02 \x03(\x0b\x32\x18.kvindex.v1.ModelTraffic\x12\x0f\n\x07minutes\x18\x03 \x01(\r\x12\x0f\n\x07step_ms\x18\x04 \x01(\x04\x12\x10\n\x08start_ms\x18\x05 \x01(\x04\x12\x15\n\rmissing_nodes\x18\x06 \x03(\x04\"\x84\x01\n\x0cModelTraffic\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\r\n\x05model\x18\x02 \x01(\t\x12)\n\x06series\x18\x03 \x01(\x0b\x32\x19.kvindex.v1.TrafficSeries\x12*\n\x07\x65ngines\x18\x04 \x03(\x0b\x32\x19.kvindex.v1.EngineTraffic\"\xc5\x01\n\rTrafficSeries\x12+\n\x07summary\x18\x01 \x01(\x0b\x32\x1a.kvindex.v1.TrafficFigures\x12)\n\x05steps\x18\x02 \x03(\x0b\x32\x1a.kvindex.v1.TrafficFigures\x12\x32\n\x0fhit_rate_origin\x18\x03 \x01(\x0e\x32\x19.kvindex.v1.HitRateOrigin\x12\x18\n\x0bwaiting_now\x18\x04 \x01(\x04H\x00\x88\x01\x01\x42\x0e\n\x0c_waiting_now\"\x93\x03\n\x0eTrafficFigures\x12\x15\n\x08hit_rate\x18\x01 \x01(\x01H\x00\x88\x01\x01\x12\x15\n\rprompt_tokens\x18\x02 \x01(\x04\x12\x1f\n\x12\x66irst_token_p50_ms\x18\x03 \x01(\x01H\x01\x88\x01\x01\x12\x1f\n\x12\x66irst_token_p95_ms\x18\x04 \x01(\x01H\x02\x88\x01\x01\x12\x1c\n\x14\x66irst_token_requests\x18\x05 \x01(\x04\x12\x10\n\x08requests\x18\x06 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x07 \x01(\x04\x12\x18\n\x10invalid_requests\x18\x08 \x01(\x04\x12\x17\n\nerror_rate\x18\t \x01(\x01H\x03\x88\x01\x01\x12\x14\n\x07waiting\x18\n \x01(\x04H\x04\x88\x01\x01\x12\x16\n\x0eusage_requests\x18\x0b \x01(\x04\x12\x1a\n\x12\x63\x61ncelled_requests\x18\x0c \x01(\x04\x42\x0b\n\t_hit_rateB\x15\n\x13_first_token_p50_msB\x15\n\x13_first_token_p95_msB\r\n\x0b_error_rateB\n\n\x08_waiting\"\xb6\x02\n\rEngineTraffic\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12(\n\x06status\x18\x02 \x01(\x0e\x32\x18.kvindex.v1.EngineStatus\x12\x14\n\x07running\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x14\n\x07waiting\x18\x04 \x01(\x04H\x01\x88\x01\x01\x12\x16\n\tcache_use\x18\x05 \x01(\x01H\x02\x88\x01\x01\x12\x15\n\x08hit_rate\x18\x06 \x01(\x01H\x03\x88\x01\x01\x12\x10\n\x08requests\x18\x07 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x08 \x01(\x04\x12 \n\x13\x66irst_token_mean_ms\x18\t \x01(\x01H\x04\x88\x01\x01\x42\n\n\x08_runningB\n\n\x08_waitingB\x0c\n\n_cache_useB\x0b\n\t_hit_rateB\x16\n\x14_first_token_mean_ms*\xbb\x01\n\rRequestResult\x12\x1e\n\x1aREQUEST_RESULT_UNSPECIFIED\x10\x00\x12\x19\n\x15REQUEST_RESULT_SERVED\x10\x01\x12\x1c\n\x18REQUEST_RESULT_CANCELLED\x10\x02\x12\x1a\n\x16REQUEST_RESULT_INVALID\x10\x03\x12\x19\n\x15REQUEST_RESULT_FAILED\x10\x04\x12\x1a\n\x16REQUEST_RESULT_UNKNOWN\x10\x05*\x87\x01\n\rHitRateOrigin\x12\x1f\n\x1bHIT_RATE_ORIGIN_UNSPECIFIED\x10\x00\x12\x1b\n\x17HIT_RATE_ORIGIN_ENGINES\x10\x01\x12\x1d\n\x19HIT_RATE_ORIGIN_RESPONSES\x10\x02\x12\x19\n\x15HIT_RATE_ORIGIN_MIXED\x10\x03*\xb2\x01\n\x0c\x45ngineStatus\x12\x1d\n\x19\x45NGINE_STATUS_UNSPECIFIED\x10\x00\x12\x14\n\x10\x45NGINE_STATUS_UP\x10\x01\x12\x18\n\x14\x45NGINE_STATUS_ASLEEP\x10\x02\x12\x1d\n\x19\x45NGINE_STATUS_UNREACHABLE\x10\x03\x12\x19\n\x15\x45NGINE_STATUS_UNKNOWN\x10\x04\x12\x19\n\x15\x45NGINE_STATUS_DRAINED\x10\x05\x32\xad\x01\n\x0eTrafficService\x12W\n\x0eReportRequests\x12!.kvindex.v1.ReportRequestsRequest\x1a\".kvindex.v1.ReportRequestsResponse\x12\x42\n\x07Traffic\x12\x1a.kvindex.v1.TrafficRequest\x1a\x1b.kvindex.v1.TrafficResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x18kvindex/v1/traffic.proto\x12\nkvindex.v1\"_\n\x0eTrafficRequest\x12\x12\n\x05model\x18\x01 \x01(\tH\x00\x88\x01\x01\x12\x13\n\x06tenant\x18\x02 \x01(\tH\x01\x88\x01\x01\x12\x0f\n\x07minutes\x18\x03 \x01(\rB\x08\n\x06_modelB\t\n\x07_tenant\"\xb0\x01\n\x0fTrafficResponse\x12(\n\x05total\x18\x01 \x01(\x0b\x32\x19.kvindex.v1.TrafficSeries\x12(\n\x06models\x18\x02 \x03(\x0b\x32\x18.kvindex.v1.ModelTraffic\x12\x0f\n\x07minutes\x18\x03 \x01(\r\x12\x0f\n\x07step_ms\x18\x04 \x01(\x04\x12\x10\n\x08start_ms\x18\x05 \x01(\x04\x12\x15\n\rmissing_nodes\x18\x06 \x03(\x04\"\x84\x01\n\x0cModelTraffic\x12\x0e\n\x06tenant\x18\x01 \x01(\t\x12\r\n\x05model\x18\x02 \x01(\t\x12)\n\x06series\x18\x03 \x01(\x0b\x32\x19.kvindex.v1.TrafficSeries\x12*\n\x07\x65ngines\x18\x04 \x03(\x0b\x32\x19.kvindex.v1.EngineTraffic\"\xc5\x01\n\rTrafficSeries\x12+\n\x07summary\x18\x01 \x01(\x0b\x32\x1a.kvindex.v1.TrafficFigures\x12)\n\x05steps\x18\x02 \x03(\x0b\x32\x1a.kvindex.v1.TrafficFigures\x12\x32\n\x0fhit_rate_origin\x18\x03 \x01(\x0e\x32\x19.kvindex.v1.HitRateOrigin\x12\x18\n\x0bwaiting_now\x18\x04 \x01(\x04H\x00\x88\x01\x01\x42\x0e\n\x0c_waiting_now\"\xf0\x02\n\x0eTrafficFigures\x12\x15\n\x08hit_rate\x18\x01 \x01(\x01H\x00\x88\x01\x01\x12\x15\n\rprompt_tokens\x18\x02 \x01(\x04\x12\x18\n\x0bttft_p50_ms\x18\x03 \x01(\x01H\x01\x88\x01\x01\x12\x18\n\x0bttft_p95_ms\x18\x04 \x01(\x01H\x02\x88\x01\x01\x12\x15\n\rttft_requests\x18\x05 \x01(\x04\x12\x10\n\x08requests\x18\x06 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x07 \x01(\x04\x12\x18\n\x10invalid_requests\x18\x08 \x01(\x04\x12\x17\n\nerror_rate\x18\t \x01(\x01H\x03\x88\x01\x01\x12\x14\n\x07waiting\x18\n \x01(\x04H\x04\x88\x01\x01\x12\x16\n\x0eusage_requests\x18\x0b \x01(\x04\x12\x1a\n\x12\x63\x61ncelled_requests\x18\x0c \x01(\x04\x42\x0b\n\t_hit_rateB\x0e\n\x0c_ttft_p50_msB\x0e\n\x0c_ttft_p95_msB\r\n\x0b_error_rateB\n\n\x08_waiting\"\xba\x02\n\rEngineTraffic\x12\x11\n\tworker_id\x18\x01 \x01(\t\x12(\n\x06status\x18\x02 \x01(\x0e\x32\x18.kvindex.v1.EngineStatus\x12\x14\n\x07running\x18\x03 \x01(\x04H\x00\x88\x01\x01\x12\x14\n\x07waiting\x18\x04 \x01(\x04H\x01\x88\x01\x01\x12\x16\n\tcache_use\x18\x05 \x01(\x01H\x02\x88\x01\x01\x12\x15\n\x08hit_rate\x18\x06 \x01(\x01H\x03\x88\x01\x01\x12\x10\n\x08requests\x18\x07 \x01(\x04\x12\x0e\n\x06\x65rrors\x18\x08 \x01(\x04\x12\x19\n\x0cttft_mean_ms\x18\t \x01(\x01H\x04\x88\x01\x01\x12\x10\n\x08rejected\x18\n \x01(\x04\x42\n\n\x08_runningB\n\n\x08_waitingB\x0c\n\n_cache_useB\x0b\n\t_hit_rateB\x0f\n\r_ttft_mean_ms*\x87\x01\n\rHitRateOrigin\x12\x1f\n\x1bHIT_RATE_ORIGIN_UNSPECIFIED\x10\x00\x12\x1b\n\x17HIT_RATE_ORIGIN_ENGINES\x10\x01\x12\x1d\n\x19HIT_RATE_ORIGIN_RESPONSES\x10\x02\x12\x19\n\x15HIT_RATE_ORIGIN_MIXED\x10\x03*\xb2\x01\n\x0c\x45ngineStatus\x12\x1d\n\x19\x45NGINE_STATUS_UNSPECIFIED\x10\x00\x12\x14\n\x10\x45NGINE_STATUS_UP\x10\x01\x12\x18\n\x14\x45NGINE_STATUS_ASLEEP\x10\x02\x12\x1d\n\x19\x45NGINE_STATUS_UNREACHABLE\x10\x03\x12\x19\n\x15\x45NGINE_STATUS_UNKNOWN\x10\x04\x12\x19\n\x15\x45NGINE_STATUS_DRAINED\x10\x05\x32T\n\x0eTrafficService\x12\x42\n\x07Traffic\x12\x1a.kvindex.v1.TrafficRequest\x1a\x1b.kvindex.v1.TrafficResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
 _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'kvindex.v1.traffic_pb2', _globals)
 if _descriptor._USE_C_DESCRIPTORS == False:
   DESCRIPTOR._options = None
-  _globals['_REQUESTRESULT']._serialized_start=1798
-  _globals['_REQUESTRESULT']._serialized_end=1985
-  _globals['_HITRATEORIGIN']._serialized_start=1988
-  _globals['_HITRATEORIGIN']._serialized_end=2123
-  _globals['_ENGINESTATUS']._serialized_start=2126
-  _globals['_ENGINESTATUS']._serialized_end=2304
-  _globals['_REPORTREQUESTSREQUEST']._serialized_start=64
-  _globals['_REPORTREQUESTSREQUEST']._serialized_end=150
-  _globals['_FINISHEDREQUEST']._serialized_start=153
-  _globals['_FINISHEDREQUEST']._serialized_end=439
-  _globals['_REPORTREQUESTSRESPONSE']._serialized_start=441
-  _globals['_REPORTREQUESTSRESPONSE']._serialized_end=465
-  _globals['_TRAFFICREQUEST']._serialized_start=467
-  _globals['_TRAFFICREQUEST']._serialized_end=562
-  _globals['_TRAFFICRESPONSE']._serialized_start=565
-  _globals['_TRAFFICRESPONSE']._serialized_end=741
-  _globals['_MODELTRAFFIC']._serialized_start=744
-  _globals['_MODELTRAFFIC']._serialized_end=876
-  _globals['_TRAFFICSERIES']._serialized_start=879
-  _globals['_TRAFFICSERIES']._serialized_end=1076
-  _globals['_TRAFFICFIGURES']._serialized_start=1079
-  _globals['_TRAFFICFIGURES']._serialized_end=1482
-  _globals['_ENGINETRAFFIC']._serialized_start=1485
-  _globals['_ENGINETRAFFIC']._serialized_end=1795
-  _globals['_TRAFFICSERVICE']._serialized_start=2307
-  _globals['_TRAFFICSERVICE']._serialized_end=2480
+  _globals['_HITRATEORIGIN']._serialized_start=1340
+  _globals['_HITRATEORIGIN']._serialized_end=1475
+  _globals['_ENGINESTATUS']._serialized_start=1478
+  _globals['_ENGINESTATUS']._serialized_end=1656
+  _globals['_TRAFFICREQUEST']._serialized_start=40
+  _globals['_TRAFFICREQUEST']._serialized_end=135
+  _globals['_TRAFFICRESPONSE']._serialized_start=138
+  _globals['_TRAFFICRESPONSE']._serialized_end=314
+  _globals['_MODELTRAFFIC']._serialized_start=317
+  _globals['_MODELTRAFFIC']._serialized_end=449
+  _globals['_TRAFFICSERIES']._serialized_start=452
+  _globals['_TRAFFICSERIES']._serialized_end=649
+  _globals['_TRAFFICFIGURES']._serialized_start=652
+  _globals['_TRAFFICFIGURES']._serialized_end=1020
+  _globals['_ENGINETRAFFIC']._serialized_start=1023
+  _globals['_ENGINETRAFFIC']._serialized_end=1337
+  _globals['_TRAFFICSERVICE']._serialized_start=1658
+  _globals['_TRAFFICSERVICE']._serialized_end=1742
 # @@protoc_insertion_point(module_scope)

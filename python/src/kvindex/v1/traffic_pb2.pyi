@@ -1,4 +1,3 @@
-from kvindex.v1 import query_pb2 as _query_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
@@ -6,15 +5,6 @@ from google.protobuf import message as _message
 from typing import ClassVar as _ClassVar, Iterable as _Iterable, Mapping as _Mapping, Optional as _Optional, Union as _Union
 
 DESCRIPTOR: _descriptor.FileDescriptor
-
-class RequestResult(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
-    __slots__ = ()
-    REQUEST_RESULT_UNSPECIFIED: _ClassVar[RequestResult]
-    REQUEST_RESULT_SERVED: _ClassVar[RequestResult]
-    REQUEST_RESULT_CANCELLED: _ClassVar[RequestResult]
-    REQUEST_RESULT_INVALID: _ClassVar[RequestResult]
-    REQUEST_RESULT_FAILED: _ClassVar[RequestResult]
-    REQUEST_RESULT_UNKNOWN: _ClassVar[RequestResult]
 
 class HitRateOrigin(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -31,12 +21,6 @@ class EngineStatus(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ENGINE_STATUS_UNREACHABLE: _ClassVar[EngineStatus]
     ENGINE_STATUS_UNKNOWN: _ClassVar[EngineStatus]
     ENGINE_STATUS_DRAINED: _ClassVar[EngineStatus]
-REQUEST_RESULT_UNSPECIFIED: RequestResult
-REQUEST_RESULT_SERVED: RequestResult
-REQUEST_RESULT_CANCELLED: RequestResult
-REQUEST_RESULT_INVALID: RequestResult
-REQUEST_RESULT_FAILED: RequestResult
-REQUEST_RESULT_UNKNOWN: RequestResult
 HIT_RATE_ORIGIN_UNSPECIFIED: HitRateOrigin
 HIT_RATE_ORIGIN_ENGINES: HitRateOrigin
 HIT_RATE_ORIGIN_RESPONSES: HitRateOrigin
@@ -47,36 +31,6 @@ ENGINE_STATUS_ASLEEP: EngineStatus
 ENGINE_STATUS_UNREACHABLE: EngineStatus
 ENGINE_STATUS_UNKNOWN: EngineStatus
 ENGINE_STATUS_DRAINED: EngineStatus
-
-class ReportRequestsRequest(_message.Message):
-    __slots__ = ("tenant", "requests")
-    TENANT_FIELD_NUMBER: _ClassVar[int]
-    REQUESTS_FIELD_NUMBER: _ClassVar[int]
-    tenant: str
-    requests: _containers.RepeatedCompositeFieldContainer[FinishedRequest]
-    def __init__(self, tenant: _Optional[str] = ..., requests: _Optional[_Iterable[_Union[FinishedRequest, _Mapping]]] = ...) -> None: ...
-
-class FinishedRequest(_message.Message):
-    __slots__ = ("model", "worker_id", "result", "first_token_ms", "prompt_tokens", "cached_tokens", "loss")
-    MODEL_FIELD_NUMBER: _ClassVar[int]
-    WORKER_ID_FIELD_NUMBER: _ClassVar[int]
-    RESULT_FIELD_NUMBER: _ClassVar[int]
-    FIRST_TOKEN_MS_FIELD_NUMBER: _ClassVar[int]
-    PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    LOSS_FIELD_NUMBER: _ClassVar[int]
-    model: str
-    worker_id: str
-    result: RequestResult
-    first_token_ms: float
-    prompt_tokens: int
-    cached_tokens: int
-    loss: _query_pb2.LostPrefix
-    def __init__(self, model: _Optional[str] = ..., worker_id: _Optional[str] = ..., result: _Optional[_Union[RequestResult, str]] = ..., first_token_ms: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., cached_tokens: _Optional[int] = ..., loss: _Optional[_Union[_query_pb2.LostPrefix, _Mapping]] = ...) -> None: ...
-
-class ReportRequestsResponse(_message.Message):
-    __slots__ = ()
-    def __init__(self) -> None: ...
 
 class TrafficRequest(_message.Message):
     __slots__ = ("model", "tenant", "minutes")
@@ -129,12 +83,12 @@ class TrafficSeries(_message.Message):
     def __init__(self, summary: _Optional[_Union[TrafficFigures, _Mapping]] = ..., steps: _Optional[_Iterable[_Union[TrafficFigures, _Mapping]]] = ..., hit_rate_origin: _Optional[_Union[HitRateOrigin, str]] = ..., waiting_now: _Optional[int] = ...) -> None: ...
 
 class TrafficFigures(_message.Message):
-    __slots__ = ("hit_rate", "prompt_tokens", "first_token_p50_ms", "first_token_p95_ms", "first_token_requests", "requests", "errors", "invalid_requests", "error_rate", "waiting", "usage_requests", "cancelled_requests")
+    __slots__ = ("hit_rate", "prompt_tokens", "ttft_p50_ms", "ttft_p95_ms", "ttft_requests", "requests", "errors", "invalid_requests", "error_rate", "waiting", "usage_requests", "cancelled_requests")
     HIT_RATE_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    FIRST_TOKEN_P50_MS_FIELD_NUMBER: _ClassVar[int]
-    FIRST_TOKEN_P95_MS_FIELD_NUMBER: _ClassVar[int]
-    FIRST_TOKEN_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    TTFT_P50_MS_FIELD_NUMBER: _ClassVar[int]
+    TTFT_P95_MS_FIELD_NUMBER: _ClassVar[int]
+    TTFT_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
     ERRORS_FIELD_NUMBER: _ClassVar[int]
     INVALID_REQUESTS_FIELD_NUMBER: _ClassVar[int]
@@ -144,9 +98,9 @@ class TrafficFigures(_message.Message):
     CANCELLED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     hit_rate: float
     prompt_tokens: int
-    first_token_p50_ms: float
-    first_token_p95_ms: float
-    first_token_requests: int
+    ttft_p50_ms: float
+    ttft_p95_ms: float
+    ttft_requests: int
     requests: int
     errors: int
     invalid_requests: int
@@ -154,10 +108,10 @@ class TrafficFigures(_message.Message):
     waiting: int
     usage_requests: int
     cancelled_requests: int
-    def __init__(self, hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., first_token_p50_ms: _Optional[float] = ..., first_token_p95_ms: _Optional[float] = ..., first_token_requests: _Optional[int] = ..., requests: _Optional[int] = ..., errors: _Optional[int] = ..., invalid_requests: _Optional[int] = ..., error_rate: _Optional[float] = ..., waiting: _Optional[int] = ..., usage_requests: _Optional[int] = ..., cancelled_requests: _Optional[int] = ...) -> None: ...
+    def __init__(self, hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., ttft_p50_ms: _Optional[float] = ..., ttft_p95_ms: _Optional[float] = ..., ttft_requests: _Optional[int] = ..., requests: _Optional[int] = ..., errors: _Optional[int] = ..., invalid_requests: _Optional[int] = ..., error_rate: _Optional[float] = ..., waiting: _Optional[int] = ..., usage_requests: _Optional[int] = ..., cancelled_requests: _Optional[int] = ...) -> None: ...
 
 class EngineTraffic(_message.Message):
-    __slots__ = ("worker_id", "status", "running", "waiting", "cache_use", "hit_rate", "requests", "errors", "first_token_mean_ms")
+    __slots__ = ("worker_id", "status", "running", "waiting", "cache_use", "hit_rate", "requests", "errors", "ttft_mean_ms", "rejected")
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     STATUS_FIELD_NUMBER: _ClassVar[int]
     RUNNING_FIELD_NUMBER: _ClassVar[int]
@@ -166,7 +120,8 @@ class EngineTraffic(_message.Message):
     HIT_RATE_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
     ERRORS_FIELD_NUMBER: _ClassVar[int]
-    FIRST_TOKEN_MEAN_MS_FIELD_NUMBER: _ClassVar[int]
+    TTFT_MEAN_MS_FIELD_NUMBER: _ClassVar[int]
+    REJECTED_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     status: EngineStatus
     running: int
@@ -175,5 +130,6 @@ class EngineTraffic(_message.Message):
     hit_rate: float
     requests: int
     errors: int
-    first_token_mean_ms: float
-    def __init__(self, worker_id: _Optional[str] = ..., status: _Optional[_Union[EngineStatus, str]] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., cache_use: _Optional[float] = ..., hit_rate: _Optional[float] = ..., requests: _Optional[int] = ..., errors: _Optional[int] = ..., first_token_mean_ms: _Optional[float] = ...) -> None: ...
+    ttft_mean_ms: float
+    rejected: int
+    def __init__(self, worker_id: _Optional[str] = ..., status: _Optional[_Union[EngineStatus, str]] = ..., running: _Optional[int] = ..., waiting: _Optional[int] = ..., cache_use: _Optional[float] = ..., hit_rate: _Optional[float] = ..., requests: _Optional[int] = ..., errors: _Optional[int] = ..., ttft_mean_ms: _Optional[float] = ..., rejected: _Optional[int] = ...) -> None: ...

@@ -1,7 +1,7 @@
-//! The engines' routes that the router forwards.
+//! The engines' routes that router and picker let pass.
 //!
-//! An engine serves inference and administration on one port, and each release adds routes of both kinds. So the router
-//! lists the inference routes, and refuses all others. It also leaves out `/invocations` and `/vertex_generate`, which
+//! An engine serves inference and administration on one port, and each release adds routes of both kinds. So this module
+//! lists the inference routes, and all others are refused. It also leaves out `/invocations` and `/vertex_generate`, which
 //! wrap other routes: vLLM checks no key for the first, and the second nests fields that clients must not set.
 
 use axum::http::{HeaderMap, Uri, header};
@@ -11,10 +11,10 @@ use strum::VariantArray;
 use crate::refusal::{Refusal, RefusalReason};
 
 /// The path at which a stored response is read and deleted.
-pub(super) const STORED_RESPONSE: &str = "/v1/responses/{id}";
+pub(crate) const STORED_RESPONSE: &str = "/v1/responses/{id}";
 
 /// The path at which vLLM tells its release. Any engine may answer.
-pub(super) const VERSION: &str = "/version";
+pub(crate) const VERSION: &str = "/version";
 
 /// Routes of vLLM and SGLang with a JSON body, besides those of [`Api`]. They have no prompt that is matched.
 const JSON_PATHS: [&str; 30] = [
@@ -56,6 +56,9 @@ const JSON_PATHS: [&str; 30] = [
 /// Routes whose body is a form.
 const FORM_PATHS: [&str; 2] = ["/v1/audio/transcriptions", "/v1/audio/translations"];
 
+/// Routes that only a picker lets pass: the router answers the first three itself, and serves no WebSockets.
+const PICKER_PATHS: [&str; 4] = ["/health", "/ping", "/v1/models", "/v1/realtime"];
+
 /// Routes for which vLLM checks no key, although it does for the same route below `/v1`.
 const PATHS_WITH_TWIN: [&str; 2] = ["/score", "/rerank"];
 
@@ -69,7 +72,7 @@ const UNPROTECTED_PATHS: [&str; 5] = [
 ];
 
 /// Returns the path and query that the engine gets: those of the protected twin, if the route has one.
-pub(super) fn at_engine(uri: &Uri) -> String {
+pub(crate) fn at_engine(uri: &Uri) -> String {
     let target = uri.path_and_query().map_or("/", |target| target.as_str());
     if PATHS_WITH_TWIN.contains(&uri.path()) {
         format!("/v1{target}")
@@ -79,32 +82,32 @@ pub(super) fn at_engine(uri: &Uri) -> String {
 }
 
 /// Returns true if an engine that needs a key may serve the path without one.
-pub(super) fn is_unprotected(path: &str) -> bool {
+pub(crate) fn is_unprotected(path: &str) -> bool {
     UNPROTECTED_PATHS.contains(&path)
 }
 
 /// Returns the answer to a request for an unprotected route whose key no engine has accepted.
-pub(super) fn key_not_accepted() -> Refusal {
+pub(crate) fn key_not_accepted() -> Refusal {
     let message = "this route needs an API key that the engines accept; \
         check the key with GET /v1/models, or send a prompt with it first";
     Refusal::new(RefusalReason::UnverifiedKey, message)
 }
 
 /// Returns the paths at which the router forwards POST requests.
-pub(super) fn posted() -> impl Iterator<Item = &'static str> {
+pub(crate) fn posted() -> impl Iterator<Item = &'static str> {
     let with_prompt = Api::VARIANTS.iter().map(|api| api.path());
     with_prompt.chain(JSON_PATHS).chain(FORM_PATHS)
 }
 
 /// Returns the answer to a request for any other route.
-pub(super) fn not_forwarded() -> Refusal {
+pub(crate) fn not_forwarded() -> Refusal {
     let message = "the router forwards only inference routes, such as POST /v1/chat/completions; \
         check the method and the path, and call administrative routes at the engine";
     Refusal::new(RefusalReason::OtherRoute, message)
 }
 
 /// Refuses a path that could lead to another route. A proxy in front of an engine may resolve the id `..%2f..%2fsleep`.
-pub(super) fn check_plain(path: &str) -> Result<(), Refusal> {
+pub(crate) fn check_plain(path: &str) -> Result<(), Refusal> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/_-.:".contains(&byte);
     let has_dot_segment = path.split('/').any(|segment| matches!(segment, "." | ".."));
     if path.bytes().all(is_plain) && !has_dot_segment {
@@ -114,9 +117,34 @@ pub(super) fn check_plain(path: &str) -> Result<(), Refusal> {
     }
 }
 
+/// Refuses a picker's request unless its path ends with a listed route. A gateway may remove a prefix after the pick.
+pub(crate) fn check_for_picker(path_and_query: &str) -> Result<(), Refusal> {
+    let path = path_and_query.split('?').next().unwrap_or_default();
+    check_plain(path)?;
+    let mut routes = posted()
+        .chain([STORED_RESPONSE, VERSION])
+        .chain(PICKER_PATHS);
+    // The name of a model may have slashes.
+    let names_model = path.contains("/v1/models/");
+    if names_model || routes.any(|route| ends_with_route(path, route)) {
+        Ok(())
+    } else {
+        Err(not_forwarded())
+    }
+}
+
+fn ends_with_route(path: &str, route: &str) -> bool {
+    let mut segments = path.trim_end_matches('/').rsplit('/');
+    let mut expected = route.trim_start_matches('/').rsplit('/');
+    expected.all(|expected| {
+        let segment = segments.next();
+        segment.is_some_and(|segment| segment == expected || expected == "{id}")
+    })
+}
+
 /// Keeps the `content-type` only for a form at a route for forms. Without that header, both the pipeline and the engine
 /// read a body as JSON, so no type lets reserved fields pass.
-pub(super) fn settle_content_type(path: &str, headers: &mut HeaderMap) {
+pub(crate) fn settle_content_type(path: &str, headers: &mut HeaderMap) {
     let Some(content_type) = headers.remove(header::CONTENT_TYPE) else {
         return;
     };
@@ -131,6 +159,27 @@ pub(super) fn settle_content_type(path: &str, headers: &mut HeaderMap) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn picker_lets_the_routers_routes_pass_behind_any_prefix_and_no_others() {
+        for route in posted().chain([STORED_RESPONSE, VERSION]) {
+            let path = route.replace("{id}", "resp_1");
+            for target in [format!("{path}?a=%20"), format!("/team/model{path}")] {
+                assert_eq!(check_for_picker(&target), Ok(()), "{target}");
+            }
+        }
+        for route in ["sleep", "invocations", "v1/load_lora_adapter", ""] {
+            for target in [
+                format!("/{route}"),
+                format!("/{route}?/v1/completions"),
+                format!("/{route}#/v1/completions"),
+                format!("/v1/responses/../../{route}"),
+                format!("/v1/responses/..%2f..%2f{route}"),
+            ] {
+                assert!(check_for_picker(&target).is_err(), "{target}");
+            }
+        }
+    }
 
     #[test]
     fn ids_may_have_dots_and_colons_but_lead_to_no_other_route() {
