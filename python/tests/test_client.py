@@ -402,8 +402,8 @@ class WithANode(unittest.TestCase):
         prompt = prompt_of_tokens("llama", [1])
         with self.assertRaisesRegex(ValueError, "no_such_field"):
             self.client.schedule(prompt, no_such_field=1)
-        with self.assertRaisesRegex(CallError, "HOST:PORT"):
-            self.client.schedule(prompt, ["http://10.0.0.7:8000"])
+        with self.assertRaisesRegex(CallError, "queue_timeout_ms"):
+            self.client.schedule(prompt, queue_timeout_ms=10**6)
         with self.assertRaises(TypeError):
             self.client.schedule(prompt, "10.0.0.7:8000")
         self.node.stop()

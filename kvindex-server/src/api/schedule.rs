@@ -260,7 +260,7 @@ impl ScheduleCall<'_> {
             api, caller, key, ..
         } = self;
         let model = self.model()?;
-        self.check_candidates(&model)?;
+        self.check_candidates()?;
         let query = self.query.as_ref().map(ValidatedQuery::query);
         let has_tokens = query
             .as_ref()
@@ -342,24 +342,14 @@ impl ScheduleCall<'_> {
         })
     }
 
-    fn check_candidates(&self, model: &ModelScheduler) -> Result<(), ApiError> {
+    fn check_candidates(&self) -> Result<(), ApiError> {
         let sets = &self.message.candidates;
         if sets.is_empty() && self.message.candidates_id.is_empty() && self.api.node.is_cut_off() {
             let message = "this node is cut off from its cluster, so its list of workers may be outdated; call \
                 another node, or send candidates";
             return Err(ApiError::new(ApiErrorKind::Unavailable, message));
         }
-        // A URL would count as an engine whose cache is unknown, so the caller would never get a match.
-        let is_unknown_url = |name: &&String| {
-            name.contains("://") && model.fleet().named(name, None).next().is_none()
-        };
-        match sets.iter().flat_map(|set| &set.names).find(is_unknown_url) {
-            Some(_) => Err(ApiError::invalid(
-                "candidates",
-                "has a URL; name each engine by HOST:PORT, as `kvindex workers` does, or by its worker id",
-            )),
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     fn work_of_candidates(&self) -> usize {

@@ -123,9 +123,11 @@ async fn engine_whose_metrics_have_stopped_is_chosen_only_by_name() {
         assert_eq!(response["plan"][0]["engine"]["worker_id"], "b");
     }
     wait_until_chosen(&node, "a").await;
-    let url = format!("http://{}", frozen.address());
-    let refusal = schedule(&node, &[&url]).await.to_string();
-    assert!(refusal.contains("HOST:PORT"), "{refusal}");
+    for path in ["", "/", "/v1"] {
+        let url = format!("http://{}{path}", frozen.address());
+        let response = schedule(&node, &[&url]).await;
+        assert_eq!(response["plan"][0]["engine"]["worker_id"], "a", "{url}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -8,7 +8,7 @@ from typing import Iterable, Union
 
 from .v1 import schedule_pb2
 
-#: Worker ids, addresses, or sets of them with a rank or a role.
+#: Worker ids, addresses, URLs, or sets of them with a rank or a role.
 Names = Iterable[Union[str, schedule_pb2.CandidateSet]]
 
 

@@ -184,9 +184,12 @@ impl Roster {
         self.by_stream.get(stream).copied()
     }
 
-    /// Returns all ranks of the worker with this id, or behind this address.
+    /// Returns all ranks of the worker with this id, or behind this address or URL.
     pub(crate) fn all_ranks(&self, name: &str) -> Option<&Arc<[EngineId]>> {
-        self.by_name.get(name)
+        self.by_name.get(name).or_else(|| {
+            let (_, rest) = name.split_once("://")?;
+            self.by_name.get(rest.split('/').next()?)
+        })
     }
 
     /// Returns one or all ranks of the worker with this id, or behind this address.
