@@ -322,7 +322,7 @@ class WithANode(unittest.TestCase):
                 renewal = report.call_args.args[0]
             end = report.call_args.args[0]
         self.assertEqual((renewal.output_tokens, end.output_tokens), (8, 8))
-        self.assertEqual(end.reservation.sequences, 2)
+        self.assertEqual(end.request.sequences, 2)
         self.assertTrue(end.HasField("token_ms"))
 
     def test_announced_request_counts_as_backlog(self) -> None:
@@ -458,7 +458,9 @@ class WithANode(unittest.TestCase):
                     self.client.match_tokens("lama", [1]).no_match.reason,
                     v1.NO_MATCH_REASON_UNKNOWN_MODEL,
                 )
-                self.assertFalse(self.client.match_tokens("", [1]))
+                self.assertFalse(
+                    self.client.schedule(prompt_of_tokens("other", [1])),
+                )
         cannot_match, no_answer = logs.output
         self.assertIn("known models: llama", cannot_match)
         self.assertIn("routing without it", no_answer)
@@ -544,7 +546,8 @@ class WithANode(unittest.TestCase):
                     answers,
                 )
                 self.assertEqual(len(await client.list_workers()), 2)
-                self.assertFalse(await client.match_tokens("", [1]))
+                with self.assertRaisesRegex(CallError, "prompt.model"):
+                    await client.match_tokens("", [1])
                 with self.assertRaises(CallError):
                     await client.publish(v1.PublishRequest(worker_id="nobody"))
                 batch = await client.match_batch(

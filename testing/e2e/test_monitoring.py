@@ -143,7 +143,8 @@ def test_conditional_metrics_are_used_and_registered():
     assert CONDITIONAL <= USED
     registered = dict(registered_metrics())
     for metric in CONDITIONAL:
-        assert re.sub(r"_total$|_bucket$", "", metric) in registered
+        of_picker = metric.replace("kvindex_router_", "kvindex_picker_")
+        assert re.sub(r"_total$|_bucket$", "", of_picker) in registered
 
 
 def test_alerts_name_only_reasons_that_exist():

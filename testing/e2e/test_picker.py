@@ -241,9 +241,9 @@ def test_bodies_of_every_shape_arrive_unchanged():
     for path, body, expected in [
         ("/v1/chat/completions", in_pieces(), text),
         ("/v1/chat/completions", large, large),
-        ("/v1/audio", b"\xff", b"\xff"),
-        ("/v1/audio", b"", b""),
-        ("/v1/audio", iter([]), b""),
+        ("/v1/audio/translations", b"\xff", b"\xff"),
+        ("/v1/audio/translations", b"", b""),
+        ("/v1/audio/translations", iter([]), b""),
     ]:
         echo = gateway.json(body, path=path, headers={"content-type": "text/plain"})
         assert echo["body"] == hashlib.sha1(expected).hexdigest()
@@ -547,7 +547,9 @@ def test_a_clients_own_routing_headers_and_transfer_fields_have_no_effect(by):
     echo = gateway.json(headers=dict.fromkeys(names, gateway.engines[0].address))
     assert echo["engine"] == gateway.engines[1].address
     assert gateway.engines[0].address not in echo["headers"].values()
-    for path in ["/v1/completions", "/v1/completion%73", "/invocations"]:
+    for path in ["/v1/completion%73", "/invocations", "/v1/load_lora_adapter"]:
+        assert gateway.refusal({"prompt": [1]}, path=path) == (404, "other_route")
+    for path in ["/v1/completions", "/team/v1/completions", "/v1/embeddings"]:
         echo = gateway.json(
             {"prompt": [1], "kv_transfer_params": {"remote_host": "a"}}, path=path
         )

@@ -132,7 +132,7 @@ def test_the_prompts_log_probabilities_are_complete_or_refused(pair):
             for part in ("input_token_logprobs", "output_token_logprobs")
         ]
 
-    answers = web.call(pair.router.address, SGLANG_GENERATE, request)
+    answers = json.loads(web.call(pair.router.address, SGLANG_GENERATE, request))
     expected = pair.alone.call(SGLANG_GENERATE, request)
     assert scored_tokens(answers) == scored_tokens(expected)
     for path, unmerged in [

@@ -30,7 +30,7 @@ class RouteReports:
     def _report(
         self,
         worker: query_pb2.WorkerMatch,
-        state: schedule_pb2.RequestState.ValueType,
+        state: schedule_pb2.RequestState,
         cached_tokens: Optional[int],
     ) -> None:
         self._will_report = True

@@ -15,7 +15,7 @@ from kvindex import _schedule, word
 report = _schedule.Reporter.report
 
 def print_and_report(self, progress, **options):
-    if not options["is_open"] and progress.reservation.plan:
+    if not options["is_open"] and progress.request.plan:
         end = {
             "state": word(progress, "state"),
             "has_first_token": progress.HasField("ttft_ms"),
