@@ -1057,7 +1057,7 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'It answers with status 400, 401 or 403. If only this engine does, it has another API key or other flags.'
+              description: 'It answers with a status such as 400 or 401. If only this engine does, it has another API key or other flags.'
               runbook_url: 'docs/runbook.md#kvindexenginerejectsrequests'
               summary: 'The engine 10.0.2.7:8000 rejects 50% of its requests'
   - name: a picker loses its engines

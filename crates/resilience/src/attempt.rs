@@ -10,7 +10,7 @@ pub enum Failure {
     NotSent,
     /// The engine is alive and did no work: status 404, 429 or 503.
     Refused,
-    /// Status 400, 401 or 403, which blames the client. It is the engine's fault if another engine then serves the
+    /// A status that blames the client, such as 400, 401 or 422. It is the engine's fault if another engine then serves the
     /// request: the engine may have another API key, or lack a tool parser.
     Rejected,
     /// Another status from 500 on, or an error event.

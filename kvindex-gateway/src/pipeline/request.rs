@@ -220,9 +220,9 @@ impl ClientRequest {
         };
         let key = flow_of_credential(head.headers);
         let status_rules = if pipeline.callers.is_known(key) {
-            StatusRules::KNOWN_KEY
+            StatusRules::KnownKey
         } else {
-            StatusRules::UNKNOWN_KEY
+            StatusRules::UnknownKey
         };
         let mut request = Self {
             api: api.ok_or(if head.is_upgrade {
@@ -262,7 +262,7 @@ impl ClientRequest {
             request.requested_name = pipeline.model_names.look_up(name).await;
         }
         if let Some(id) = named_response(path, request.body.as_ref()) {
-            request.status_rules = StatusRules::NO_REJECTIONS;
+            request.status_rules = StatusRules::Pinned;
             request.owner = pipeline
                 .conversations
                 .owner_of_response(&id, &request, &pipeline.fleet)

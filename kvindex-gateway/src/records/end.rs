@@ -34,29 +34,35 @@ pub(crate) enum RequestEnd {
     Unreported,
 }
 
-/// Decides which statuses of an engine fail an attempt at one request.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct StatusRules {
-    /// The statuses that blame the request, although another engine may serve it.
-    rejections: &'static [u16],
+/// Decides what a *rejection* means for one request: an error status that blames the request, such as 400, 401 or 422.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum StatusRules {
+    /// No other engine could serve the request, so a rejection says nothing about this one.
+    Pinned,
+    /// No engine has served the request's key. Anybody can send such requests, so their 401 or 403 gets no retry.
+    UnknownKey,
+    KnownKey,
 }
 
 impl StatusRules {
-    /// For a request that no other engine could serve.
-    pub(crate) const NO_REJECTIONS: Self = Self { rejections: &[] };
-    /// For a key that no engine has accepted. Anybody can send such requests, so their 401 gets no retry.
-    pub(crate) const UNKNOWN_KEY: Self = Self { rejections: &[400] };
-    pub(crate) const KNOWN_KEY: Self = Self {
-        rejections: &[400, 401, 403],
-    };
-
     /// Returns `None` for a success, and for an error that only the request can have caused.
-    pub(crate) fn failure_of(self, status: StatusCode) -> Option<Failure> {
-        if self.rejections.contains(&status.as_u16()) {
-            return Some(Failure::Rejected);
-        }
-        Failure::of_status(status.as_u16())
+    fn failure_of(self, status: StatusCode) -> Option<Failure> {
+        let is_error = status.is_client_error() || status.is_server_error();
+        let is_rejection = is_error && self != Self::Pinned;
+        Failure::of_status(status.as_u16()).or(is_rejection.then_some(Failure::Rejected))
     }
+
+    /// Returns the failure of a status after which the router may try another engine.
+    pub(crate) fn retried_failure(self, status: StatusCode) -> Option<Failure> {
+        if self == Self::UnknownKey && is_about_key(status) {
+            return None;
+        }
+        self.failure_of(status)
+    }
+}
+
+pub(crate) fn is_about_key(status: StatusCode) -> bool {
+    matches!(status, StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN)
 }
 
 impl RequestEnd {

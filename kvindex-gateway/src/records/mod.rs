@@ -13,6 +13,6 @@ mod traffic;
 pub(crate) use access_log::{EndedRequests, REQUEST_ID, RequestRecord, TokenUsage};
 pub(crate) use counters::{GatewayStatus, ServedBy};
 pub(crate) use coverage::{BlindReason, Coverage, MatchedPart, OtherRequest};
-pub(crate) use end::{RequestEnd, StatusRules};
+pub(crate) use end::{RequestEnd, StatusRules, is_about_key};
 pub(crate) use metrics::CountsByLabel;
 pub(crate) use pick::PickRecord;

@@ -165,7 +165,7 @@ impl Forwarding<'_> {
             is_https: false,
         };
         // A proxy does not tell which engine has rejected a request.
-        let rules = StatusRules::NO_REJECTIONS;
+        let rules = StatusRules::Pinned;
         match self.exchange(&proxy, call, self.response_form, rules).await {
             // InferNex's proxy refuses an engine that it has not discovered yet, which takes it 10 s by default.
             Ok(response) if response.status() == StatusCode::BAD_REQUEST => {
@@ -249,7 +249,7 @@ impl Forwarding<'_> {
                 (Bytes::new(), Some(head.status))
             };
             let body = Body::from_stream(stream::iter([Ok(start)]).chain(rest));
-            let failure = error_status.and_then(|status| status_rules.failure_of(status));
+            let failure = error_status.and_then(|status| status_rules.retried_failure(status));
             Ok((Response::from_parts(head, body), failure))
         };
         match timeout(limit, first_output).await {

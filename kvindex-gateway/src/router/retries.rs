@@ -1,6 +1,6 @@
 //! Sends a request to the best engine, and to others while that fails and the breakers allow it.
 
-use axum::http::{StatusCode, header};
+use axum::http::header;
 use axum::response::Response;
 use futures_util::FutureExt;
 use kvindex_engines::RequestBody;
@@ -21,7 +21,7 @@ use crate::pipeline::{
     RouteTarget,
 };
 use crate::records::ServedBy;
-use crate::records::{RequestEnd, RequestRecord};
+use crate::records::{RequestEnd, RequestRecord, is_about_key};
 use crate::refusal::Refusal;
 
 /// Engines that are chosen and reserved.
@@ -64,7 +64,8 @@ impl Router {
             };
             let Some(reserved) = failed.next else {
                 // If a retry fails for another reason than the request, the rejection tells the client more.
-                let is_invalid = failed.error.engine_status == Some(StatusCode::BAD_REQUEST);
+                let is_invalid = failed.error.failure == Some(Failure::Rejected)
+                    && !failed.error.engine_status.is_some_and(is_about_key);
                 let error = match rejection {
                     Some(rejection) if !is_invalid => rejection,
                     _ => failed.error,

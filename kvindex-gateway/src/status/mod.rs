@@ -133,7 +133,7 @@ fn register_rejections(registry: &mut Registry, engines: &[Arc<Engine>]) {
             attempts.get_or_create(&labels).inc_by(count.get());
         }
     }
-    let help = "Attempts that an engine has served, or rejected with status 400, 401 or 403; only of engines that have \
+    let help = "Attempts that an engine has served, or rejected with a status such as 400 or 401; only of engines that have \
         rejected any";
     registry.register("engine_attempts", help, attempts);
 }

@@ -88,46 +88,40 @@ async fn requests_that_one_engine_refuses_are_all_served_by_the_other() {
     join_all([404, 429, 503].map(run)).await;
 }
 
-/// The odd engine has another API key, or lacks a flag that the requests need.
+/// Returns the rejections that the breakers were told about.
+fn rejections(rig: &Rig) -> u64 {
+    let engines = rig.fleet.all();
+    engines
+        .iter()
+        .map(|engine| engine.state.rejected.get())
+        .sum()
+}
+
+/// The odd engine has another API key, other flags or another version.
 #[tokio::test(flavor = "multi_thread")]
-async fn engine_that_alone_rejects_requests_fails_none_at_a_router_and_attracts_none_at_a_picker() {
-    const REQUESTS: usize = 20;
-    let run = async |(front, status)| {
-        let rig = Rig::start(front, gateway_options()).await;
+async fn requests_that_only_one_engine_rejects_are_all_served() {
+    let run = async |status| {
+        let rig = Rig::start(Front::Router, gateway_options()).await;
         assert_eq!(rig.post(KEY, &prompt("a")).await.status, 200);
-        rig.engines[0].fail_prompts(status, "");
-        // A request that never ends makes the other engine look busier.
         let text = "c".repeat(4800);
-        rig.announce(&rig.engines[1], 1, &text).await;
-        let never = with(prompt(&text), "answer", "never");
-        let calls_before = calls(&rig);
-        let send = async {
-            let mut failed = 0;
-            for number in 0..REQUESTS {
-                wait::until("only the long request is open", async || {
-                    calls(&rig) > calls_before && rig.client.stats().open_reservations == 1
-                })
-                .await;
-                rig.client.flush().await.unwrap();
-                let request = prompt(&number.to_string());
-                let reply = rig.post_beside_others(PATH, &[("authorization", KEY)], &request);
-                failed += usize::from(reply.await.status != 200);
-            }
-            failed
-        };
-        let failed = tokio::select! {
-            reply = rig.post_beside_others(PATH, &[("authorization", KEY)], &never) => panic!("{reply:?}"),
-            failed = send => failed,
-        };
-        let allowed = if front == Front::Router {
-            0
-        } else {
-            REQUESTS / 2
-        };
-        assert!(failed <= allowed, "{front:?}, {status}: {failed}");
+        rig.announce(&rig.engines[0], 1, &text).await;
+        rig.engines[0].fail_prompts(status, "");
+        for _ in 0..10 {
+            assert_eq!(rig.post(KEY, &prompt(&text)).await.status, 200, "{status}");
+        }
+        assert!(rejections(&rig) > 0, "{status}");
     };
-    let cases = FRONTS.map(|front| [400, 401, 403].map(|status| (front, status)));
-    join_all(cases.into_iter().flatten().map(run)).await;
+    join_all([400, 401, 403, 405, 422, 501].map(run)).await;
+}
+
+/// The breakers then make the schedulers avoid an engine that does nothing else.
+#[tokio::test(flavor = "multi_thread")]
+async fn rejection_without_a_retry_reaches_the_breakers() {
+    for front in FRONTS {
+        let rig = Rig::start(front, gateway_options()).await;
+        assert_eq!(rig.post(WRONG_KEY, &prompt("a")).await.status, 401);
+        wait::until("the rejection is counted", async || rejections(&rig) == 1).await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -462,7 +462,15 @@ impl Ledger {
             self.engine_mut(engine).recent_prompts.remove(id);
         }
         if let Some(key) = flight.request.conversation {
-            if self.conversations.get(key) != Some(flight.turn) {
+            let last_turn = self.conversations.get(key);
+            if last_turn != Some(flight.turn) {
+                // A retry may be reserved before the end of its first attempt is known. If the retry fails too, it must
+                // not bring back that attempt.
+                if let Some(later) = last_turn.and_then(|turn| self.flights.get_mut(&turn.request))
+                    && later.previous_turn == Some(flight.turn)
+                {
+                    later.previous_turn = flight.previous_turn;
+                }
                 return;
             }
             self.conversations.replace(key, flight.previous_turn);

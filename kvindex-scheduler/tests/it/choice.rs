@@ -141,6 +141,22 @@ fn blind(conversation: u64, hint: Option<Hint>) -> Request {
 }
 
 #[test]
+fn attempts_that_overlap_and_are_all_refused_leave_the_conversation_where_it_was() {
+    for order in [[0, 1], [1, 0]] {
+        let mut rig = Rig::new(3);
+        rig.serve(request(1, 8000), &only(2));
+        let attempts = [0, 1].map(|engine| {
+            rig.assign(blind(1, None), &only(engine));
+            rig.last()
+        });
+        for attempt in order {
+            rig.finish(attempts[attempt], Ending::Cancelled);
+        }
+        assert_eq!(rig.send(blind(1, None), &empty(3)), 2, "{order:?}");
+    }
+}
+
+#[test]
 fn blind_request_follows_its_conversation_whatever_the_caller_remembers() {
     for hint in [
         None,
