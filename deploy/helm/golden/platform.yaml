@@ -1022,7 +1022,7 @@ spec:
             severity: warning
           annotations:
             summary: "The engine {{ $labels.engine }} rejects {{ $value | humanizePercentage }} of its requests"
-            description: "It answers with status 400, 401 or 403. If only this engine does, it has another API key or other flags."
+            description: "It answers with a status such as 400 or 401. If only this engine does, it has another API key or other flags."
             runbook_url: https://runbooks.example/kvindex#kvindexenginerejectsrequests
         - alert: KvindexPicksBlind
           expr: |
