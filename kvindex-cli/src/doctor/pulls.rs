@@ -11,7 +11,7 @@ use super::workers::{first_difference, named};
 const PEER_TIER_FLAG: &str = r#"--kv-transfer-config '{"kv_connector": "OffloadingConnector", "kv_role": "kv_both", "kv_connector_extra_config": {"spec_name": "TieringOffloadingSpec", "cpu_bytes_to_use": 68719476736, "self_describing_kv_events": true, "secondary_tiers": [{"type": "p2p", "host": "ENGINE_IP", "port": 5710}]}}'"#;
 
 const LIKELY_CAUSES: &str = "give all engines the same hash seed (PYTHONHASHSEED); check that they reach each other's \
-    p2p port, and that each tier's \"host\" is the address that `kvindex workers WORKER` shows; the engines' logs name the cause";
+    p2p port, and that each tier's \"host\" is the peer_host in `kvindex workers --output json`; the engines' logs name the cause";
 
 /// An engine with a peer tier.
 #[derive(Debug, Clone, Copy)]

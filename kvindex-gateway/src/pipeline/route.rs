@@ -205,6 +205,9 @@ impl Routing<'_> {
     ) -> Result<(Route, Reservations), Refusal> {
         let local = self.pipeline.fleet.scheduler.open();
         while let Some(message) = self.message() {
+            // Repeat only a call that has timed out in the queue. Any other refusal is for the client.
+            let may_repeat =
+                message.outranked && !message.sheddable && message.queue_timeout_ms() > 0;
             let began = Instant::now();
             let chosen = self.choose_at_node(message).await;
             let blind_reason = match chosen {
@@ -218,13 +221,13 @@ impl Routing<'_> {
                     };
                     return Ok((route, reservations));
                 }
-                Err(NoRoute::Shed(retry_after)) if self.precedence().is_sheddable => {
-                    return Err(self.shed(retry_after));
+                Err(NoRoute::Shed(_)) if may_repeat => {
+                    self.waited += began.elapsed();
+                    None
                 }
-                Err(NoRoute::Shed(_)) => None,
+                Err(NoRoute::Shed(retry_after)) => return Err(self.shed(retry_after)),
                 Err(NoRoute::Blind(reason)) => Some(reason),
             };
-            self.waited += began.elapsed();
             // Find the engines again: they may have changed during a long wait.
             self.engines = eligible()?;
             if let Some(reason) = blind_reason {

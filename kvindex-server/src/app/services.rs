@@ -97,7 +97,7 @@ fn model_key(tenant: &str, model: &str) -> ModelKey {
     }
 }
 
-/// Answers the messages of other nodes.
+/// Handles the messages of other nodes.
 impl PeerHandler for Services {
     fn handle(&self, request: Bytes) -> BoxFuture<'_, Bytes> {
         Box::pin(self.cluster.handle(request, &*self.schedulers))

@@ -119,7 +119,7 @@ impl Schedulers {
     }
 }
 
-/// Answers the calls that other nodes have forwarded.
+/// Handles the calls that other nodes have forwarded.
 impl PeerHandler for Schedulers {
     fn handle(&self, request: Bytes) -> BoxFuture<'_, Bytes> {
         Box::pin(async move {

@@ -43,7 +43,7 @@ pub(crate) struct Running {
     pub server: Arc<Server>,
     /// API and schedulers.
     pub services: Services,
-    /// Answers the calls of clients.
+    /// Handles the calls of clients.
     pub api: Arc<dyn RequestHandler>,
     /// Dropping them would tell the API that the node stops.
     _api_tasks: Tasks,
