@@ -47,13 +47,13 @@ pub(crate) struct UnmatchedRequest {
 
 /// The ids of requests whose end was counted lately. A new id replaces the one with the same remainder.
 #[derive(Debug, Default)]
-pub(crate) struct CountedEnds(Vec<u64>);
+pub(crate) struct CountedEnds<const SLOTS: usize = REMEMBERED_ENDS>(Vec<u64>);
 
-impl CountedEnds {
+impl<const SLOTS: usize> CountedEnds<SLOTS> {
     /// Remembers a request's id, which is not 0. Returns false if it was known.
     pub(crate) fn insert(&mut self, request_id: u64) -> bool {
-        self.0.resize(REMEMBERED_ENDS, 0);
-        let slot = &mut self.0[request_id as usize % REMEMBERED_ENDS];
+        self.0.resize(SLOTS, 0);
+        let slot = &mut self.0[request_id as usize % SLOTS];
         std::mem::replace(slot, request_id) != request_id
     }
 }

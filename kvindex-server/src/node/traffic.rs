@@ -18,6 +18,8 @@ use crate::hits::CountedEnds;
 
 /// Models that keep their counts after their last worker has left, so that an outage does not erase its own errors.
 const MAX_FORMER_MODELS: usize = 256;
+/// The ends of all models' requests that are remembered, in 512 KiB.
+const REMEMBERED_ENDS: usize = 65_536;
 
 /// A tenant's model, or the tenant's requests for unknown models.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -77,31 +79,39 @@ struct ModelLogs {
     log: TrafficLog,
     /// By worker id.
     engines: BTreeMap<String, EngineLog>,
-    counted_ends: CountedEnds,
 }
 
 /// The counts of all models. Each has its own lock, so that a screen delays no reports about another model.
 ///
 /// A model's lock is taken before that of the registry, and never together with that of the table.
 #[derive(Debug, Default)]
-pub(super) struct TrafficTable(RwLock<BTreeMap<TrafficKey, SharedLogs>>);
+pub(super) struct TrafficTable {
+    models: RwLock<BTreeMap<TrafficKey, SharedLogs>>,
+    /// For all models together, because a starting node may learn of a model between a report and its repetition.
+    counted_ends: Mutex<CountedEnds<REMEMBERED_ENDS>>,
+}
 
 type SharedLogs = Arc<Mutex<ModelLogs>>;
 
 impl TrafficTable {
+    /// Remembers a request's id. Returns false if it was known. Requests with the id 0 cannot be told apart.
+    fn is_new_end(&self, request_id: u64) -> bool {
+        request_id == 0 || self.counted_ends.lock().insert(request_id)
+    }
+
     /// Returns a model's counts, which it creates if needed.
     fn logs(&self, key: &TrafficKey) -> SharedLogs {
-        let known = self.0.read().get(key).cloned();
-        known.unwrap_or_else(|| Arc::clone(self.0.write().entry(key.clone()).or_default()))
+        let known = self.models.read().get(key).cloned();
+        known.unwrap_or_else(|| Arc::clone(self.models.write().entry(key.clone()).or_default()))
     }
 
     fn all(&self) -> Vec<(TrafficKey, SharedLogs)> {
-        Vec::from_iter(self.0.read().clone())
+        Vec::from_iter(self.models.read().clone())
     }
 
     /// Drops a model's counts, unless another task is using them.
     fn remove(&self, key: &TrafficKey) {
-        let mut table = self.0.write();
+        let mut table = self.models.write();
         let is_unused = |logs: &SharedLogs| Arc::strong_count(logs) == 1;
         if table.get(key).is_some_and(is_unused) {
             table.remove(key);
@@ -134,12 +144,12 @@ impl NodeTraffic<'_> {
     pub(crate) fn add_request(self, key: &TrafficKey, report: &v1::RequestReport) -> bool {
         let request = report.request.as_ref();
         let id = request.map_or(0, |request| request.request_id);
+        if !self.node.traffic.is_new_end(id) {
+            return false;
+        }
         let step = TimeStep::at(SystemTime::now());
         let logs = self.node.traffic.logs(key);
         let mut logs = logs.lock();
-        if id != 0 && !logs.counted_ends.insert(id) {
-            return false;
-        }
         logs.log.add_request(step, report);
         let prompt_step = request.and_then(v1::RoutedRequest::prompt_step);
         let worker = prompt_step.map_or("", |step| &step.worker_id);

@@ -269,3 +269,14 @@ fn status_page_has_the_words_and_scales_of_top() {
         }
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_result_counts_once_if_its_model_became_known_in_between() {
+    let mut node = TestNode::start().await;
+    let end = json!({"request": {"request_id": 7, "model": "llama"}, "result": "served"});
+    let report = json!({"reports": [end]});
+    assert_eq!(node.post("/v1/report", &report).await.0, 200);
+    node.register_as(worker("a")).await;
+    assert_eq!(node.post("/v1/report", &report).await.0, 200);
+    assert_eq!(traffic(&node).await["total"]["summary"]["requests"], 1);
+}
