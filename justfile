@@ -54,7 +54,7 @@ routing *args:
 # Measures all simulated tables of bench/results/routing.md, on the seeds that are not for tuning; needs the three traces that the page names.
 bench-routing +traces:
     rm -f target/routing.cache
-    just _routing routing-scenarios "{{ traces }}" scenarios --seeds report --earlier bench/results/routing-earlier.tsv
+    just _routing routing-scenarios "{{ traces }}" scenarios --seeds report
     just _routing routing-large "{{ traces }}" scenarios --seeds 1000-1017 --engines 128
     just _routing routing-variations "{{ traces }}" variations --seeds 1000-1017
     just _routing routing-saturation "{{ traces }}" saturation
@@ -67,7 +67,9 @@ bench-routing +traces:
     mv target/routing-pulls.json target/routing-pulls-large.json bench/results/
     just _routing routing-pulls-drains "{{ traces }}" pulls drains --seeds 1000-1019
     just _routing routing-pulls-scenarios "{{ traces }}" pulls scenarios --seeds report --runs 3 --worst 10
-    just _routing routing "{{ traces }}" cells --all --earlier bench/results/routing-earlier.tsv
+    just _routing admission-agents "{{ traces }}" admission agents --seeds 1000-1003
+    just _routing admission-scenarios "{{ traces }}" admission scenarios --seeds 1000-1071 --worst 5
+    just _routing routing "{{ traces }}" cells --all
     python3 bench/report.py
 
 _routing name traces *args:

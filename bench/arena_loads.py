@@ -1,10 +1,11 @@
-"""The loads of `arena.py`: engines, generated conversations, and the clients that send them."""
+"""The loads of `arena.py` and `admission.py`: engines, generated conversations, and the clients that send them."""
 
 import json
 import random
 import time
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
+from itertools import count
 
 from rig import web
 from rig.engines import BLOCK_SIZE, CHAT, MODEL, Vllm
@@ -13,6 +14,9 @@ from rig.engines import BLOCK_SIZE, CHAT, MODEL, Vllm
 WORDS = "the of and to in is for that with on as by this from at or an be are it was not which have has can".split()
 # Clients begin at random times within this period, so that a run does not start with one burst.
 RAMP_SECONDS = 8
+# A router with admission may hold a request for minutes without sending anything.
+SILENCE_SECONDS = 900
+RETRY_SECONDS = 1
 
 
 @dataclass(frozen=True)
@@ -119,30 +123,52 @@ class Answer:
     sent: float
     first_token: float
     ended: float
+    # How often the request was refused and sent again. `sent` is the time of its first attempt.
+    refusals: int
 
 
-def ask(address, messages, answer_tokens):
-    """Streams a chat's answer. A failed or short answer ends the benchmark, because it would count as a fast one."""
+class Refused(Exception):
+    """A router has answered with status 429, or with that error in a stream."""
+
+
+def ask(address, messages, answer_tokens, headers=None):
+    """Streams a chat's answer, and retries refusals.
+
+    A failed or short answer ends the benchmark, because it would count as a fast one.
+    """
     body = {
         "model": MODEL,
         "messages": messages,
         "max_tokens": answer_tokens,
         "stream": True,
     }
+    sent = time.monotonic()
+    for refusals in count():
+        try:
+            text, first_token = read_stream(address, body, headers)
+        except Refused:
+            time.sleep(RETRY_SECONDS)
+            continue
+        assert len(text.split()) == answer_tokens, (
+            f"not {answer_tokens} words: {text!r}"
+        )
+        return Answer(text, sent, first_token, time.monotonic(), refusals)
+
+
+def read_stream(address, body, headers):
+    """Returns the text of an answer, and the time of its first token."""
     pieces = []
     first_token = None
-    sent = time.monotonic()
-    with web.send(address, CHAT, body) as response:
+    with web.send(address, CHAT, body, headers, timeout=SILENCE_SECONDS) as response:
+        if response.status == 429:
+            raise Refused
         assert response.status == 200, response.read()
         for line in response:
             # A router may send comments, or a chunk without text, before the engine has a token.
             if piece := text_in(line):
                 first_token = first_token or time.monotonic()
                 pieces.append(piece)
-    ended = time.monotonic()
-    text = "".join(pieces)
-    assert len(text.split()) == answer_tokens, f"not {answer_tokens} words: {text!r}"
-    return Answer(text, sent, first_token, ended)
+    return "".join(pieces), first_token
 
 
 def text_in(line):
@@ -150,6 +176,8 @@ def text_in(line):
     if not line.startswith(b"data: {"):
         return ""
     chunk = json.loads(line.removeprefix(b"data: "))
+    if chunk.get("error", {}).get("code") == 429:
+        raise Refused
     assert "choices" in chunk, chunk
     return "".join(choice["delta"].get("content") or "" for choice in chunk["choices"])
 
@@ -163,7 +191,7 @@ def ask_briefly(address):
     ask(address, [message("user", 100, random)], answer_tokens=8)
 
 
-def converse(addresses, load, seed, client):
+def converse(addresses, load, seed, client, names_sessions):
     """Returns the answers to one client. Its texts and pauses depend only on the seed and on its number."""
     script = random.Random(f"{seed} {client}")
     replicas = random.Random(client)
@@ -172,11 +200,13 @@ def converse(addresses, load, seed, client):
     time.sleep(script.uniform(0, RAMP_SECONDS))
     while True:
         messages = [system_prompt]
+        session = f"{seed}-{client}-{len(answers)}"
+        headers = {"x-session-id": session} if names_sessions else None
         for turn in range(script.randint(*load.turns)):
             lengths = load.later_messages if turn else load.first_message
             messages.append(message("user", script.randint(*lengths), script))
             answer_tokens = script.randint(*load.answer)
-            answer = ask(replicas.choice(addresses), messages, answer_tokens)
+            answer = ask(replicas.choice(addresses), messages, answer_tokens, headers)
             answers.append(answer)
             if len(answers) == load.requests_per_client:
                 return answers
@@ -184,11 +214,14 @@ def converse(addresses, load, seed, client):
             time.sleep(script.uniform(*load.pause_seconds))
 
 
-def play(addresses, load, seed):
-    """Returns the answers to all clients. Each request goes to a random one of `addresses`."""
+def play(addresses, load, seed, names_sessions=False):
+    """Returns the answers to all clients. Each request goes to a random one of `addresses`.
+
+    With `names_sessions`, each conversation has its own `x-session-id`.
+    """
     with ThreadPoolExecutor(load.clients) as pool:
         clients = [
-            pool.submit(converse, addresses, load, seed, client)
+            pool.submit(converse, addresses, load, seed, client, names_sessions)
             for client in range(load.clients)
         ]
         return [answer for client in clients for answer in client.result()]

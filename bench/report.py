@@ -151,13 +151,13 @@ def first_token_rows():
 def policy_rows():
     rows = load("routing-scenarios.json")["tables"]["policies"]
     for row in sorted(rows, key=lambda row: row["mean TTFT"]):
-        # An earlier version of kvindex is no choice that a user has.
-        if "before decision" not in row["policy"]:
-            yield {
-                "policy": row["policy"],
-                "time to first token, in the median scenario": f"{row['mean TTFT']:.2f} ×",
-                "scenarios lost": f"{row['lost']} of {row['of']}",
-            }
+        yield {
+            "policy": row["policy"],
+            "mean TTFT, in the median scenario": f"{row['mean TTFT']:.2f} ×",
+            "its 99th percentile": f"{row['p99 TTFT']:.2f} ×",
+            "mean TTFT, geometric mean of all": f"{row['geometric mean TTFT']:.2f} ×",
+            "scenarios lost": f"{row['lost']} of {row['of']}",
+        }
 
 
 def pull_rows():
@@ -310,6 +310,45 @@ def arena_bar(row, x, y, pixels_per_second):
     yield label(x + end + 5, y + 14, f"{row['mean, s']:.2f} s")
 
 
+def admission_plot(rows):
+    """Returns an SVG of the turns a second by the number of agents, with a line for each setting of admission."""
+    left, right, top, bottom = 60, 520, 50, 280
+    most_agents = max(row["agents for each engine"] for row in rows)
+    most_turns = math.ceil(5 * max(row["turns/s"] for row in rows)) / 5
+
+    def x(agents):
+        return round(left + (right - left) * agents / most_agents)
+
+    def y(turns):
+        return round(bottom - (bottom - top) * turns / most_turns)
+
+    parts = [label(10, 22, "Completed turns a second, eight simulated engines")]
+    for step in range(round(5 * most_turns) + 1):
+        parts.append(box(left, y(step / 5), right - left, 1, "#d1d9e0"))
+        parts.append(label(left - 8, y(step / 5) + 4, f"{step / 5:.1f}", "end"))
+    for agents in range(0, most_agents + 1, 2):
+        parts.append(label(x(agents), bottom + 18, str(agents), "middle"))
+    parts.append(
+        label((left + right) // 2, bottom + 40, "agents for each engine", "middle")
+    )
+    lines = [
+        ("off", "without admission", "#818b98"),
+        ("on", "with admission", "#0969da"),
+    ]
+    for setting, name, colour in lines:
+        points = [
+            (x(row["agents for each engine"]), y(row["turns/s"]))
+            for row in rows
+            if row["admission"] == setting
+        ]
+        path = " ".join(f"{across},{down}" for across, down in points)
+        parts.append(
+            f'<polyline points="{path}" fill="none" stroke="{colour}" stroke-width="3"/>'
+        )
+        parts.append(label(right + 8, points[-1][1] + 4, name))
+    return svg(right + 140, bottom + 52, 13, parts)
+
+
 def ratios_plot(rows):
     """Returns an SVG with a bar for each figure, on a logarithmic axis. Bars end at the edge of the axis."""
     powers = range(-7, 5)
@@ -361,6 +400,8 @@ def rendered_files():
     targets = MARKED.sub(fill, TARGETS.read_text())
     yield TARGETS, MARKED_TARGETS.sub(lambda _: f"\n\n{targets_table()}\n\n", targets)
     yield RESULTS / "arena.svg", arena_plot(load("arena.json")["tables"]["routers"])
+    agents = load("admission-agents.json")["tables"]["agents"]
+    yield RESULTS / "admission.svg", admission_plot(agents)
     yield RESULTS / "ratios.svg", ratios_plot(load("indexes.json")["tables"]["figures"])
 
 

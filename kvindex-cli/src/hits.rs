@@ -10,7 +10,7 @@ use crate::output::Output;
 use crate::paint::OutputStyle;
 use crate::tables::{cell, lines, table};
 use crate::wrap::wrapped;
-use crate::{losses, output, printable, units};
+use crate::{admission, losses, output, printable, units};
 
 /// Columns of a bar for all tokens.
 const BAR_WIDTH: f64 = 24.0;
@@ -38,15 +38,21 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
         server,
     } = args;
     let minutes = last.as_secs().div_ceil(60) as u32;
-    let response = with_client(&server, async |client| {
-        client
-            .hits(v1::HitsRequest {
-                model,
-                tenant,
-                minutes,
-            })
-            .await
-            .map_err(|error| crate::failure::from_call(&server.server, error))
+    let (response, schedules) = with_client(&server, async |client| {
+        let failed = |error| crate::failure::from_call(&server.server, error);
+        let selection = v1::ScheduleStatusRequest {
+            model: model.clone(),
+            tenant: tenant.clone(),
+        };
+        let request = v1::HitsRequest {
+            model,
+            tenant,
+            minutes,
+        };
+        let hits = client.hits(request).await.map_err(failed)?;
+        // The hit rate is of use without the schedulers, for example during an election.
+        let schedules = client.schedule_status(selection).await.unwrap_or_default();
+        Ok((hits, schedules.models))
     })?;
     for node in &response.missing_nodes {
         eprintln!("warning: node {node} did not respond; its queries are missing");
@@ -62,7 +68,7 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
                 response
                     .models
                     .iter()
-                    .map(|hits| section(hits, minutes, width)),
+                    .map(|hits| section(hits, &schedules, minutes, width)),
             );
             output::line(&sections.join("\n\n\n"))?;
         }
@@ -71,18 +77,40 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
 }
 
 pub(crate) fn model_name(hits: &v1::ModelHits) -> String {
-    let tenant = if hits.tenant == kvindex_core::worker::DEFAULT_TENANT {
+    name_of(&hits.tenant, &hits.model)
+}
+
+/// Returns `model M`, with the tenant unless that is the default.
+pub(crate) fn name_of(tenant: &str, model: &str) -> String {
+    let of_tenant = if tenant == kvindex_core::worker::DEFAULT_TENANT {
         String::new()
     } else {
-        format!(" of tenant {}", hits.tenant)
+        format!(" of tenant {tenant}")
     };
-    printable::name(&format!("model {}{tenant}", hits.model)).into_owned()
+    printable::name(&format!("model {model}{of_tenant}")).into_owned()
 }
 
 /// Returns a model's report: the hit rate, the causes of lost hits, and then the details.
-fn section(hits: &v1::ModelHits, minutes: u32, width: usize) -> String {
+fn section(
+    hits: &v1::ModelHits,
+    schedules: &[v1::ModelSchedule],
+    minutes: u32,
+    width: usize,
+) -> String {
     let title = format!("{}, last {minutes} min", model_name(hits));
     let mut parts = vec![format!("{title}\n{}", wrap(&hits.summary, width))];
+    let is_of_model =
+        |model: &&v1::ModelSchedule| model.tenant == hits.tenant && model.model == hits.model;
+    if let Some(state) = schedules
+        .iter()
+        .find(is_of_model)
+        .and_then(|model| model.admission)
+    {
+        parts.push(wrap(
+            &format!("Admission {}.", admission::describe(&state)),
+            width,
+        ));
+    }
     let finding = |level: &str, found: &v1::HitFinding| {
         let text = format!(
             "{level} {}: {} {}",

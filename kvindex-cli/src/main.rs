@@ -1,5 +1,6 @@
 //! The `kvindex` binary: parses the command line, runs one command and returns its exit code.
 
+mod admission;
 mod ask;
 mod awaited;
 mod cluster;

@@ -33,7 +33,8 @@ const TOLERATED_PAUSE: Duration = Duration::from_millis(250);
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ScheduleError {
-    /// The request is `sheddable`, and would have to wait long. Do not send it; answer its client with status 429.
+    /// The request is `sheddable` and would have to wait long, or it is `outranked` or needs `admission`, and its queue
+    /// timeout is over. Do not send it; answer its client with status 429.
     #[error("all engines are busy; try again in {} ms", retry_after.as_millis())]
     Shed {
         /// The time after which a new attempt may succeed.

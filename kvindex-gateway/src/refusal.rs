@@ -38,6 +38,8 @@ pub(crate) enum RefusalReason {
     CompressedBody,
     /// The request is sheddable, and would have to wait long.
     Saturated,
+    /// No engine's cache has had room for the conversation within the queue timeout.
+    NotAdmitted,
     MemoryFull,
     HeadersTooLarge,
     GatewayMessage,
@@ -70,7 +72,7 @@ impl RefusalReason {
             Self::SlowClient => StatusCode::REQUEST_TIMEOUT,
             Self::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Self::CompressedBody => StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            Self::Saturated | Self::MemoryFull => StatusCode::TOO_MANY_REQUESTS,
+            Self::Saturated | Self::NotAdmitted | Self::MemoryFull => StatusCode::TOO_MANY_REQUESTS,
             Self::HeadersTooLarge => StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE,
             Self::GatewayMessage | Self::GatewayMode => StatusCode::INTERNAL_SERVER_ERROR,
             Self::Upgrade => StatusCode::NOT_IMPLEMENTED,
@@ -112,6 +114,15 @@ impl Refusal {
             retry_after,
             api,
             ..Self::new(RefusalReason::Saturated, message)
+        }
+    }
+
+    pub(crate) fn not_admitted(retry_after: Duration, api: Option<Api>) -> Self {
+        let message = "the engines' caches have no room for another conversation; send the request again, and it keeps its place in the queue";
+        Self {
+            retry_after,
+            api,
+            ..Self::new(RefusalReason::NotAdmitted, message)
         }
     }
 

@@ -37,7 +37,8 @@ impl Submission {
 pub enum Decision {
     /// Its engines are reserved.
     Assigned(Assignment),
-    /// It is sheddable, and would have to wait long. Nothing of it is remembered.
+    /// It is sheddable and would have to wait long, or its queue timeout is over and it must not go to an engine: it is
+    /// outranked, or not admitted. Nothing is reserved.
     #[non_exhaustive]
     Refused {
         /// The time after which the engines will probably have less to do.

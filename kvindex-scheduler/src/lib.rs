@@ -37,6 +37,7 @@
 //!   [`Pull`] of the prompt's prefix from another engine.
 //! - If the best engine should not get the request yet, the request *waits* in the scheduler's queue, where its
 //!   [`Precedence`] orders it. Only a request with a [queue timeout](Request::with_queue_timeout) waits.
+//! - With [admission](Request::with_admission), a conversation also waits until its context fits into an engine's cache.
 //! - `now` is the time since any fixed moment, such as the `elapsed()` of one `Instant`. It must never go back.
 //!
 //! # What to call when
@@ -74,6 +75,7 @@
 
 #![forbid(unsafe_code)]
 
+mod admission;
 mod assignment;
 mod candidates;
 mod choice;
@@ -107,7 +109,7 @@ pub use prefix::Prefix;
 pub use pulls::{
     Connection, ConnectionOutcome, HostPrefixes, PeerStatus, PeerTier, PullOutcome, PullReport,
 };
-pub use reports::{Ending, EngineLoad, EngineScrape, QueueLoad};
+pub use reports::{AdmissionLoad, Ending, EngineLoad, EngineScrape, QueueLoad};
 pub use request::{DEFAULT_QUEUE_TIMEOUT, FlowId, Hint, Precedence, Request, RequestId};
 pub use role::Role;
 pub use scheduler::Scheduler;

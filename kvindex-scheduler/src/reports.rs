@@ -94,10 +94,26 @@ pub struct EngineLoad {
 pub struct QueueLoad {
     /// Requests that wait.
     pub requests: usize,
+    /// The part of them that waits for admission.
+    pub held_requests: usize,
     /// Prompt tokens that they have to compute.
     pub tokens: u64,
     /// Their memory.
     pub bytes: usize,
     /// Number of requests so far that could not wait, because the queue's memory was used up.
     pub overflows: u64,
+}
+
+/// The state of [admission](crate::Request::with_admission).
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct AdmissionLoad {
+    /// Conversations that have an open request, or had one within the `hold_time`. Short ones do not count.
+    pub admitted: usize,
+    /// Conversations that wait for room in a cache.
+    pub waiting: usize,
+    /// The time for which a conversation keeps its room after an answer. The scheduler learns it from the pauses between
+    /// turns. It is zero while conversations hardly evict each other, or keeping room gains nothing. No conversation waits
+    /// then.
+    pub hold_time: Duration,
 }

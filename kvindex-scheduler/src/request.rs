@@ -56,6 +56,8 @@ pub struct Request {
     /// How long it may wait in the queue. After that it goes to its best engine, or is refused if it is sheddable.
     /// More than 300 s counts as that.
     pub queue_timeout: Duration,
+    /// Whether it goes only to an engine whose cache has room for it. See [`with_admission`](Self::with_admission).
+    pub needs_admission: bool,
     /// Whether the first token will be reported when it appears.
     pub is_streamed: bool,
     /// Whether a decode engine must get even a short prompt from a prefill engine.
@@ -80,6 +82,7 @@ impl Default for Request {
             hint: None,
             precedence: Precedence::default(),
             queue_timeout: Duration::ZERO,
+            needs_admission: false,
             is_streamed: false,
             always_split: false,
             fallbacks: 0,
@@ -175,6 +178,20 @@ impl Request {
     #[must_use]
     pub fn with_queue_timeout(mut self, timeout: Duration) -> Self {
         self.queue_timeout = timeout;
+        self
+    }
+
+    /// Sets whether the request waits until an engine's cache has room for it beside the active conversations. That keeps
+    /// the throughput up when conversations exceed the caches, but a new one may wait for minutes.
+    ///
+    /// A turn whose context is still cached does not wait for room, and neither does a short request. A request that still
+    /// has no room at its queue timeout is refused. Submit it again within two minutes, and it keeps its place.
+    ///
+    /// It needs [`Policy::Cost`], the engines' [capacities](crate::Scheduler::set_cache_tokens), and a
+    /// [conversation](Self::with_conversation) or the [hashes](Self::with_prefix) of the whole prompt.
+    #[must_use]
+    pub fn with_admission(mut self, needs_admission: bool) -> Self {
+        self.needs_admission = needs_admission;
         self
     }
 

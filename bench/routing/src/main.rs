@@ -13,7 +13,8 @@ use kvindex_routing_bench::store::Store;
 use kvindex_routing_bench::tables::cells::{CellOptions, Extent};
 use kvindex_routing_bench::tables::pulls::traces::TraceOptions;
 use kvindex_routing_bench::tables::{
-    Bench, cells, faults, joining, no_events, no_node, pulls, saturation, scenarios, variations,
+    Bench, admission, cells, faults, joining, no_events, no_node, pulls, saturation, scenarios,
+    variations,
 };
 use kvindex_routing_bench::trace::Trace;
 
@@ -90,6 +91,21 @@ enum Command {
     /// Compares the scheduler with and without pulls, on engines with host tiers
     #[command(subcommand)]
     Pulls(PullCommand),
+    /// Compares the throughput with and without admission by memory
+    #[command(subcommand)]
+    Admission(AdmissionCommand),
+}
+
+#[derive(Subcommand)]
+enum AdmissionCommand {
+    /// With ever more agents, on a trace with sessions
+    Agents {
+        /// Seeds of the arrivals, as FIRST-LAST. Tune only on seeds below 1000
+        #[arg(long, default_value = "1-2", value_parser = parse_seeds)]
+        seeds: RangeInclusive<u64>,
+    },
+    /// In generated scenarios, at up to three times their capacity
+    Scenarios(Selection),
 }
 
 #[derive(Subcommand)]
@@ -310,6 +326,14 @@ fn main() -> anyhow::Result<()> {
             results
         }
         Command::Pulls(command) => command.measure(&bench, &traces)?,
+        Command::Admission(AdmissionCommand::Agents { seeds }) => {
+            let mut results = admission::agents(&bench, &traces, &seeds)?;
+            results.conditions.set("seeds", describe_seeds(&seeds));
+            results
+        }
+        Command::Admission(AdmissionCommand::Scenarios(selection)) => {
+            selection.measure(admission::compare, &bench, &traces)
+        }
     };
     results.print();
     Ok(())

@@ -1,4 +1,4 @@
-//! The default policies of other routers, by their published formulas. A replica knows only its own requests.
+//! The policies of other routers, by their published formulas. A replica knows only its own requests.
 //! It sees their first tokens even if the client does not stream.
 
 use kvindex_demo::model::{BlockCache, Metrics, Stages, saved_tokens};
@@ -16,6 +16,36 @@ const SCRAPE_INTERVAL_S: f64 = 0.05;
 const SGLANG_TREE_CACHES: usize = 16;
 /// llm-d leaves a good match when its backlog is 18 s longer, at 15,928 tokens a second.
 const STICKY_TOKENS: f64 = 18.0 * 15_928.0;
+/// Tuned Dynamo counts a cached token as this many, and weights the prefill by this factor.
+const TUNED_OVERLAP_CREDIT: f64 = 1.5;
+const TUNED_PREFILL_SCALE: f64 = 4.0;
+
+/// The settings of SGLang's `cache_aware` formula, which SMG and Dynamo's two-tier policy also use.
+#[derive(Clone, Copy)]
+struct Thresholds {
+    /// A request follows the best match if that has more than this share of its prompt.
+    hit: f64,
+    /// It ignores matches if the busiest engine exceeds the idlest by this many requests, and by this factor.
+    requests_apart: f64,
+    requests_factor: f64,
+}
+
+impl Thresholds {
+    const SGLANG: Self = Self {
+        hit: 0.3,
+        requests_apart: 64.0,
+        requests_factor: 1.5,
+    };
+    const SMG_TUNED: Self = Self {
+        hit: 0.7,
+        ..Self::SGLANG
+    };
+    const DYNAMO: Self = Self {
+        hit: 0.5,
+        requests_apart: 32.0,
+        requests_factor: 1.1,
+    };
+}
 
 pub(crate) struct PeerRouter<'a> {
     peer: Peer,
@@ -53,6 +83,7 @@ struct Signals {
     /// Cached share of the prompt, and its other tokens.
     hit: f64,
     new_tokens: f64,
+    cached_tokens: f64,
     /// Its tokens that no unfinished request shares.
     own_tokens: f64,
     /// Sum of `new_tokens` of the requests without a first token.
@@ -93,14 +124,17 @@ impl<'a> PeerRouter<'a> {
         }
     }
 
-    /// Returns true if the peer matches prompts with those that it has sent. llm-d and Dynamo have such a mode, for
+    /// Returns true if the peer matches prompts with those that it has sent. llm-d, Dynamo and SMG have such a mode, for
     /// fleets in which not all engines publish events.
     fn uses_own_tree(&self) -> bool {
         match self.peer {
             Peer::Sglang => true,
-            Peer::Llmd | Peer::LlmdSticky | Peer::Dynamo => {
-                self.scenario.conditions.publishers != Publishers::All
-            }
+            Peer::Llmd
+            | Peer::LlmdSticky
+            | Peer::Dynamo
+            | Peer::DynamoTuned
+            | Peer::DynamoTwoTier
+            | Peer::SmgTuned => self.scenario.conditions.publishers != Publishers::All,
             Peer::RoundRobin | Peer::LeastRequests | Peer::Smg | Peer::Hermes | Peer::Lmetric => {
                 false
             }
@@ -123,8 +157,10 @@ impl<'a> PeerRouter<'a> {
         match self.peer {
             Peer::RoundRobin | Peer::LeastRequests | Peer::Sglang => 0,
             _ if request.client.lookup == Lookup::Missing => 0,
-            Peer::Dynamo | Peer::Hermes => world.index.prefix(engine, &request.blocks),
-            Peer::Llmd | Peer::LlmdSticky | Peer::Lmetric | Peer::Smg => {
+            Peer::Dynamo | Peer::DynamoTuned | Peer::DynamoTwoTier | Peer::Hermes => {
+                world.index.prefix(engine, &request.blocks)
+            }
+            Peer::Llmd | Peer::LlmdSticky | Peer::Lmetric | Peer::Smg | Peer::SmgTuned => {
                 let indexed = world.index.prefix(engine, &request.blocks);
                 let unindexed = record
                     .unindexed
@@ -139,7 +175,7 @@ impl<'a> PeerRouter<'a> {
 
     /// Returns the leading blocks of a prompt that unfinished requests share, if the peer's formula needs them.
     fn shared_blocks(&self, record: &EngineRecord<'_>, request: &Request) -> usize {
-        if !matches!(self.peer, Peer::Dynamo | Peer::Hermes)
+        if !matches!(self.peer, Peer::Dynamo | Peer::DynamoTuned | Peer::Hermes)
             || request.client.lookup == Lookup::Missing
         {
             return 0;
@@ -160,6 +196,7 @@ impl<'a> PeerRouter<'a> {
         Signals {
             hit: 1.0 - new_tokens / request.tokens as f64,
             new_tokens,
+            cached_tokens: request.tokens as f64 - new_tokens,
             own_tokens: beyond(self.shared_blocks(record, request)),
             backlog: record.backlog,
             active_tokens: record.active_tokens,
@@ -175,10 +212,33 @@ impl<'a> PeerRouter<'a> {
         let min = |of: fn(&Signals) -> f64| all.iter().map(of).fold(f64::INFINITY, f64::min);
         let each = |cost: &dyn Fn(&Signals) -> f64| all.iter().map(cost).collect();
         let prefill = |own: &Signals| own.backlog + own.new_tokens;
+        let decode = |own: &Signals| match self.scenario.stages() {
+            Stages::Prefill => 0.0,
+            Stages::PrefillAndDecode => own.active_tokens + own.own_tokens,
+        };
+        let by_thresholds = |thresholds: Thresholds| {
+            let least = min(|engine| engine.requests);
+            let most = max(|engine| engine.requests);
+            let best_hit = max(|engine| engine.hit);
+            let is_balanced = most - least <= thresholds.requests_apart
+                || most <= thresholds.requests_factor * least;
+            let follows_match = is_balanced && best_hit > thresholds.hit;
+            each(&|own| {
+                if follows_match && own.hit < best_hit {
+                    f64::INFINITY
+                } else {
+                    own.requests
+                }
+            })
+        };
         match self.peer {
             Peer::RoundRobin | Peer::LeastRequests => each(&|own| own.requests),
-            Peer::Dynamo if self.scenario.stages() == Stages::Prefill => each(&prefill),
-            Peer::Dynamo => each(&|own| prefill(own) + own.active_tokens + own.own_tokens),
+            Peer::Dynamo => each(&|own| prefill(own) + decode(own)),
+            Peer::DynamoTuned => each(&|own| {
+                let further_credit = (TUNED_OVERLAP_CREDIT - 1.0) * own.cached_tokens;
+                TUNED_PREFILL_SCALE * (prefill(own) - further_credit) + decode(own)
+            }),
+            Peer::DynamoTwoTier => by_thresholds(Thresholds::DYNAMO),
             Peer::Llmd => {
                 let least = min(|engine| engine.waiting);
                 let range = (max(|engine| engine.waiting) - least).max(1.0);
@@ -201,20 +261,8 @@ impl<'a> PeerRouter<'a> {
                     }
                 })
             }
-            Peer::Sglang | Peer::Smg => {
-                let least = min(|engine| engine.requests);
-                let most = max(|engine| engine.requests);
-                let best_hit = max(|engine| engine.hit);
-                let is_balanced = most - least <= 64.0 || most <= 1.5 * least;
-                let follows_match = is_balanced && best_hit > 0.3;
-                each(&|own| {
-                    if follows_match && own.hit < best_hit {
-                        f64::INFINITY
-                    } else {
-                        own.requests
-                    }
-                })
-            }
+            Peer::Sglang | Peer::Smg => by_thresholds(Thresholds::SGLANG),
+            Peer::SmgTuned => by_thresholds(Thresholds::SMG_TUNED),
             Peer::Hermes => {
                 let most_waiting = max(|engine| engine.waiting).max(1.0);
                 let most_active = max(|engine| engine.active_tokens).max(1.0);

@@ -135,9 +135,12 @@ pub(crate) fn run(
         if replay.is_hopeless() {
             return None;
         }
+        if replay.is_cut_off() {
+            break;
+        }
     }
-    assert_eq!(
-        replay.open, 0,
+    assert!(
+        replay.open == 0 || replay.is_cut_off(),
         "requests were never served; is the cache too small for them?"
     );
     let served = replay
@@ -149,6 +152,7 @@ pub(crate) fn run(
     Some(Run {
         served: served.filter(is_routed).collect(),
         measured: replay.traffic.measured,
+        refusals: replay.router.refusals(),
     })
 }
 
@@ -163,9 +167,14 @@ impl Arrival {
 }
 
 impl Replay<'_> {
+    fn is_cut_off(&self) -> bool {
+        matches!(self.scenario.patience, Patience::MeasuredTime)
+            && self.world.now >= self.traffic.measured.end
+    }
+
     fn is_hopeless(&self) -> bool {
         match self.scenario.patience {
-            Patience::Endless => false,
+            Patience::Endless | Patience::MeasuredTime => false,
             Patience::OpenRequests(most) => self.open > most,
             Patience::Wait { requests, .. } => self.late > requests,
         }

@@ -145,6 +145,8 @@ pub(crate) enum Balancing {
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Patience {
     Endless,
+    /// Never, but the run ends with its measured time. Of its figures, only `completed` is valid.
+    MeasuredTime,
     /// When more requests than this are open.
     OpenRequests(usize),
     /// When more than `requests` have waited longer than `seconds` for their first token.

@@ -2,7 +2,7 @@
 //!
 //! Engines join in the order of their numbers, so each has the same number in every scheduler.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -27,8 +27,15 @@ use crate::trace::Request;
 const TICK_S: f64 = 0.05;
 const SCRAPE_S: f64 = 1.0;
 const OUTPUT_S: f64 = 1.0;
+/// The prefills whose progress a node looks up in one tick.
+const CHECKS_PER_TICK: usize = 256;
 /// Seconds between two batches of reports of a replica.
 const REPORT_PAUSE_S: f64 = 0.005;
+/// Seconds of a `Schedule` call. `bench/results/node-cost.md` has 0.3 to 0.5 ms at the node; the rest is the round trip.
+const SCHEDULE_S: f64 = 0.001;
+/// The time for which a gateway lets a request wait for admission, and the seconds until a refused client retries.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(300);
+const RETRY_S: f64 = 1.0;
 
 pub(crate) struct ScheduledRouter<'a> {
     routing: Routing,
@@ -42,9 +49,11 @@ pub(crate) struct ScheduledRouter<'a> {
     drained: EngineSet,
     candidates: Arc<Candidates>,
     connections: Connections,
-    replicas: Vec<Replica>,
+    replicas: Vec<Replica<'a>>,
+    /// The requests on their way to a scheduler, by the bits of their arrival there.
+    arriving: BTreeSet<(u64, usize)>,
     /// The requests whose progress is followed in the index, with their engines.
-    prefills: Vec<(usize, usize)>,
+    prefills: VecDeque<(usize, usize)>,
     /// By request: the number of its blocks that the index is asked about.
     known_blocks: Vec<usize>,
     ticks: Timer,
@@ -54,6 +63,9 @@ pub(crate) struct ScheduledRouter<'a> {
     /// The number of requests that have arrived and not ended.
     open: usize,
     routed: Vec<Routed>,
+    /// By request: its calls of `Schedule` that have timed out since its client has sent it.
+    timeouts: HashMap<usize, u32>,
+    refusals: usize,
 }
 
 /// The metrics of all engines, on their way to the schedulers.
@@ -63,14 +75,14 @@ struct Scrapes {
 }
 
 #[derive(Default)]
-struct Replica {
+struct Replica<'a> {
     reports: Vec<Response>,
     /// When they arrive, or when the last batch did.
     reports_at: f64,
     /// Without a node: where each conversation was sent last.
     last_routes: HashMap<u64, Hint>,
     /// With a node: what it has rendered, and where it has sent it.
-    memory: PromptMemory,
+    memory: PromptMemory<'a>,
 }
 
 fn id_of(request: &Request) -> RequestId {
@@ -98,7 +110,8 @@ impl<'a> ScheduledRouter<'a> {
             drained: EngineSet::default(),
             connections: Connections::default(),
             replicas: (0..scenario.replicas).map(|_| Replica::default()).collect(),
-            prefills: Vec::new(),
+            arriving: BTreeSet::new(),
+            prefills: VecDeque::new(),
             known_blocks: vec![0; scenario.requests.len()],
             ticks: Timer::new(TICK_S),
             scrape_timer: Timer::new(SCRAPE_S),
@@ -106,6 +119,8 @@ impl<'a> ScheduledRouter<'a> {
             scrapes: None,
             open: 0,
             routed: Vec::new(),
+            timeouts: HashMap::default(),
+            refusals: 0,
         }
     }
 
@@ -120,7 +135,10 @@ impl<'a> ScheduledRouter<'a> {
 
     fn accepts_pulls(&self) -> bool {
         self.scenario.has_host_tiers()
-            && matches!(self.routing, Routing::Scheduler | Routing::NoQueue)
+            && matches!(
+                self.routing,
+                Routing::Scheduler | Routing::Admission | Routing::NoQueue
+            )
     }
 
     fn scheduler_of(&mut self, request: &Request) -> &mut Scheduler {
@@ -135,12 +153,13 @@ impl<'a> ScheduledRouter<'a> {
         for member in &self.scenario.fleet[self.joined..world.joined] {
             let told_cache = self.scenario.conditions.told_cache;
             let told = told_cache.map(|factor| (factor * member.spec.cache_tokens() as f64) as u64);
-            let peer_tier = member.spec.host_tier.map(|tier| {
-                PeerTier::new("all").with_host_tokens(tier.blocks as u64 * member.spec.block_tokens)
-            });
+            let host_tier = member.spec.host_tier;
+            let host_tokens = host_tier.map(|tier| tier.blocks as u64 * member.spec.block_tokens);
+            let peer_tier = host_tier.map(|_| PeerTier::new("all"));
             for scheduler in &mut self.schedulers {
                 let engine = scheduler.add_engine(world.time());
                 scheduler.set_cache_tokens(engine, told);
+                scheduler.set_host_tokens(engine, host_tokens);
                 scheduler.set_peer_tier(world.time(), engine, peer_tier.clone());
                 self.present.insert(engine);
             }
@@ -189,7 +208,8 @@ impl<'a> ScheduledRouter<'a> {
         offer.with_host_prefixes(HostPrefixes::from_iter(prefixes))
     }
 
-    fn describe(&self, replica: usize, request: &Request) -> scheduler::Request {
+    fn describe(&self, request: &Request) -> scheduler::Request {
+        let replica = self.scenario.replica_of(request);
         let client = request.client;
         // Embeddings and the requests of a prefill pool say so. No other request has a limit.
         let ends_with_prefill = self.scenario.stages() == Stages::Prefill || request.output == 1;
@@ -221,6 +241,10 @@ impl<'a> ScheduledRouter<'a> {
             Routing::Scheduler | Routing::NoPulls => {
                 described.queue_timeout = DEFAULT_QUEUE_TIMEOUT;
             }
+            Routing::Admission => {
+                described.queue_timeout = DEFAULT_QUEUE_TIMEOUT;
+                described.needs_admission = true;
+            }
             Routing::NoNode => {
                 // A gateway tells its own scheduler only the hint.
                 described.conversation = None;
@@ -250,9 +274,36 @@ impl<'a> ScheduledRouter<'a> {
         }
     }
 
-    fn follow(&mut self, request: &Request, decision: &Decision) {
+    fn submit(&mut self, world: &World, request: &Request) {
+        let described = self.describe(request);
+        let offer = self.offer(world, request);
+        let submitted =
+            self.scheduler_of(request)
+                .submit(world.time(), id_of(request), described, offer);
+        let submission = submitted.expect("every simulated engine is a candidate");
+        if let Some(decision) = submission.decision() {
+            self.follow(world.now, request, &decision);
+        }
+    }
+
+    /// Calls `Schedule` again for a request that is not admitted. After the gateway's limit, the client is refused, and
+    /// sends the request again.
+    fn repeat(&mut self, now: f64, request: &Request) {
+        let timeouts = self.timeouts.entry(request.number).or_default();
+        *timeouts += 1;
+        let mut submits_at = now + SCHEDULE_S;
+        if *timeouts * DEFAULT_QUEUE_TIMEOUT >= ADMISSION_TIMEOUT {
+            *timeouts = 0;
+            self.refusals += 1;
+            submits_at += RETRY_S;
+        }
+        self.arriving.insert((submits_at.to_bits(), request.number));
+    }
+
+    fn follow(&mut self, now: f64, request: &Request, decision: &Decision) {
         let Decision::Assigned(assignment) = decision else {
-            unreachable!("no simulated request is sheddable");
+            self.repeat(now, request);
+            return;
         };
         let first = assignment.plan.first();
         let engine = first.engine;
@@ -261,7 +312,7 @@ impl<'a> ScheduledRouter<'a> {
             plan: assignment.plan.as_ref().map(|target| target.engine.index()),
         });
         if self.is_matched(request) {
-            self.prefills.push((request.number, engine.index()));
+            self.prefills.push_back((request.number, engine.index()));
             let is_indexed = self.is_indexed();
             let memory = &mut self.replicas[self.scenario.replica_of(request)].memory;
             memory.record_route(request, engine);
@@ -291,7 +342,8 @@ impl<'a> ScheduledRouter<'a> {
     fn dispatch(&mut self, now: Duration) {
         for (id, decision) in self.schedulers[0].dispatch(now) {
             let decision = decision.expect("one engine of each role stays");
-            self.follow(&self.scenario.requests[id.0 as usize], &decision);
+            let request = &self.scenario.requests[id.0 as usize];
+            self.follow(now.as_secs_f64(), request, &decision);
         }
     }
 
@@ -380,12 +432,22 @@ impl<'a> ScheduledRouter<'a> {
 
     fn tick(&mut self, world: &World) {
         let now = world.time();
-        self.prefills.retain(|&(number, engine)| {
+        for _ in 0..self.prefills.len().min(CHECKS_PER_TICK) {
+            let Some((number, engine)) = self.prefills.pop_front() else {
+                break;
+            };
             let request = &self.scenario.requests[number];
             let known = &request.blocks[..self.known_blocks[number]];
             let tokens = indexed_tokens(self.scenario, world, engine, known);
-            self.schedulers[0].record_cached(now, id_of(request), EngineId(engine as u32), tokens)
-        });
+            if self.schedulers[0].record_cached(
+                now,
+                id_of(request),
+                EngineId(engine as u32),
+                tokens,
+            ) {
+                self.prefills.push_back((number, engine));
+            }
+        }
         for scheduler in &mut self.schedulers {
             scheduler.tick(now);
         }
@@ -398,21 +460,18 @@ impl<'a> ScheduledRouter<'a> {
 impl Router for ScheduledRouter<'_> {
     fn arrive(&mut self, world: &World, replica: usize, number: usize) {
         let request = &self.scenario.requests[number];
+        let mut submits_at = world.now;
         if self.is_matched(request) {
             let memory = &mut self.replicas[replica].memory;
-            self.known_blocks[number] = memory.prepare(request, self.scenario.block_tokens());
+            let prompt = memory.prepare(world.now, request, self.scenario.block_tokens());
+            self.known_blocks[number] = prompt.known_blocks;
+            submits_at += prompt.waited_s;
         }
-        let described = self.describe(replica, request);
-        let offer = self.offer(world, request);
+        if self.routing != Routing::NoNode {
+            submits_at += SCHEDULE_S;
+        }
+        self.arriving.insert((submits_at.to_bits(), number));
         self.open += 1;
-        let submitted =
-            self.scheduler_of(request)
-                .submit(world.time(), id_of(request), described, offer);
-        let submission = submitted.expect("every simulated engine is a candidate");
-        if let Some(decision) = submission.decision() {
-            self.follow(request, &decision);
-        }
-        self.dispatch(world.time());
     }
 
     fn respond(&mut self, now: f64, response: Response) {
@@ -466,6 +525,13 @@ impl Router for ScheduledRouter<'_> {
         if has_news {
             self.dispatch(world.time());
         }
+        while let Some(&(at, number)) = self.arriving.first()
+            && f64::from_bits(at) <= world.now
+        {
+            self.arriving.pop_first();
+            self.submit(world, &self.scenario.requests[number]);
+            self.dispatch(world.time());
+        }
     }
 
     fn next_time(&self) -> f64 {
@@ -481,6 +547,9 @@ impl Router for ScheduledRouter<'_> {
         if has_waiting || !self.prefills.is_empty() || self.scenario.has_host_tiers() {
             next = next.min(self.ticks.next);
         }
+        if let Some((at, _)) = self.arriving.first() {
+            next = next.min(f64::from_bits(*at));
+        }
         let reporting = self
             .replicas
             .iter()
@@ -492,6 +561,10 @@ impl Router for ScheduledRouter<'_> {
 
     fn take_routed(&mut self) -> Vec<Routed> {
         std::mem::take(&mut self.routed)
+    }
+
+    fn refusals(&self) -> usize {
+        self.refusals
     }
 
     fn change_fleet(&mut self, world: &World, change: FleetChange) {

@@ -82,7 +82,9 @@ impl Setup {
 pub enum Routing {
     /// One scheduler for all replicas, with the index.
     Scheduler,
-    /// The same, but no request waits in its queue.
+    /// The same with admission by memory.
+    Admission,
+    /// The same as `Scheduler`, but no request waits in its queue.
     NoQueue,
     /// The same as `Scheduler`, but its callers accept no pulls. That matters only if the engines have host tiers.
     NoPulls,
@@ -92,7 +94,7 @@ pub enum Routing {
     Peer(Peer),
 }
 
-/// The default policy of another router.
+/// The policy of another router, with its default settings unless it is called tuned.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Peer {
     /// Each engine in turn.
@@ -101,6 +103,10 @@ pub enum Peer {
     LeastRequests,
     /// NVIDIA Dynamo's KV router.
     Dynamo,
+    /// The same with the settings that were best in front of real servers: `bench/arena_routers.py`.
+    DynamoTuned,
+    /// `dynamo-two-tier-cost-fn` (ai-dynamo/dynamo#14498), the default from Dynamo 1.8 on.
+    DynamoTwoTier,
     /// The scorers of llm-d's chart.
     Llmd,
     /// The "optimized baseline" of llm-d 1.0.
@@ -109,6 +115,8 @@ pub enum Peer {
     Sglang,
     /// The same formula with the exact index.
     Smg,
+    /// The same with the settings that were best in front of real servers.
+    SmgTuned,
     /// InferNex's hermes-router.
     Hermes,
     /// arXiv 2603.15202.
@@ -117,20 +125,25 @@ pub enum Peer {
 
 impl Peer {
     /// The peers of a generated scenario. All that consider caches have the exact index.
-    pub const WITH_INDEX: [Self; 8] = [
+    pub const WITH_INDEX: [Self; 11] = [
         Self::RoundRobin,
         Self::LeastRequests,
         Self::Dynamo,
+        Self::DynamoTuned,
+        Self::DynamoTwoTier,
         Self::Llmd,
         Self::LlmdSticky,
         Self::Smg,
+        Self::SmgTuned,
         Self::Hermes,
         Self::Lmetric,
     ];
 
     /// The peers that consider caches, each with the source of matches that it has by default.
-    pub const CACHE_AWARE: [Self; 6] = [
+    pub const CACHE_AWARE: [Self; 8] = [
         Self::Dynamo,
+        Self::DynamoTuned,
+        Self::DynamoTwoTier,
         Self::Llmd,
         Self::LlmdSticky,
         Self::Sglang,
@@ -139,10 +152,13 @@ impl Peer {
     ];
 
     /// The peers that work without KV events.
-    pub const WITHOUT_EVENTS: [Self; 6] = [
+    pub const WITHOUT_EVENTS: [Self; 9] = [
         Self::RoundRobin,
         Self::LeastRequests,
         Self::Dynamo,
+        Self::DynamoTuned,
+        Self::DynamoTwoTier,
+        Self::SmgTuned,
         Self::Llmd,
         Self::LlmdSticky,
         Self::Sglang,
@@ -155,7 +171,10 @@ impl Peer {
             Self::RoundRobin => "round robin",
             Self::LeastRequests => "least requests",
             Self::Smg => "SMG",
+            Self::SmgTuned => "SMG tuned",
             Self::Dynamo => "Dynamo",
+            Self::DynamoTuned => "Dynamo tuned",
+            Self::DynamoTwoTier => "Dynamo two-tier",
             Self::Llmd => "llm-d",
             Self::LlmdSticky => "llm-d sticky",
             Self::Sglang => "SGLang",

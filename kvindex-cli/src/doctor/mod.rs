@@ -28,6 +28,8 @@ const NODE_CHECK: &str = "node";
 const SERVING_CHECK: &str = "serving";
 /// Name of the check that a model's engines pull prefixes from each other.
 const PULLS_CHECK: &str = "pulls";
+/// Name of the check of a model whose routers use admission by memory.
+const ADMISSION_CHECK: &str = "admission";
 
 /// Check a node's configuration, machine, network and engines for problems.
 #[derive(Debug, Args)]

@@ -1,6 +1,6 @@
 //! Says for each model whether its engines pull prefixes from each other, and if not, why.
 
-use kvindex_client::{Client, v1};
+use kvindex_client::v1;
 use kvindex_server::preflight::Finding;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,21 +31,8 @@ impl<'a> PeerEngine<'a> {
     }
 }
 
-/// Returns the findings about pulls.
-pub(super) async fn check(client: &Client, workers: &[v1::Worker]) -> Vec<Finding> {
-    let request = v1::ScheduleStatusRequest::default();
-    match client.schedule_status(request).await {
-        Ok(status) => of_fleet(workers, &status.models),
-        Err(error) => {
-            let mut findings = of_fleet(workers, &[]);
-            findings.push(Finding::skipped(PULLS_CHECK, error.to_string()));
-            findings
-        }
-    }
-}
-
 /// Returns the findings about every model, and about the problems of connecting their engines.
-fn of_fleet(workers: &[v1::Worker], schedules: &[v1::ModelSchedule]) -> Vec<Finding> {
+pub(super) fn of_fleet(workers: &[v1::Worker], schedules: &[v1::ModelSchedule]) -> Vec<Finding> {
     let problems = schedules.iter().flat_map(|model| &model.pull_problems);
     let problems = Vec::from_iter(problems.cloned());
     let unconnected =
@@ -57,11 +44,7 @@ fn of_fleet(workers: &[v1::Worker], schedules: &[v1::ModelSchedule]) -> Vec<Find
     }
     let mut findings = Vec::new();
     for ((tenant, model), workers) in models {
-        let subject = if tenant == kvindex_core::worker::DEFAULT_TENANT {
-            format!("model {model}")
-        } else {
-            format!("model {model} of tenant {tenant}")
-        };
+        let subject = crate::hits::name_of(tenant, model);
         let mut schedules = schedules.iter();
         let schedule = schedules.find(|other| other.tenant == tenant && other.model == model);
         let pulls = schedule.and_then(|model| model.pulls).unwrap_or_default();

@@ -3,7 +3,7 @@
 use kvindex_server::preflight::{CheckStatus, Finding};
 use std::collections::HashMap;
 
-use super::{NODE_CHECK, PULLS_CHECK, SERVING_CHECK};
+use super::{ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, SERVING_CHECK};
 use crate::printable;
 use crate::wrap::wrapped;
 
@@ -54,8 +54,9 @@ pub(super) fn text(findings: &[Finding], detail: Detail, width: usize) -> String
 }
 
 fn is_always_shown(finding: &Finding) -> bool {
-    let is_about_peer_tiers = finding.check == PULLS_CHECK && finding.verdict == CheckStatus::Ok;
-    is_headline(finding) || is_problem(finding) || is_about_peer_tiers
+    let is_about_option = [PULLS_CHECK, ADMISSION_CHECK].contains(&finding.check);
+    let is_option_on = is_about_option && finding.verdict == CheckStatus::Ok;
+    is_headline(finding) || is_problem(finding) || is_option_on
 }
 
 /// Returns true if the finding tells whether requests can be served.

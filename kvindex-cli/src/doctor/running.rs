@@ -9,7 +9,9 @@ use kvindex_server::preflight::Finding;
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
-use super::{NODE_CHECK, capacity, has_failed, pulls, serving, stores};
+use super::{
+    ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, capacity, has_failed, pulls, serving, stores,
+};
 use crate::connect::{self, ServerArgs};
 use crate::engine_flags;
 use crate::failure::{self, Failure};
@@ -66,12 +68,38 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
         findings.extend(capacity::check(listed));
         findings.extend(stores::check(listed));
         pools(listed, findings);
-        findings.extend(pulls::check(&client, &listed.workers).await);
+        schedulers(&client, &listed.workers, findings).await;
     }
     let workers = listed.map(|listed| listed.workers).unwrap_or_default();
     hits(&client, &workers, findings).await;
     clock(server, findings).await;
     Ok(())
+}
+
+async fn schedulers(client: &Client, workers: &[v1::Worker], findings: &mut Vec<Finding>) {
+    let status = client
+        .schedule_status(v1::ScheduleStatusRequest::default())
+        .await;
+    let models = status.as_ref().map_or(&[][..], |status| &status.models);
+    findings.extend(pulls::of_fleet(workers, models));
+    findings.extend(models.iter().filter_map(admission));
+    if let Err(error) = &status {
+        findings.push(Finding::skipped(PULLS_CHECK, error.to_string()));
+    }
+}
+
+fn admission(model: &v1::ModelSchedule) -> Option<Finding> {
+    let state = model.admission?;
+    let subject = crate::hits::name_of(&model.tenant, &model.model);
+    let what = format!(
+        "{subject}: admission {}",
+        crate::admission::describe(&state)
+    );
+    if state.ranks_without_capacity == 0 {
+        return Some(Finding::ok(ADMISSION_CHECK, what));
+    }
+    let next = "only vLLM and SGLang tell it; check that the node can read their /metrics and /server_info";
+    Some(Finding::warning(ADMISSION_CHECK, what, next))
 }
 
 fn pools(listed: &v1::ListWorkersResponse, findings: &mut Vec<Finding>) {

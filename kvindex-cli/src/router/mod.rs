@@ -38,10 +38,15 @@ pub(crate) struct GatewayArgs {
     /// How engines are chosen: cost, random, round_robin, or length_buckets for P/D groups
     #[arg(long, value_name = "NAME", default_value = "cost")]
     policy: Policy,
-    /// Time for which a request may wait in the queue for a free engine; a stream waits at most 25s; with 0 none waits.
-    /// Requests below the highest --objective wait without a limit, except for streams at a picker
-    #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = units::duration::<0, 300_000>)]
-    queue_timeout: Duration,
+    /// Let a conversation wait until an engine's cache has room for it. This keeps the throughput up when agents exceed the
+    /// caches, but a new conversation may wait for minutes, and gets 429 at the --queue-timeout
+    #[arg(long)]
+    admission: bool,
+    /// Time for which a request may wait in the queue; with 0 none waits. Without --admission, a stream waits at most 25s.
+    /// Requests below the highest --objective wait without a limit, except for streams at a picker [default: 30s, or 300s
+    /// with --admission]
+    #[arg(long, value_name = "DURATION", value_parser = units::duration::<0, 300_000>)]
+    queue_timeout: Option<Duration>,
     /// Priority of the requests whose header x-gateway-inference-objective has this name; repeatable. Higher goes
     /// first, and other requests have 0. With a negative one, a request gets 429 if it would have to wait long
     #[arg(long, value_name = "NAME=PRIORITY", value_parser = parse_objective)]
@@ -199,6 +204,11 @@ impl GatewayArgs {
     }
 
     pub(crate) fn options(&self) -> anyhow::Result<GatewayOptions> {
+        if self.admission && self.policy != Policy::Cost {
+            return Err(failure::usage(
+                "--admission needs --policy cost, which is the default; remove one of the two flags",
+            ));
+        }
         Ok(GatewayOptions {
             probe_key: self.probe_key()?,
             rules: Rules::default(),
@@ -211,6 +221,7 @@ impl GatewayArgs {
             policy: self.policy,
             queue: QueueOptions {
                 timeout: self.queue_timeout,
+                admission: self.admission,
                 objectives: self.objectives(),
                 trusts_body_priority: self.trust_body_priority,
             },

@@ -14,7 +14,8 @@ pub use cache::BlockCache;
 pub use host::PullTotals;
 use host::{HostTier, Load, NextStage, PullEnd, PullOrder};
 pub use network::PeerNetwork;
-pub use spec::{AnswerMemory, HostTierSpec, ModelSpec, Stages};
+use spec::StepWork;
+pub use spec::{AnswerMemory, HostTierSpec, ModelSpec, Stages, StepCost};
 
 /// Growing answers take the memory for at most this many steps at once, so that blocks are not evicted much too early.
 const MAX_STEPS_AHEAD: u64 = 64;
@@ -371,10 +372,10 @@ impl EngineModel {
         let may_admit = self.answers.len() == answers_before || self.running() == 0;
         let answers = self.answers.len() as u64;
         let mut budget = self.spec.step_tokens - answers;
-        let mut seconds = self.spec.step_s;
+        let mut prompts_s = 0.0;
         let mut prompts = 0;
         while budget > 0 && (prompts < self.prefills.len() || may_admit && self.admit(now)) {
-            seconds += self.compute_chunk(prompts, &mut budget);
+            prompts_s += self.compute_chunk(prompts, &mut budget);
             prompts += 1;
         }
         let count = if prompts > 0 {
@@ -383,13 +384,15 @@ impl EngineModel {
             self.plan_decoding()
         };
         self.current = count.map(|count| {
-            let mean_context = self.context_tokens + answers * (count - 1) / 2;
-            seconds +=
-                self.spec.token_s * answers as f64 + self.spec.context_s * mean_context as f64;
+            let work = StepWork {
+                prompts_s,
+                answers,
+                context_tokens: self.context_tokens + answers * (count - 1) / 2,
+            };
             Steps {
                 start: now,
                 count,
-                each_s: seconds * self.spec.slowness,
+                each_s: self.spec.step_seconds(now, work),
             }
         });
         self.idle_until = f64::INFINITY;

@@ -5,6 +5,10 @@ const REFERENCE_TOKEN_BYTES: f64 = 256.0 * 1024.0;
 const REFERENCE_CONTEXT_S: f64 = 25e-9;
 /// Bytes a second from the host's memory to the device. Assumes two GPUs with PCIe 5.
 const LOAD_BYTES_PER_S: f64 = 87e9;
+/// With [`StepCost::Roofline`], a step with a prompt takes this many seconds more.
+const EAGER_STEP_S: f64 = 0.015;
+/// Its times are uniform between 1 ± this share, so their standard deviation is 20 %.
+const NOISE: f64 = 0.35;
 
 /// The stages of a request that an engine computes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -23,6 +27,26 @@ pub enum AnswerMemory {
     /// Token by token, as in vLLM. When memory runs out, the newest answer returns to the queue, and its tokens are
     /// computed again later.
     Growing,
+}
+
+/// How the time of a step follows from its work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum StepCost {
+    /// The sum of the times for reading memory and for computing, without noise. kvindex's scheduler assumes this shape.
+    Linear,
+    /// The larger of those two times, as on a GPU. Batches are padded, a step with a prompt runs without a CUDA graph,
+    /// and each time has noise. The scheduler's estimate cannot express any of this.
+    Roofline,
+}
+
+/// The work of one step.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct StepWork {
+    /// Seconds for its chunks of prompts.
+    pub(super) prompts_s: f64,
+    pub(super) answers: u64,
+    /// The tokens in the contexts of these answers.
+    pub(super) context_tokens: u64,
 }
 
 /// The size and speed of a host tier: a second cache in the memory of the engine's machine.
@@ -59,6 +83,8 @@ pub struct ModelSpec {
     pub context_s: f64,
     /// Position at which attention doubles the time of a prompt's token.
     pub attention_position: f64,
+    /// How these times add up.
+    pub step_cost: StepCost,
     /// Factor on all times.
     pub slowness: f64,
 }
@@ -79,6 +105,7 @@ impl ModelSpec {
             token_s: 55e-6,
             context_s: REFERENCE_CONTEXT_S,
             attention_position: 32_768.0,
+            step_cost: StepCost::Linear,
             slowness: 1.0,
         }
     }
@@ -112,6 +139,22 @@ impl ModelSpec {
     #[must_use]
     pub fn cache_tokens(&self) -> u64 {
         self.cache_blocks as u64 * self.block_tokens
+    }
+
+    /// Returns the seconds of a step that begins at `now`. That time is the seed of its noise, so runs repeat.
+    pub(super) fn step_seconds(&self, now: f64, work: StepWork) -> f64 {
+        let memory_s = self.step_s + self.context_s * work.context_tokens as f64;
+        let computing_s = |answers: u64| work.prompts_s + self.token_s * answers as f64;
+        if self.step_cost == StepCost::Linear {
+            return self.slowness * (memory_s + computing_s(work.answers));
+        }
+        let padding = if work.answers > 64 { 64 } else { 8 };
+        let mut seconds = memory_s.max(computing_s(work.answers.next_multiple_of(padding)));
+        if work.prompts_s > 0.0 {
+            seconds += EAGER_STEP_S;
+        }
+        let uniform = fastrand::Rng::with_seed(now.to_bits()).f64();
+        self.slowness * seconds * (1.0 + NOISE * (2.0 * uniform - 1.0))
     }
 
     /// Returns the seconds for computing the first `tokens` tokens of a prompt, without the factor `slowness`.

@@ -123,7 +123,7 @@ pub(crate) struct Pipeline {
     pub(crate) budget: Arc<Budget>,
     pub(crate) status: GatewayStatus,
     pub(crate) objectives: Objectives,
-    options: GatewayOptions,
+    pub(crate) options: GatewayOptions,
     pub(crate) callers: Callers,
     rendering: Arc<Rendering>,
     conversations: Conversations,

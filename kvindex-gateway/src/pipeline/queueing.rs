@@ -29,29 +29,24 @@ pub(crate) const FAIRNESS_HEADERS: [&str; 2] = [
 pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(29);
 /// The part of that time that a stream may spend in the queue. In the rest, its engine must send the status.
 const MAX_STREAM_WAIT: Duration = Duration::from_secs(25);
-/// An outranked request calls `Schedule` again after this time, so that engines which have joined since can get it.
+/// A request that may wait longer calls `Schedule` again after this time, so that engines which have joined since can get it.
 const RESUBMIT_INTERVAL: Duration = Duration::from_secs(30);
+/// The default of [`QueueOptions::timeout`] with admission. Conversations leave room only when they end.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Options for the requests that wait in the scheduler's queue.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, Default)]
 pub struct QueueOptions {
-    /// Time for which a request may wait, up to 300 s. A stream waits at most 25 s. With zero, no request waits.
-    /// Requests below the highest priority have no limit, except for streams at a picker.
-    pub timeout: Duration,
+    /// Time for which a request may wait, up to 300 s; `None` means 30 s, or 300 s with `admission`. With zero, no request
+    /// waits. Without `admission`, a stream waits at most 25 s. Requests below the highest priority have no limit, except
+    /// for streams at a picker.
+    pub timeout: Option<Duration>,
+    /// Whether a conversation waits until an engine's cache has room for it. It is refused at the `timeout`.
+    pub admission: bool,
     /// The priority of each objective. Higher goes first, other requests have 0, and negative ones are sheddable.
     pub objectives: BTreeMap<String, i32>,
     /// Whether the body's `priority` also orders the requests of different flows.
     pub trusts_body_priority: bool,
-}
-
-impl Default for QueueOptions {
-    fn default() -> Self {
-        Self {
-            timeout: DEFAULT_QUEUE_TIMEOUT,
-            objectives: BTreeMap::new(),
-            trusts_body_priority: false,
-        }
-    }
 }
 
 /// The party that has written a request's headers.
@@ -145,12 +140,23 @@ pub(super) enum Patience {
     Timeout,
     /// The same, but a stream must also have its status within [`MAX_SILENCE`].
     SilentStream,
+    /// Until the timeout of the options, in several calls, and streamed or not.
+    Admission,
     /// Until an engine has a batch slot. A timeout would send a whole batch job to the engines, ahead of later requests
     /// of a higher priority.
     Unlimited,
 }
 
 impl QueueOptions {
+    fn limit(&self) -> Duration {
+        let default = if self.admission {
+            ADMISSION_TIMEOUT
+        } else {
+            DEFAULT_QUEUE_TIMEOUT
+        };
+        self.timeout.unwrap_or(default)
+    }
+
     /// Returns the timeout of the next `Schedule` call for a request that has arrived `age` ago, and has `waited` in the
     /// queue.
     pub(super) fn time_left(
@@ -159,10 +165,11 @@ impl QueueOptions {
         age: Duration,
         waited: Duration,
     ) -> Duration {
-        let left = self.timeout.saturating_sub(waited);
+        let left = self.limit().saturating_sub(waited);
         match patience {
-            Patience::Unlimited if !self.timeout.is_zero() => RESUBMIT_INTERVAL,
+            Patience::Unlimited if !self.limit().is_zero() => RESUBMIT_INTERVAL,
             Patience::Unlimited | Patience::Timeout => left,
+            Patience::Admission => left.min(RESUBMIT_INTERVAL),
             Patience::SilentStream => left.min(MAX_STREAM_WAIT.saturating_sub(age)),
         }
     }
@@ -256,11 +263,24 @@ mod tests {
     }
 
     #[test]
+    fn request_waits_five_minutes_for_admission_in_calls_of_half_a_minute() {
+        let options = QueueOptions {
+            admission: true,
+            ..QueueOptions::default()
+        };
+        for (waited, expected) in [(0, 30), (270, 30), (290, 10), (300, 0)] {
+            let waited = Duration::from_secs(waited);
+            let left = options.time_left(Patience::Admission, waited, waited);
+            assert_eq!(left.as_secs(), expected, "after {waited:?}");
+        }
+    }
+
+    #[test]
     fn no_timeout_lets_a_stream_wait_beyond_its_limit() {
         let seconds = Duration::from_secs;
         for timeout in [0, 5, 30, 300].map(seconds) {
             let options = QueueOptions {
-                timeout,
+                timeout: Some(timeout),
                 ..QueueOptions::default()
             };
             let time_left = |patience, age| options.time_left(patience, age, Duration::ZERO);

@@ -17,7 +17,7 @@ use super::conversations::Destination;
 use super::conversations::SessionId;
 use super::conversations::named_response;
 use super::model_names::RequestedName;
-use super::queueing::{HeaderAuthor, TrafficClass, flow_of_credential};
+use super::queueing::{HeaderAuthor, QueueOptions, TrafficClass, flow_of_credential};
 use super::transfers::{PairCaller, suits_pull};
 use super::waking::wait_until_awake;
 use crate::fleet::Engine;
@@ -305,8 +305,9 @@ impl ClientRequest {
     }
 
     /// Returns true if the request is a stream of events that may wait for longer than a client stays silent.
-    pub(crate) fn is_outranked_stream(&self) -> bool {
-        self.class.is_outranked && self.response_form == ResponseForm::Streamed && self.api.is_ok()
+    pub(crate) fn needs_comments(&self, queue: &QueueOptions) -> bool {
+        let may_wait_long = self.class.is_outranked || queue.admission;
+        may_wait_long && self.response_form == ResponseForm::Streamed && self.api.is_ok()
     }
 
     /// Returns true if this prefill engine may compute the prompt for a decode engine.

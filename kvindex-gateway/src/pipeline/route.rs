@@ -141,7 +141,8 @@ struct Routing<'a> {
 
 /// Why a node has returned no route.
 enum NoRoute {
-    /// The request is sheddable, and may be repeated after this time. Or it is outranked, and its call has timed out.
+    /// The request is sheddable, and may be repeated after this time. Or it is outranked or not admitted, and its
+    /// call has timed out.
     Shed(Duration),
     /// This replica must choose.
     Blind(BlindReason),
@@ -205,11 +206,12 @@ impl Routing<'_> {
     ) -> Result<(Route, Reservations), Refusal> {
         let local = self.pipeline.fleet.scheduler.open();
         while let Some(message) = self.message() {
-            // Repeat only a call that has timed out in the queue. Any other refusal is for the client.
-            let may_repeat =
-                message.outranked && !message.sheddable && message.queue_timeout_ms() > 0;
+            let queue_timeout = Duration::from_millis(message.queue_timeout_ms().into());
+            let may_repeat = (message.outranked || message.admission) && !message.sheddable;
             let began = Instant::now();
             let chosen = self.choose_at_node(message).await;
+            // Repeat only a call that has timed out in the queue. A node also refuses at once, if its queue is full.
+            let has_timed_out = !queue_timeout.is_zero() && began.elapsed() >= queue_timeout / 2;
             let blind_reason = match chosen {
                 Ok((route, shared)) => {
                     self.prompt.record_match(&route);
@@ -221,7 +223,7 @@ impl Routing<'_> {
                     };
                     return Ok((route, reservations));
                 }
-                Err(NoRoute::Shed(_)) if may_repeat => {
+                Err(NoRoute::Shed(_)) if may_repeat && has_timed_out => {
                     self.waited += began.elapsed();
                     None
                 }
@@ -262,7 +264,15 @@ impl Routing<'_> {
     }
 
     fn shed(&self, retry_after: Duration) -> Refusal {
-        Refusal::saturated(retry_after, self.request.api.ok())
+        let api = self.request.api.ok();
+        if self.needs_admission() && !self.request.class.is_sheddable() {
+            return Refusal::not_admitted(retry_after, api);
+        }
+        Refusal::saturated(retry_after, api)
+    }
+
+    fn needs_admission(&self) -> bool {
+        self.pipeline.options.queue.admission && !self.options.is_retry
     }
 
     fn precedence(&self) -> Precedence {
@@ -280,10 +290,13 @@ impl Routing<'_> {
     /// the request, and the client would lose the status of an error.
     fn patience(&self) -> Patience {
         let is_streamed = self.request.response_form() == ResponseForm::Streamed;
-        if is_streamed && !self.options.sends_comments {
-            Patience::SilentStream
-        } else if self.request.class.is_outranked {
+        let is_silent = is_streamed && !self.options.sends_comments;
+        if self.request.class.is_outranked && !is_silent {
             Patience::Unlimited
+        } else if self.needs_admission() {
+            Patience::Admission
+        } else if is_silent {
+            Patience::SilentStream
         } else {
             Patience::Timeout
         }
@@ -379,6 +392,7 @@ impl Routing<'_> {
             request_priority_crosses_flows: local.precedence.crosses_flows,
             sheddable: local.precedence.is_sheddable,
             outranked: local.precedence.is_outranked,
+            admission: self.needs_admission(),
             sequences: local.sequences,
             adapter_on_demand: self.request.has_adapter_on_demand(),
             accepts_pulls: self.request.may_pull

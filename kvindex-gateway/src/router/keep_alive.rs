@@ -3,7 +3,8 @@
 //! The router keeps the start of a stream back until its first output. If that takes until [`MAX_SILENCE`] after the
 //! request's arrival, the client gets the headers of the engine that has accepted the request. From then on it gets a
 //! comment whenever an engine sends anything but output. Neither ties the request to that engine. The router sends both
-//! itself while the prefill engine of a pair computes the prompt, and while a request of a lower priority waits.
+//! itself while the prefill engine of a pair computes the prompt, and while a request waits for a higher priority or
+//! for admission.
 //!
 //! [`MAX_SILENCE`]: crate::pipeline::MAX_SILENCE
 

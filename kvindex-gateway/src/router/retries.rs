@@ -81,13 +81,13 @@ impl Router {
         }
     }
 
-    /// Chooses the engines of the first attempt. Keeps the stream of a lower priority open, however long that takes.
+    /// Chooses the engines of the first attempt. Keeps a stream open if it may wait for minutes.
     async fn route_first(
         &self,
         kept: &mut KeptRequest,
         keep_alive: &KeepAlive,
     ) -> Result<ReservedRoute, Refusal> {
-        if !kept.request.is_outranked_stream() {
+        if !kept.request.needs_comments(&self.pipeline.options.queue) {
             return self.route(kept, None).await;
         }
         // The client may get the router's own headers, which name no compression.

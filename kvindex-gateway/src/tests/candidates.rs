@@ -119,7 +119,7 @@ async fn request_waits_until_an_engine_wakes() {
 async fn sleeping_and_drained_engines_get_no_requests() {
     let run = async |front| {
         let mut options = gateway_options();
-        options.queue.timeout = Duration::from_millis(200);
+        options.queue.timeout = Some(Duration::from_millis(200));
         let rig = Rig::start(front, options).await;
         let holder = &rig.engines[0];
         rig.announce(holder, 1, &"c".repeat(4800)).await;

@@ -2,6 +2,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod access_log;
+mod admission;
 mod candidates;
 mod endings;
 mod engine_certificates;

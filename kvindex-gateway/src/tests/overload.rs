@@ -23,7 +23,7 @@ use crate::server::STREAM_WINDOW_BYTES;
 async fn rig_without_queue(front: Front) -> Rig {
     let mut options = gateway_options();
     options.memory_budget_bytes = BUDGET;
-    options.queue.timeout = Duration::ZERO;
+    options.queue.timeout = Some(Duration::ZERO);
     Rig::start(front, options).await
 }
 

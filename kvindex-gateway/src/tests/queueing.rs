@@ -20,7 +20,7 @@ const LONG: usize = 100_000;
 fn options(queue_timeout: Duration) -> GatewayOptions {
     GatewayOptions {
         queue: QueueOptions {
-            timeout: queue_timeout,
+            timeout: Some(queue_timeout),
             objectives: [("chat".into(), 10), ("batch".into(), -1)].into(),
             ..QueueOptions::default()
         },

@@ -30,7 +30,7 @@ pub(crate) use other_policies::OtherPolicies;
 use pulls::{Holders, PricedPull};
 pub(crate) use shortlist::Shortlister;
 use shortlist::{SHORTLIST, sample_of};
-use usable::Usable;
+pub(crate) use usable::Usable;
 
 /// A decode engine may compute this many tokens itself. A second engine's step and the handshake cost about as much.
 const SPLIT_TOKENS: u32 = 256;

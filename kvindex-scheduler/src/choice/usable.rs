@@ -9,7 +9,7 @@ use crate::ledger::Ledger;
 use crate::queue::Pending;
 
 #[derive(Debug, Default)]
-pub(super) struct Usable {
+pub(crate) struct Usable {
     /// Engines that serve whole requests: aggregate ones, and decode engines without a prefill engine.
     pub(super) whole: EngineSet,
     /// The two halves of the groups that have both.
@@ -18,8 +18,25 @@ pub(super) struct Usable {
 }
 
 impl Usable {
+    /// Returns the engines of a request. If it is admitted only to some, and one of these is left, only they compute it.
+    pub(crate) fn of(pending: &Pending, ledger: &Ledger) -> Result<Self, NoEngine> {
+        let usable = Self::of_wanted(pending, ledger)?;
+        let Some(admitted) = &pending.admitted_to else {
+            return Ok(usable);
+        };
+        if !admitted.intersects(&usable.computing()) {
+            return Ok(usable);
+        }
+        let prefill = usable.prefill.intersection(admitted);
+        Ok(Self {
+            whole: usable.whole.intersection(admitted),
+            decode: with_partner(&pending.offer.candidates, &usable.decode, &prefill),
+            prefill,
+        })
+    }
+
     /// Leaves out the engines that have become unwanted while the request has waited, unless it has no others.
-    pub(super) fn of(pending: &Pending, ledger: &Ledger) -> Result<Self, NoEngine> {
+    fn of_wanted(pending: &Pending, ledger: &Ledger) -> Result<Self, NoEngine> {
         let among =
             |engines: &EngineSet| Self::new(&pending.offer, engines, pending.request.always_split);
         if Arc::ptr_eq(&pending.unwanted, ledger.unwanted()) {
@@ -61,7 +78,7 @@ impl Usable {
     }
 
     /// Returns the engines that compute long prompts.
-    pub(super) fn computing(&self) -> EngineSet {
+    pub(crate) fn computing(&self) -> EngineSet {
         self.whole.union(&self.prefill)
     }
 

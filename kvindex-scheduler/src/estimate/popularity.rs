@@ -10,7 +10,7 @@ use foldhash::HashMap;
 use std::collections::VecDeque;
 use std::collections::hash_map::Entry;
 
-use crate::prefix::{Prefix, TEMPLATE_BLOCKS};
+use crate::prefix::{Anchor, Prefix, TEMPLATE_BLOCKS};
 
 /// A prefix deserves this many times its share of the engines, so that each of its requests has a choice.
 const COPIES: f64 = 3.0;
@@ -62,10 +62,29 @@ impl Popularity {
                 }
             }
         }
-        let Some((anchor, last)) = popular else {
-            return 0;
-        };
-        // The prefix ends between two anchors.
+        popular.map_or(0, |(anchor, last)| {
+            self.end_after(prefix, anchor, last, limit)
+        })
+    }
+
+    /// Returns the length of the prefix that at least two recent conversations have begun with.
+    pub(crate) fn shared_tokens(&self, prefix: &Prefix) -> u32 {
+        let mut shared = None;
+        let mut limit = u32::MAX;
+        for anchor in prefix.anchors() {
+            let Some(used) = self.uses.get(&anchor.hash).filter(|used| used.turns > 1) else {
+                limit = anchor.tokens;
+                break;
+            };
+            shared = Some((anchor, used.last));
+        }
+        shared.map_or(0, |(anchor, last)| {
+            self.end_after(prefix, anchor, last, limit)
+        })
+    }
+
+    /// Returns where a shared prefix ends between `anchor` and the next one at `limit`. The turn `last` has the anchor.
+    fn end_after(&self, prefix: &Prefix, anchor: Anchor, last: u64, limit: u32) -> u32 {
         let common = prefix.longest_common(self.turn(last).into_iter(), anchor.tokens);
         if common < limit {
             common

@@ -37,6 +37,7 @@ pub(crate) struct EngineAccount {
     /// Counts the restarts, and the engines that had this number before.
     pub(super) incarnation: u32,
     pub(crate) cache_tokens: Option<u64>,
+    pub(crate) host_tokens: Option<u64>,
     /// Tokens of the conversations that were last here, weighted by their age.
     pub(crate) context: f64,
     /// Recent failures. Without them, an engine that fails at once would look idle.
@@ -123,6 +124,11 @@ pub(super) struct RankScrape {
 
 /// What the estimate and the queue read.
 impl EngineAccount {
+    /// Returns the tokens that it can keep between turns. A host tier has the device's blocks too, so it adds nothing to them.
+    pub(crate) fn capacity(&self) -> Option<u64> {
+        self.cache_tokens.max(self.host_tokens)
+    }
+
     pub(crate) fn request_count(&self) -> usize {
         self.requests.len()
     }

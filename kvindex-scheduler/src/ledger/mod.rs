@@ -117,6 +117,7 @@ impl Ledger {
         let engine = self.engine_mut(id);
         engine.restart(now);
         engine.cache_tokens = None;
+        engine.host_tokens = None;
         engine.faults = 0.0;
         Some(id)
     }
@@ -159,6 +160,12 @@ impl Ledger {
         let tokens = tokens.filter(|tokens| *tokens > 0);
         if self.exists(id) && self.engine(id).cache_tokens != tokens {
             self.engine_mut(id).cache_tokens = tokens;
+        }
+    }
+
+    pub(crate) fn set_host_tokens(&mut self, id: EngineId, tokens: Option<u64>) {
+        if let Some(engine) = self.engines.get_mut(id.index()) {
+            engine.host_tokens = tokens.filter(|tokens| *tokens > 0);
         }
     }
 
@@ -208,6 +215,12 @@ impl Ledger {
     /// Returns true if a turn's prompt is not computed yet, so that nothing can be a reply to its answer.
     pub(crate) fn is_unanswered(&self, turn: PlacedTurn) -> bool {
         self.engine(turn.engine).prefills.contains(turn.request)
+    }
+
+    /// Returns true if a request in flight has its prompt computed, as far as the ledger knows or estimates.
+    pub(crate) fn is_answered(&self, id: RequestId) -> bool {
+        self.flight(id)
+            .is_some_and(|flight| !self.is_unanswered(flight.turn))
     }
 
     /// Ends the prefill of the previous turn if `request` repeats that turn and adds to it.
@@ -445,6 +458,8 @@ impl Ledger {
             for engine in flight.placement.engines() {
                 self.engine_mut(engine).record_fault();
             }
+            // Keep counting its context. An engine that fails every request would otherwise always have the emptiest cache.
+            self.replace_context(None, Some(flight.turn));
         }
         Some(flight)
     }

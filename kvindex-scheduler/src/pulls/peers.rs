@@ -39,8 +39,8 @@ const RESTART_MEMORY: Duration = Duration::from_secs(300);
 /// ```
 /// use kvindex_scheduler::PeerTier;
 ///
-/// let tier = PeerTier::new("tenant-a/llama@3f2c/bfloat16/block-16").with_host_tokens(1_200_000);
-/// assert_eq!(tier.host_tokens, Some(1_200_000));
+/// let tier = PeerTier::new("tenant-a/llama@3f2c/bfloat16/block-16");
+/// assert!(tier.group.starts_with("tenant-a/"));
 /// ```
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
@@ -48,25 +48,15 @@ pub struct PeerTier {
     /// Engines pull from each other only if this is equal. Engines do not check what they receive, so it must cover the
     /// tenant, the weights and the format of the KV cache.
     pub group: Arc<str>,
-    /// The capacity of the host tier. Without it, that of the KV cache counts.
-    pub host_tokens: Option<u64>,
 }
 
 impl PeerTier {
-    /// Creates a tier of unknown capacity.
+    /// Creates the tier of an engine in `group`.
     #[must_use]
     pub fn new(group: impl Into<Arc<str>>) -> Self {
         Self {
             group: group.into(),
-            host_tokens: None,
         }
-    }
-
-    /// Sets the capacity of the host tier.
-    #[must_use]
-    pub fn with_host_tokens(mut self, tokens: impl Into<Option<u64>>) -> Self {
-        self.host_tokens = tokens.into();
-        self
     }
 }
 
@@ -308,7 +298,7 @@ impl Peers {
         let mut capacities = 0.0_f64;
         for member in &mesh.members {
             let engine = ledger.engine(*member);
-            if let Some(capacity) = self.peers[member].tier.host_tokens.or(engine.cache_tokens) {
+            if let Some(capacity) = engine.host_tokens.or(engine.cache_tokens) {
                 contexts += engine.context;
                 capacities += capacity as f64;
             }

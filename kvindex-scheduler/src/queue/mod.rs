@@ -1,8 +1,12 @@
 //! The queue: which requests wait (`backpressure.rs`), in which order (`order.rs`), and for which engines (`destinations.rs`).
+//!
+//! A request waits either for its best engine, or for [admission](crate::admission). The second kind is *held*. It has no
+//! engine yet, so it counts as no engine's load, and it has an order of its own.
 
 mod backpressure;
 mod destinations;
 mod order;
+mod places;
 
 use foldhash::HashMap;
 use std::cmp::Reverse;
@@ -18,6 +22,7 @@ use crate::request::{Precedence, Request, RequestId};
 pub(crate) use backpressure::{Backpressure, WaitRule};
 pub(crate) use destinations::{Destination, Destinations, PlannedLoad};
 use order::{Order, OrderKey};
+use places::{KeptPlaces, Place};
 
 /// Memory for the waiting requests: about 7,000 prompts of 100,000 tokens. Further requests do not wait.
 const MAX_BYTES: usize = 32 << 20;
@@ -40,6 +45,8 @@ pub(crate) struct Pending {
     pub(crate) arrived: Duration,
     /// The unwanted engines at its arrival. Its offer has decided about these.
     pub(crate) unwanted: Arc<EngineSet>,
+    /// The engines that may compute its prompt, if admission limits them.
+    pub(crate) admitted_to: Option<EngineSet>,
 }
 
 impl Pending {
@@ -75,11 +82,27 @@ pub(crate) struct RequestSize {
     pub(crate) tokens: u64,
 }
 
+/// A request that waits for admission.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct HeldRequest {
+    /// The room that it needs.
+    pub(crate) own_tokens: u32,
+    /// The start of its wait, or of that of its earlier attempts.
+    pub(crate) since: Duration,
+}
+
+/// What a request waits for.
+#[derive(Debug, Clone, Copy)]
+enum Awaited {
+    Engine(Destination),
+    Admission(HeldRequest),
+}
+
 #[derive(Debug)]
 struct Entry {
     pending: Pending,
     key: OrderKey,
-    destination: Destination,
+    awaited: Awaited,
     bytes: usize,
     /// Whether a short prompt has overtaken it to join a long backlog, after it had waited for its own prefill time.
     is_passed: bool,
@@ -89,9 +112,9 @@ struct Entry {
 type EngineKey = (EngineId, Reverse<i32>, OrderKey);
 
 impl Entry {
-    fn engine_key(&self) -> EngineKey {
+    fn engine_key(&self, destination: Destination) -> EngineKey {
         let priority = self.pending.request.precedence.priority;
-        (self.destination.engine, Reverse(priority), self.key)
+        (destination.engine, Reverse(priority), self.key)
     }
 }
 
@@ -99,6 +122,12 @@ impl Entry {
 pub(crate) struct Queue {
     entries: HashMap<RequestId, Entry>,
     order: Order,
+    /// The order of the held requests. It gets the same charges, so that flows share the admissions as they do the tokens.
+    held_order: Order,
+    held: HeldLoad,
+    kept_places: KeptPlaces,
+    /// When the held requests were last compared with the engines' room.
+    held_passed_at: Duration,
     deadlines: BTreeSet<(Duration, RequestId)>,
     destinations: Destinations,
     /// The requests by the engine of their destination.
@@ -113,6 +142,13 @@ pub(crate) struct Queue {
     opened: EngineSet,
     has_changes: bool,
     passed_at: Duration,
+}
+
+/// Sums over the held requests.
+#[derive(Debug, Clone, Copy, Default)]
+struct HeldLoad {
+    requests: usize,
+    tokens: u64,
 }
 
 /// One look at the waiting requests.
@@ -136,6 +172,7 @@ pub(crate) enum PassCause {
 impl Queue {
     pub(crate) fn record_arrival(&mut self, now: Duration, precedence: Precedence) {
         self.order.record_arrival(now, precedence);
+        self.held_order.record_arrival(now, precedence);
     }
 
     /// Returns what a request would wait for.
@@ -199,39 +236,78 @@ impl Queue {
     }
 
     pub(crate) fn insert(&mut self, pending: Pending, size: RequestSize, destination: Destination) {
-        let precedence = pending.request.precedence;
-        let key = OrderKey {
-            request_priority: Reverse(precedence.request_priority),
-            due: pending.arrived + size.prefill_time,
-            id: pending.id,
-        };
-        let bytes = pending.bytes();
-        self.order.insert(precedence, key, size.tokens);
-        self.deadlines.insert((pending.deadline(), pending.id));
+        let key = order_key(&pending, pending.arrived + size.prefill_time);
+        self.order
+            .insert(pending.request.precedence, key, size.tokens);
         self.destinations.add(destination);
+        let entry = self.new_entry(pending, key, Awaited::Engine(destination));
+        self.by_engine.insert(entry.engine_key(destination));
+        self.entries.insert(key.id, entry);
+    }
+
+    /// Adds a request that waits for admission.
+    pub(crate) fn hold(&mut self, pending: Pending, own_tokens: u32) {
+        let kept_place = self.kept_places.take(pending.request.conversation);
+        let since = kept_place.unwrap_or(pending.arrived);
+        let key = order_key(&pending, since);
+        self.held_order
+            .insert(pending.request.precedence, key, own_tokens.into());
+        self.held.requests += 1;
+        self.held.tokens += u64::from(own_tokens);
+        let held = HeldRequest { own_tokens, since };
+        let entry = self.new_entry(pending, key, Awaited::Admission(held));
+        self.entries.insert(key.id, entry);
+    }
+
+    /// Records the deadline and the memory of a request.
+    fn new_entry(&mut self, pending: Pending, key: OrderKey, awaited: Awaited) -> Entry {
+        let bytes = pending.bytes();
+        self.deadlines.insert((pending.deadline(), pending.id));
         self.bytes += bytes + self.unshared_bytes(&pending);
         *self
             .candidate_users
             .entry(pending.candidates_address())
             .or_default() += 1;
-        let entry = Entry {
+        Entry {
             pending,
             key,
-            destination,
+            awaited,
             bytes,
             is_passed: false,
-        };
-        self.by_engine.insert(entry.engine_key());
-        self.entries.insert(key.id, entry);
+        }
     }
 
-    pub(crate) fn remove(&mut self, id: RequestId) -> Option<Pending> {
+    /// Removes a request. A held one keeps its place for its next attempt.
+    pub(crate) fn remove(&mut self, now: Duration, id: RequestId) -> Option<Pending> {
+        if let Some((pending, held)) = self.get_held(id) {
+            let place = Place {
+                conversation: pending.request.conversation,
+                since: held.since,
+                prompt_tokens: pending.request.tokens,
+                id,
+            };
+            self.kept_places.keep(now, place);
+        }
+        self.take_admitted(id)
+    }
+
+    /// Removes a request that needs its place no longer.
+    pub(crate) fn take_admitted(&mut self, id: RequestId) -> Option<Pending> {
         let entry = self.entries.remove(&id)?;
-        self.order
-            .remove(entry.pending.request.precedence, entry.key);
+        let precedence = entry.pending.request.precedence;
+        match entry.awaited {
+            Awaited::Engine(destination) => {
+                self.order.remove(precedence, entry.key);
+                self.destinations.remove(destination);
+                self.by_engine.remove(&entry.engine_key(destination));
+            }
+            Awaited::Admission(held) => {
+                self.held_order.remove(precedence, entry.key);
+                self.held.requests -= 1;
+                self.held.tokens -= u64::from(held.own_tokens);
+            }
+        }
         self.deadlines.remove(&(entry.pending.deadline(), id));
-        self.destinations.remove(entry.destination);
-        self.by_engine.remove(&entry.engine_key());
         let address = entry.pending.candidates_address();
         if let Some(users) = self.candidate_users.remove(&address)
             && users > 1
@@ -246,24 +322,57 @@ impl Queue {
         Some(&self.entries.get(&id)?.pending)
     }
 
+    /// Returns a request if it waits for admission.
+    pub(crate) fn get_held(&self, id: RequestId) -> Option<(&Pending, HeldRequest)> {
+        let entry = self.entries.get(&id)?;
+        match entry.awaited {
+            Awaited::Admission(held) => Some((&entry.pending, held)),
+            Awaited::Engine(_) => None,
+        }
+    }
+
+    /// Returns true if a request of this conversation and length has a kept place. O(places of the conversation).
+    pub(crate) fn has_held_before(&self, request: &Request) -> bool {
+        let mut places = self.kept_places.of(request.conversation);
+        request.conversation.is_some() && places.any(|place| place.prompt_tokens == request.tokens)
+    }
+
+    pub(crate) fn held_tokens(&self) -> u64 {
+        self.held.tokens
+    }
+
+    /// Returns the first `count` held requests.
+    pub(crate) fn held_front(&self, count: usize) -> Vec<RequestId> {
+        self.held_order.front(count)
+    }
+
+    /// Returns true if a request of this priority or a higher one is held.
+    pub(crate) fn holds_any_from(&self, priority: i32) -> bool {
+        let first = self.held_front(1).pop().and_then(|id| self.get(id));
+        first.is_some_and(|first| first.request.precedence.priority >= priority)
+    }
+
     /// Returns the prompt tokens that a waiting request has to compute at its best engine.
     pub(crate) fn planned_tokens(&self, id: RequestId) -> u64 {
-        self.entries
-            .get(&id)
-            .map_or(0, |entry| entry.destination.load.tokens)
+        match self.entries.get(&id).map(|entry| entry.awaited) {
+            Some(Awaited::Engine(destination)) => destination.load.tokens,
+            Some(Awaited::Admission(_)) | None => 0,
+        }
     }
 
     pub(crate) fn set_destination(&mut self, id: RequestId, destination: Destination) {
         let Some(entry) = self.entries.get_mut(&id) else {
             return;
         };
-        let old_key = entry.engine_key();
-        let old_destination = std::mem::replace(&mut entry.destination, destination);
+        let Awaited::Engine(old_destination) = entry.awaited else {
+            return;
+        };
+        entry.awaited = Awaited::Engine(destination);
         self.destinations.remove(old_destination);
         self.destinations.add(destination);
         if old_destination.engine != destination.engine {
-            self.by_engine.remove(&old_key);
-            self.by_engine.insert(entry.engine_key());
+            self.by_engine.remove(&entry.engine_key(old_destination));
+            self.by_engine.insert(entry.engine_key(destination));
         }
     }
 
@@ -292,17 +401,20 @@ impl Queue {
     /// Charges a flow for a request that goes to an engine. Call it while the request is still in the queue.
     pub(crate) fn charge(&mut self, precedence: Precedence, tokens: u64) {
         self.order.charge(precedence, tokens);
+        self.held_order.charge(precedence, tokens);
     }
 
     /// Replaces a charge by the tokens that were really computed.
     pub(crate) fn settle(&mut self, precedence: Precedence, charged: u64, computed: u64) {
         self.order.settle(precedence, charged, computed);
+        self.held_order.settle(precedence, charged, computed);
     }
 
     pub(crate) fn load(&self) -> QueueLoad {
         QueueLoad {
             requests: self.entries.len(),
-            tokens: self.destinations.tokens,
+            held_requests: self.held.requests,
+            tokens: self.destinations.tokens + self.held.tokens,
             bytes: self.bytes,
             overflows: self.overflows,
         }
@@ -351,12 +463,31 @@ impl Queue {
         Some(Pass { cause, opened })
     }
 
+    /// Returns true if the held requests should be compared with the engines' room now. Room also comes with time alone.
+    pub(crate) fn begin_held_pass(&mut self, now: Duration) -> bool {
+        let is_due = self.held.requests > 0 && now >= self.held_passed_at + REPRICING_INTERVAL;
+        if is_due {
+            self.held_passed_at = now;
+        }
+        is_due
+    }
+
     /// Forgets idle flows, and returns the arrival of the oldest request. O(flows + requests).
     pub(crate) fn age(&mut self, now: Duration) -> Option<Duration> {
         self.order.forget_idle(now);
+        self.held_order.forget_idle(now);
+        self.kept_places.forget_expired(now);
         self.entries
             .values()
             .map(|entry| entry.pending.arrived)
             .min()
+    }
+}
+
+fn order_key(pending: &Pending, due: Duration) -> OrderKey {
+    OrderKey {
+        request_priority: Reverse(pending.request.precedence.request_priority),
+        due,
+        id: pending.id,
     }
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use super::admission::NOT_ADMITTED;
 use super::{NoEngine, Scheduler, refusal};
 use crate::assignment::Decision;
 use crate::choice::Choice;
@@ -9,10 +10,10 @@ use crate::queue::{Destinations, Pass, PassCause, WaitRule};
 use crate::request::RequestId;
 
 /// Number of requests at the front of the queue that a pass prices. Bounds its time, however long the queue is.
-const FRONT_LENGTH: usize = 128;
+pub(super) const FRONT_LENGTH: usize = 128;
 
 /// The decisions of one call of [`Scheduler::dispatch`].
-type Decisions = Vec<(RequestId, Result<Decision, NoEngine>)>;
+pub(super) type Decisions = Vec<(RequestId, Result<Decision, NoEngine>)>;
 
 impl Scheduler {
     /// Prices waiting requests in their order, and assigns those whose best engine takes them.
@@ -72,10 +73,15 @@ impl Scheduler {
             return;
         };
         let precedence = pending.request.precedence;
+        if self.queue.get_held(id).is_some() {
+            self.drop_waiting(now, id);
+            decisions.push((id, Ok(NOT_ADMITTED)));
+            return;
+        }
         // Outranked requests would fill the engines' own queues, where the higher priority cannot pass them.
         if precedence.is_sheddable || precedence.is_outranked {
             let choice = self.choose_now(now, id);
-            self.queue.remove(id);
+            self.drop_waiting(now, id);
             decisions.push((id, choice.map(|choice| refusal(&choice))));
             return;
         }
@@ -112,7 +118,10 @@ impl Scheduler {
             tokens = self.expected_tokens(&pending.request, choice);
             self.queue.charge(pending.request.precedence, tokens);
         }
-        if let Some(pending) = self.queue.remove(id) {
+        if let Some(pending) = self.queue.take_admitted(id) {
+            if choice.is_err() {
+                self.admission.end(now, &self.ledger, id);
+            }
             let decision = choice.map(|choice| self.reserve(now, pending, choice, tokens));
             decisions.push((id, decision));
             self.absorb_changes(now);

@@ -1,11 +1,13 @@
-//! Joins the ledger, the estimate and the queue.
+//! Joins the ledger, the estimate, admission and the queue.
 
+mod admission;
 mod dispatch;
 mod pulls;
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use crate::admission::CacheAdmission;
 use crate::assignment::{Decision, Placement, Submission};
 use crate::candidates::Offer;
 use crate::choice::{Choice, OtherPolicies, Shortlister, Situation};
@@ -19,7 +21,7 @@ use crate::pulls::{Observer, Pulls};
 use crate::queue::{
     Backpressure, Destinations, Pending, Queue, RequestSize, SHEDDING_WAIT, WaitRule,
 };
-use crate::reports::{Ending, EngineLoad, EngineScrape, QueueLoad};
+use crate::reports::{AdmissionLoad, Ending, EngineLoad, EngineScrape, QueueLoad};
 use crate::request::{Request, RequestId};
 use crate::work::Work;
 
@@ -45,6 +47,7 @@ pub struct Scheduler {
     ledger: Ledger,
     estimator: Estimator,
     queue: Queue,
+    admission: CacheAdmission,
     pulls: Pulls,
     shortlister: Shortlister,
     other_policies: OtherPolicies,
@@ -92,6 +95,7 @@ impl Scheduler {
     pub fn remove_engine(&mut self, now: Duration, engine: EngineId) {
         self.pulls.restart_engine(now, engine);
         self.set_peer_tier(now, engine, None);
+        self.admission.clear_engine(engine);
         self.ledger.remove_engine(now, engine);
     }
 
@@ -130,9 +134,16 @@ impl Scheduler {
         self.ledger.set_cache_tokens(engine, tokens);
     }
 
+    /// Sets the capacity of an engine's host tier, the second cache in the memory of its machine. Admission counts the
+    /// larger of the two caches, because a host tier also has the blocks of the device.
+    pub fn set_host_tokens(&mut self, engine: EngineId, tokens: Option<u64>) {
+        self.ledger.set_host_tokens(engine, tokens);
+    }
+
     /// Forgets an engine's limits, conversations and connections, because it has restarted.
     pub fn record_restart(&mut self, now: Duration, engine: EngineId) {
         self.ledger.restart_engine(now, engine);
+        self.admission.clear_engine(engine);
         self.pulls.restart_engine(now, engine);
     }
 
@@ -211,47 +222,15 @@ impl Scheduler {
             offer,
             arrived: now,
             unwanted: Arc::clone(self.ledger.unwanted()),
+            admitted_to: None,
         };
         self.other_policies.narrow(&self.ledger, &mut pending)?;
         self.queue.record_arrival(now, pending.request.precedence);
         self.ledger
             .end_answered_turn(now, &pending.request, &pending.offer.unseen_caches);
         self.absorb_changes(now);
-        let wait_rule = self.queue.wait_rule(now, &pending);
-        let choice = Choice::new(
-            self.situation(now, self.queue.destinations(), wait_rule),
-            &pending,
-        )?;
-        if pending.request.precedence.is_sheddable && choice.expected_wait > SHEDDING_WAIT {
-            return Ok(Submission::Decided(refusal(&choice)));
-        }
-        let tokens = self.expected_tokens(&pending.request, &choice);
-        let fits = self.queue.has_memory_for(&pending);
-        if choice.must_wait && !fits {
-            self.queue.count_overflow();
-        }
-        if choice.must_wait && fits {
-            let least_work = Work::of_prompt(
-                pending.request.tokens,
-                Cached::on_device(choice.longest_match),
-            );
-            let prefill_time = duration(self.estimator.speeds.usual_seconds(least_work));
-            self.queue.insert(
-                pending,
-                RequestSize {
-                    prefill_time,
-                    tokens,
-                },
-                choice.destination,
-            );
-            return Ok(Submission::Waiting);
-        }
-        let precedence = pending.request.precedence;
-        self.queue
-            .record_passing(now, precedence, choice.destination.engine);
-        self.queue.charge(precedence, tokens);
-        let decision = self.reserve(now, pending, choice, tokens);
-        Ok(Submission::Decided(decision))
+        let choice = self.choose(now, &pending)?;
+        self.admit_or_hold(now, pending, choice)
     }
 
     /// Returns the waiting requests that wait no longer, each with its decision. Call it after each batch of other calls.
@@ -287,6 +266,9 @@ impl Scheduler {
     pub fn dispatch(&mut self, now: Duration) -> Vec<(RequestId, Result<Decision, NoEngine>)> {
         let mut decisions = Vec::new();
         self.absorb_changes(now);
+        if self.queue.begin_held_pass(now) {
+            self.admit_held(now, &mut decisions);
+        }
         if let Some(pass) = self.queue.begin_pass(now) {
             self.run_pass(now, &pass, &mut decisions);
         }
@@ -325,6 +307,8 @@ impl Scheduler {
         self.aged_at = now;
         let oldest_match = self.queue.age(now).unwrap_or(now);
         self.ledger.age(now, oldest_match);
+        self.admission
+            .age(now, elapsed, &self.ledger, self.queue.held_tokens());
         let queued_for = |engine| self.queue.destinations().at(engine).requests;
         self.estimator.age(&self.ledger, elapsed, queued_for);
         self.pulls
@@ -364,6 +348,52 @@ impl Scheduler {
         }
     }
 
+    /// Prices a request that is not in the queue.
+    fn choose(&self, now: Duration, pending: &Pending) -> Result<Choice, NoEngine> {
+        let wait_rule = self.queue.wait_rule(now, pending);
+        let situation = self.situation(now, self.queue.destinations(), wait_rule);
+        Choice::new(situation, pending)
+    }
+
+    /// Carries out the choice for a request that admission does not hold.
+    fn assign_or_enqueue(&mut self, now: Duration, pending: Pending, choice: Choice) -> Submission {
+        if pending.request.precedence.is_sheddable && choice.expected_wait > SHEDDING_WAIT {
+            return Submission::Decided(refusal(&choice));
+        }
+        let tokens = self.expected_tokens(&pending.request, &choice);
+        let fits = self.queue.has_memory_for(&pending);
+        if choice.must_wait && !fits {
+            self.queue.count_overflow();
+        }
+        if choice.must_wait && fits {
+            let least_work = Work::of_prompt(
+                pending.request.tokens,
+                Cached::on_device(choice.longest_match),
+            );
+            let prefill_time = duration(self.estimator.speeds.usual_seconds(least_work));
+            self.queue.insert(
+                pending,
+                RequestSize {
+                    prefill_time,
+                    tokens,
+                },
+                choice.destination,
+            );
+            return Submission::Waiting;
+        }
+        let precedence = pending.request.precedence;
+        self.queue
+            .record_passing(now, precedence, choice.destination.engine);
+        self.queue.charge(precedence, tokens);
+        Submission::Decided(self.reserve(now, pending, choice, tokens))
+    }
+
+    /// Takes a request out of the queue that goes to no engine.
+    fn drop_waiting(&mut self, now: Duration, id: RequestId) {
+        self.queue.remove(now, id);
+        self.admission.end(now, &self.ledger, id);
+    }
+
     /// Returns the tokens that an engine will compute for a request: the rest of its prompt, and its answers.
     fn expected_tokens(&self, request: &Request, choice: &Choice) -> u64 {
         let answers = f64::from(request.sequences) * self.estimator.traffic.answer_of(request);
@@ -390,6 +420,7 @@ impl Scheduler {
             let seconds = speeds.overhead() + speeds.usual_seconds(choice.destination.load.work);
             self.pulls.price.earn_trial(seconds);
         }
+        self.admission.move_to(&self.ledger, id, placement.first());
         self.estimator.record_choice(&self.ledger, &request);
         self.shortlister
             .record_prompt(&self.ledger, &request, placement.first());
@@ -486,7 +517,10 @@ impl Scheduler {
         };
         self.ledger.announce(now, id, request, placement, origin);
         if self.ledger.flight(id).is_some() {
-            self.queue.remove(id);
+            self.queue.take_admitted(id);
+        }
+        if self.queue.get(id).is_none() {
+            self.follow_announced(now, id);
         }
     }
 
@@ -598,6 +632,7 @@ impl Scheduler {
             self.estimator.record_output(&self.ledger, flight, output);
         }
         self.ledger.record_output(id, output);
+        self.admission.record_output(id, output.tokens);
     }
 
     /// Ends a request that waits or is in flight.
@@ -628,9 +663,10 @@ impl Scheduler {
             self.end_prefill(now, id);
         }
         let Some(flight) = self.release(now, id, ending) else {
-            self.queue.remove(id);
+            self.drop_waiting(now, id);
             return;
         };
+        self.admission.end(now, &self.ledger, id);
         let Origin::Scheduled { charge, .. } = flight.origin else {
             return;
         };
@@ -673,6 +709,16 @@ impl Scheduler {
     #[must_use]
     pub fn queue_load(&self) -> QueueLoad {
         self.queue.load()
+    }
+
+    /// Returns the state of admission; `None` if no request has asked for it in the last ten minutes. O(conversations).
+    #[must_use]
+    pub fn admission_load(&self, now: Duration) -> Option<AdmissionLoad> {
+        self.admission.is_in_use(now).then(|| AdmissionLoad {
+            admitted: self.admission.admitted(now),
+            waiting: self.queue.load().held_requests,
+            hold_time: self.admission.hold_time(),
+        })
     }
 
     /// Returns the state of an engine. An unknown engine has no load. O(1).

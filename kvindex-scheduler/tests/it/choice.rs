@@ -120,6 +120,36 @@ fn engine_with_the_adapter_is_preferred() {
     assert_eq!(chosen, [0, 0, 1, 0, 1]);
 }
 
+/// A picker cannot retry a request that such an engine rejects, so each one that goes there fails.
+#[test]
+fn engine_that_fails_at_once_gets_no_more_than_with_round_robin() {
+    for (engines, clients) in [(2, 1), (8, 1), (2, 4), (2, 16), (2, 64), (8, 32)] {
+        let mut rig = Rig::new(engines);
+        let mut running = std::collections::VecDeque::new();
+        let mut failed = 0;
+        for text in 0..1000 {
+            // Each answer takes two seconds.
+            rig.pass(2 * SECOND / clients);
+            if running.len() == clients as usize {
+                rig.finish(running.pop_front().unwrap(), Ending::Served);
+            }
+            if rig.send(request(text, 200), &empty(engines)) == 0 {
+                rig.finish(rig.last(), Ending::Failed);
+                failed += 1;
+            } else {
+                rig.end_prefill(rig.last());
+                running.push_back(rig.last());
+            }
+        }
+        // Under load, the failures count. Without load, only the fill does, and it takes a few requests to settle.
+        let limit = if clients >= 16 { 500 } else { 1020 };
+        assert!(
+            failed <= limit / engines,
+            "{engines} engines, {clients} clients: {failed}"
+        );
+    }
+}
+
 #[test]
 fn failing_engine_is_avoided_for_some_seconds() {
     let mut rig = Rig::new(2);

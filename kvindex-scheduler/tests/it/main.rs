@@ -7,6 +7,7 @@
 mod fleet;
 mod rig;
 
+mod admission;
 mod capacity;
 mod choice;
 mod claims;

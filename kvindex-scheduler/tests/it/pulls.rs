@@ -338,11 +338,9 @@ fn pulls_queue_on_links() {
 fn full_host_tiers_get_no_copies_but_still_what_a_leaving_engine_has() {
     let mut rig = connected(2);
     for engine in 0..2 {
-        set_tier(
-            &mut rig,
-            engine,
-            PeerTier::new("equal").with_host_tokens(100_000),
-        );
+        set_tier(&mut rig, engine, PeerTier::new("equal"));
+        rig.scheduler
+            .set_host_tokens(EngineId(engine), Some(100_000));
         for turn in 0..3 {
             rig.serve(
                 request(u64::from(100 + 10 * engine + turn), TOKENS),

@@ -140,6 +140,7 @@ impl Run {
             .with_hint(self.one_in(4).then(|| self.random.choice(hints).unwrap()))
             .with_precedence(self.any_precedence())
             .with_queue_timeout(self.number_below(8) * SECOND)
+            .with_admission(self.one_in(2))
             .with_streamed(self.random.bool())
             .with_always_split(self.one_in(4))
             .with_fallbacks(self.number_below(4) as usize);
@@ -386,11 +387,11 @@ impl Run {
             .random
             .bool()
             .then(|| u64::from(self.number_below(3_000_000)));
+        self.scheduler.set_host_tokens(engine, host_tokens);
         if self.pulling == Pulling::Off {
             return;
         }
-        let tier =
-            group.map(|group: u32| PeerTier::new(group.to_string()).with_host_tokens(host_tokens));
+        let tier = group.map(|group: u32| PeerTier::new(group.to_string()));
         self.scheduler.set_peer_tier(self.now, engine, tier);
         if self.peers.groups.remove(&engine) != group {
             self.peers.restart(self.now, engine);
@@ -505,7 +506,9 @@ impl Run {
                 placement = Some(assignment.placement());
             }
             Ok(Decision::Refused { retry_after, .. }) => {
-                assert!(submitted.request.precedence.is_sheddable);
+                assert!(
+                    submitted.request.precedence.is_sheddable || submitted.request.needs_admission
+                );
                 assert!(!retry_after.is_zero());
             }
             Ok(other) => panic!("{id:?} got {other:?}"),

@@ -139,7 +139,7 @@ fn model_hits(
         hit_rate: point.routed,
         perfect_hit_rate: point.perfect,
     };
-    let repeated = total.losses.repeated_findings();
+    let repeated = total.losses.supported(rate).repeated_findings();
     let finding = |found: hits::HitFinding| v1::HitFinding {
         cause: found.cause.into(),
         alarm: found.is_alarm,
@@ -147,7 +147,7 @@ fn model_hits(
         remedy: found.remedy.into(),
         repeats_loss: repeated.contains(&found.cause),
     };
-    v1::ModelHits {
+    let mut described = v1::ModelHits {
         tenant,
         model,
         summary: hits::summary(&total),
@@ -197,7 +197,32 @@ fn model_hits(
             hit_rate,
             pulled_tokens: total.engines_pulled,
         }),
+    };
+    if let Some(remedy) = hits::remedy_for_small_caches(&total, cached_blocks) {
+        set_eviction_remedy(&mut described, &remedy);
     }
+    described
+}
+
+/// Replaces the general remedy for evictions, if these are a finding. The lost turns show the same cause.
+fn set_eviction_remedy(hits: &mut v1::ModelHits, remedy: &str) {
+    let mut findings = hits.findings.iter_mut();
+    let Some(finding) = findings.find(|found| found.cause == Bin::Evicted.name()) else {
+        return;
+    };
+    finding.remedy = remedy.into();
+    let may_be_eviction = |loss: &&mut v1::CacheLoss| {
+        [v1::LossCause::Evicted, v1::LossCause::Unexplained].contains(&loss.cause())
+    };
+    // The losses are ranked, so this is the larger of the two.
+    let Some(loss) = hits.losses.iter_mut().find(may_be_eviction) else {
+        return;
+    };
+    loss.remedy = match loss.cause() {
+        v1::LossCause::Evicted => remedy.into(),
+        _ => format!("{} {remedy}", finding.message),
+    };
+    finding.repeats_loss = true;
 }
 
 fn period(start_ms: u64, counts: &HitCounts, bins: &[Bin]) -> v1::HitPeriod {

@@ -4,6 +4,8 @@ use kvindex_engines::{BlindReason, TOO_SHORT};
 use kvindex_traffic::{MAX_DIFFERENCE, MIN_SHOWN_SHARE, whole_percent as percent};
 
 use super::counts::{Bin, FailedChecks, HitCounts, ratio};
+use super::curve::LARGEST_CACHE_FACTOR;
+use super::losses::with_commas;
 use super::rate::{HitRate, RateSource};
 use super::requests::{NO_EVENTS, QueryScope};
 
@@ -30,8 +32,19 @@ const ASK_FOR_CACHED_TOKENS: &str = "Start vLLM with --enable-prompt-tokens-deta
 
 /// Name of the finding about tokens that another worker had cached.
 pub(super) const ROUTED_PAST: &str = "routed_past";
+/// Gain of the hit rate by four times the cache, from which evictions are blamed on the caches' size.
+const MIN_CACHE_GAIN: f64 = 0.05;
+/// Twice the cache is enough if four times would add less than this to the hit rate.
+const MAX_FURTHER_GAIN: f64 = 0.03;
+/// Share of the tokens from which losses without a cause count as evictions. A template that rewrites the previous turn
+/// loses far less.
+const MIN_UNEXPLAINED_SHARE: f64 = 0.25;
+/// The KV of one token in an 8B model such as Llama 3.1, in bfloat16. Engines do not tell that of their own model.
+const EXAMPLE_TOKEN_KIB: u64 = 128;
+
 /// A bin and the lost turns both show these two causes, so they share their remedies.
-pub(super) const EVICTION_REMEDY: &str = "Unless engines have restarted, enlarge the KV cache, add a host tier or enlarge it, or add engines.";
+pub(super) const EVICTION_REMEDY: &str = "Unless engines have restarted, add a host tier or enlarge it, add engines, or \
+    let batch agents take turns with --admission.";
 pub(super) const DETOUR_REMEDY: &str = "A few moves are the price of an even load. If there are many, add engines, and \
     use the default --policy. If your own router chooses, give matches more weight.";
 pub(super) const FAILED_PULL_REMEDY: &str = "Check that the engines reach each other at the host and port of their peer \
@@ -159,6 +172,7 @@ fn recomputed_share(counts: &HitCounts) -> Option<f64> {
 #[must_use]
 pub fn findings(counts: &HitCounts) -> Vec<HitFinding> {
     let mut all = alarms(counts);
+    all.extend(hidden_evictions(counts));
     all.extend(difference_from_engines(counts));
     all.extend(unmatched_requests(counts));
     all.extend(prompt_forms(counts));
@@ -241,13 +255,18 @@ fn missing_router(counts: &HitCounts) -> Option<HitFinding> {
     })
 }
 
+/// Returns the share of the prompt tokens whose requests were matched by a known prefix.
+fn known_prefix_share(counts: &HitCounts) -> f64 {
+    let tokens = counts.requests.tokens(&QueryScope::KnownPrefix);
+    ratio(tokens, counts.prompt_tokens() as f64).unwrap_or(0.0)
+}
+
 /// Names the large bins of lost hits, unless the engines contradict the bins.
 fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
     if counts.samples < MIN_SAMPLES || HitRate::of(counts).is_disputed {
         return Vec::new();
     }
-    let by_prefix = counts.requests.tokens(&QueryScope::KnownPrefix);
-    let by_prefix = ratio(by_prefix, counts.prompt_tokens() as f64).unwrap_or(0.0);
+    let by_prefix = known_prefix_share(counts);
     let mut all = Vec::new();
     for (bin, cause, what, remedy) in [
         (
@@ -281,7 +300,8 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
             FAILED_PULL_REMEDY,
         ),
     ] {
-        if counts.share(bin) < MIN_TOKEN_SHARE {
+        let is_named = bin == Bin::Evicted && hidden_evictions(counts).is_some();
+        if counts.share(bin) < MIN_TOKEN_SHARE || is_named {
             continue;
         }
         let share = percent(counts.share(bin));
@@ -298,6 +318,45 @@ fn large_bins(counts: &HitCounts) -> Vec<HitFinding> {
         });
     }
     all
+}
+
+/// Returns how many times larger the caches should be; `None` if that would hardly help.
+fn needed_cache_factor(counts: &HitCounts) -> Option<f64> {
+    if hidden_evictions(counts).is_some() {
+        // The curve lacks the hidden evictions, so advise its largest size.
+        return Some(LARGEST_CACHE_FACTOR);
+    }
+    let [_, today, doubled, quadrupled] = counts.curve()[..] else {
+        return None;
+    };
+    if quadrupled.perfect - today.perfect < MIN_CACHE_GAIN {
+        return None;
+    }
+    let is_doubling_enough = quadrupled.perfect - doubled.perfect < MAX_FURTHER_GAIN;
+    Some(if is_doubling_enough {
+        doubled.size
+    } else {
+        quadrupled.size
+    })
+}
+
+/// Returns the remedies for caches that are too small, with the size of a host tier; `None` if they are not.
+/// `cached_blocks` has an entry for each cache.
+pub(crate) fn remedy_for_small_caches(
+    counts: &HitCounts,
+    cached_blocks: &[usize],
+) -> Option<String> {
+    let factor = needed_cache_factor(counts)?;
+    let fullest = *cached_blocks.iter().max()? as f64 * f64::from(counts.block_size);
+    let tokens = (factor * fullest) as u64;
+    let gigabytes = (tokens * (EXAMPLE_TOKEN_KIB << 10)).div_ceil(1_000_000_000);
+    let tokens = with_commas(tokens);
+    Some(format!(
+        "The conversations exceed the caches, and evict each other. In the order of their gain: (1) Give each engine a \
+         host tier of {factor} times its present cache, or {tokens} tokens. That is {gigabytes} GB at \
+         {EXAMPLE_TOKEN_KIB} KiB a token, as in an 8B model. (2) Add engines. (3) For batch agents, start the router or \
+         picker with --admission, so that they take turns."
+    ))
 }
 
 /// Replaces the advice to add cache memory if existing caches are hardly used. `cached_blocks` has an entry for each.
@@ -322,6 +381,37 @@ pub(crate) fn with_uneven_caches(
         finding.remedy = "Unless those workers are new, spread conversations over all of them, as the call Schedule does.";
     }
     findings
+}
+
+/// Names evictions that the bins lack.
+///
+/// An engine evicts a context from its end, and also while its request waits. A match by a known prefix shows neither.
+/// If responses have `cached_tokens`, such turns are losses without a cause. Otherwise the engines count fewer hits.
+fn hidden_evictions(counts: &HitCounts) -> Option<HitFinding> {
+    if counts.samples < MIN_SAMPLES || known_prefix_share(counts) < MIN_ESTIMATED_SHARE {
+        return None;
+    }
+    let evicted = counts.share(Bin::Evicted);
+    let hidden = if HitRate::of(counts).is_disputed {
+        let (own, theirs) = counts.hit_rate().zip(counts.engines.hit_rate())?;
+        // Without any evictions, the difference has another cause.
+        (own > theirs && evicted >= MIN_CACHE_GAIN).then_some(own - theirs)?
+    } else {
+        let unexplained = counts.losses.unexplained_tokens() as f64;
+        let share = ratio(unexplained, counts.prompt_tokens() as f64)?;
+        (share >= MIN_UNEXPLAINED_SHARE).then_some(share)?
+    };
+    Some(HitFinding {
+        cause: Bin::Evicted.name(),
+        is_alarm: false,
+        message: format!(
+            "Probably {} of the prompt tokens had been evicted. The index shows only {}, because long conversations \
+             were matched by their prefixes.",
+            percent((evicted + hidden).min(1.0)),
+            percent(evicted)
+        ),
+        remedy: EVICTION_REMEDY,
+    })
 }
 
 /// Names a hit rate that the engines' own counters contradict, with the likely reason.
@@ -496,6 +586,10 @@ fn alarms(counts: &HitCounts) -> Vec<HitFinding> {
 
 #[cfg(test)]
 mod tests {
+    use kvindex_proto::v1;
+
+    use super::super::curve::BlockAge;
+    use super::super::losses::ReportedLoss;
     use super::*;
 
     #[test]
@@ -505,6 +599,73 @@ mod tests {
         assert!(ASK_FOR_CACHED_TOKENS.contains(&CachedTokens.advice(Vllm)));
         assert!(ASK_FOR_CACHED_TOKENS.contains(&CachedTokens.advice(Sglang)));
         assert!(remedy_without_match("no_render_route").contains(&Rendering.advice(Vllm)));
+    }
+
+    /// Returns the counts of a fleet in which 30 % of the tokens were evicted `age` turnovers before their request.
+    fn with_evictions(age: f64) -> HitCounts {
+        let mut counts = HitCounts {
+            samples: 100.0,
+            block_size: 16,
+            routed_tokens: 1000.0,
+            ..HitCounts::default()
+        };
+        counts.bins[Bin::AtChosen as usize] = 600.0;
+        counts.bins[Bin::Evicted as usize] = 300.0;
+        counts.bins[Bin::NeverSeen as usize] = 100.0;
+        counts.curve.asked = 1000.0;
+        counts.curve.best.today = 600.0;
+        counts.curve.best.by_age.add(BlockAge::Cached(0.1), 600.0);
+        counts.curve.best.by_age.add(BlockAge::Evicted(age), 300.0);
+        counts.curve.mean = counts.curve.best.clone();
+        counts
+    }
+
+    #[test]
+    fn host_tier_is_advised_in_the_size_that_would_have_kept_the_prompts() {
+        let remedy = |age| remedy_for_small_caches(&with_evictions(age), &[20_000, 25_000]);
+        let soon = remedy(0.2).unwrap_or_default();
+        assert!(
+            soon.contains("2 times its present cache, or 800,000 tokens"),
+            "{soon}"
+        );
+        assert!(soon.contains("105 GB"), "{soon}");
+        let position = |text| soon.find(text);
+        assert!(position("host tier") < position("Add engines"));
+        assert!(position("Add engines") < position("--admission"));
+        let later = remedy(2.0).unwrap_or_default();
+        assert!(later.contains("4 times"), "{later}");
+        assert_eq!(remedy(50.0), None);
+    }
+
+    #[test]
+    fn evictions_that_known_prefixes_hide_are_named() {
+        let mut counts = with_evictions(0.2);
+        counts.engines.prompt = 1000;
+        counts.engines.cached = 200;
+        let causes =
+            |counts: &HitCounts| Vec::from_iter(findings(counts).iter().map(|found| found.cause));
+        assert_eq!(causes(&counts), ["engines_differ"]);
+        counts.requests.add(QueryScope::KnownPrefix, 1.0, 800.0);
+        assert_eq!(causes(&counts), ["evicted", "engines_differ"]);
+        assert_eq!(needed_cache_factor(&counts), Some(4.0));
+    }
+
+    #[test]
+    fn large_losses_without_a_cause_count_as_evictions() {
+        let factor = |tokens| {
+            let mut counts = with_evictions(50.0);
+            counts.requests.add(QueryScope::KnownPrefix, 1.0, 800.0);
+            let loss = v1::LostPrefix {
+                cause: v1::LossCause::Unexplained.into(),
+                tokens,
+                ..Default::default()
+            };
+            counts.losses.add(&ReportedLoss::new(&loss, tokens).ok()?);
+            let is_eviction = |found: &&HitFinding| found.cause == "evicted";
+            assert_eq!(findings(&counts).iter().filter(is_eviction).count(), 1);
+            needed_cache_factor(&counts)
+        };
+        assert_eq!((factor(50), factor(400)), (None, Some(4.0)));
     }
 
     #[test]

@@ -9,7 +9,8 @@
 use serde::{Deserialize, Serialize};
 
 /// Cache sizes of the curve, as multiples of today's.
-const CACHE_SIZES: [f64; 4] = [0.5, 1.0, 2.0, 4.0];
+const CACHE_SIZES: [f64; 4] = [0.5, 1.0, 2.0, LARGEST_CACHE_FACTOR];
+pub(super) const LARGEST_CACHE_FACTOR: f64 = 4.0;
 /// Number of buckets of an age. Each one ends at √2 times the end of the previous one.
 const BUCKETS: usize = 24;
 /// End of the first bucket, in turnovers.

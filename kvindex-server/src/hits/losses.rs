@@ -134,7 +134,7 @@ fn text_of(cause: LossCause) -> CauseText {
 }
 
 /// Returns a number with commas, such as `36,000`.
-fn with_commas(number: u64) -> String {
+pub(super) fn with_commas(number: u64) -> String {
     match number / 1000 {
         0 => number.to_string(),
         thousands => format!("{},{:03}", with_commas(thousands), number % 1000),
@@ -343,6 +343,11 @@ impl Losses {
             losses.0.retain(|_, cause| cause.sum.requests > 0);
         }
         losses
+    }
+
+    pub(super) fn unexplained_tokens(&self) -> u64 {
+        let cause = self.0.get(&LossCause::Unexplained.into());
+        cause.map_or(0, |cause| cause.sum.tokens)
     }
 
     /// Returns the causes, largest first. Leaves out those that only a later version knows.

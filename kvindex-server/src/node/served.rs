@@ -180,7 +180,7 @@ impl EngineReports {
     }
 
     /// Stores a report. Queries wait only if it has changed.
-    pub(crate) fn store(&self, worker: &WorkerSpec, report: &EngineReport) {
+    pub fn store(&self, worker: &WorkerSpec, report: &EngineReport) {
         let is_same =
             |stored: &StoredReport| *stored.report == *report && *stored.model == worker.model;
         if self.0.read().workers.get(&worker.id).is_some_and(is_same) {

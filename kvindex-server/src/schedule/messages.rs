@@ -183,6 +183,8 @@ pub(crate) struct RequestTerms {
     pub(crate) is_sheddable: bool,
     #[serde(default)]
     pub(crate) is_outranked: bool,
+    #[serde(default)]
+    pub(crate) needs_admission: bool,
     pub(crate) queue_timeout: Duration,
     pub(crate) is_streamed: bool,
     pub(crate) always_split: bool,

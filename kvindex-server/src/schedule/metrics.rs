@@ -26,7 +26,7 @@ struct Metric<T, V> {
     read: fn(&T) -> V,
 }
 
-const OF_MODEL: [Metric<v1::ModelSchedule, u64>; 3] = [
+const OF_MODEL: [Metric<v1::ModelSchedule, u64>; 5] = [
     Metric {
         name: "waiting_requests",
         help: "Requests that wait for an engine",
@@ -41,6 +41,16 @@ const OF_MODEL: [Metric<v1::ModelSchedule, u64>; 3] = [
         name: "queue_bytes",
         help: "Memory of the waiting requests",
         read: |model| model.queue_bytes,
+    },
+    Metric {
+        name: "admitted_conversations",
+        help: "Conversations that have room in a cache; 0 without admission",
+        read: |model| model.admission.unwrap_or_default().admitted_conversations,
+    },
+    Metric {
+        name: "waiting_conversations",
+        help: "Conversations that wait for room in a cache; 0 without admission",
+        read: |model| model.admission.unwrap_or_default().waiting_conversations,
     },
 ];
 

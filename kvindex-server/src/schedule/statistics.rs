@@ -154,6 +154,14 @@ impl ScheduleStatistics {
             queue_bytes: queue.bytes as u64,
             queue_overflows: queue.overflows + self.overflows,
             shed_requests: self.shed,
+            admission: scheduler
+                .admission_load(now)
+                .map(|load| v1::ModelAdmission {
+                    admitted_conversations: load.admitted as u64,
+                    waiting_conversations: load.waiting as u64,
+                    hold_ms: load.hold_time.as_millis() as u64,
+                    ranks_without_capacity: fleet.ranks_without_capacity() as u64,
+                }),
             pull_problems: Vec::new(),
             pulls: self.pulls.describe_model(scheduler, fleet, &engines),
             engines,

@@ -22,10 +22,16 @@ export function drawSchedule(schedule) {
 
 function modelNote(model) {
   const sentences = [`${model.model}: scheduled by node ${model.node_id}, ${model.waiting_requests} waiting.`];
+  if (model.admission) sentences.push(admissionNote(model.admission));
   if (model.waiting_requests > 0) sentences.push(`The queue takes ${compact(Math.ceil(model.queue_bytes / 1024))} KiB.`);
   if (model.queue_overflows > 0) sentences.push(`${compact(model.queue_overflows)} could not wait, because the queue was full.`);
   if (model.shed_requests > 0) sentences.push(`${compact(model.shed_requests)} sheddable requests were refused.`);
   return sentences.join(" ");
+}
+
+function admissionNote({ admitted_conversations: admitted, waiting_conversations: waiting, hold_ms, ranks_without_capacity: unknown }) {
+  const state = hold_ms > 0 ? `Admission: ${admitted} conversations admitted, ${waiting} waiting for room.` : "Admission is on, and holds nothing back at present.";
+  return unknown > 0 ? `${state} ${unknown} engines have not told the size of their cache, and always have room.` : state;
 }
 
 const engineRow = (engine) =>

@@ -167,7 +167,7 @@ class Reservation:
         self.choice = schedule_pb2.ScheduleResponse()
         #: Why no node has chosen.
         self.unknown: Optional[Unknown] = None
-        #: Set if a `sheddable` request is refused: the seconds after which a new attempt may succeed.
+        #: Set if a request with `sheddable` or `admission` is refused: the seconds after which a new attempt may succeed.
         self.retry_after: Optional[float] = None
         self._reporter = reporter
         self._output_tokens = 0

@@ -5,8 +5,9 @@ use kvindex_core::command::GapPolicy;
 use kvindex_core::internal::replication::shard_of;
 use kvindex_core::replication::ShardId;
 use kvindex_core::{StreamId, WorkerId, WorkerSpec};
+use kvindex_engines::EngineDescription;
 use kvindex_engines::workers::{RankRouting, StreamSource, TransferFacts, WorkerDefinition};
-use kvindex_server::node::Node;
+use kvindex_server::node::{EngineReport, Node};
 use std::collections::BTreeMap;
 
 use crate::engine::EnginePlan;
@@ -16,6 +17,8 @@ use crate::query::spec;
 pub(crate) const REGISTERS: u64 = 2;
 /// Label that holds a register's value.
 const VALUE: &str = "value";
+/// The capacity that each engine tells. One of the callers' long prompts fits, but not two.
+const CACHE_TOKENS: u64 = 100_000;
 /// Model of the registers, which no query uses.
 const NO_MODEL: &str = "register";
 
@@ -42,6 +45,21 @@ pub(crate) fn all(engines: &[EnginePlan]) -> Vec<WorkerDefinition> {
         });
     }
     workers.into_values().collect()
+}
+
+/// Tells a node the sizes of the engines' caches, which it would otherwise read from their metrics.
+pub(crate) fn describe_engines(node: &Node, engines: &[EnginePlan]) {
+    let description = EngineDescription {
+        cache_tokens: Some(CACHE_TOKENS),
+        ..EngineDescription::default()
+    };
+    let report = EngineReport {
+        description: Some(description.into()),
+        ..EngineReport::default()
+    };
+    for worker in all(engines) {
+        node.reports().store(&worker.spec, &report);
+    }
 }
 
 fn without_streams(spec: WorkerSpec) -> WorkerDefinition {

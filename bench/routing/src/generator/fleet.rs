@@ -1,6 +1,6 @@
 //! The engines of a scenario.
 
-use kvindex_demo::model::{AnswerMemory, ModelSpec, Stages};
+use kvindex_demo::model::{AnswerMemory, ModelSpec, Stages, StepCost};
 
 use super::dice::Dice;
 use super::load::Load;
@@ -173,6 +173,9 @@ impl Fleet {
         );
         if self.slowness > 1.0 {
             text += &format!(", every second {:.1} × slower", self.slowness);
+        }
+        if spec.step_cost == StepCost::Roofline {
+            text += ", roofline cost";
         }
         if self.late_engines > 0 {
             text += &format!(", {} late", self.late_engines);

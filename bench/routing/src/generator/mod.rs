@@ -10,9 +10,9 @@ pub(crate) mod load;
 pub(crate) mod transfers;
 pub mod variation;
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
-use kvindex_demo::model::Stages;
+use kvindex_demo::model::{Stages, StepCost};
 
 use crate::figures::{Figures, quantile, sorted};
 use crate::scenario::{Member, Patience, Scenario};
@@ -32,6 +32,8 @@ pub const REPORT_SEEDS: RangeInclusive<u64> = 1000..=1199;
 
 /// Of every nine seeds, six have a generated load and this many a trace.
 const TRACE_SEEDS: usize = 3;
+/// The loads, as shares of a fleet's capacity.
+const LOAD_SHARES: Range<f64> = 0.2..1.1;
 /// The most requests of a run, which then takes about a tenth of a second.
 const MAX_REQUESTS: usize = 10_000;
 /// A run has at least this share of the most requests, and this many for each engine.
@@ -184,11 +186,16 @@ impl<'a> Generator<'a> {
         if let Some(variation) = self.variation {
             variation.change_requests(&mut load.requests);
         }
+        let has_bursts = dice.chance(0.3) && load.pacing == Pacing::Open;
+        let load_share = dice.uniform(LOAD_SHARES);
+        if dice.chance(0.5) {
+            fleet.base.step_cost = StepCost::Roofline;
+        }
         Some(Draft {
             seed,
             kind: kind.to_owned(),
-            has_bursts: dice.chance(0.3) && load.pacing == Pacing::Open,
-            load_share: dice.uniform(0.5..1.1),
+            has_bursts,
+            load_share,
             fleet,
             load,
             clients,

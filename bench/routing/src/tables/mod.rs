@@ -1,5 +1,6 @@
 //! The tables of the benchmark. Each public function fills those of one command.
 
+pub mod admission;
 pub mod cells;
 pub mod faults;
 pub mod joining;

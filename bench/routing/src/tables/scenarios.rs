@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use anyhow::Context;
 use kvindex_bench_output::{Results, Row};
-use kvindex_demo::model::Stages;
+use kvindex_demo::model::{Stages, StepCost};
 
 use super::{Bench, KVINDEX, distinct, highest, lowest, time_ratio};
 use crate::figures::{Figures, geometric_mean, quantile, sorted};
@@ -28,9 +28,16 @@ impl Feature {
     }
 }
 
-const FEATURES: [Feature; 14] = [
+const FEATURES: [Feature; 17] = [
+    Feature::new("below half of the capacity", |draft| draft.load_share < 0.5),
     Feature::new("above 0.95 of the capacity", |draft| {
         draft.load_share > 0.95
+    }),
+    Feature::new("linear cost", |draft| {
+        draft.fleet.base.step_cost == StepCost::Linear
+    }),
+    Feature::new("roofline cost", |draft| {
+        draft.fleet.base.step_cost == StepCost::Roofline
     }),
     Feature::new("bursts", |draft| draft.has_bursts),
     Feature::new("at least 12 engines", |draft| draft.fleet.engines >= 12),

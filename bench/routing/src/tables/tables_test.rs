@@ -2,6 +2,8 @@
 
 use std::ops::Range;
 
+use kvindex_demo::model::StepCost;
+
 use super::joining::Joined;
 use super::saturation::{BOTTLENECKS, CONTESTS};
 use super::scenarios::Comparison;
@@ -35,6 +37,14 @@ fn seeds_cover_all_kinds_of_clients_and_fleets() {
     assert!(requests().any(|request| request.client.flow != 0));
     assert!(drafts.iter().any(|draft| draft.has_bursts));
     assert!(drafts.iter().any(|draft| draft.load_share > 1.0));
+    assert!(drafts.iter().any(|draft| draft.load_share < 0.3));
+    for cost in [StepCost::Linear, StepCost::Roofline] {
+        assert!(
+            drafts
+                .iter()
+                .any(|draft| draft.fleet.base.step_cost == cost)
+        );
+    }
     assert!(drafts.iter().any(|draft| draft.fleet.late_engines > 0));
     assert!(drafts.iter().any(|draft| draft.fleet.slowness > 1.0));
 }
@@ -163,7 +173,9 @@ fn flows_get_equal_shares_that_least_requests_does_not_give() {
 
 #[test]
 fn invariants_hold_under_faults() {
-    let trials = Vec::from_iter(drafts(0..60).map(faults::Trial::run));
+    // Chance decides how many requests an engine has when it crashes, so that fault needs more scenarios.
+    let more_crashes = drafts(60..240).filter(|draft| Fault::of_seed(draft.seed) == Fault::Crash);
+    let trials = Vec::from_iter(drafts(0..60).chain(more_crashes).map(faults::Trial::run));
     for fault in Fault::ALL {
         let violations = faults::violations(&trials, fault);
         assert!(violations.is_empty(), "{fault:?}: {violations:?}");

@@ -246,6 +246,7 @@ impl<'a> ValidatedSchedule<'a> {
             request_priority_crosses_flows: message.request_priority_crosses_flows,
             is_sheddable: message.sheddable,
             is_outranked: message.outranked,
+            needs_admission: message.admission,
             queue_timeout: queue_timeout.unwrap_or(DEFAULT_QUEUE_TIMEOUT),
             is_streamed: message.streamed,
             always_split: message.always_split,

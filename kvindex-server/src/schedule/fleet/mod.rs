@@ -70,6 +70,7 @@ pub(crate) enum EngineChange {
     Removed(EngineId),
     Restarted(EngineId),
     CacheTokens(EngineId, Option<u64>),
+    HostTokens(EngineId, Option<u64>),
 }
 
 impl EngineChange {
@@ -78,6 +79,7 @@ impl EngineChange {
             Self::Removed(engine) => scheduler.remove_engine(now, engine),
             Self::Restarted(engine) => scheduler.record_restart(now, engine),
             Self::CacheTokens(engine, tokens) => scheduler.set_cache_tokens(engine, tokens),
+            Self::HostTokens(engine, tokens) => scheduler.set_host_tokens(engine, tokens),
         }
     }
 }
@@ -245,6 +247,17 @@ impl ModelFleet {
             .cache_tokens
     }
 
+    /// Returns the number of ranks whose engine has told the size of no cache.
+    pub(crate) fn ranks_without_capacity(&self) -> usize {
+        let ranks = self.engines().iter().enumerate();
+        let lacking = ranks.filter(|(position, engine)| {
+            self.cache_tokens(*position)
+                .or(engine.host_tokens)
+                .is_none()
+        });
+        lacking.count()
+    }
+
     /// Returns what a scheduler that knows the fleet `before` has yet to learn.
     pub(crate) fn changes_since(&self, before: &Self) -> Vec<EngineChange> {
         let gone = before
@@ -254,6 +267,7 @@ impl ModelFleet {
         let mut changes = Vec::from_iter(gone.map(|engine| EngineChange::Removed(engine.id)));
         for (position, engine) in self.engines().iter().enumerate() {
             let mut known_tokens = None;
+            let mut known_host_tokens = None;
             if let Some(earlier) = before.roster.position(engine.id) {
                 let stream = before.streams[earlier];
                 let has_new_cache = stream.state != TrustState::Pending
@@ -262,6 +276,10 @@ impl ModelFleet {
                     changes.push(EngineChange::Restarted(engine.id));
                 }
                 known_tokens = before.cache_tokens(earlier);
+                known_host_tokens = before.engines()[earlier].host_tokens;
+            }
+            if engine.host_tokens != known_host_tokens {
+                changes.push(EngineChange::HostTokens(engine.id, engine.host_tokens));
             }
             let tokens = self.cache_tokens(position);
             if tokens != known_tokens {

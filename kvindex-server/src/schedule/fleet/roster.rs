@@ -28,6 +28,8 @@ pub(crate) struct FleetEngine {
     pub(crate) role: Option<Role>,
     pub(crate) group: Option<Arc<str>>,
     pub(crate) registration: Registration,
+    /// The capacity of its host tier; `None` if it has none, or has not told its size.
+    pub(crate) host_tokens: Option<u64>,
     /// `None` if the definition allows no pulls.
     pub(crate) peer: Option<Arc<DefinedPeer>>,
 }
@@ -119,6 +121,7 @@ impl Roster {
                     role: spec.role.as_deref().map(|role| Role::of_label(Some(role))),
                     group: spec.pd_group.as_deref().map(Arc::from),
                     registration: worker.registration,
+                    host_tokens: worker.definition.host_tier_tokens(),
                     peer: peer.map(Arc::new),
                 });
             }

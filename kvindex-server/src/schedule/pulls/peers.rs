@@ -35,7 +35,6 @@ const STALL_TIME: Duration = Duration::from_secs(5);
 pub(crate) struct DefinedPeer {
     pub(crate) key: PullKey,
     pub(crate) address: PeerAddress,
-    host_tokens: Option<u64>,
 }
 
 impl DefinedPeer {
@@ -45,12 +44,7 @@ impl DefinedPeer {
         Some(Self {
             key,
             address: worker.peer_address(rank)?,
-            host_tokens: worker.host_tier_tokens(),
         })
-    }
-
-    fn keeps_connections_of(&self, earlier: &Self) -> bool {
-        self.key == earlier.key && self.address == earlier.address
     }
 }
 
@@ -147,14 +141,13 @@ impl FleetPeers {
     /// Tells a scheduler that knows `before` what has changed.
     pub(crate) fn update(&self, before: &Self, scheduler: &mut Scheduler, now: Duration) {
         for (engine, earlier) in &before.peers {
-            let current = self.peers.get(engine);
-            if !current.is_some_and(|peer| peer.keeps_connections_of(earlier)) {
+            if self.peers.get(engine) != Some(earlier) {
                 scheduler.set_peer_tier(now, *engine, None);
             }
         }
         for (engine, peer) in &self.peers {
             if before.peers.get(engine) != Some(peer) {
-                let tier = PeerTier::new(peer.key.to_string()).with_host_tokens(peer.host_tokens);
+                let tier = PeerTier::new(peer.key.to_string());
                 scheduler.set_peer_tier(now, *engine, Some(tier));
             }
         }

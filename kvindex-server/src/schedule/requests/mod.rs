@@ -148,6 +148,8 @@ struct WaitingStage {
     draft: ResponseDraft,
     /// Its part of [`MAX_DRAFT_BYTES`].
     bytes: usize,
+    /// Other requests are refused only so that their caller submits them again.
+    is_sheddable: bool,
 }
 
 impl OpenRequest {
@@ -251,11 +253,16 @@ impl OpenRequests {
             request.queue_timeout = Duration::ZERO;
             self.statistics.overflows += 1;
         }
+        let is_sheddable = request.precedence.is_sheddable;
         let Ok(submission) = self.scheduler.submit(now, id, request, offer) else {
             return SchedulerReply::NoEngine;
         };
         let decision = submission.decision();
-        let stage = RequestStage::Waiting(Box::new(WaitingStage { draft, bytes }));
+        let stage = RequestStage::Waiting(Box::new(WaitingStage {
+            draft,
+            bytes,
+            is_sheddable,
+        }));
         let mut open = OpenRequest::new(now, stage, self.claims.shared(&claimant), submitter.lease);
         open.prompt = match decision {
             None => self.keep_prompt(id, blocks, HashUse::Waiting),
@@ -348,7 +355,7 @@ impl OpenRequests {
                         .extend(open.prompt.as_ref().map(Arc::downgrade));
                     RequestStage::Assigned(response)
                 } else {
-                    self.statistics.shed += 1;
+                    self.statistics.shed += u64::from(waiting.is_sheddable);
                     RequestStage::Refused(Some(response))
                 }
             }

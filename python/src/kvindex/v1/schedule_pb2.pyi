@@ -94,7 +94,7 @@ REQUEST_RESULT_FAILED: RequestResult
 REQUEST_RESULT_UNKNOWN: RequestResult
 
 class ScheduleRequest(_message.Message):
-    __slots__ = ("prompt", "candidates", "total_tokens", "conversation", "streamed", "request_id", "queue_timeout_ms", "lease_ms", "policy", "fallbacks", "always_split", "scope", "previous", "unmatched", "priority", "flow", "request_priority", "request_priority_crosses_flows", "sheddable", "sequences", "max_output_tokens", "keep_candidates", "candidates_id", "excluded", "client_id", "adapter_on_demand", "accepts_pulls", "outranked")
+    __slots__ = ("prompt", "candidates", "total_tokens", "conversation", "streamed", "request_id", "queue_timeout_ms", "lease_ms", "policy", "fallbacks", "always_split", "scope", "previous", "unmatched", "priority", "flow", "request_priority", "request_priority_crosses_flows", "sheddable", "sequences", "max_output_tokens", "keep_candidates", "candidates_id", "excluded", "client_id", "adapter_on_demand", "accepts_pulls", "outranked", "admission")
     PROMPT_FIELD_NUMBER: _ClassVar[int]
     CANDIDATES_FIELD_NUMBER: _ClassVar[int]
     TOTAL_TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -123,6 +123,7 @@ class ScheduleRequest(_message.Message):
     ADAPTER_ON_DEMAND_FIELD_NUMBER: _ClassVar[int]
     ACCEPTS_PULLS_FIELD_NUMBER: _ClassVar[int]
     OUTRANKED_FIELD_NUMBER: _ClassVar[int]
+    ADMISSION_FIELD_NUMBER: _ClassVar[int]
     prompt: _query_pb2.Prompt
     candidates: _containers.RepeatedCompositeFieldContainer[CandidateSet]
     total_tokens: int
@@ -151,7 +152,8 @@ class ScheduleRequest(_message.Message):
     adapter_on_demand: bool
     accepts_pulls: bool
     outranked: bool
-    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., queue_timeout_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., priority: _Optional[int] = ..., flow: _Optional[str] = ..., request_priority: _Optional[int] = ..., request_priority_crosses_flows: bool = ..., sheddable: bool = ..., sequences: _Optional[int] = ..., max_output_tokens: _Optional[int] = ..., keep_candidates: bool = ..., candidates_id: _Optional[str] = ..., excluded: _Optional[_Iterable[int]] = ..., client_id: _Optional[int] = ..., adapter_on_demand: bool = ..., accepts_pulls: bool = ..., outranked: bool = ...) -> None: ...
+    admission: bool
+    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., queue_timeout_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., priority: _Optional[int] = ..., flow: _Optional[str] = ..., request_priority: _Optional[int] = ..., request_priority_crosses_flows: bool = ..., sheddable: bool = ..., sequences: _Optional[int] = ..., max_output_tokens: _Optional[int] = ..., keep_candidates: bool = ..., candidates_id: _Optional[str] = ..., excluded: _Optional[_Iterable[int]] = ..., client_id: _Optional[int] = ..., adapter_on_demand: bool = ..., accepts_pulls: bool = ..., outranked: bool = ..., admission: bool = ...) -> None: ...
 
 class CandidateSet(_message.Message):
     __slots__ = ("names", "dp_rank", "role", "pd_group")
@@ -368,7 +370,7 @@ class ScheduleStatusResponse(_message.Message):
     def __init__(self, models: _Optional[_Iterable[_Union[ModelSchedule, _Mapping]]] = ...) -> None: ...
 
 class ModelSchedule(_message.Message):
-    __slots__ = ("tenant", "model", "node_id", "waiting_requests", "waiting_tokens", "engines", "decisions", "queue_bytes", "queue_overflows", "shed_requests", "demand_tokens", "pull_problems", "pulls")
+    __slots__ = ("tenant", "model", "node_id", "waiting_requests", "waiting_tokens", "engines", "decisions", "queue_bytes", "queue_overflows", "shed_requests", "demand_tokens", "pull_problems", "pulls", "admission")
     TENANT_FIELD_NUMBER: _ClassVar[int]
     MODEL_FIELD_NUMBER: _ClassVar[int]
     NODE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -382,6 +384,7 @@ class ModelSchedule(_message.Message):
     DEMAND_TOKENS_FIELD_NUMBER: _ClassVar[int]
     PULL_PROBLEMS_FIELD_NUMBER: _ClassVar[int]
     PULLS_FIELD_NUMBER: _ClassVar[int]
+    ADMISSION_FIELD_NUMBER: _ClassVar[int]
     tenant: str
     model: str
     node_id: int
@@ -395,7 +398,20 @@ class ModelSchedule(_message.Message):
     demand_tokens: int
     pull_problems: _containers.RepeatedCompositeFieldContainer[PullProblem]
     pulls: ModelPulls
-    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., node_id: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., waiting_tokens: _Optional[int] = ..., engines: _Optional[_Iterable[_Union[EngineSchedule, _Mapping]]] = ..., decisions: _Optional[_Iterable[_Union[ScheduleDecision, _Mapping]]] = ..., queue_bytes: _Optional[int] = ..., queue_overflows: _Optional[int] = ..., shed_requests: _Optional[int] = ..., demand_tokens: _Optional[int] = ..., pull_problems: _Optional[_Iterable[_Union[PullProblem, _Mapping]]] = ..., pulls: _Optional[_Union[ModelPulls, _Mapping]] = ...) -> None: ...
+    admission: ModelAdmission
+    def __init__(self, tenant: _Optional[str] = ..., model: _Optional[str] = ..., node_id: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., waiting_tokens: _Optional[int] = ..., engines: _Optional[_Iterable[_Union[EngineSchedule, _Mapping]]] = ..., decisions: _Optional[_Iterable[_Union[ScheduleDecision, _Mapping]]] = ..., queue_bytes: _Optional[int] = ..., queue_overflows: _Optional[int] = ..., shed_requests: _Optional[int] = ..., demand_tokens: _Optional[int] = ..., pull_problems: _Optional[_Iterable[_Union[PullProblem, _Mapping]]] = ..., pulls: _Optional[_Union[ModelPulls, _Mapping]] = ..., admission: _Optional[_Union[ModelAdmission, _Mapping]] = ...) -> None: ...
+
+class ModelAdmission(_message.Message):
+    __slots__ = ("admitted_conversations", "waiting_conversations", "hold_ms", "ranks_without_capacity")
+    ADMITTED_CONVERSATIONS_FIELD_NUMBER: _ClassVar[int]
+    WAITING_CONVERSATIONS_FIELD_NUMBER: _ClassVar[int]
+    HOLD_MS_FIELD_NUMBER: _ClassVar[int]
+    RANKS_WITHOUT_CAPACITY_FIELD_NUMBER: _ClassVar[int]
+    admitted_conversations: int
+    waiting_conversations: int
+    hold_ms: int
+    ranks_without_capacity: int
+    def __init__(self, admitted_conversations: _Optional[int] = ..., waiting_conversations: _Optional[int] = ..., hold_ms: _Optional[int] = ..., ranks_without_capacity: _Optional[int] = ...) -> None: ...
 
 class PullProblem(_message.Message):
     __slots__ = ("worker_id", "message", "remedy")

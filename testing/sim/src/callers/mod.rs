@@ -28,6 +28,7 @@ const CRASH_PERMILLE: u32 = 20;
 /// Share of the requests that use the blocking call instead of the client.
 const BLOCKING_PERCENT: u32 = 25;
 const LEAVING_PERCENT: u32 = 15;
+const CONVERSATIONS: usize = 12;
 const LAST_REQUESTS: usize = 3;
 
 /// One process of a router.
@@ -102,6 +103,9 @@ fn draw_request(world: &World, rng: &mut Rng) -> v1::ScheduleRequest {
         total_tokens: [0, 4_000, 60_000][rng.below(3)],
         queue_timeout_ms: Some([0, 400, 3_000, 3_000][rng.below(4)]),
         sheddable: rng.percent(10),
+        // Conversations return often, so that admission finds it worthwhile to hold others.
+        conversation: rng.below(CONVERSATIONS).to_string(),
+        admission: world.plan.seed.is_multiple_of(2),
         streamed: true,
         ..v1::ScheduleRequest::default()
     }
@@ -119,6 +123,7 @@ fn draw_patience(request: &v1::ScheduleRequest, rng: &mut Rng) -> (Duration, boo
 /// Takes one request through the client, from its call to its end.
 async fn serve(world: Arc<World>, client: Client, request: v1::ScheduleRequest, mut rng: Rng) {
     let (patience, is_leaving) = draw_patience(&request, &mut rng);
+    let is_sheddable = request.sheddable;
     let reservation = match timeout(patience, client.schedule(request)).await {
         Ok(Ok((choice, reservation))) => {
             count_decision(&world, &choice);
@@ -129,7 +134,8 @@ async fn serve(world: Arc<World>, client: Client, request: v1::ScheduleRequest, 
             world.requests.count(|counts| counts.undecided += 1);
             announce(&world, &client, &mut rng)
         }
-        Ok(Err(_shed)) => return,
+        Ok(Err(_shed)) if is_sheddable => return,
+        Ok(Err(_refused)) => return world.requests.count(|counts| counts.not_admitted += 1),
         Err(_) if is_leaving => return world.requests.count(|counts| counts.left += 1),
         Err(_) => {
             let detail = format!("the client has not returned after {patience:?}");
@@ -196,6 +202,7 @@ pub(crate) async fn run_last_requests(world: &Arc<World>) {
     for _ in 0..LAST_REQUESTS {
         let request = v1::ScheduleRequest {
             sheddable: false,
+            admission: false,
             ..draw_request(world, &mut rng)
         };
         let before = StableScheduler::of(world);

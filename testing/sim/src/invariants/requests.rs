@@ -41,6 +41,8 @@ pub struct RequestCounts {
     pub decided: u64,
     /// The part of them that has waited in the queue.
     pub waited: u64,
+    /// Requests that admission has refused.
+    pub not_admitted: u64,
     /// Repeated calls whose plans were compared.
     pub compared: u64,
     /// Requests that no node has decided, so that their caller chose an engine.
@@ -55,6 +57,7 @@ impl AddAssign for RequestCounts {
     fn add_assign(&mut self, other: Self) {
         self.decided += other.decided;
         self.waited += other.waited;
+        self.not_admitted += other.not_admitted;
         self.compared += other.compared;
         self.undecided += other.undecided;
         self.left += other.left;
@@ -67,6 +70,7 @@ impl fmt::Display for RequestCounts {
         let Self {
             decided,
             waited,
+            not_admitted,
             compared,
             undecided,
             left,
@@ -74,8 +78,8 @@ impl fmt::Display for RequestCounts {
         } = self;
         write!(
             f,
-            "requests: {decided} decided, {waited} of them after a wait; {compared} repeated; {undecided} without a \
-             node's decision; {left} left; {crashes} crashes of callers"
+            "requests: {decided} decided, {waited} of them after a wait; {not_admitted} not admitted; {compared} repeated; \
+             {undecided} without a node's decision; {left} left; {crashes} crashes of callers"
         )
     }
 }

@@ -1,0 +1,21 @@
+//! Describes the state of admission by memory, for `hits` and `doctor`.
+
+use kvindex_client::v1;
+
+/// Returns the admitted and the waiting conversations as a sentence without its subject and its full stop.
+pub(crate) fn describe(admission: &v1::ModelAdmission) -> String {
+    let state = if admission.hold_ms == 0 {
+        "holds nothing back at present".into()
+    } else {
+        format!(
+            "has {} conversations admitted, and {} waiting for room",
+            admission.admitted_conversations, admission.waiting_conversations
+        )
+    };
+    match admission.ranks_without_capacity {
+        0 => state,
+        count => format!(
+            "{state}; it cannot protect {count} engines, because they have not told the size of their cache"
+        ),
+    }
+}

@@ -1,0 +1,251 @@
+//! The contexts in one engine's cache, as far as the scheduler can tell from the requests that it has sent.
+//!
+//! The engine evicts the least recently used blocks first, and this list does the same with whole contexts. It needs no
+//! events, and it also sees the loss of a context's end, which a match by a known prefix does not show.
+
+use std::cmp::Reverse;
+use std::time::Duration;
+
+use crate::known_prefix::least_match_of_prefix;
+use crate::prefix::Prefix;
+use crate::request::{Request, RequestId};
+
+/// The most contexts of an engine that are remembered between turns. Bounds the time of each change.
+const MAX_CONTEXTS: usize = 1024;
+/// A next turn may overtake the report of the previous turn's end by this much.
+const REPORT_DELAY: Duration = Duration::from_millis(250);
+
+/// The prompt and the answer of a conversation's last turn.
+#[derive(Debug)]
+pub(super) struct Context {
+    conversation: Option<u64>,
+    prefix: Prefix,
+    prompt_tokens: u32,
+    output_tokens: u32,
+    /// The leading tokens that a later context has too, such as a system prompt. They count only there.
+    shared_tokens: u32,
+    priority: i32,
+    /// When a request has arrived that may be its next turn, although its own request was still open. If that does not end
+    /// within [`REPORT_DELAY`], the two were rollouts of one task. Until then, its tokens count only in the later context.
+    overtaken_at: Option<Duration>,
+    pub(super) state: ContextState,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ContextState {
+    /// Its request is open.
+    Running(RequestId),
+    /// Its request has ended at this time.
+    Idle(Duration),
+    /// The same, and later contexts have filled the cache.
+    Evicted(Duration),
+}
+
+impl Context {
+    pub(super) fn running(id: RequestId, request: &Request) -> Self {
+        Self {
+            conversation: request.conversation,
+            prefix: request.prefix.clone(),
+            prompt_tokens: request.tokens,
+            output_tokens: 0,
+            shared_tokens: 0,
+            priority: request.precedence.priority,
+            overtaken_at: None,
+            state: ContextState::Running(id),
+        }
+    }
+
+    /// Returns the positions of its tokens that no later context has.
+    pub(super) fn own_range(&self) -> std::ops::Range<u32> {
+        self.shared_tokens..self.prompt_tokens.saturating_add(self.output_tokens)
+    }
+
+    pub(super) fn tokens(&self) -> u64 {
+        self.own_range().len() as u64
+    }
+
+    /// Returns the time since its request has ended; `None` while that is open.
+    pub(super) fn idle_time(&self, now: Duration) -> Option<Duration> {
+        match self.state {
+            ContextState::Running(_) => None,
+            ContextState::Idle(since) | ContextState::Evicted(since) => {
+                Some(now.saturating_sub(since))
+            }
+        }
+    }
+
+    pub(super) fn is_evicted(&self) -> bool {
+        matches!(self.state, ContextState::Evicted(_))
+    }
+
+    fn common_tokens(&self, prefix: &Prefix) -> u32 {
+        prefix.longest_common([&self.prefix].into_iter(), 0)
+    }
+
+    /// Returns how well a request fits as the next turn; `None` if it cannot be that. Higher fits better.
+    ///
+    /// The rollouts of one task share a key, and may be known only by their common prefix. A turn may then take the
+    /// context of another rollout. Their number stays right, because each turn takes one context and leaves one.
+    pub(super) fn likeness(&self, request: &Request) -> Option<Likeness> {
+        if self.conversation != request.conversation || self.overtaken_at.is_some() {
+            return None;
+        }
+        let is_running = matches!(self.state, ContextState::Running(_));
+        if is_running && request.tokens <= self.prompt_tokens {
+            return None;
+        }
+        // With a key, the prompts must agree as far as both are known. Without one, only the whole prompt is evidence.
+        let compared_tokens = match request.conversation {
+            Some(_) => self.prefix.tokens().min(request.prefix.tokens()),
+            None => self.prompt_tokens,
+        };
+        let common_tokens = self.common_tokens(&request.prefix);
+        if common_tokens < least_match_of_prefix(compared_tokens, self.prefix.block_size) {
+            return None;
+        }
+        Some(Likeness {
+            has_ended: !is_running,
+            common_tokens,
+            distance: Reverse(request.tokens.abs_diff(self.prompt_tokens)),
+        })
+    }
+}
+
+/// See [`Context::likeness`]. The fields are in the order of their weight.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Likeness {
+    has_ended: bool,
+    common_tokens: u32,
+    distance: Reverse<u32>,
+}
+
+/// The contexts of one engine. Each method is O(contexts).
+#[derive(Debug, Default)]
+pub(super) struct Contexts {
+    /// Those whose request has ended are in the order of their ends.
+    all: Vec<Context>,
+    /// When a held request was last admitted here.
+    pub(super) admitted_at: Duration,
+}
+
+impl Contexts {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &Context> {
+        self.all.iter()
+    }
+
+    /// Returns the contexts that are running, or have been idle for less than `hold_time`.
+    pub(super) fn active(
+        &self,
+        now: Duration,
+        hold_time: Duration,
+    ) -> impl Iterator<Item = &Context> {
+        self.cached()
+            .filter(move |context| context.idle_time(now).is_none_or(|idle| idle < hold_time))
+    }
+
+    /// Returns the tokens of the active contexts that have at least this priority.
+    pub(super) fn active_tokens(&self, now: Duration, hold_time: Duration, priority: i32) -> u64 {
+        let active = self.active(now, hold_time);
+        let counted = active.filter(|context| context.priority >= priority);
+        counted.map(Context::tokens).sum()
+    }
+
+    fn cached(&self) -> impl Iterator<Item = &Context> {
+        let counts = |context: &&Context| !context.is_evicted() && context.overtaken_at.is_none();
+        self.all.iter().filter(counts)
+    }
+
+    pub(super) fn cached_tokens(&self) -> u64 {
+        self.cached().map(Context::tokens).sum()
+    }
+
+    /// Returns the leading tokens of a prompt that a cached context has, except the one at position `ignored`.
+    pub(super) fn shared_tokens(&self, prefix: &Prefix, ignored: Option<usize>) -> u32 {
+        let others = self.all.iter().enumerate();
+        let others =
+            others.filter(|(position, other)| Some(*position) != ignored && !other.is_evicted());
+        prefix.longest_common(others.map(|(_, context)| &context.prefix), 0)
+    }
+
+    pub(super) fn add(&mut self, mut context: Context) {
+        context.shared_tokens = 0;
+        for other in self.all.iter_mut().filter(|other| !other.is_evicted()) {
+            let common = other.common_tokens(&context.prefix);
+            other.shared_tokens = other.shared_tokens.max(common);
+        }
+        self.all.push(context);
+        if self.all.len() > MAX_CONTEXTS {
+            let has_ended = |context: &Context| !matches!(context.state, ContextState::Running(_));
+            if let Some(oldest) = self.all.iter().position(has_ended) {
+                self.all.remove(oldest);
+            }
+        }
+    }
+
+    pub(super) fn remove(&mut self, position: usize) -> Context {
+        self.all.remove(position)
+    }
+
+    pub(super) fn get(&self, position: usize) -> &Context {
+        &self.all[position]
+    }
+
+    /// Records that a context's next turn has come.
+    pub(super) fn continue_at(&mut self, now: Duration, position: usize) {
+        match self.all[position].state {
+            ContextState::Running(_) => self.all[position].overtaken_at = Some(now),
+            ContextState::Idle(_) | ContextState::Evicted(_) => drop(self.all.remove(position)),
+        }
+    }
+
+    pub(super) fn position(&self, id: RequestId) -> Option<usize> {
+        let running = ContextState::Running(id);
+        self.all.iter().position(|context| context.state == running)
+    }
+
+    pub(super) fn set_output(&mut self, id: RequestId, tokens: u32) {
+        if let Some(position) = self.position(id) {
+            self.all[position].output_tokens = tokens;
+        }
+    }
+
+    /// Records the end of a request.
+    pub(super) fn end(&mut self, now: Duration, id: RequestId) {
+        let Some(position) = self.position(id) else {
+            return;
+        };
+        let mut context = self.all.remove(position);
+        let overtaken_at = context.overtaken_at.take();
+        if overtaken_at.is_none_or(|at| now > at + REPORT_DELAY) {
+            context.state = ContextState::Idle(now);
+            self.all.push(context);
+        }
+    }
+
+    /// Marks idle contexts as evicted, oldest first, until the others fit into `capacity` tokens.
+    pub(super) fn evict(&mut self, capacity: u64) {
+        let mut tokens = self.cached_tokens();
+        for context in &mut self.all {
+            if tokens <= capacity {
+                return;
+            }
+            if let ContextState::Idle(since) = context.state {
+                tokens -= context.tokens();
+                context.state = ContextState::Evicted(since);
+                // A key is enough to recognise its next turn.
+                if context.conversation.is_some() {
+                    context.prefix = Prefix::default();
+                }
+            }
+        }
+    }
+
+    /// Forgets the contexts that have been idle for longer than `limit`, and counts those again that were not overtaken.
+    pub(super) fn age(&mut self, now: Duration, limit: Duration) {
+        for context in &mut self.all {
+            context.overtaken_at.take_if(|at| now > *at + REPORT_DELAY);
+        }
+        self.all
+            .retain(|context| context.idle_time(now).is_none_or(|idle| idle <= limit));
+    }
+}

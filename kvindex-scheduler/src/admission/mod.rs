@@ -1,0 +1,286 @@
+//! Admission by memory: keeps conversations from evicting each other when their contexts exceed the caches.
+//!
+//! An engine evicts the context that has been idle for longest, which is often the one that is needed next. So with a few
+//! conversations too many, nearly every turn computes its whole context again. With admission, only as many
+//! conversations run as fit, and the others are *held* in the queue:
+//!
+//! 1. A turn whose context is still cached is not held.
+//! 2. A request that adds few tokens of its own is not held.
+//! 3. Any other request needs an engine with *room*: its context must fit beside the *active* ones, which are running or
+//!    have been idle for less than the [hold time](hold_time).
+//!
+//! Contexts grow. When they exceed a cache, the one that has been idle for longest counts as evicted (`contexts.rs`), so
+//! its next turn falls under the third rule. For example, four contexts of 100,000 tokens are admitted to a cache of
+//! 500,000. When they have grown to 126,000 each, one is held, and the other three keep all their hits.
+//!
+//! All this applies only while the [pressure] is high, and the hold time shows a gain.
+//! `scheduler/admission.rs` applies these rules to requests.
+
+mod contexts;
+mod hold_time;
+mod pressure;
+
+use foldhash::HashMap;
+use std::time::Duration;
+
+use crate::engine_set::EngineId;
+use crate::estimate::Speeds;
+use crate::ledger::Ledger;
+use crate::prefix::Prefix;
+use crate::request::{Request, RequestId};
+use crate::work::Work;
+use contexts::{Context, ContextState, Contexts};
+use hold_time::{HoldTime, MAX_HOLD_TIME};
+use pressure::Pressure;
+
+/// Active contexts may fill this share of a cache. The rest is for their growth.
+const ADMITTED_SHARE: f64 = 0.9;
+/// Contexts are followed for this long after a request has asked for admission.
+const IN_USE_TIME: Duration = Duration::from_secs(600);
+
+#[derive(Debug, Default)]
+pub(crate) struct CacheAdmission {
+    /// By engine.
+    engines: Vec<Contexts>,
+    /// The engine that has the context of each open request.
+    running: HashMap<RequestId, EngineId>,
+    hold_time: HoldTime,
+    pressure: Pressure,
+    in_use_until: Duration,
+}
+
+/// The context that a request continues. Valid until the contexts change.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct PreviousContext {
+    pub(crate) engine: EngineId,
+    position: usize,
+}
+
+/// Questions.
+impl CacheAdmission {
+    pub(crate) fn is_in_use(&self, now: Duration) -> bool {
+        now < self.in_use_until
+    }
+
+    /// Returns the context at one of `engines` that a request continues. Of equal ones, that of the earlier engine.
+    pub(crate) fn find_previous(
+        &self,
+        ledger: &Ledger,
+        request: &Request,
+        engines: impl DoubleEndedIterator<Item = EngineId>,
+    ) -> Option<PreviousContext> {
+        // A next turn may overtake the report of the previous one's end, but not its first token.
+        let is_answered = |context: &Context| match context.state {
+            ContextState::Running(id) => ledger.is_answered(id),
+            ContextState::Idle(_) | ContextState::Evicted(_) => true,
+        };
+        let mut best = None;
+        for engine in engines.rev() {
+            for (position, context) in self.contexts_of(engine).enumerate() {
+                let Some(likeness) = context.likeness(request) else {
+                    continue;
+                };
+                if is_answered(context) && best.is_none_or(|(highest, _)| likeness >= highest) {
+                    best = Some((likeness, PreviousContext { engine, position }));
+                }
+            }
+        }
+        best.map(|(_, previous)| previous)
+    }
+
+    /// Returns the leading tokens of a prompt that the contexts of other conversations have at an engine.
+    pub(crate) fn shared_tokens(
+        &self,
+        engine: EngineId,
+        prefix: &Prefix,
+        previous: Option<PreviousContext>,
+    ) -> u32 {
+        let own = previous.filter(|previous| previous.engine == engine);
+        let contexts = self.engines.get(engine.index());
+        contexts.map_or(0, |contexts| {
+            contexts.shared_tokens(prefix, own.map(|own| own.position))
+        })
+    }
+
+    /// Returns the tokens that fit beside an engine's active contexts. Those of a lower priority do not count. There
+    /// is no limit while holding gains nothing. O(contexts of the engine).
+    pub(crate) fn room(
+        &self,
+        now: Duration,
+        ledger: &Ledger,
+        engine: EngineId,
+        priority: i32,
+    ) -> u64 {
+        let hold_time = self.hold_time();
+        let capacity = ledger.engine(engine).capacity();
+        let (Some(contexts), Some(capacity)) = (self.engines.get(engine.index()), capacity) else {
+            return u64::MAX;
+        };
+        let active = contexts.active_tokens(now, hold_time, priority);
+        // An engine without active contexts takes any, or one above the admitted share would wait for ever.
+        if active == 0 || hold_time.is_zero() {
+            return u64::MAX;
+        }
+        ((ADMITTED_SHARE * capacity as f64) as u64).saturating_sub(active)
+    }
+
+    /// Returns when a held request was last admitted to an engine.
+    pub(crate) fn admitted_at(&self, engine: EngineId) -> Duration {
+        let contexts = self.engines.get(engine.index());
+        contexts.map_or(Duration::ZERO, |contexts| contexts.admitted_at)
+    }
+
+    /// Returns the number of active contexts. O(contexts).
+    pub(crate) fn admitted(&self, now: Duration) -> usize {
+        let active = |contexts: &Contexts| contexts.active(now, self.hold_time.get()).count();
+        self.engines.iter().map(active).sum()
+    }
+
+    /// Returns zero while no request is held.
+    pub(crate) fn hold_time(&self) -> Duration {
+        if !self.pressure.is_high() {
+            return Duration::ZERO;
+        }
+        self.hold_time.get()
+    }
+
+    fn contexts_of(&self, engine: EngineId) -> impl Iterator<Item = &Context> {
+        let contexts = self.engines.get(engine.index());
+        contexts.into_iter().flat_map(Contexts::iter)
+    }
+}
+
+/// Changes.
+impl CacheAdmission {
+    pub(crate) fn record_use(&mut self, now: Duration) {
+        self.in_use_until = now + IN_USE_TIME;
+    }
+
+    /// Removes a context because its next turn has come. Returns true if its engine still has it.
+    pub(crate) fn take_previous(
+        &mut self,
+        now: Duration,
+        ledger: &Ledger,
+        speeds: &Speeds,
+        previous: PreviousContext,
+    ) -> bool {
+        let capacity = ledger.engine(previous.engine).capacity();
+        let contexts = self.contexts_mut(previous.engine);
+        let is_overfull = capacity.is_some_and(|capacity| contexts.cached_tokens() > capacity);
+        let context = contexts.get(previous.position);
+        let idle_time = context.idle_time(now).unwrap_or_default();
+        let prefill_seconds = speeds.usual_seconds(Work::of_range(context.own_range()));
+        let is_lost = context.is_evicted() || is_overfull;
+        contexts.continue_at(now, previous.position);
+        self.hold_time.record_turn(idle_time, prefill_seconds);
+        if is_lost {
+            self.pressure.record_loss(prefill_seconds);
+        }
+        !is_lost
+    }
+
+    /// Adds the context of a request that will go to `engine`.
+    pub(crate) fn begin(
+        &mut self,
+        ledger: &Ledger,
+        id: RequestId,
+        request: &Request,
+        engine: EngineId,
+    ) {
+        self.place(ledger, id, Context::running(id, request), engine);
+    }
+
+    pub(crate) fn record_admission(&mut self, now: Duration, engine: EngineId) {
+        self.contexts_mut(engine).admitted_at = now;
+    }
+
+    /// Moves the context of a request, if it has one at another engine.
+    pub(crate) fn move_to(&mut self, ledger: &Ledger, id: RequestId, engine: EngineId) {
+        let Some(&from) = self.running.get(&id).filter(|from| **from != engine) else {
+            return;
+        };
+        let contexts = self.contexts_mut(from);
+        if let Some(position) = contexts.position(id) {
+            let context = contexts.remove(position);
+            self.place(ledger, id, context, engine);
+        }
+    }
+
+    pub(crate) fn has_context(&self, id: RequestId) -> bool {
+        self.running.contains_key(&id)
+    }
+
+    pub(crate) fn record_output(&mut self, id: RequestId, tokens: u32) {
+        if let Some(&engine) = self.running.get(&id) {
+            self.contexts_mut(engine).set_output(id, tokens);
+        }
+    }
+
+    /// Records the end of a request. Its context stays for the next turn, or for a retry.
+    pub(crate) fn end(&mut self, now: Duration, ledger: &Ledger, id: RequestId) {
+        if let Some(engine) = self.running.remove(&id) {
+            self.contexts_mut(engine).end(now, id);
+            self.evict(ledger, engine);
+        }
+    }
+
+    /// Forgets the contexts of an engine that has restarted or left.
+    pub(crate) fn clear_engine(&mut self, engine: EngineId) {
+        if let Some(contexts) = self.engines.get_mut(engine.index()) {
+            *contexts = Contexts::default();
+        }
+    }
+
+    /// Lets `elapsed` pass. The held requests need room for `held_tokens`. O(contexts).
+    pub(crate) fn age(
+        &mut self,
+        now: Duration,
+        elapsed: Duration,
+        ledger: &Ledger,
+        held_tokens: u64,
+    ) {
+        let mut engines = 0;
+        let mut capacities = 0.0;
+        let mut running_tokens = 0;
+        for (contexts, engine) in self.engines.iter_mut().zip((0..).map(EngineId)) {
+            contexts.age(now, MAX_HOLD_TIME);
+            let capacity = ledger.engine(engine).capacity();
+            let Some(capacity) = capacity.filter(|_| contexts.iter().next().is_some()) else {
+                continue;
+            };
+            let mut running_here = 0;
+            for context in contexts.iter() {
+                match context.idle_time(now) {
+                    Some(idle) => self.hold_time.record_idle(idle, context.tokens(), elapsed),
+                    None => running_here += context.tokens(),
+                }
+            }
+            engines += 1;
+            capacities += capacity as f64;
+            running_tokens += running_here.min(capacity);
+        }
+        if engines > 0 {
+            self.hold_time.update(elapsed, engines, running_tokens);
+            let held_caches = held_tokens as f64 / (capacities / f64::from(engines));
+            self.pressure.update(elapsed, engines, held_caches);
+        }
+    }
+
+    fn place(&mut self, ledger: &Ledger, id: RequestId, context: Context, engine: EngineId) {
+        self.running.insert(id, engine);
+        self.contexts_mut(engine).add(context);
+        self.evict(ledger, engine);
+    }
+
+    fn evict(&mut self, ledger: &Ledger, engine: EngineId) {
+        if let Some(capacity) = ledger.engine(engine).capacity() {
+            self.contexts_mut(engine).evict(capacity);
+        }
+    }
+
+    fn contexts_mut(&mut self, engine: EngineId) -> &mut Contexts {
+        let count = self.engines.len().max(engine.index() + 1);
+        self.engines.resize_with(count, Contexts::default);
+        &mut self.engines[engine.index()]
+    }
+}

@@ -1,0 +1,286 @@
+//! Applies [admission](crate::admission) to requests: holds them on arrival, and admits them when an engine has room.
+
+use std::time::Duration;
+
+use super::dispatch::{Decisions, FRONT_LENGTH};
+use super::{NoEngine, Scheduler};
+use crate::assignment::{Decision, Submission};
+use crate::choice::{Choice, Usable};
+use crate::engine_set::{EngineId, EngineSet};
+use crate::estimate::duration;
+use crate::matches::Matches;
+use crate::policy::Policy;
+use crate::pulls::HostPrefixes;
+use crate::queue::{HeldRequest, Pending};
+use crate::request::{Hint, Request, RequestId};
+use crate::work::Work;
+
+/// A request is short if it adds at most this many tokens of its own to a cache, and at most one part in this many of
+/// that cache. It evicts little, and computing it again takes about a tenth of a second.
+const SHORT_TOKENS: u64 = 2048;
+const SHORT_PARTS: u64 = 16;
+/// An engine that has admitted no held request for this long takes one without room, so that conversations which
+/// never end starve no others. That evicts an admitted conversation, which is then held in its turn.
+const MIN_TIME_SLICE: Duration = Duration::from_secs(60);
+/// A time slice also lasts this many times the request's prefill, so that such swaps take little of an engine's time.
+const PREFILLS_PER_SLICE: u32 = 20;
+/// After a request has been held for this long, other prompts have probably evicted what it had matched.
+const MATCH_LIFETIME: Duration = Duration::from_secs(1);
+/// A refused request keeps its place in the queue, so it should return soon.
+const RETRY_AFTER: Duration = Duration::from_secs(1);
+
+pub(super) const NOT_ADMITTED: Decision = Decision::Refused {
+    retry_after: RETRY_AFTER,
+};
+
+/// What the contexts say about a request that is not short.
+#[derive(Debug, Clone, Copy)]
+struct RoomNeed {
+    /// Its tokens that no other conversation has.
+    own_tokens: u32,
+    /// The engine that still has the context of its previous turn.
+    home: Option<EngineId>,
+}
+
+impl Scheduler {
+    /// Holds a new request, or passes it on with the engines that may take it. `choice` ignores admission.
+    pub(super) fn admit_or_hold(
+        &mut self,
+        now: Duration,
+        mut pending: Pending,
+        choice: Choice,
+    ) -> Result<Submission, NoEngine> {
+        let request = &pending.request;
+        let needs_room = request.needs_admission && request.policy == Policy::Cost;
+        if needs_room {
+            self.admission.record_use(now);
+        }
+        if !self.admission.is_in_use(now) {
+            return Ok(self.assign_or_enqueue(now, pending, choice));
+        }
+        let Some(need) = self.take_need(now, request, &choice) else {
+            return Ok(self.assign_or_enqueue(now, pending, choice));
+        };
+        if !needs_room {
+            return Ok(self.admit(now, pending, choice));
+        }
+        let priority = request.precedence.priority;
+        let computing = Usable::of(&pending, &self.ledger)?.computing();
+        let mut allowed = EngineSet::from_iter(need.home).intersection(&computing);
+        if !self.queue.holds_any_from(priority) {
+            let room = |engine| self.admission.room(now, &self.ledger, engine, priority);
+            let has_room = |engine: &EngineId| room(*engine) >= need.own_tokens.into();
+            allowed.extend(computing.iter().filter(has_room));
+        }
+        if allowed.is_empty() {
+            return Ok(self.hold(now, pending, need.own_tokens));
+        }
+        let is_allowed = allowed.contains(choice.destination.engine);
+        pending.admitted_to = Some(allowed);
+        let choice = if is_allowed {
+            choice
+        } else {
+            self.choose(now, &pending)?
+        };
+        Ok(self.admit(now, pending, choice))
+    }
+
+    /// Removes the context that a request continues. Returns `None` and does nothing if the request is short.
+    fn take_need(&mut self, now: Duration, request: &Request, choice: &Choice) -> Option<RoomNeed> {
+        let chosen = choice.assignment.plan.first();
+        let hinted = match request.hint {
+            Some(Hint::Sent(engine, _) | Hint::SentOnly(engine, _)) => Some(engine),
+            _ => None,
+        };
+        let last_turn = self.ledger.last_turn(request).map(|turn| turn.engine);
+        let engines = [hinted, last_turn, Some(chosen.engine)]
+            .into_iter()
+            .flatten();
+        let mut previous = self.admission.find_previous(&self.ledger, request, engines);
+        // A request that was held has no context, and must not take that of another rollout.
+        previous.take_if(|_| self.queue.has_held_before(request));
+
+        // The match alone does not tell what a request adds: a conversation that grows in small steps always has one.
+        let in_contexts = self
+            .admission
+            .shared_tokens(chosen.engine, &request.prefix, previous);
+        // Without a key, the turns of one conversation make its own prompt look popular.
+        let popular = match request.conversation {
+            Some(_) => self.estimator.popularity.shared_tokens(&request.prefix),
+            None => 0,
+        };
+        let shared = in_contexts.max(popular.min(chosen.cached.all));
+        let own_tokens = request.tokens.saturating_sub(shared);
+        let capacity = self.ledger.engine(chosen.engine).capacity();
+        let short_tokens = SHORT_TOKENS.min(capacity.unwrap_or(u64::MAX) / SHORT_PARTS);
+        if u64::from(own_tokens) <= short_tokens {
+            return None;
+        }
+        let speeds = &self.estimator.speeds;
+        let mut home = None;
+        if let Some(previous) = previous
+            && self
+                .admission
+                .take_previous(now, &self.ledger, speeds, previous)
+        {
+            home = Some(previous.engine);
+        }
+        Some(RoomNeed { own_tokens, home })
+    }
+
+    fn hold(&mut self, now: Duration, pending: Pending, own_tokens: u32) -> Submission {
+        let id = pending.id;
+        let fits = self.queue.has_memory_for(&pending);
+        let may_wait = fits && !pending.request.queue_timeout.is_zero();
+        if !fits {
+            self.queue.count_overflow();
+        }
+        self.queue.hold(pending, own_tokens);
+        if may_wait {
+            return Submission::Waiting;
+        }
+        // It has a place all the same, for its next attempt.
+        self.queue.remove(now, id);
+        Submission::Decided(NOT_ADMITTED)
+    }
+
+    /// Adds a request's context to its engine. The request may still wait there behind long prompts.
+    fn admit(&mut self, now: Duration, pending: Pending, choice: Choice) -> Submission {
+        let engine = choice.destination.engine;
+        self.admission
+            .begin(&self.ledger, pending.id, &pending.request, engine);
+        let id = pending.id;
+        let submission = self.assign_or_enqueue(now, pending, choice);
+        if matches!(submission, Submission::Decided(Decision::Refused { .. })) {
+            self.admission.end(now, &self.ledger, id);
+        }
+        submission
+    }
+
+    /// Admits the held requests that have room, in their order.
+    ///
+    /// A request without room keeps later ones away from the engine that has the most. Smaller contexts would otherwise
+    /// take all room as soon as it is free.
+    pub(super) fn admit_held(&mut self, now: Duration, decisions: &mut Decisions) {
+        let mut unclaimed = self.ledger.available().clone();
+        let mut rooms = Rooms::default();
+        for id in self.queue.held_front(FRONT_LENGTH) {
+            let Some((pending, held)) = self.queue.get_held(id) else {
+                continue;
+            };
+            let Ok(usable) = Usable::of(pending, &self.ledger) else {
+                self.queue.remove(now, id);
+                decisions.push((id, Err(NoEngine)));
+                continue;
+            };
+            let engines = usable.computing().intersection(&unclaimed);
+            rooms.update(self, now, pending.request.precedence.priority);
+            let allowed = self.engines_for(now, held, &engines, &rooms);
+            if allowed.is_empty() {
+                if let Some(roomiest) = engines.iter().max_by_key(|engine| rooms.at(*engine)) {
+                    unclaimed.remove(roomiest);
+                }
+                continue;
+            }
+            match self.admit_one(now, id, held, allowed) {
+                Ok(Submission::Waiting) => {}
+                Ok(Submission::Decided(decision)) => decisions.push((id, Ok(decision))),
+                Err(error) => decisions.push((id, Err(error))),
+            }
+            self.absorb_changes(now);
+            rooms = Rooms::default();
+        }
+    }
+
+    /// Returns those of `engines` that have room for a held request, or else those whose time slice is over.
+    fn engines_for(
+        &self,
+        now: Duration,
+        held: HeldRequest,
+        engines: &EngineSet,
+        rooms: &Rooms,
+    ) -> EngineSet {
+        let has_room = |engine: &EngineId| rooms.at(*engine) >= held.own_tokens.into();
+        let with_room = EngineSet::from_iter(engines.iter().filter(has_room));
+        if !with_room.is_empty() {
+            return with_room;
+        }
+        let work = Work::of_range(0..held.own_tokens);
+        let prefill_time = duration(self.estimator.speeds.usual_seconds(work));
+        let time_slice = MIN_TIME_SLICE.max(PREFILLS_PER_SLICE * prefill_time);
+        let is_due = |engine: &EngineId| {
+            now >= held.since.max(self.admission.admitted_at(*engine)) + time_slice
+        };
+        engines.iter().filter(is_due).collect()
+    }
+
+    fn admit_one(
+        &mut self,
+        now: Duration,
+        id: RequestId,
+        held: HeldRequest,
+        allowed: EngineSet,
+    ) -> Result<Submission, NoEngine> {
+        let mut pending = self.queue.take_admitted(id).ok_or(NoEngine)?;
+        pending.admitted_to = Some(allowed);
+        if now > pending.arrived + MATCH_LIFETIME {
+            let shared = pending.request.tokens - held.own_tokens;
+            let mut matches = Matches::default();
+            for (cached, engines) in pending.offer.matches.groups() {
+                matches.push(cached.map(|tokens| tokens.min(shared)), engines.clone());
+            }
+            pending.offer.matches = matches;
+            pending.offer.host_prefixes = HostPrefixes::default();
+        }
+        let choice = self.choose(now, &pending)?;
+        self.admission
+            .record_admission(now, choice.destination.engine);
+        Ok(self.admit(now, pending, choice))
+    }
+
+    /// Adds the context of a request that another scheduler has placed, or moves a known one. After a fail-over, that
+    /// comes before any request asks for admission.
+    pub(super) fn follow_announced(&mut self, now: Duration, id: RequestId) {
+        let Some(flight) = self.ledger.flight(id) else {
+            self.admission.end(now, &self.ledger, id);
+            return;
+        };
+        let engine = flight.placement.first();
+        if self.admission.has_context(id) {
+            self.admission.move_to(&self.ledger, id, engine);
+        } else if flight.request.conversation.is_some()
+            && u64::from(flight.request.tokens) > SHORT_TOKENS
+        {
+            self.admission
+                .begin(&self.ledger, id, &flight.request, engine);
+        }
+    }
+}
+
+/// The room of each engine for one priority, during one pass.
+#[derive(Debug, Default)]
+struct Rooms {
+    priority: Option<i32>,
+    /// By engine.
+    tokens: Vec<u64>,
+}
+
+impl Rooms {
+    fn update(&mut self, scheduler: &Scheduler, now: Duration, priority: i32) {
+        if self.priority.replace(priority) == Some(priority) {
+            return;
+        }
+        let Scheduler {
+            admission, ledger, ..
+        } = scheduler;
+        for engine in ledger.available().iter() {
+            self.tokens
+                .resize(self.tokens.len().max(engine.index() + 1), 0);
+            self.tokens[engine.index()] = admission.room(now, ledger, engine, priority);
+        }
+    }
+
+    fn at(&self, engine: EngineId) -> u64 {
+        self.tokens[engine.index()]
+    }
+}
