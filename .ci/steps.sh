@@ -16,7 +16,7 @@ export CI=true
 lints=(format dependencies clippy rustdoc api packages)
 rust=(build generated demo benchmarks tests)
 # These files start vLLM and SGLang. They take longest, so they start before the other files.
-engines=(e2e-engines e2e-routing e2e-transfers e2e-readme e2e-fleets e2e-stores e2e-sglang_pair)
+engines=(e2e-engines e2e-routing e2e-transfers e2e-readme e2e-fleets e2e-stores e2e-sglang_pair e2e-bench)
 e2e=()
 for file in testing/e2e/test_*.py; do
     name="e2e-$(basename "${file#*test_}" .py)"

@@ -1,7 +1,9 @@
-"""Compares real routers in front of four real vLLM servers, whose forward pass is a sleep. Takes about 40 minutes.
+"""Compares real routers in front of real vLLM servers. Takes about two and a half hours.
 
 cargo build --release -p kvindex-cli
 KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/arena.py > bench/results/arena.json
+
+The servers' forward pass is a sleep, except for the load `real model`. All tokenizers are the fast ones.
 
 A run is one load with one router and one seed. Each router starts afresh, and gets the same texts and empty caches.
 
@@ -12,6 +14,7 @@ the same command resumes after an interruption, and measures only kvindex again 
 import argparse
 import hashlib
 import json
+import math
 import os
 import re
 import sys
@@ -20,7 +23,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from itertools import accumulate
 from pathlib import Path
-from statistics import mean
+from statistics import geometric_mean, mean, stdev
 
 from arena_loads import LOADS, ask_briefly, play
 from arena_routers import PEERS, ROUTERS
@@ -29,13 +32,16 @@ from report import print_results
 from rig import TARGET, processes, tools, web
 from rig.processes import until
 
-DEFAULT_ROUTERS = ["SMG, tuned", "Dynamo, tuned", "kvindex"]
+DEFAULT_ROUTERS = ["round robin", "SMG, tuned", "Dynamo, tuned", "kvindex"]
 # The peers were not tuned on this load, and Dynamo's defaults are better there.
 FURTHER_ROUTERS = {"long answers": ["Dynamo, defaults"]}
 # The peers were tuned on seed 1.
-DEFAULT_SEEDS = [2, 3, 4]
-# The highest mean time to first token of kvindex that counts as a success, as a multiple of the best peer's.
-TARGETS = {"agents": 0.9, "documents": 0.9, "long prompts": 1.1, "long answers": 1.1}
+DEFAULT_SEEDS = [2, 3, 4, 5, 6]
+# The highest mean time to first token of kvindex that counts as a success, as a multiple of the best peer's, in the
+# geometric mean of the loads.
+TARGET_RATIO = 0.95
+# The factors of Student's t for an interval of 95 %, by the number of seeds. More seeds use the last one.
+T_FACTORS = {2: 12.71, 3: 4.30, 4: 3.18, 5: 2.78, 6: 2.57, 7: 2.45, 8: 2.36}
 # A run is disturbed if other programs use a larger share of the machine. An idle one has a few percent.
 DISTURBED_SHARE = 0.1
 
@@ -158,9 +164,10 @@ def measure(case, engines):
     """Runs a case and returns its figures. Times are in seconds."""
     load = LOADS[case.load]
     router = ROUTERS[case.router]
-    for engine in engines:
-        engine.set_step_seconds(load.step_seconds)
-        engine.set_token_seconds(1 / load.tokens_per_second)
+    if not load.fleet.has_model:
+        for engine in engines:
+            engine.set_step_seconds(load.step_seconds)
+            engine.set_token_seconds(1 / load.tokens_per_second)
     with processes.scope("arena/" + re.sub(r"\W+", "-", str(case))):
         addresses = router.start(engines, load.fleet)
         wait_until_all_engines_are_used(addresses, engines)
@@ -172,7 +179,8 @@ def measure(case, engines):
         ticks_before = CpuTicks.read()
         answers = play(addresses, load, case.seed)
         cpu_shares = CpuTicks.read().shares_since(ticks_before)
-        router.check(addresses[0], sum(cached_tokens.growth()))
+        if load.fleet.has_events:
+            router.check(addresses[0], sum(cached_tokens.growth()))
     return {
         **times(answers),
         "hit_rate": sum(cached_tokens.growth()) / sum(prompt_tokens.growth()),
@@ -255,26 +263,56 @@ class Series:
             "machine busy, %": 100 * self.mean("busy"),
         }
 
-    def ratio(self, peer, figure):
-        """Returns the ratio of the two means, and the ratio for each seed."""
+    def ratios(self, peer, figure):
+        """Returns its figure ÷ the peer's for each seed."""
         pairs = zip(self.values(figure), peer.values(figure), strict=True)
-        by_seed = [own / other for own, other in pairs]
-        return self.mean(figure) / peer.mean(figure), by_seed
+        return [own / other for own, other in pairs]
 
-    def comparison(self, peers):
-        """Returns the ratios to the best of `peers`, which is chosen for each of the two figures."""
-        best = min(peers, key=lambda peer: peer.mean("mean"))
-        best_at_whole = min(peers, key=lambda peer: peer.mean("whole"))
-        ratio, by_seed = self.ratio(best, "mean")
+    def comparison(self, peer):
+        ratio, low, high = interval(self.ratios(peer, "mean"))
+        whole = interval(self.ratios(peer, "whole"))
         return {
             "load": self.load,
             "router": self.router,
-            "best peer": best.router,
-            **with_range("first token ÷ best", ratio, by_seed),
-            "target": TARGETS[self.load],
-            "reached": ratio <= TARGETS[self.load],
-            **with_range("whole request ÷ best", *self.ratio(best_at_whole, "whole")),
+            "peer": peer.router,
+            **with_interval("TTFT ÷ peer", ratio, low, high),
+            "result": verdict(low, high),
+            **with_interval("whole request ÷ peer", *whole),
         }
+
+
+def interval(ratios):
+    """Returns the geometric mean, and the ends of its interval of 95 %. One seed has none."""
+    centre = geometric_mean(ratios)
+    if len(ratios) == 1:
+        return centre, None, None
+    factor = T_FACTORS[min(len(ratios), max(T_FACTORS))]
+    error = stdev(map(math.log, ratios)) / math.sqrt(len(ratios))
+    margin = math.exp(factor * error)
+    return centre, centre / margin, centre * margin
+
+
+def verdict(low, high):
+    if low is None or low <= 1 <= high:
+        return "level"
+    return "sooner" if high < 1 else "later"
+
+
+def with_interval(name, ratio, low, high):
+    return {name: ratio, f"{name} (low)": low, f"{name} (high)": high}
+
+
+def total_row(rows):
+    """Returns the result of all loads. `rows` compare one router with the best peer of each."""
+    ratio = geometric_mean(row["TTFT ÷ peer"] for row in rows)
+    later = sum(row["result"] == "later" for row in rows)
+    return {
+        "router": rows[0]["router"],
+        "TTFT ÷ best peer, geometric mean": ratio,
+        "target": TARGET_RATIO,
+        "loads with a later first token": later,
+        "reached": ratio <= TARGET_RATIO and not later,
+    }
 
 
 def with_range(name, value, by_seed):
@@ -292,9 +330,17 @@ def print_summary(runs, options):
             reported += of_router
         tables["routers"] += [series.row() for series in all_series]
         peers = [series for series in all_series if series.router in PEERS]
+        best = min(peers, key=lambda peer: peer.mean("mean"), default=None)
+        plain = next((peer for peer in peers if peer.router == "round robin"), None)
         for series in all_series:
-            if peers and series not in peers:
-                tables.setdefault("ratios", []).append(series.comparison(peers))
+            for table, peer in ("best peer", best), ("round robin", plain):
+                if peer and series not in peers:
+                    tables.setdefault(table, []).append(series.comparison(peer))
+    by_router = {}
+    for row in tables.get("best peer", []):
+        by_router.setdefault(row["router"], []).append(row)
+    if by_router:
+        tables["all loads"] = [total_row(rows) for rows in by_router.values()]
     conditions = {
         "seeds": ", ".join(map(str, options.seeds)),
         "cores": os.cpu_count(),
@@ -321,7 +367,7 @@ def parse_arguments():
         nargs="+",
         choices=ROUTERS,
         metavar="ROUTER",
-        help=f"any of {list(ROUTERS)}; default: kvindex and the best peers",
+        help=f"any of {list(ROUTERS)}; default: kvindex, round robin and the best peers",
     )
     parser.add_argument(
         "--seeds",
@@ -346,7 +392,7 @@ def parse_arguments():
 
 def main():
     options = parse_arguments()
-    for tool in tools.VLLM, tools.MODEL_FILES:
+    for tool in tools.VLLM, tools.MODEL_FILES, tools.MODEL_WEIGHTS, tools.FASTOKENS:
         tool.install()
     cases = list(plan(options))
     routers = {case.router for case in cases}

@@ -27,8 +27,10 @@ LONGEST_LINE_BYTES = 4 << 20
 
 def parse_arguments():
     parser = argparse.ArgumentParser(description=__doc__)
-    for name in "address", "events", "model", "model-folder", "chat-template":
+    for name in "address", "model", "model-folder":
         parser.add_argument(f"--{name}", required=True)
+    for name in "events", "chat-template":
+        parser.add_argument(f"--{name}")
     for name in "block-size", "blocks", "longest-request", "step-tokens", "slots":
         parser.add_argument(f"--{name}", required=True, type=int)
     return parser.parse_args()
@@ -41,8 +43,8 @@ def runtime_config(engine):
     config.context_length = engine.longest_request
     config.max_num_batched_tokens = engine.step_tokens
     config.max_num_seqs = engine.slots
-    config.enable_local_indexer = True
-    config.kv_event_publishing_enabled = True
+    config.enable_local_indexer = bool(engine.events)
+    config.kv_event_publishing_enabled = bool(engine.events)
     return config
 
 
@@ -80,7 +82,7 @@ class Forwarder:
 async def serve(runtime):
     engine = parse_arguments()
     endpoint = runtime.endpoint("dynamo.backend.generate")
-    publisher = KvEventPublisher(
+    publisher = engine.events and KvEventPublisher(
         endpoint,
         kv_block_size=engine.block_size,
         zmq_endpoint=engine.events,
@@ -99,7 +101,8 @@ async def serve(runtime):
         custom_template_path=engine.chat_template,
     )
     await endpoint.serve_endpoint(Forwarder(engine).generate)
-    publisher.shutdown()
+    if publisher:
+        publisher.shutdown()
 
 
 if __name__ == "__main__":

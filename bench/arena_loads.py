@@ -4,11 +4,11 @@ import json
 import random
 import time
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import count
 
-from rig import web
-from rig.engines import BLOCK_SIZE, CHAT, MODEL, Vllm
+from rig import tools, web
+from rig.engines import BLOCK_SIZE, CHAT, FASTOKENS_ENV, MODEL, Vllm, VllmWithModel
 
 # Each is one token.
 WORDS = "the of and to in is for that with on as by this from at or an be are it was not which have has can".split()
@@ -28,6 +28,9 @@ class Fleet:
     # The most requests that run at once. A load needs more clients than this to fill an engine.
     slots: int = 16
     engines: int = 4
+    has_events: bool = True
+    # Whether the engines compute a real model. Otherwise they sleep.
+    has_model: bool = False
 
     @property
     def blocks(self):
@@ -39,17 +42,17 @@ class Fleet:
 
     def start(self):
         """Returns the engines when they are ready."""
+        tools.FASTOKENS.install()
         flags = [
             *("--num-gpu-blocks-override", self.blocks),
             *("--max-model-len", self.longest_request),
             *("--max-num-batched-tokens", self.step_tokens),
             *("--max-num-seqs", self.slots),
         ]
-        env = {"VLLM_ALLOW_LONG_MAX_MODEL_LEN": 1}
-        engines = [
-            Vllm(*flags, events={"buffer_steps": 100}, env=env)
-            for _ in range(self.engines)
-        ]
+        env = {"VLLM_ALLOW_LONG_MAX_MODEL_LEN": 1} | FASTOKENS_ENV
+        events = {"has_events": self.has_events, "events": {"buffer_steps": 100}}
+        kind = VllmWithModel if self.has_model else Vllm
+        engines = [kind(*flags, **events, env=env) for _ in range(self.engines)]
         for engine in engines:
             engine.wait_until_ready()
             # The first request of an engine is slow.
@@ -112,7 +115,22 @@ LOADS = {
         requests_per_client=4,
         step_seconds=0.05,
     ),
+    # An engine computes a few hundred tokens a second.
+    "real model": Load(
+        system_prompt=300,
+        first_message=(300, 600),
+        later_messages=(10, 30),
+        turns=(5, 5),
+        answer=(3, 3),
+        clients=6,
+        requests_per_client=10,
+        pause_seconds=(1, 3),
+        fleet=Fleet(cache_tokens=4096, step_tokens=128, engines=2, has_model=True),
+    ),
 }
+LOADS["agents without events"] = replace(
+    LOADS["agents"], fleet=replace(LOADS["agents"].fleet, has_events=False)
+)
 
 
 @dataclass(frozen=True)
@@ -141,45 +159,47 @@ def ask(address, messages, answer_tokens, headers=None):
         "messages": messages,
         "max_tokens": answer_tokens,
         "stream": True,
+        "stream_options": {"include_usage": True},
     }
     sent = time.monotonic()
     for refusals in count():
         try:
-            text, first_token = read_stream(address, body, headers)
+            text, first_token, tokens = read_stream(address, body, headers)
         except Refused:
             time.sleep(RETRY_SECONDS)
             continue
-        assert len(text.split()) == answer_tokens, (
-            f"not {answer_tokens} words: {text!r}"
-        )
+        assert tokens == answer_tokens, f"not {answer_tokens} tokens: {text!r}"
         return Answer(text, sent, first_token, time.monotonic(), refusals)
 
 
 def read_stream(address, body, headers):
-    """Returns the text of an answer, and the time of its first token."""
+    """Returns the text of an answer, the time of its first token, and the number of its tokens."""
     pieces = []
     first_token = None
+    usage = {}
     with web.send(address, CHAT, body, headers, timeout=SILENCE_SECONDS) as response:
         if response.status == 429:
             raise Refused
         assert response.status == 200, response.read()
-        for line in response:
-            # A router may send comments, or a chunk without text, before the engine has a token.
-            if piece := text_in(line):
+        for chunk in chunks_of(response):
+            usage = chunk.get("usage") or usage
+            deltas = [choice["delta"] for choice in chunk["choices"]]
+            # A router may send a chunk without text before the engine has a token.
+            if piece := "".join(delta.get("content") or "" for delta in deltas):
                 first_token = first_token or time.monotonic()
                 pieces.append(piece)
-    return "".join(pieces), first_token
+    return "".join(pieces), first_token, usage.get("completion_tokens")
 
 
-def text_in(line):
-    """Returns the part of the answer that a line of its stream contains."""
-    if not line.startswith(b"data: {"):
-        return ""
-    chunk = json.loads(line.removeprefix(b"data: "))
-    if chunk.get("error", {}).get("code") == 429:
-        raise Refused
-    assert "choices" in chunk, chunk
-    return "".join(choice["delta"].get("content") or "" for choice in chunk["choices"])
+def chunks_of(response):
+    for line in response:
+        if not line.startswith(b"data: {"):
+            continue
+        chunk = json.loads(line.removeprefix(b"data: "))
+        if chunk.get("error", {}).get("code") == 429:
+            raise Refused
+        assert "choices" in chunk, chunk
+        yield chunk
 
 
 def message(role, tokens, source):

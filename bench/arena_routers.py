@@ -119,6 +119,8 @@ class Dynamo(Router):
             "dynamo",
             *(sys.executable, "-m", "dynamo.frontend", "--router-mode", "kv"),
             *("--http-host", "127.0.0.1", "--http-port", port),
+            *("--tokenizer", "fastokens"),
+            *(() if fleet.has_events else ("--no-router-kv-events",)),
             *self.flags.split(),
             env=env,
         )
@@ -131,11 +133,12 @@ class Dynamo(Router):
         return [address]
 
     def _start_worker(self, engine, fleet, env):
+        events = f"tcp://{engine.host}:{engine.event_port}"
         processes.start(
             f"dynamo-worker-{engine.port}",
             *(sys.executable, DYNAMO_WORKER),
             *("--address", engine.address),
-            *("--events", f"tcp://{engine.host}:{engine.event_port}"),
+            *(("--events", events) if fleet.has_events else ()),
             *("--model", MODEL),
             *("--model-folder", engine.model_files / "files"),
             *engine.template_flags,

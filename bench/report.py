@@ -19,6 +19,7 @@ MARKED = re.compile(
     r"(?P<mark><!-- (?P<file>\S+\.json): (?P<name>[^\n]+?) -->).*?<!-- end -->", re.S
 )
 MARKED_TARGETS = re.compile(r"(?<=<!-- targets.toml -->).*?(?=<!-- end -->)", re.S)
+MARKED_OUTPUT = re.compile(r"(?<=<!-- real-model.txt -->).*?(?=<!-- end -->)", re.S)
 MARKED_SUMMARY = re.compile(
     r"(?P<mark><!-- summary: (?P<name>[^\n]+?) -->).*?<!-- end -->", re.S
 )
@@ -399,6 +400,9 @@ def rendered_files():
     yield SUMMARY, MARKED_SUMMARY.sub(fill_summary, SUMMARY.read_text())
     targets = MARKED.sub(fill, TARGETS.read_text())
     yield TARGETS, MARKED_TARGETS.sub(lambda _: f"\n\n{targets_table()}\n\n", targets)
+    output = f"\n\n```text\n{(RESULTS / 'real-model.txt').read_text()}```\n\n"
+    for page in BENCH.parent / "README.md", BENCH.parent / "docs/bench.md":
+        yield page, MARKED_OUTPUT.sub(lambda _: output, page.read_text())
     yield RESULTS / "arena.svg", arena_plot(load("arena.json")["tables"]["routers"])
     agents = load("admission-agents.json")["tables"]["agents"]
     yield RESULTS / "admission.svg", admission_plot(agents)

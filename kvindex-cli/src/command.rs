@@ -4,11 +4,11 @@ use clap::{Parser, Subcommand};
 
 use crate::output::Output;
 use crate::{
-    ask, cluster, config, demo, discover, doctor, dump, explain, hits, man, picker, pool, replay,
-    router, serve, token, top, watch, workers,
+    ask, bench, cluster, config, demo, discover, doctor, dump, explain, hits, man, picker, pool,
+    replay, router, serve, token, top, watch, workers,
 };
 
-/// Knows what each LLM engine has in its KV cache, and routes requests to their cached prompts
+/// Cache-aware routing for LLM engines: a lower time to first token on the engines that you have
 #[derive(Debug, Parser)]
 #[command(name = "kvindex", version, about, after_help = EXIT_CODES)]
 pub(crate) struct Cli {
@@ -19,7 +19,8 @@ pub(crate) struct Cli {
         value_enum,
         default_value = "table",
         env = "KVINDEX_OUTPUT",
-        value_name = "FORMAT"
+        value_name = "FORMAT",
+        display_order = 100
     )]
     pub(crate) output: Output,
     #[command(subcommand)]
@@ -37,7 +38,13 @@ pub(crate) enum Command {
     /// KVINDEX_DISCOVERY_NAMESPACE, and `namespace` in the file's section `[discovery]`. `--listen` is KVINDEX_LISTEN,
     /// and `listen` in `[server]`. Flags override the environment, which overrides the file.
     Serve(Box<serve::ServeArgs>),
-    /// Compare round robin with kvindex, and check it on recorded engines
+    /// Compare round robin with kvindex on your own engines, in two minutes
+    ///
+    /// Sends generated conversations directly to the engines in turn, and through a router that this command starts.
+    /// Prints hit rate, time to first token (TTFT) and throughput side by side. It resets no cache, but its requests keep
+    /// the engines busy, and may evict the cached prompts of other clients.
+    Bench(Box<bench::BenchArgs>),
+    /// The same on simulated engines, and a check with recorded ones
     Demo(demo::DemoArgs),
     /// Show how much of a prompt each worker has cached
     Match(Box<ask::MatchArgs>),

@@ -1,7 +1,7 @@
 //! `kvindex demo`: compares round robin with the scheduler, and checks the index against recorded engines.
 
 use kvindex_demo::check::{AfterCheck, RecordingCheck};
-use kvindex_demo::comparison::RoutingComparison;
+use kvindex_demo::comparison;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -33,9 +33,7 @@ pub(crate) fn run(args: &DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
     let mut check = RecordingCheck::start(args.recording.as_deref(), args.listen, args.nodes)?;
     if is_brief {
         output::line(
-            &tokio::runtime::Runtime::new()?
-                .block_on(RoutingComparison::run())?
-                .to_string(),
+            &tokio::runtime::Runtime::new()?.block_on(comparison::on_simulated_engines())?,
         )?;
     } else if format == Output::Table {
         output::line(&check.intro())?;
@@ -72,8 +70,8 @@ fn closing_lines(summary: &str) -> String {
         "real vLLM engines, and asked the index for the cached length of their prompts.",
         &result,
         "",
-        "Next, put the router in front of your own engines:",
-        "  kvindex router HOST:PORT [HOST:PORT...]",
+        "Next, run the same comparison on your own engines:",
+        "  kvindex bench HOST:PORT HOST:PORT...",
     ]
     .join("\n")
 }

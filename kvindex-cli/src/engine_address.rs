@@ -7,7 +7,11 @@ use kvindex_engines::workers::RawWorker;
 /// Parses `HOST:PORT`, or the base URL that a client of the engine has, such as `http://10.0.0.7:8000/v1`.
 pub(crate) fn parse(text: &str) -> Result<EngineAddress, String> {
     let url = text.trim_end_matches('/');
-    let address = EngineAddress::parse(url.strip_suffix("/v1").unwrap_or(url))?;
+    let url = url.strip_suffix("/v1").unwrap_or(url);
+    let address = EngineAddress::parse(url).or_else(|error| {
+        let with_port = format!("{url}:{}", default_port(url).ok_or(&error)?);
+        EngineAddress::parse(&with_port).map_err(|_| error)
+    })?;
     let worker = RawWorker {
         address: Some(for_worker(&address)),
         ..RawWorker::default()
@@ -16,6 +20,15 @@ pub(crate) fn parse(text: &str) -> Result<EngineAddress, String> {
         .check(GapPolicy::Purge)
         .map_err(|error| error.message)?;
     Ok(address)
+}
+
+/// Returns the port of a URL's scheme. A bare host has none, because its engine is more likely at port 8000 than at 80.
+fn default_port(url: &str) -> Option<u16> {
+    match url.split_once("://")? {
+        ("https", _) => Some(443),
+        ("http", _) => Some(80),
+        _ => None,
+    }
 }
 
 /// Returns the address as a worker's definition has it: with a scheme only if that is `https`.
@@ -39,6 +52,14 @@ mod tests {
             ("http://gpu-1:8000/v1", Some("gpu-1:8000")),
             ("https://[::1]:8000/v1/", Some("https://[::1]:8000")),
             ("http://gpu-1:8000/proxy/v1", None),
+            (
+                "https://llm.example.com/v1",
+                Some("https://llm.example.com:443"),
+            ),
+            ("http://[::1]", Some("[::1]:80")),
+            ("http://gpu-1:", None),
+            ("http://gpu-1:99999", None),
+            ("https://gpu-1/proxy", None),
             ("gpu-1", None),
             ("gpu-1:0", None),
             ("gpu-1:8000,gpu-2:8000", None),

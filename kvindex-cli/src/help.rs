@@ -7,17 +7,17 @@ use crate::command::Cli;
 
 /// The beginning of `kvindex --help`.
 const INTRODUCTION: &str = "\
-kvindex knows what each LLM engine (vLLM, SGLang) has in its KV cache, and sends
-each request to an engine that does not have to compute its prompt again.
+Cache-aware routing for LLM engines (vLLM, SGLang): each request goes to an
+engine that has its prompt in the KV cache, so its first token comes sooner.
 
-To start, put the router in front of your engines, and then look at the result:
-  kvindex router HOST:PORT [HOST:PORT...]
-  kvindex hits
+To start, measure the gain on your engines, and put the router in front of them:
+  kvindex bench HOST:PORT HOST:PORT...
+  kvindex router HOST:PORT HOST:PORT...
 Without engines, try `kvindex demo`.";
 
 /// Sections of the command list.
 const SECTIONS: [(&str, &[&str]); 5] = [
-    ("Run", &["router", "serve", "picker", "demo"]),
+    ("Run", &["router", "bench", "demo", "serve", "picker"]),
     ("Query", &["match", "explain", "hits", "top", "watch"]),
     (
         "Workers",
@@ -40,8 +40,26 @@ const ADVANCED_FLAGS: &str = "ca client-cert client-key server-name timeout toke
     sequence-hashes engine-hashes item block-size salt label group tier consistency min-blocks rollup service copies \
     gap-policy topic";
 
+/// The flags that `router -h` shows, in this order.
+const COMMON_ROUTER_FLAGS: [&str; 8] = [
+    "listen",
+    "engine-key-file",
+    "policy",
+    "admission",
+    "node-listen",
+    "admin-listen",
+    "config",
+    "server",
+];
+
 /// Examples by command and subcommand.
-const EXAMPLES: [(&[&str], &str); 41] = [
+const EXAMPLES: [(&[&str], &str); 42] = [
+    (
+        &["bench"],
+        "kvindex bench 10.0.0.7:8000 10.0.0.8:8000\n  \
+         kvindex bench 10.0.0.7:8000 10.0.0.8:8000 --against http://my-router:30000\n  \
+         kvindex bench 10.0.0.7:8000 10.0.0.8:8000 --trace trace.jsonl --duration 20m",
+    ),
     (
         &["serve"],
         "kvindex serve --listen 127.0.0.1:9590\n  kvindex serve --config kvindex.toml",
@@ -198,7 +216,26 @@ pub(crate) fn command() -> Command {
         })
     });
     command = command.mut_subcommand("doctor", hide_settings);
+    command = command.mut_subcommand("router", |router| {
+        show_common_flags(router).mut_subcommand("serve", show_common_flags)
+    });
     hide_advanced_flags(command).help_template(template)
+}
+
+/// Puts the router's common flags first, and leaves the others to `--help`.
+fn show_common_flags(command: Command) -> Command {
+    command.disable_help_subcommand(true).mut_args(|arg| {
+        let Some(long) = arg.get_long() else {
+            return arg;
+        };
+        match COMMON_ROUTER_FLAGS.iter().position(|flag| *flag == long) {
+            Some(position) => arg.display_order(position),
+            None => {
+                let position = COMMON_ROUTER_FLAGS.len() + arg.get_display_order();
+                arg.display_order(position).hide_short_help(true)
+            }
+        }
+    })
 }
 
 /// Hides the flags of a node's settings, which `kvindex serve --help` describes.

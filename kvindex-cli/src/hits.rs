@@ -37,6 +37,7 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
         last,
         server,
     } = args;
+    let is_selective = model.is_some() || tenant.is_some();
     let minutes = last.as_secs().div_ceil(60) as u32;
     let (response, schedules) = with_client(&server, async |client| {
         let failed = |error| crate::failure::from_call(&server.server, error);
@@ -54,6 +55,11 @@ pub(crate) fn run(args: HitsArgs, format: Output) -> anyhow::Result<ExitCode> {
         let schedules = client.schedule_status(selection).await.unwrap_or_default();
         Ok((hits, schedules.models))
     })?;
+    if response.models.is_empty() && is_selective {
+        anyhow::bail!(
+            "no such model or tenant is registered; `kvindex workers` lists those that are"
+        );
+    }
     for node in &response.missing_nodes {
         eprintln!("warning: node {node} did not respond; its queries are missing");
     }

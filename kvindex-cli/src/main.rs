@@ -3,6 +3,7 @@
 mod admission;
 mod ask;
 mod awaited;
+mod bench;
 mod cluster;
 mod command;
 mod config;
@@ -32,6 +33,7 @@ mod replay;
 mod router;
 mod serve;
 mod tables;
+mod tips;
 mod token;
 mod top;
 mod transfer_args;
@@ -53,8 +55,10 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> ExitCode {
     // `Cli::parse` would print the help without the examples.
-    let cli =
-        Cli::from_arg_matches(&help::command().get_matches()).unwrap_or_else(|error| error.exit());
+    let cli = help::command()
+        .try_get_matches()
+        .and_then(|matches| Cli::from_arg_matches(&matches))
+        .unwrap_or_else(|error| tips::with_tip(error).exit());
     kvindex_os::raise_open_file_limit();
     run(cli).unwrap_or_else(|error| failure::report(&error))
 }
@@ -63,6 +67,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
     let output = cli.output;
     match cli.command {
         Command::Serve(args) => serve::run(&args),
+        Command::Bench(args) => bench::run(&args, output),
         Command::Demo(args) => demo::run(&args, output),
         Command::Match(args) => ask::run(*args, output),
         Command::Explain(args) => explain::run(&args, output),

@@ -27,9 +27,3 @@ pub fn connect_through(
 pub fn with_server(config: ClientConfig, server: impl Into<String>) -> ClientConfig {
     config.with_server(server)
 }
-
-/// Returns the number of a client's requests that wait in a node's queue.
-#[must_use]
-pub fn queued_requests(client: &Client) -> usize {
-    client.reports().queued_count()
-}

@@ -224,10 +224,6 @@ impl Reports {
         self.has_changes.notify_one();
     }
 
-    pub(crate) fn queued_count(&self) -> usize {
-        self.table().queued_requests
-    }
-
     pub(crate) fn open_count(&self) -> usize {
         self.table().open.len()
     }

@@ -509,6 +509,20 @@ impl Reservation {
         self.progress.cached_tokens = Some(tokens);
     }
 
+    /// Sets the `prompt_tokens` from the response's usage. They replace an estimate in [`Client::hits`], and count in
+    /// [`Client::traffic`].
+    ///
+    /// ```no_run
+    /// # fn example(mut reservation: kvindex_client::Reservation) {
+    /// reservation.set_prompt_tokens(1200);
+    /// reservation.end(Some(1024), 250);
+    /// # }
+    /// ```
+    pub fn set_prompt_tokens(&mut self, tokens: u64) {
+        self.record.prompt_tokens = tokens;
+        self.progress.prompt_tokens = Some(tokens);
+    }
+
     /// Sets the number of tokens that the request has generated so far, in all its answers. It is one atomic store, so
     /// call it for each chunk of a stream. The number is reported once a second.
     ///

@@ -7,7 +7,8 @@
 //!
 //! - `engine`: the simulated engine in real time, behind vLLM's HTTP API and event sockets.
 //! - `testbed`: a node, such engines and a router in one process.
-//! - `comparison`, `check` and `try_out`: the demos of the command line.
+//! - `comparison`: the same load through round robin and through routers, on simulated or on real engines.
+//! - `check` and `try_out`: the other demos of the command line.
 
 #[cfg(feature = "testbed")]
 pub mod check;

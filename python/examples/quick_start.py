@@ -1,4 +1,4 @@
-"""The example in the README: python quick_start.py 127.0.0.1:9590"""
+"""Schedules a request, and lists its matches: python quick_start.py 127.0.0.1:9590"""
 
 import sys
 

@@ -1,7 +1,6 @@
 """The documentation: its site, links, generated pages and commands."""
 
 import functools
-import json
 import os
 import re
 import runpy
@@ -10,7 +9,7 @@ from urllib.parse import unquote, urlsplit
 
 import pytest
 
-from rig import KVINDEX, ROOT, pages, processes, reference, tools
+from rig import KVINDEX, ROOT, processes, reference, tools
 
 DOCS = ROOT / "docs"
 PAGES = re.findall(r"\]\((.*)\)", (DOCS / "SUMMARY.md").read_text())
@@ -157,6 +156,12 @@ def blocks(page):
     return BLOCK.finditer((DOCS / page).read_text())
 
 
+def marked_commands(page):
+    return [
+        block for block in blocks(page) if "run in ci" in (block["mark"] or "").lower()
+    ]
+
+
 def script(page):
     return "".join(
         block["code"]
@@ -174,7 +179,7 @@ def test_commands_that_do_not_run_here_are_marked():
     )
     for page in PAGES:
         marks = re.findall(r"<!-- (.*run in CI.*) -->", (DOCS / page).read_text(), re.I)
-        assert marks == [block["mark"] for block in blocks(page) if block["mark"]], (
+        assert marks == [block["mark"] for block in marked_commands(page)], (
             f"{page}: a mark needs an empty line and then its block"
         )
         for block in blocks(page):
@@ -183,7 +188,7 @@ def test_commands_that_do_not_run_here_are_marked():
             )
             if block["mark"] == "Run in CI by `test_readme.py`.":
                 assert block["code"] in tested_section, page
-            elif block["mark"]:
+            elif block["mark"] and block["language"] == "sh":
                 assert re.fullmatch(r"Not run in CI: .+\.", block["mark"]), page
 
 
@@ -217,27 +222,6 @@ def test_benchmark_tables_and_plots_are_current(assert_current):
     report = runpy.run_path(str(ROOT / "bench/report.py"))
     for path, text in report["rendered_files"]():
         assert_current(path, text)
-
-
-def test_start_page_shows_the_demo_like_the_readme():
-    """A test of the command line compares the README with the demo's output."""
-    (output,) = pages.code_blocks(pages.section("README.md", "Try it"), "text")
-    assert output in (DOCS / "laptop.md").read_text()
-
-
-def test_readme_has_the_measured_gains():
-    results = (ROOT / "bench/results/arena.json").read_text()
-    rows = map(json.loads, re.findall(r'^\{"load".*"best peer".*\}', results, re.M))
-    ratios = {
-        row["load"]: row["first token ÷ best"]
-        for row in rows
-        if row["router"] == "kvindex"
-    }
-    assert len(ratios) == 4
-    readme = (ROOT / "README.md").read_text()
-    for load, ratio in ratios.items():
-        change = f"{abs(1 - ratio) * 100:.0f} % {'lower' if ratio < 1 else 'higher'}"
-        assert re.search(rf"^\| {load}\b.* \| {change} \|$", readme, re.M), load
 
 
 def test_benchmarks_page_has_the_totals_of_the_recordings():

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from rig import KVINDEX, processes, tools, web
+from rig import KVINDEX, pages, processes, tools, web
 from rig.engines import CHAT, VLLM_ENV
 from rig.processes import until
 from rig.requests import message, text
@@ -154,7 +154,9 @@ def on_one_line(lines):
 def test_connect_your_engines(own_network, folder):
     section = README.read_text().split("## Connect your engines")[1].split("\n## ")[0]
     route, request, serve = re.findall(r"```sh\n(.*?)```", section, re.S)
-    shown_start, shown_response = re.findall(r"```text\n(.*?)```", section, re.S)
+    (shown_start,) = re.findall(r"```text\n(.*?)```", section, re.S)
+    guide = pages.section("docs/engines.md", "Send a request")
+    (shown_response,) = pages.code_blocks(guide, "text")
     advised_command = on_one_line(serve.replace(MODEL, "MODEL"))
     reader = Reader(folder)
 

@@ -180,6 +180,7 @@ impl HitObserver {
                 is_unverified: false,
                 cached_tokens,
                 prompt_tokens: None,
+                has_usage: true,
                 pull_tokens: 0,
             };
             feed.nodes[node]

@@ -1,4 +1,4 @@
-//! The four figures in words, so that `kvindex top` and a gateway's page say the same.
+//! The four figures in words, for `kvindex top`.
 
 use kvindex_proto::v1::{self, HitRateOrigin};
 

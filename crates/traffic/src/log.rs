@@ -1,4 +1,4 @@
-//! The counts of a model or of a gateway, step by step, and the figures that follow from them.
+//! The counts of a model, step by step, and the figures that follow from them.
 
 use kvindex_proto::v1::{self, HitRateOrigin, RequestResult};
 use serde::{Deserialize, Serialize};
@@ -113,6 +113,11 @@ impl RequestCounts {
         }
     }
 
+    fn served(&self) -> u64 {
+        self.with_known_result
+            .saturating_sub(self.errors + self.cancelled)
+    }
+
     fn merge(&mut self, other: &Self) {
         self.all += other.all;
         self.with_known_result += other.with_known_result;
@@ -135,7 +140,7 @@ struct StepCounts {
     waiting: Option<u64>,
 }
 
-/// The last minutes of one model, or of one gateway.
+/// The last minutes of one model.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct TrafficLog {
     steps: StepRing<StepCounts>,
@@ -195,14 +200,20 @@ impl TrafficLog {
         let mut counted = TokenSums::default();
         let mut measured = TokenSums::default();
         let mut unmeasured_tokens = 0;
+        let mut with_usage = 0;
+        let mut served = 0;
         for (_, counts) in self.steps.within(window) {
             counted.merge(counts.engine_tokens);
             measured.merge(counts.requests.usage);
             unmeasured_tokens += counts.requests.unmeasured_tokens;
+            with_usage += counts.requests.with_usage;
+            served += counts.requests.served();
         }
-        let by_responses = match measured.prompt {
-            0 => HitRateOrigin::Unspecified,
-            _ => HitRateOrigin::Responses,
+        // Streams have no usage unless they ask for it. The few other responses say nothing about them.
+        let by_responses = if measured.prompt > 0 && 2 * with_usage >= served {
+            HitRateOrigin::Responses
+        } else {
+            HitRateOrigin::Unspecified
         };
         let Some(theirs) = counted.hit_rate() else {
             return by_responses;
@@ -284,7 +295,8 @@ impl TrafficSum {
             sum.requests.merge(&counts.requests);
             sum.tokens.merge(match origin {
                 HitRateOrigin::Engines => counts.engine_tokens,
-                _ => counts.requests.usage,
+                HitRateOrigin::Responses => counts.requests.usage,
+                HitRateOrigin::Unspecified | HitRateOrigin::Mixed => TokenSums::default(),
             });
             sum.waiting = sum_of_known(sum.waiting, counts.waiting);
         }

@@ -176,3 +176,17 @@ fn step_keeps_its_peak_of_waiting_requests_and_old_steps_leave() {
     assert!(!log.has_requests(window()));
     assert!(log.has_requests(Window::ending_with(NOW, 2)));
 }
+
+#[test]
+fn few_responses_with_usage_give_no_hit_rate_for_the_streams_without() {
+    let mut log = TrafficLog::default();
+    log.add_request(NOW, &with_usage(100, 0));
+    for _ in 0..10 {
+        log.add_request(NOW, &ended(RequestResult::Failed));
+    }
+    assert_eq!(summary(&log).hit_rate, Some(0.0));
+    for _ in 0..2 {
+        log.add_request(NOW, &ended(RequestResult::Served));
+    }
+    assert_eq!(summary(&log).hit_rate, None);
+}

@@ -7,6 +7,7 @@ mod report;
 mod running;
 mod serving;
 mod stores;
+mod tokenizer;
 mod workers;
 
 use anyhow::Context;

@@ -11,6 +11,7 @@ use std::time::{Duration, SystemTime};
 
 use super::{
     ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, capacity, has_failed, pulls, serving, stores,
+    tokenizer,
 };
 use crate::connect::{self, ServerArgs};
 use crate::engine_flags;
@@ -207,6 +208,7 @@ async fn hits(client: &Client, workers: &[v1::Worker], findings: &mut Vec<Findin
         Ok(response) => response.models,
         Err(error) => return findings.push(Finding::skipped("hit rate", error.to_string())),
     };
+    findings.extend(tokenizer::check(client, &models, workers).await);
     for hits in models {
         let subject = crate::hits::model_name(&hits);
         if hits.hit_rate.is_some() {
@@ -326,7 +328,7 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
                 "start the engine with KV events enabled, and let the node connect to it (NetworkPolicy, firewall, a container's port mapping)",
             ),
             TrustState::Suspect | TrustState::Rebuilding | TrustState::Unspecified => {
-                Finding::warning("streams", what, "check that the engine runs, or unregister it; its matches may be wrong until it is live again")
+                Finding::warning("streams", what, "check that the engine runs, and unregister it only if it is gone; a running engine still gets requests, but its matches may be inexact")
             }
         });
     }

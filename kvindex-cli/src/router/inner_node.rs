@@ -29,12 +29,13 @@ const CONNECTIONS_KEY: &str = "limits.max_connections";
 /// The flags that put a node into the router's process.
 #[derive(Debug, clap::Args)]
 pub(super) struct InnerNodeArgs {
-    /// Engines to route to, such as 10.0.0.7:8000; they may still be loading. The router then has its own node inside.
-    /// Without engines, it uses the workers of the node at --server
+    /// Engines to route to, such as 10.0.0.7:8000; they may still be loading
     #[arg(value_name = "HOST:PORT", value_parser = engine_address::parse)]
     engines: Vec<EngineAddress>,
-    /// Address of the node inside, for its status page and for commands such as `kvindex hits` [default: 127.0.0.1:9590,
-    /// or a free port if that is in use]
+    /// Further engines, as other routers take them
+    #[arg(long, value_name = "URL", num_args = 1.., value_parser = engine_address::parse)]
+    worker_urls: Vec<EngineAddress>,
+    /// Address of the status page, and for commands such as `kvindex hits` [default: 127.0.0.1:9590, or a free port]
     #[arg(long, value_name = "ADDR")]
     node_listen: Option<SocketAddr>,
     /// Configuration file of the node inside, as for `kvindex serve`; it may list further engines
@@ -42,16 +43,33 @@ pub(super) struct InnerNodeArgs {
     config: Option<PathBuf>,
     #[command(flatten)]
     transfer: KvTransferArgs,
+    #[arg(skip)]
+    ignores_environment: bool,
 }
 
 impl InnerNodeArgs {
+    fn engines(&self) -> impl Iterator<Item = &EngineAddress> {
+        self.engines.iter().chain(&self.worker_urls)
+    }
+
+    /// Keeps the node from reading settings. They may be those of a real node, with its data directory and its engines.
+    pub(super) fn make_temporary(&mut self) -> anyhow::Result<()> {
+        if self.config.is_some() {
+            return Err(failure::usage(
+                "--config: this command's node must not share the data or the engines of a real one; list the engines",
+            ));
+        }
+        self.ignores_environment = true;
+        Ok(())
+    }
+
     pub(super) fn wants_node(&self) -> bool {
-        !self.engines.is_empty() || self.node_listen.is_some() || self.config.is_some()
+        self.engines().next().is_some() || self.node_listen.is_some() || self.config.is_some()
     }
 
     /// Returns an error if flags describe engines, and the command line lists none.
     pub(super) fn check(&self) -> anyhow::Result<()> {
-        if self.engines.is_empty() && self.transfer != KvTransferArgs::default() {
+        if self.engines().next().is_none() && self.transfer != KvTransferArgs::default() {
             return Err(failure::usage(
                 "--weights, --shared-store, --peer-port, --connector and --bootstrap-port describe the engines on this \
                  command line; list the engines, or give these flags to `kvindex register`",
@@ -63,6 +81,9 @@ impl InnerNodeArgs {
     /// Returns the node's configuration file, and the router's flags that apply to the node too.
     fn source(&self, gateway: &GatewayArgs, log: &LogConfig) -> ConfigSource {
         let mut flags = Flags::default();
+        if self.ignores_environment {
+            flags.ignore_environment();
+        }
         flags.set("server.log_filter", log.filter.as_str());
         flags.set("server.log_format", <&str>::from(log.format));
         if let Some(address) = self.node_listen {
@@ -72,7 +93,7 @@ impl InnerNodeArgs {
             flags.set("server.engine_key_file", path.to_string_lossy());
         }
         let mut seen = BTreeSet::new();
-        for engine in &self.engines {
+        for engine in self.engines() {
             if !seen.insert(engine.authority.to_ascii_lowercase()) {
                 let engine = engine.authority.as_str();
                 tracing::warn!(engine, "an engine is listed twice; using it once");

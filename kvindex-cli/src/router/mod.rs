@@ -1,6 +1,7 @@
 //! `kvindex router`: runs the router, also as `router serve`. `router engine` runs a simulated engine for it.
 
 mod announcer;
+mod embedded;
 mod in_process;
 mod inner_node;
 mod own_address;
@@ -26,6 +27,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use crate::connect::ServerArgs;
 use crate::output::Output;
 use crate::{connect, failure, units};
+pub(crate) use embedded::EmbeddedRouter;
 use serving::RouterServeArgs;
 
 /// Maximum lag of an index node. The gateway uses a node with more lag only if no other node is current. Readiness does
@@ -35,11 +37,13 @@ const MAX_ANSWER_AGE: Duration = Duration::from_secs(2);
 /// Flags that picker and router share.
 #[derive(Debug, Args)]
 pub(crate) struct GatewayArgs {
-    /// How engines are chosen: cost, random, round_robin, or length_buckets for P/D groups
+    /// How engines are chosen: cost (by cache and load), round_robin, random or length_buckets
     #[arg(long, value_name = "NAME", default_value = "cost")]
     policy: Policy,
-    /// Let a conversation wait until an engine's cache has room for it. This keeps the throughput up when agents exceed the
-    /// caches, but a new conversation may wait for minutes, and gets 429 at the --queue-timeout
+    /// Keep the throughput up when agents exceed the caches
+    ///
+    /// A conversation then waits until an engine's cache has room for it. That may take minutes, and it gets 429 at the
+    /// --queue-timeout.
     #[arg(long)]
     admission: bool,
     /// Time for which a request may wait in the queue; with 0 none waits. Without --admission, a stream waits at most 25s.
@@ -105,8 +109,10 @@ pub(crate) struct GatewayArgs {
     /// Name that the engines' certificates must contain in place of the called address, such as that of their Service
     #[arg(long, value_name = "NAME", requires = "engine_ca", value_parser = parse_server_name)]
     engine_server_name: Option<ServerName<'static>>,
-    /// File with the API key of the engines (their --api-key), for probes of doubtful engines, and for the questions of a
-    /// node inside the router. Requests keep their clients' keys
+    /// File with the API key of the engines (their --api-key)
+    ///
+    /// It is for probes of doubtful engines, and for the questions of a node inside the router. Requests keep their
+    /// clients' keys.
     #[arg(long, value_name = "PATH")]
     engine_key_file: Option<PathBuf>,
     /// Log level; info logs every request. `--output json` selects JSON logs

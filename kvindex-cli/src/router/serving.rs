@@ -6,7 +6,7 @@ use clap::{ArgMatches, Args, Command, FromArgMatches};
 use kvindex_gateway::{AllowedOrigins, Router, RouterOptions, ServingTls};
 use kvindex_net::HostPort;
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,6 +21,9 @@ use crate::logs::{Logs, QueuedOutput};
 use crate::output::Output;
 use crate::{failure, units};
 
+const DEFAULT_HOST: &str = "127.0.0.1";
+const DEFAULT_PORT: u16 = 8080;
+
 /// Log directives that leave out what a node inside and its libraries say about a cluster that the user never set up.
 const QUIET_NODE: &str = "openraft=error,kube_runtime=error,kube_client=off,kvindex_server::cluster=warn,\
     kvindex_server::app=warn,kvindex_client::balancer::resolve=warn";
@@ -31,11 +34,17 @@ pub(super) struct RouterServeArgs {
     #[command(flatten)]
     server_source: ServerSource,
     #[command(flatten)]
-    node: InnerNodeArgs,
-    /// Address for clients
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:8080")]
+    pub(super) node: InnerNodeArgs,
+    /// Address for clients; --host and --port work too
+    #[arg(long, value_name = "ADDR", default_value_t = format!("{DEFAULT_HOST}:{DEFAULT_PORT}"))]
     listen: String,
-    /// Address for health checks, and the router's own metrics and page [default: none]
+    /// The host of --listen, as vLLM and other routers take it
+    #[arg(long, value_name = "HOST", conflicts_with = "listen")]
+    host: Option<String>,
+    /// The port of --listen
+    #[arg(long, value_name = "PORT", conflicts_with = "listen")]
+    port: Option<u16>,
+    /// Address for health checks, metrics and this replica's last picks [default: none]
     #[arg(long, value_name = "ADDR")]
     admin_listen: Option<SocketAddr>,
     /// InferNex's proxy, for P/D groups in which discovery has found none; it gets the chosen pair in
@@ -69,7 +78,7 @@ pub(super) struct RouterServeArgs {
     #[arg(long, value_name = "DURATION", default_value = "25s", value_parser = units::wait)]
     drain: Duration,
     #[command(flatten)]
-    gateway: GatewayArgs,
+    pub(super) gateway: GatewayArgs,
 }
 
 /// Where the value of `--server` comes from. It adds no argument.
@@ -107,8 +116,19 @@ impl Args for ServerSource {
 }
 
 impl RouterServeArgs {
+    /// Returns `--listen`, or else the address of `--host` and `--port`.
+    fn listen_address(&self) -> String {
+        let port = self.port.unwrap_or(DEFAULT_PORT);
+        match (&self.host, self.port) {
+            (None, None) => self.listen.clone(),
+            (None, Some(_)) => format!("{DEFAULT_HOST}:{port}"),
+            (Some(host), _) if host.parse::<Ipv6Addr>().is_ok() => format!("[{host}]:{port}"),
+            (Some(host), _) => format!("{host}:{port}"),
+        }
+    }
+
     /// Returns an error if flags contradict each other.
-    fn check(&self) -> anyhow::Result<()> {
+    pub(super) fn check(&self) -> anyhow::Result<()> {
         if self.node.wants_node() && self.server_source == ServerSource::Flag {
             return Err(failure::usage(
                 "--server names a node, but engines, --config and --node-listen are for a node inside the router; leave \
@@ -127,7 +147,7 @@ impl RouterServeArgs {
         Ok(())
     }
 
-    fn options(&self) -> anyhow::Result<RouterOptions> {
+    pub(super) fn options(&self) -> anyhow::Result<RouterOptions> {
         let certificate = self.gateway.certificate()?;
         let mut gateway = self.gateway.options()?;
         gateway.rules.abandon_after = self.stall_timeout;
@@ -154,8 +174,8 @@ struct Ports {
 
 impl Ports {
     async fn bind(args: &RouterServeArgs) -> anyhow::Result<Self> {
-        let clients = listen_by_name(&args.listen).await.map_err(|error| {
-            let listen = &args.listen;
+        let listen = args.listen_address();
+        let clients = listen_by_name(&listen).await.map_err(|error| {
             if error.kind() == ErrorKind::InvalidInput {
                 let expected = "must be HOST:PORT, such as 127.0.0.1:8080 or 0.0.0.0:8080";
                 return failure::usage(format!("--listen {listen}: {expected}"));
@@ -186,7 +206,7 @@ impl Ports {
             format!("Status page       {}", gateway.server.url()),
         ];
         if let Some(admin) = &self.admin {
-            lines.push(format!("Router's page     http://{}", admin.local_addr()?));
+            lines.push(format!("Last picks        http://{}", admin.local_addr()?));
         }
         Ok(lines.join("\n"))
     }

@@ -34,11 +34,12 @@ fn scheduler_hits_more_than_round_robin_and_the_bundled_recording_gives_equal_an
         code == 0 && err.is_empty() && out.contains(": 7408 of 7408 equal.\n"),
         "{out}{err}"
     );
-    assert!(last_line(&out).contains("kvindex router HOST"), "{out}");
-    // The README shows this output. Only the table's figures vary between runs.
-    let readme = include_str!("../../../README.md");
-    for line in out.lines().filter(|line| !line.ends_with(" ms")) {
-        assert!(readme.contains(line), "the README lacks: {line}");
+    assert!(last_line(&out).contains("kvindex bench HOST"), "{out}");
+    // The guide shows this output. Only the measured figures vary between runs.
+    let guide = include_str!("../../../docs/laptop.md");
+    let is_measured = |line: &&str| line.contains(" to ") && line.starts_with(' ');
+    for line in out.lines().filter(|line| !is_measured(line)) {
+        assert!(guide.contains(line), "docs/laptop.md lacks: {line}");
     }
     let hits = |routing| {
         let row = out

@@ -6,7 +6,8 @@ use kvindex_testkit_node::Finished;
 
 use crate::node::{Folder, kvindex, run};
 
-const COMMANDS: [&str; 23] = [
+const COMMANDS: [&str; 24] = [
+    "bench",
     "serve",
     "demo",
     "match",
@@ -138,28 +139,4 @@ fn manual_pages_name_every_command() {
         code == 1 && err.contains("--dir") && err.contains(&file),
         "{err}"
     );
-}
-
-/// `testing/e2e/test_release.py` runs the Python file, and a doctest compiles the examples of the page.
-#[test]
-fn readme_shows_the_examples_unchanged() {
-    let readme = include_str!("../../../README.md");
-    for (language, file) in [
-        (
-            "python",
-            include_str!("../../../python/examples/quick_start.py"),
-        ),
-        ("rust", include_str!("../../../docs/embedding.md")),
-    ] {
-        let shown = readme
-            .split("```")
-            .find_map(|block| block.strip_prefix(language))
-            .unwrap();
-        for line in shown.lines() {
-            assert!(
-                file.lines().any(|original| original.trim() == line.trim()),
-                "{line}"
-            );
-        }
-    }
 }

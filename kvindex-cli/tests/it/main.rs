@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod bad_input;
+mod bench;
 mod cluster;
 mod demo_cases;
 mod demo_cluster;
@@ -12,6 +13,7 @@ mod discover;
 mod discover_memory;
 mod doctor;
 mod explain;
+mod habits;
 mod help;
 mod hits;
 mod messages;

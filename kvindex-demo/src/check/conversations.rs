@@ -4,14 +4,13 @@ use anyhow::Context;
 use futures_util::future::join_all;
 use kvindex_client::{Client, ClientConfig};
 use kvindex_gateway::{Router, RouterOptions};
-use serde_json::json;
+use serde_json::{Value, json};
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::time::sleep;
 
-use crate::comparison::message;
 use crate::engine::{Engine, EngineOptions};
 use crate::testbed::{STEP_TIMEOUT, gateway_options, post, registration};
 
@@ -21,6 +20,9 @@ const CLIENTS: u32 = 7;
 /// A conversation has 4 to 8 turns, so that the clients do not begin new ones all at once.
 const MIN_TURNS: u32 = 4;
 const TURN_CHOICES: u32 = 5;
+/// Tokens of a conversation's first message, and of each later one.
+const DOCUMENT_TOKENS: usize = 3000;
+const MESSAGE_TOKENS: usize = 150;
 /// Takes a second, so that an engine's metrics show running requests.
 const ANSWER_TOKENS: u32 = 40;
 const TOKEN_TIME: Duration = Duration::from_millis(25);
@@ -79,4 +81,25 @@ async fn talk(url: &str, model: &str, client: u32) {
         }
         conversation = conversation.wrapping_add(CLIENTS);
     }
+}
+
+/// Returns a message of a conversation. The first is a long document.
+fn message(conversation: u32, position: u32) -> Value {
+    let role = if position.is_multiple_of(2) {
+        "user"
+    } else {
+        "assistant"
+    };
+    let tokens = if position == 0 {
+        DOCUMENT_TOKENS
+    } else {
+        MESSAGE_TOKENS
+    };
+    let text = String::from_iter(
+        format!("{conversation}.{position} ")
+            .chars()
+            .cycle()
+            .take(tokens),
+    );
+    json!({"role": role, "content": text})
 }

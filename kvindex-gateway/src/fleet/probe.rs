@@ -31,6 +31,12 @@ impl ProbeKey {
         value.set_sensitive(true);
         Some(Self(HeaderMap::from_iter([(header::AUTHORIZATION, value)])))
     }
+
+    /// Returns the headers that carry the key; none without a key.
+    #[must_use]
+    pub fn headers(&self) -> &HeaderMap {
+        &self.0
+    }
 }
 
 /// Sends the probes that the breakers ask for, without end.

@@ -28,13 +28,12 @@ use kvindex_client::Client;
 use kvindex_engines::{EngineAddress, TransferOptions};
 use kvindex_net::{LogThrottle, ServerTrust, Tasks};
 use kvindex_scheduler::Policy;
-use kvindex_traffic::sum_of_known;
 use std::sync::Arc;
 use std::time::Duration;
 
 use crate::budget::{Budget, DEFAULT_MEMORY_BUDGET_BYTES};
 use crate::fleet::{AddressForm, Fleet, ProbeKey, Rules, probe_loop};
-use crate::records::{EndedRequests, GatewayStatus};
+use crate::records::GatewayStatus;
 pub(crate) use caller::CREDENTIAL_HEADERS;
 use caller::Callers;
 pub(crate) use candidates::{EligibleEngines, Retry};
@@ -59,9 +58,6 @@ use unknown_prefixes::UnknownPrefixes;
 
 /// Default time for which a prompt waits for its token ids.
 pub const TOKENIZE_TIMEOUT: Duration = Duration::from_millis(150);
-
-/// Time between two samples of the waiting requests. The engines' metrics do not change more often.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options that picker and router share.
 #[derive(Debug, Clone)]
@@ -171,25 +167,6 @@ impl Pipeline {
         tasks.spawn("engine monitor", Arc::clone(&self.fleet).monitor_loop());
         let probes = probe_loop(Arc::clone(&self.fleet), self.options.probe_key.clone());
         tasks.spawn("engine probes", probes);
-        let ended = Arc::clone(&self.status.ended);
-        let samples = sample_waiting(ended, self.client.clone(), Arc::clone(&self.fleet));
-        tasks.spawn("samples of waiting requests", samples);
         tasks
-    }
-}
-
-/// Samples the waiting requests for the status page: this replica's in a node's queue, and all at the engines. Never
-/// returns.
-async fn sample_waiting(ended: Arc<EndedRequests>, client: Client, fleet: Arc<Fleet>) {
-    loop {
-        let in_queue = kvindex_client::internal::queued_requests(&client) as u64;
-        // With an empty queue, the count is unknown until an engine's metrics tell it: requests may wait at the
-        // engines.
-        let mut waiting = Some(in_queue).filter(|count| *count > 0);
-        for engine in fleet.all() {
-            waiting = sum_of_known(waiting, engine.state.measured_waiting_requests());
-        }
-        ended.traffic.set_waiting(waiting);
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
     }
 }

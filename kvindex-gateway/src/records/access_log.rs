@@ -13,7 +13,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use super::metrics::ResponseMetrics;
-use super::traffic::ReplicaTraffic;
+use super::traffic::ResultReports;
 use super::{PickRecord, RequestEnd, route_name};
 use crate::budget::Lease;
 use crate::refusal::Refusal;
@@ -35,14 +35,14 @@ pub(crate) struct TokenUsage {
 #[derive(Debug)]
 pub(crate) struct EndedRequests {
     pub(crate) metrics: ResponseMetrics,
-    pub(crate) traffic: ReplicaTraffic,
+    pub(crate) reports: ResultReports,
 }
 
 impl EndedRequests {
     pub(crate) fn new(client: &Client) -> Self {
         Self {
             metrics: ResponseMetrics::default(),
-            traffic: ReplicaTraffic::new(client),
+            reports: ResultReports::new(client),
         }
     }
 }
@@ -273,7 +273,7 @@ impl Drop for OpenRecord {
         }
         facts.log(end, duration);
         self.ended.metrics.count(facts, end, duration);
-        self.ended.traffic.count(facts, end);
+        self.ended.reports.count(facts, end);
     }
 }
 

@@ -127,7 +127,7 @@ impl GatewayStatus {
         registry.register(
             "lost_reports",
             "Requests that no node was told about, and that the nodes' screens therefore lack",
-            ConstCounter::new(self.ended.traffic.lost_reports()),
+            ConstCounter::new(self.ended.reports.lost_reports()),
         );
         for (name, help, counts) in [
             (

@@ -1,51 +1,28 @@
-//! Counts each request that has ended for this replica's page, and reports it to a node for the cluster's screens.
+//! Reports each request that has ended to a node, for the status page.
 
 use kvindex_client::Client;
 use kvindex_client::v1::{self, RequestResult};
-use kvindex_traffic::{MAX_MINUTES, TimeStep, TrafficLog, Window};
-use parking_lot::Mutex;
-use std::time::SystemTime;
 
 use super::RequestEnd;
 use super::access_log::{RequestFacts, milliseconds};
 use crate::refusal::RefusalReason;
 
-/// The last minutes of this replica's requests.
 #[derive(Debug)]
-pub(crate) struct ReplicaTraffic {
-    log: Mutex<TrafficLog>,
+pub(crate) struct ResultReports {
     client: Client,
 }
 
-impl ReplicaTraffic {
+impl ResultReports {
     pub(super) fn new(client: &Client) -> Self {
         Self {
-            log: Mutex::default(),
             client: client.clone(),
         }
     }
 
     pub(super) fn count(&self, facts: &mut RequestFacts, end: RequestEnd) {
-        let Some(result) = result_of(facts, end) else {
-            return;
-        };
-        let request = finished_request(facts, result);
-        let step = TimeStep::at(SystemTime::now());
-        self.log.lock().add_request(step, &request);
-        self.client.report(request);
-    }
-
-    /// Records how many requests wait now; `None` if that is unknown.
-    pub(crate) fn set_waiting(&self, waiting: Option<u64>) {
-        let step = TimeStep::at(SystemTime::now());
-        self.log.lock().set_waiting(step, waiting);
-    }
-
-    /// Returns the figures of the last [`MAX_MINUTES`].
-    pub(crate) fn series(&self) -> v1::TrafficSeries {
-        let window = Window::ending_with(TimeStep::at(SystemTime::now()), MAX_MINUTES);
-        let log = self.log.lock().clone();
-        log.series(window)
+        if let Some(result) = result_of(facts, end) {
+            self.client.report(finished_request(facts, result));
+        }
     }
 
     /// Returns the number of requests that no node has been told about.

@@ -1,4 +1,4 @@
-//! The admin port: the metrics and the status page.
+//! The admin port: the metrics and the replica's page.
 
 mod page;
 
@@ -22,7 +22,7 @@ use crate::server::Server;
 /// Budget of the admin port. It is separate, so that a full budget for requests does not affect probes.
 const ADMIN_BYTES: usize = 16 << 20;
 
-/// Returns the server of the admin port: the status page, the metrics, and `routes`.
+/// Returns the server of the admin port: the replica's page, the metrics, and `routes`.
 pub(crate) fn admin_server(pipeline: &Arc<Pipeline>, routes: axum::Router) -> Server {
     let own = axum::Router::new()
         .route("/", get(page::page))

@@ -1,4 +1,4 @@
-//! A node and the replica's own page count each request once, as its client saw it, with every policy.
+//! A node counts each request once, as its client saw it, with every policy.
 
 use kvindex_client::v1;
 use kvindex_scheduler::Policy;
@@ -59,11 +59,9 @@ async fn every_policy_is_measured_alike() {
                 post_streamed(&rig).await;
             }
             let model = traffic_after(&rig, 6).await.models.remove(0);
-            let own = rig.pipeline.status.ended.traffic.series();
-            for figures in [summary(model.series.as_ref()), summary(Some(&own))] {
-                let measured = (figures.hit_rate, figures.ttft_requests, figures.error_rate);
-                assert_eq!(measured, (Some(0.75), 6, Some(0.0)), "{front:?} {policy:?}");
-            }
+            let figures = summary(model.series.as_ref());
+            let measured = (figures.hit_rate, figures.ttft_requests, figures.error_rate);
+            assert_eq!(measured, (Some(0.75), 6, Some(0.0)), "{front:?} {policy:?}");
             if policy == Policy::RoundRobin {
                 let requests = Vec::from_iter(model.engines.iter().map(|engine| engine.requests));
                 assert_eq!(requests, [3, 3], "{front:?}");
@@ -113,7 +111,7 @@ async fn retried_request_is_no_error_and_other_routes_are_no_requests() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn page_begins_with_the_figures_also_without_a_node() {
+async fn replica_page_works_without_a_node_and_has_no_second_hit_rate() {
     for front in FRONTS {
         let mut rig = Rig::start(front, gateway_options()).await;
         let _port = rig.index.take().unwrap().stop().await;
@@ -129,16 +127,9 @@ async fn page_begins_with_the_figures_also_without_a_node() {
         })
         .await;
         let (_, body) = page.split_once("<main>").unwrap();
-        let positions = [
-            "hit rate</span><b>75 %",
-            "<path d=\"M",
-            "time to first token",
-            "0 of 1 requests",
-            "waiting requests</span><b>-",
-            "<h2>Engines",
-            "<h2>Last picks",
-        ]
-        .map(|text| body.find(text));
+        let positions =
+            ["status page", "<h2>Engines", "<h2>Last picks"].map(|text| body.find(text));
+        assert!(!body.contains('%'), "{body}");
         assert!(positions[0].is_some() && positions.is_sorted(), "{body}");
         assert!(!body.contains("0ns"), "{body}");
         // These engines have no metrics, so their queues are unknown.

@@ -265,6 +265,34 @@ async fn cached_tokens_in_one_api_make_no_misses_in_another() {
     assert_ne!(model.hit_rate_source(), v1::HitRateSource::Responses);
 }
 
+/// Regression test: every scheduled request counted as one without a usage.
+#[tokio::test(flavor = "multi_thread")]
+async fn advice_names_what_the_responses_lack() {
+    for (response, first_remedy) in [
+        (r#"{"choices": []}"#, "include_usage"),
+        (
+            r#"{"choices": [], "usage": {"prompt_tokens": 64}}"#,
+            "--enable-prompt-tokens-details",
+        ),
+    ] {
+        let stage = Testbed::start(&[], EngineOptions::default()).await.unwrap();
+        let engine = ScriptedEngine::without_routes();
+        engine.answer(COMPLETIONS, response);
+        stage.add("a", &engine.address().to_string()).await.unwrap();
+        let reply = stage.post(COMPLETIONS, &ids(&stage)).await.unwrap();
+        assert_eq!(reply.status, 200, "{}", reply.text());
+        let summary = wait::until("the request counts", async || {
+            let mut hits = stage.client.hits(v1::HitsRequest::default()).await.unwrap();
+            wait::satisfies(hits.models.remove(0), |model| model.prompt_tokens > 0)
+        })
+        .await
+        .summary;
+        let (before, _) = summary.split_once(first_remedy).expect(&summary);
+        assert!(!before.contains("--enable"), "{summary}");
+        assert!(!before.contains("include_usage"), "{summary}");
+    }
+}
+
 /// Regression test: a request stayed at an engine that had sent the headers of a stream, and nothing else.
 #[tokio::test(flavor = "multi_thread")]
 async fn request_leaves_an_engine_that_hangs_after_its_headers() {

@@ -65,6 +65,7 @@ pub(super) fn route_report(
         is_unverified: request.unverified,
         cached_tokens: None,
         prompt_tokens: (request.prompt_tokens > 0).then(|| capped(request.prompt_tokens)),
+        has_usage: false,
         pull_tokens: capped(request.pull_step().map_or(0, |pull| pull.pulled_tokens)),
     })
 }
@@ -154,6 +155,7 @@ impl<'a> ReceivedReport<'a> {
         }
         let mut route = route_report(request, state)?;
         route.cached_tokens = report.cached_tokens;
+        route.has_usage = report.prompt_tokens.or(report.cached_tokens).is_some();
         route.prompt_tokens = report.prompt_tokens.map(capped).or(route.prompt_tokens);
         // A request that breaks off after its first token has used the cache all the same.
         if state.is_end() && state != RequestState::Ended && report.ttft_ms.is_some() {
@@ -336,6 +338,7 @@ impl Api {
             reason: request.unmatched.clone(),
             prompt_tokens: route.prompt_tokens.unwrap_or(0),
             cached_tokens: route.cached_tokens,
+            has_usage: route.has_usage,
         };
         let id = (request.request_id != 0).then_some(request.request_id);
         self.node

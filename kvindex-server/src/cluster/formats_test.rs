@@ -241,6 +241,7 @@ fn member_requests_version_1() {
             is_unverified: true,
             cached_tokens: Some(16),
             prompt_tokens: Some(40),
+            has_usage: true,
             pull_tokens: 8,
         }),
         MemberRequest::Hits {

@@ -321,6 +321,7 @@ pub struct Flags<S = Config> {
     pub(super) values: BTreeMap<&'static str, String>,
     /// Engines that become static workers.
     pub(super) engines: Vec<RawWorker>,
+    pub(super) reads_environment: bool,
     section: PhantomData<S>,
 }
 
@@ -329,6 +330,11 @@ impl Flags {
     pub fn set(&mut self, key: &'static str, value: impl Into<String>) {
         debug_assert!(Key::find(key).is_some(), "{key} is no key");
         self.values.insert(key, value.into());
+    }
+
+    /// Makes the `KVINDEX_*` variables set no key.
+    pub fn ignore_environment(&mut self) {
+        self.reads_environment = false;
     }
 
     /// Adds a static worker with an address, unless the file defines a worker with the same address.
@@ -342,6 +348,7 @@ impl<S> Default for Flags<S> {
         Self {
             values: BTreeMap::new(),
             engines: Vec::new(),
+            reads_environment: true,
             section: PhantomData,
         }
     }

@@ -33,6 +33,18 @@ const OTHER_VARIABLES: [&str; 10] = [
 /// Lists of tables, which exist only in the file.
 const LISTS: [&str; 2] = ["workers", "pools"];
 
+/// Sections that users expect, each with the place of its settings. The most similar key would mislead them.
+const MISPLACED: [(&[&str], &str); 2] = [
+    (
+        &["engines", "engine", "worker", "backends"],
+        "list each engine under [[workers]]",
+    ),
+    (
+        &["router", "picker"],
+        "this file configures only the node; give the settings of a router or picker as flags, such as --listen",
+    ),
+];
+
 /// A value as written.
 #[derive(Debug)]
 struct RawSetting {
@@ -65,7 +77,7 @@ impl Reader {
             let variable = key.variable();
             let value = std::env::var(&variable)
                 .ok()
-                .filter(|text| !text.is_empty());
+                .filter(|text| flags.reads_environment && !text.is_empty());
             let value = value.map(|text| RawSetting {
                 text,
                 origin: variable,
@@ -117,6 +129,15 @@ impl Reader {
             .into_iter()
             .filter(|(section, _)| !LISTS.contains(&section.as_str()))
         {
+            let is_expected = |(names, _): &&(&[&str], &str)| names.contains(&section.as_str());
+            if let Some((_, remedy)) = MISPLACED.iter().find(is_expected) {
+                let origin = reader.file;
+                return Err(ConfigError::Misplaced {
+                    section,
+                    origin,
+                    remedy,
+                });
+            }
             match value {
                 Value::Object(keys) => {
                     for (key, value) in keys {

@@ -184,6 +184,16 @@ pub enum ConfigError {
         /// The most similar key, if any is similar.
         nearest: Option<&'static Key>,
     },
+    /// A section that users expect, although its settings have another place.
+    #[error("{section} ({origin}): unknown section; {remedy}")]
+    Misplaced {
+        /// The section as written.
+        section: String,
+        /// The file.
+        origin: String,
+        /// Where its settings belong.
+        remedy: &'static str,
+    },
     /// A value that is not accepted.
     #[error("{key} = {value} ({origin}): {reason}")]
     Invalid {

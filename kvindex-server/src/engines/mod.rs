@@ -16,8 +16,8 @@ use futures_util::future::BoxFuture;
 use kvindex_core::EngineKind;
 use kvindex_engines::{
     AskedEngine, DescribeError, DetokenizeError, EngineAddress, EngineClient, EngineDescription,
-    EngineReader, MediaError, MediaRequest, PromptError, PromptRequest, RenderedMedia, Renderer,
-    detokenize,
+    EngineError, EngineReader, MediaError, MediaRequest, PromptError, PromptRequest, RenderedMedia,
+    Renderer, detokenize,
 };
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -338,6 +338,10 @@ fn key_remedy(worker: &WorkerDefinition) -> &'static str {
 fn remedy(error: &DescribeError, worker: &WorkerDefinition) -> &'static str {
     match error {
         DescribeError::Unauthorized(_) => key_remedy(worker),
+        DescribeError::Call(EngineError::Broken(_)) => {
+            "check that this is the port of the engine's HTTP API, such as 8000, and not that of its KV events, such as \
+             5557; if the engine serves HTTPS, the address must start with https://"
+        }
         DescribeError::Call(_) | DescribeError::Timeout => {
             "check that the engine is ready, that the node can reach it, and that the address starts with https:// if \
              it serves HTTPS"

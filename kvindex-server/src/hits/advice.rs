@@ -26,9 +26,14 @@ const MIN_STALE_SHARE: f64 = 0.01;
 const MIN_ESTIMATED_SHARE: f64 = 0.1;
 /// Share by which the length of a prompt may be wrong if it is estimated from the bytes of its text.
 const MAX_LENGTH_ERROR: f64 = 0.3;
-/// How to get `cached_tokens`.
-const ASK_FOR_CACHED_TOKENS: &str = "Start vLLM with --enable-prompt-tokens-details, and SGLang with \
-    --enable-cache-report. A streamed chat or completion also needs \"stream_options\": {\"include_usage\": true}.";
+/// How to get `cached_tokens` into a `usage`, and how to get a `usage`.
+const ASK_FOR_CACHED_TOKENS: &str =
+    "Start vLLM with --enable-prompt-tokens-details, and SGLang with --enable-cache-report.";
+const ASK_FOR_USAGE: &str = "Most were reported without a usage. A streamed chat or completion has it only with \
+    \"stream_options\": {\"include_usage\": true} in the request. If the usage then lacks cached_tokens, start \
+    vLLM with --enable-prompt-tokens-details, and SGLang with --enable-cache-report.";
+/// Share of the tokens from which the summary explains those that were never seen.
+const MIN_NEVER_SEEN_SHARE: f64 = 0.5;
 
 /// Name of the finding about tokens that another worker had cached.
 pub(super) const ROUTED_PAST: &str = "routed_past";
@@ -69,6 +74,12 @@ pub(crate) fn headline(counts: &HitCounts) -> String {
     let Some(share) = rate.share.map(percent) else {
         if counts.prompt_tokens() == 0 {
             return "The hit rate is unknown, because no request has been counted yet.".into();
+        }
+        if counts.hit_rate().is_some() {
+            return format!(
+                "The hit rate is unknown; for {} of the tokens there was no match and no cached_tokens.",
+                percent(counts.routed_share(Bin::Unknown))
+            );
         }
         return format!(
             "The hit rate is unknown, because the router does not report which workers it chooses. Some worker had \
@@ -134,11 +145,30 @@ pub fn summary(counts: &HitCounts) -> String {
     let unmeasured = counts.unmeasured_share();
     if unmeasured >= MIN_ESTIMATED_SHARE && !rate.is_disputed {
         text += &format!(
-            " For {} of the tokens, the response did not tell its hit. {ASK_FOR_CACHED_TOKENS}",
-            percent(unmeasured)
+            " For {} of the tokens, the response did not tell its hit. {}",
+            percent(unmeasured),
+            remedy_for_unmeasured(counts)
+        );
+    }
+    let never_seen = counts.share(Bin::NeverSeen);
+    if never_seen >= MIN_NEVER_SEEN_SHARE && counts.samples >= MIN_SAMPLES && !rate.is_disputed {
+        text += &format!(
+            " {} of the prompt tokens were never seen at their position. Known text counts as new after any change \
+             before it, for example if retrieved documents (RAG) come in a changing order.",
+            percent(never_seen)
         );
     }
     text
+}
+
+/// Returns how to get `cached_tokens`, for the larger part of the responses that lack it.
+fn remedy_for_unmeasured(counts: &HitCounts) -> &'static str {
+    let unmeasured = counts.routed_tokens - counts.measured_tokens;
+    if 2.0 * counts.tokens_without_usage > unmeasured {
+        ASK_FOR_USAGE
+    } else {
+        ASK_FOR_CACHED_TOKENS
+    }
 }
 
 fn has_pulls(counts: &HitCounts) -> bool {
@@ -221,7 +251,8 @@ fn prompt_forms(counts: &HitCounts) -> Vec<HitFinding> {
             format!(
                 "{share} of the prompts diverge within tokens {start} to {last}, and then continue with a known text."
             ),
-            "Look for a timestamp, an id or a header there, and move it to the end of the prompt.",
+            "Look for a timestamp, an id or a header there, and move it to the end of the prompt. If retrieved \
+             documents (RAG) begin there, put them into a fixed order.",
         );
     }
     if let Some(share) = of_prompts(counts.short_prompts) {
@@ -431,13 +462,14 @@ fn difference_from_engines(counts: &HitCounts) -> Option<HitFinding> {
                 "No router has reported {} of the engines' prompt tokens.",
                 percent(bypassed)
             ),
-            "Look for clients that call the engines directly, and for routers that do not report their routes. The \
-             engines also count requests that still run, and each choice of a request with n > 1.",
+            "Look for clients that call the engines directly, such as `kvindex bench`, and for routers that do not \
+             report their routes. The engines also count requests that still run, and each choice of a request with \
+             n > 1.",
         )
     } else if counts.unmeasured_share() >= MIN_SHOWN_SHARE {
         (
             "Responses lack cached_tokens, so kvindex estimates their hits.".into(),
-            ASK_FOR_CACHED_TOKENS,
+            remedy_for_unmeasured(counts),
         )
     } else {
         (
@@ -666,6 +698,28 @@ mod tests {
             needed_cache_factor(&counts)
         };
         assert_eq!((factor(50), factor(400)), (None, Some(4.0)));
+    }
+
+    #[test]
+    fn streams_without_usage_get_their_own_remedy_and_never_a_hit_rate_of_zero() {
+        let mut counts = HitCounts {
+            routed_tokens: 1000.0,
+            ..HitCounts::default()
+        };
+        counts.bins[Bin::Unknown as usize] = 1000.0;
+        assert!(summary(&counts).ends_with(ASK_FOR_CACHED_TOKENS));
+        counts.tokens_without_usage = 900.0;
+        let text = summary(&counts);
+        assert!(text.starts_with("The hit rate is unknown"), "{text}");
+        assert!(text.ends_with(ASK_FOR_USAGE), "{text}");
+    }
+
+    #[test]
+    fn mostly_new_text_may_be_documents_in_a_changing_order() {
+        let mut counts = with_evictions(0.2);
+        assert!(!summary(&counts).contains("RAG"));
+        counts.bins[Bin::NeverSeen as usize] = 2000.0;
+        assert!(summary(&counts).contains("(RAG) come in a changing order"));
     }
 
     #[test]

@@ -180,6 +180,8 @@ pub struct HitCounts {
     pub(super) routed_tokens: f64,
     /// The part of `routed_tokens` whose responses had `cached_tokens`.
     pub(super) measured_tokens: f64,
+    /// The part of `routed_tokens` whose responses had no `usage` at all, such as streams that do not ask for it.
+    pub(super) tokens_without_usage: f64,
     /// Tokens of scheduled requests whose end has not been reported. They are in no bin.
     pub(super) running_tokens: f64,
     pub(crate) requests: RequestGroups,
@@ -225,6 +227,7 @@ impl HitCounts {
             .for_each(|(sum, tokens)| *sum += tokens);
         self.routed_tokens += other.routed_tokens;
         self.measured_tokens += other.measured_tokens;
+        self.tokens_without_usage += other.tokens_without_usage;
         self.running_tokens += other.running_tokens;
         self.blockless_samples += other.blockless_samples;
         self.requests.merge(&other.requests);
@@ -256,6 +259,9 @@ impl HitCounts {
         } else {
             Bin::Unknown
         };
+        if !request.has_usage {
+            self.tokens_without_usage += tokens;
+        }
         self.bins[Bin::Reused as usize] += reused;
         self.bins[rest as usize] += tokens - reused;
         self.routed_tokens += tokens;

@@ -118,6 +118,7 @@ fn served(sample: u32) -> RouteReport {
         is_unverified: false,
         cached_tokens: None,
         prompt_tokens: None,
+        has_usage: true,
         pull_tokens: 0,
     }
 }
@@ -354,6 +355,7 @@ fn unmatched(hits: &ModelHits, reason: &str, prompt_tokens: u64, cached_tokens: 
             reason: reason.into(),
             prompt_tokens,
             cached_tokens,
+            has_usage: true,
         },
         None,
         0,
@@ -698,7 +700,7 @@ fn reasons_are_bounded_and_no_request_is_lost() {
             .sum::<f64>(),
         1001.0
     );
-    assert!(summary(&counts).starts_with("The hit rate is at least 10 %; for 90 % of the tokens"));
+    assert!(summary(&counts).starts_with("The hit rate is unknown; for 90 % of the tokens"));
     let [finding] = &findings(&counts)[..] else {
         panic!("{counts:?}")
     };

@@ -92,6 +92,8 @@ pub struct RouteReport {
     pub cached_tokens: Option<u64>,
     /// Tokens of the whole request. Replaces the number in the query.
     pub prompt_tokens: Option<u64>,
+    /// Whether the response has told any count of tokens.
+    pub has_usage: bool,
     /// Tokens that the worker was told to pull from a peer; 0 without a pull.
     pub pull_tokens: u64,
 }
@@ -860,6 +862,7 @@ impl QuerySample {
                     reason: NO_EVENTS.into(),
                     prompt_tokens: route.report.prompt_tokens.unwrap_or(self.tokens as u64),
                     cached_tokens: route.report.cached_tokens,
+                    has_usage: route.report.has_usage,
                 };
                 counts.add_unmatched(&request, weight);
             }
@@ -926,6 +929,9 @@ impl QuerySample {
                     repeated.extend(own_end + pull).min(best_end),
                 );
             } else {
+                if report.is_some_and(|report| !report.has_usage) {
+                    counts.tokens_without_usage += weight * tokens;
+                }
                 extend_to(Bin::AtChosen, own_end);
                 extend_to(Bin::PullPlanned, repeated.extend(own_end + pull));
             }

@@ -17,6 +17,9 @@ use kvindex_traffic::{MIN_SHOWN_SHARE, SourceComparison};
 
 use super::counts::{Bin, HitCounts, ratio};
 
+/// Share of the tokens with an unknown outcome above which a lower bound would only mislead.
+const MAX_UNKNOWN_SHARE: f64 = 0.5;
+
 /// Where a hit rate comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RateSource {
@@ -93,7 +96,9 @@ impl HitRate {
 
 /// Returns what kvindex's own figure rests on.
 fn own_source(counts: &HitCounts) -> RateSource {
-    if counts.routed_share(Bin::Unknown) >= MIN_SHOWN_SHARE {
+    if counts.routed_share(Bin::Unknown) > MAX_UNKNOWN_SHARE {
+        RateSource::Unknown
+    } else if counts.routed_share(Bin::Unknown) >= MIN_SHOWN_SHARE {
         RateSource::LowerBound
     } else if counts.unmeasured_share() >= MIN_SHOWN_SHARE {
         RateSource::Estimate
@@ -142,7 +147,7 @@ mod tests {
             (Bin::AtChosen, [0, 0], Estimate, "80 % by an estimate"),
             (Bin::AtChosen, [0, 100], Estimate, "80 % by an estimate"),
             (Bin::AtChosen, [790, 1000], Engines, "79 %"),
-            (Bin::Unknown, [0, 0], LowerBound, "at least 0 %"),
+            (Bin::Unknown, [0, 0], Unknown, "unknown; for 80 %"),
             (Bin::Unknown, [600, 1000], Engines, "60 %"),
             (Bin::Unreported, [0, 0], Unknown, "unknown"),
             (Bin::Unreported, [600, 1000], Engines, "60 %"),
@@ -153,6 +158,16 @@ mod tests {
             let start = format!("The hit rate is {start}");
             assert!(text.starts_with(&start), "{bin:?} {engines:?}: {text}");
         }
+    }
+
+    #[test]
+    fn some_unknown_outcomes_give_a_lower_bound() {
+        let mut counts = counts(Bin::Reused, [0, 0]);
+        counts
+            .bins
+            .swap(Bin::Evicted as usize, Bin::Unknown as usize);
+        assert_eq!(HitRate::of(&counts).source, LowerBound);
+        assert!(headline(&counts).starts_with("The hit rate is at least 80 %"));
     }
 
     #[test]

@@ -43,6 +43,8 @@ pub(crate) struct UnmatchedRequest {
     pub(crate) reason: String,
     pub(crate) prompt_tokens: u64,
     pub(crate) cached_tokens: Option<u64>,
+    /// Whether the response has told any count of tokens.
+    pub(crate) has_usage: bool,
 }
 
 /// The ids of requests whose end was counted lately. A new id replaces the one with the same remainder.

@@ -66,7 +66,9 @@ fn configuration(
                 ConfigError::Unreadable { .. } => {
                     "set --config or KVINDEX_CONFIG to a readable file"
                 }
-                ConfigError::Malformed { .. } | ConfigError::Invalid { .. } => {
+                ConfigError::Malformed { .. }
+                | ConfigError::Misplaced { .. }
+                | ConfigError::Invalid { .. } => {
                     "correct it and run this again; the machine was not checked"
                 }
             };

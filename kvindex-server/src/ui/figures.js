@@ -126,7 +126,8 @@ function nextStep(summary, workers, awaitedWorkers) {
   }
   if (summary.requests === summary.errors) return "";
   if (!isMeasured(summary.hit_rate)) {
-    return "The engines report no cached tokens, so the hit rate is not measured. `kvindex doctor` names the flags that they need.";
+    const remedy = summary.ttft_requests > 0 ? 'A stream tells them only with `"stream_options": {"include_usage": true}`. ' : "";
+    return `Neither the engines' metrics nor most responses have cached tokens, so the hit rate is not measured. ${remedy}\`kvindex doctor\` names the flags that engines lack.`;
   }
   if (summary.ttft_requests === 0) {
     return 'No response was streamed, so the time to first token is not measured. Set `"stream": true` in a request.';

@@ -21,8 +21,9 @@ export function plot({ values, top, format, label, stepMs }) {
     svg("path.line", { d: runs.map(linePath).join("") }),
     values.map((value, step) => stepTarget(step, `${ageText((values.length - 1 - step) * stepMs)}: ${isMeasured(value) ? format(value) : "not measured"}`)),
   );
-  const axes = [ageText(values.length * stepMs), hasValues ? `0 to ${format(top)}` : "", "now"];
-  return el("figure.plot", {}, drawing, el("figcaption", { "aria-hidden": "true" }, axes.map((text) => el("span", {}, text))));
+  const scale = el("span.scale", { "aria-hidden": "true" }, hasValues ? format(top) : "");
+  const times = [ageText(values.length * stepMs), "now"].map((text) => el("span", {}, text));
+  return el("figure.plot", {}, scale, drawing, el("figcaption", { "aria-hidden": "true" }, times));
 }
 
 /** Splits the values into runs of neighbouring points. */

@@ -27,6 +27,9 @@ VLLM_ENV = {
     "VLLM_WORKER_MULTIPROC_METHOD": "fork",  # saves importing everything again
 }
 
+# Gives vLLM its fast tokenizer.
+FASTOKENS_ENV = {"NO_MODEL_FASTOKENS": tools.FASTOKENS.folder}
+
 
 class Engine:
     """Starts an engine with further flags, fields of `--kv-events-config` and variables. Does not wait for it."""
@@ -245,6 +248,13 @@ class RustVllm(Vllm):
 
     def __init__(self):
         super().__init__(env={"VLLM_USE_RUST_FRONTEND": 1})
+
+
+class VllmWithModel(Vllm):
+    """vLLM that really computes SmolLM2-135M-Instruct, on one core and with the model's own chat template."""
+
+    model_files = tools.MODEL_WEIGHTS
+    template_flags = ()
 
 
 class Sglang(Engine):

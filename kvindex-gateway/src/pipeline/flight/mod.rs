@@ -614,11 +614,13 @@ impl InFlight {
     /// Ends a served request, with what the hit statistics can learn from its response.
     fn report_usage(&self, mut shared: Reservation, output_tokens: u64) {
         let usage = self.usage;
+        if let Some(tokens) = usage.and_then(|usage| usage.tokens) {
+            shared.set_prompt_tokens(tokens);
+        }
         shared.update(|record| {
             record.unverified = usage.is_none() || !self.is_rank_known;
-            match usage {
-                Some(usage) => record.prompt_tokens = usage.tokens.unwrap_or(record.prompt_tokens),
-                None => record.unmatched.clear(),
+            if usage.is_none() {
+                record.unmatched.clear();
             }
             // The client has left before the first token, so the match has saved nothing.
             if !self.has_output {

@@ -21,3 +21,10 @@ if os.environ.get("NO_MODEL_CUDA_EVENTS"):
     import torch
 
     torch.cuda.Event = Mock
+
+if packages := os.environ.get("NO_MODEL_FASTOKENS"):
+    # This is what VLLM_USE_FASTOKENS=1 does. But vLLM 0.36 first asks for fastokens 0.3.6, and PyPI had only 0.3.5.
+    sys.path.append(packages)
+    import fastokens
+
+    fastokens.patch_transformers()

@@ -1,4 +1,6 @@
-"""Tells vLLM to use `NoModelWorker`, and answers what the KV connectors ask of a platform."""
+"""Tells vLLM which worker to use, and answers what the KV connectors ask of a platform."""
+
+from pathlib import Path
 
 from vllm.platforms.interface import Platform, PlatformEnum
 
@@ -12,7 +14,9 @@ class NoModelPlatform(Platform):
 
     @classmethod
     def check_and_update_config(cls, config):
-        config.parallel_config.worker_cls = "no_model.worker.NoModelWorker"
+        has_weights = Path(config.model_config.model, "model.safetensors").exists()
+        worker = "llama.LlamaWorker" if has_weights else "worker.NoModelWorker"
+        config.parallel_config.worker_cls = f"no_model.{worker}"
 
     @classmethod
     def get_device_name(cls, device_id=0):

@@ -114,15 +114,21 @@ class NoModelWorker(WorkerBase):
             if blocks:
                 self.sequences[request].add_blocks(blocks)
         for request in step.scheduled_new_reqs:
-            self.last_sequence = Sequence(request, self.weights, self.layers)
+            self.last_sequence = self.new_sequence(request)
             self.sequences[request.req_id] = self.last_sequence
             computed[request.req_id] = request.num_computed_tokens
-        return [
-            self.sequences[request].forward(
-                computed[request], computed[request] + tokens
-            )
+        ranges = [
+            (self.sequences[request], computed[request], computed[request] + tokens)
             for request, tokens in step.num_scheduled_tokens.items()
         ]
+        return self.compute(ranges)
+
+    def new_sequence(self, request):
+        return Sequence(request, self.weights, self.layers)
+
+    def compute(self, ranges):
+        """Each of `ranges` has a sequence, and the start and the end of its positions in this step."""
+        return [sequence.forward(start, end) for sequence, start, end in ranges]
 
     def get_kv_connector_handshake_metadata(self):
         return self.transfers and self.transfers.handshake()

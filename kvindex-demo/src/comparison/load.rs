@@ -1,0 +1,321 @@
+//! The requests of a comparison without their texts, and the generated conversations.
+//!
+//! Each client holds one conversation after another. A conversation begins with the system prompt that all share, and
+//! with a document of its own. Each later turn adds an answer and a short question.
+
+use std::fmt;
+use std::time::Duration;
+
+use super::ROUNDS;
+use super::sizing::{EngineSpeed, FleetSize, MAX_PROMPT_TOKENS};
+
+/// On slow engines, a comparison takes longer rather than having shorter prompts.
+const MIN_PROMPT_TOKENS: u32 = 256;
+/// A question is one such part of the first prompt.
+const QUESTION_PARTS: u32 = 25;
+/// What a chat template adds to each turn.
+const TEMPLATE_TOKENS: u32 = 12;
+/// Answers are short, because routing cannot make them faster.
+const ANSWER_TIME: Duration = Duration::from_millis(250);
+const MAX_ANSWER_TOKENS: u32 = 32;
+/// The open conversations fill at most this share of the caches.
+const CACHE_SHARE: f64 = 0.6;
+/// A round takes this many times longer than its clients would on idle engines.
+const WAITING_FACTOR: f64 = 1.3;
+/// Keeps the number of requests bounded if engines answer at once.
+const MIN_TURN_TIME: Duration = Duration::from_millis(20);
+
+/// A piece of text. Within a contestant's requests, equal ids have equal texts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Passage {
+    pub(super) id: u64,
+    pub(super) tokens: u32,
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Message {
+    pub(super) role: &'static str,
+    pub(super) passages: Vec<Passage>,
+}
+
+impl Message {
+    pub(super) fn new(role: &'static str, passage: Passage) -> Self {
+        Self {
+            role,
+            passages: vec![passage],
+        }
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct PlannedChat {
+    /// The time from the client's previous answer, or from the start of the round.
+    pub(super) pause: Duration,
+    pub(super) messages: Vec<Message>,
+    pub(super) answer_tokens: u32,
+}
+
+/// The requests of one client in one round.
+pub(super) type Script = Vec<PlannedChat>;
+
+/// The requests that each contestant gets. Its text form describes them.
+#[derive(Debug)]
+pub struct ComparedLoad {
+    pub(super) rounds: Vec<Vec<Script>>,
+    /// Whether prompts share prefixes with those of earlier rounds.
+    pub(super) reuses_rounds: bool,
+    pub(super) tokens_per_word: f64,
+    pub(super) description: String,
+    /// The expected time of one contestant's rounds.
+    pub(super) duration: Duration,
+}
+
+/// What a user may choose about the generated conversations.
+#[derive(Debug, Clone, Copy)]
+pub struct ConversationKind {
+    /// The requests of a conversation; at least 1.
+    pub turns: u32,
+    /// The part of a first prompt that is the system prompt, from 0 to below 1.
+    pub shared: f64,
+}
+
+impl ConversationKind {
+    /// The conversations of the demo, and of `kvindex bench` without flags.
+    pub const DEFAULT: Self = Self {
+        turns: 5,
+        shared: 0.25,
+    };
+}
+
+/// The lengths in tokens and the times of a generated conversation.
+#[derive(Debug, Clone, Copy)]
+struct ConversationShape {
+    turns: u32,
+    clients: u32,
+    system_prompt: u32,
+    document: u32,
+    question: u32,
+    answer: u32,
+    /// The time of a conversation with round robin, without pauses and without waiting for other clients.
+    busy_time: Duration,
+    /// The time in which the fleet serves one conversation of each client, at the planned rate.
+    cycle: Duration,
+}
+
+impl ConversationShape {
+    fn new(kind: ConversationKind, prompt: u32, fleet: FleetSize, speed: EngineSpeed) -> Self {
+        let turns = kind.turns;
+        // With a multiple of the engines, round robin could keep each conversation on its engine by accident.
+        let clients = 2 * fleet.ranks + 1;
+        let system_prompt = (kind.shared * f64::from(prompt)) as u32;
+        let document = prompt - system_prompt;
+        let question = prompt / QUESTION_PARTS;
+        let answer = speed.tokens_in(ANSWER_TIME).clamp(2, MAX_ANSWER_TOKENS);
+
+        // With round robin, each engine that gets a turn computes the document, and the turns that it has missed.
+        let later_turns = (turns - 1) * (answer + question + TEMPLATE_TOKENS);
+        let computed = f64::from(turns.min(fleet.ranks)) * f64::from(document + later_turns);
+        let prefill_time = Duration::from_secs_f64(computed / speed.prefill_rate);
+        let busy_time = prefill_time + turns * (answer * speed.token_time + MIN_TURN_TIME);
+        let cycle =
+            Duration::from_secs_f64(f64::from(clients) * computed / fleet.planned_rate(speed));
+        Self {
+            turns,
+            clients,
+            system_prompt,
+            document,
+            question,
+            answer,
+            busy_time,
+            cycle,
+        }
+    }
+
+    /// Returns the shape with the longest prompts that fit the engines, and of which a round has time for one.
+    fn longest(
+        kind: ConversationKind,
+        round_time: Duration,
+        fleet: FleetSize,
+        speed: EngineSpeed,
+    ) -> Self {
+        let mut prompt = MAX_PROMPT_TOKENS;
+        loop {
+            let shape = Self::new(kind, prompt, fleet, speed);
+            if prompt == MIN_PROMPT_TOKENS || shape.duration() <= round_time && shape.fits(fleet) {
+                return shape;
+            }
+            prompt = MIN_PROMPT_TOKENS.max(prompt / 16 * 15);
+        }
+    }
+
+    /// Returns the expected time for one conversation of each client.
+    fn duration(self) -> Duration {
+        self.cycle.max(self.busy_time).mul_f64(WAITING_FACTOR)
+    }
+
+    fn last_prompt(self) -> u32 {
+        let turn = self.answer + self.question + TEMPLATE_TOKENS;
+        self.system_prompt + self.document + (self.turns - 1) * turn
+    }
+
+    fn fits(self, fleet: FleetSize) -> bool {
+        let context = self.last_prompt() + self.answer;
+        let open_tokens = f64::from(self.clients) * f64::from(context);
+        let room = |tokens: u64| CACHE_SHARE * f64::from(fleet.ranks) * tokens as f64;
+        context <= fleet.longest_request()
+            && fleet
+                .cache_tokens
+                .is_none_or(|tokens| open_tokens <= room(tokens))
+    }
+
+    fn round(self, conversations: u32, random: &mut fastrand::Rng) -> Vec<Script> {
+        let mut opening = Vec::new();
+        if self.system_prompt > 0 {
+            opening.push(new_message("system", self.system_prompt, random));
+        }
+        // The clients begin one after the other, or each round would begin with a burst of new documents.
+        let ramp = self.cycle / self.turns.min(2);
+        let idle_time = (self.cycle - ramp / conversations).saturating_sub(self.busy_time);
+        let mean_pause = idle_time / self.turns;
+        let mut scripts = vec![Script::new(); self.clients as usize];
+        for (script, number) in scripts.iter_mut().zip(0..) {
+            for _ in 0..conversations {
+                self.add_conversation(script, opening.clone(), mean_pause, random);
+            }
+            script[0].pause = ramp * number / self.clients;
+        }
+        scripts
+    }
+
+    fn add_conversation(
+        self,
+        script: &mut Script,
+        mut messages: Vec<Message>,
+        mean_pause: Duration,
+        random: &mut fastrand::Rng,
+    ) {
+        messages.push(new_message("user", self.document, random));
+        for _ in 0..self.turns {
+            script.push(PlannedChat {
+                pause: mean_pause.mul_f64(2.0 * random.f64()),
+                messages: messages.clone(),
+                answer_tokens: self.answer,
+            });
+            // The model's real answers would give the contestants different lengths.
+            messages.push(new_message("assistant", self.answer, random));
+            messages.push(new_message("user", self.question, random));
+        }
+    }
+}
+
+fn new_message(role: &'static str, tokens: u32, random: &mut fastrand::Rng) -> Message {
+    let id = random.u64(..);
+    Message::new(role, Passage { id, tokens })
+}
+
+impl ComparedLoad {
+    /// Generates conversations for which one contestant needs about `time`, or longer on slow engines.
+    ///
+    /// # Errors
+    /// Returns an error if even the shortest conversation is too long for the engines.
+    pub fn of_conversations(
+        kind: ConversationKind,
+        time: Duration,
+        fleet: FleetSize,
+        speed: EngineSpeed,
+    ) -> anyhow::Result<Self> {
+        let round_time = time / ROUNDS as u32;
+        let shape = ConversationShape::longest(kind, round_time, fleet, speed);
+        anyhow::ensure!(
+            shape.last_prompt() + shape.answer <= fleet.longest_request(),
+            "a conversation of {} turns has at least {} tokens, and the limit for these engines is {}; lower --turns, or raise their max_model_len",
+            shape.turns,
+            shape.last_prompt() + shape.answer,
+            fleet.longest_request()
+        );
+        let conversations = (round_time.div_duration_f64(shape.duration()).round() as u32).max(1);
+        // A fixed seed, so that two runs on the same engines have nearly the same pauses.
+        let mut random = fastrand::Rng::with_seed(0);
+        let rounds = (0..ROUNDS).map(|_| shape.round(conversations, &mut random));
+        let ConversationShape { turns, clients, .. } = shape;
+        let count = ROUNDS as u32 * clients * conversations;
+        let requests = match turns {
+            1 => format!("{count} prompts of {} tokens", shape.last_prompt()),
+            _ => format!(
+                "{count} conversations of {turns} turns, with {} to {} prompt tokens",
+                shape.system_prompt + shape.document,
+                shape.last_prompt()
+            ),
+        };
+        Ok(Self {
+            rounds: rounds.collect(),
+            reuses_rounds: false,
+            tokens_per_word: speed.tokens_per_word,
+            description: format!("{requests}, from {clients} clients"),
+            duration: shape.duration() * conversations * ROUNDS as u32,
+        })
+    }
+
+    /// Returns the number of requests that each contestant gets.
+    #[must_use]
+    pub fn requests(&self) -> usize {
+        self.rounds.iter().flatten().map(Vec::len).sum()
+    }
+
+    /// Returns the time that round robin is expected to need.
+    #[must_use]
+    pub fn duration(&self) -> Duration {
+        self.duration
+    }
+}
+
+impl fmt::Display for ComparedLoad {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.description)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+
+    fn tokens_of(chat: &PlannedChat) -> u32 {
+        let passages = chat.messages.iter().flat_map(|message| &message.passages);
+        passages.map(|passage| passage.tokens).sum()
+    }
+
+    #[test]
+    fn load_fits_the_engines_and_its_time() {
+        let time = Duration::from_secs(60);
+        for seed in kvindex_testkit::seeds(200, 2000) {
+            let mut random = fastrand::Rng::with_seed(seed);
+            let fleet = FleetSize {
+                ranks: random.u32(1..=16),
+                cache_tokens: Some(1 << random.u32(12..21)),
+                max_model_len: Some(1 << random.u32(11..18)),
+            };
+            let speed = EngineSpeed {
+                prefill_rate: f64::from(1 << random.u32(7..17)),
+                token_time: Duration::from_millis(random.u64(..80)),
+                tokens_per_word: 1.0,
+            };
+            let kind = ConversationKind {
+                turns: random.u32(1..=8),
+                shared: 0.5 * random.f64(),
+            };
+            let load = ComparedLoad::of_conversations(kind, time, fleet, speed).unwrap();
+            let chats = || load.rounds.iter().flatten().flatten();
+            let longest = chats()
+                .map(|chat| tokens_of(chat) + chat.answer_tokens)
+                .max();
+            assert!(longest <= Some(fleet.longest_request()), "seed {seed}");
+            let is_shortest = chats().map(tokens_of).min() == Some(MIN_PROMPT_TOKENS);
+            let share = load.duration.div_duration_f64(time);
+            assert!(
+                share > 0.6 && (share < 1.4 || is_shortest),
+                "seed {seed}: {share}"
+            );
+        }
+    }
+}

@@ -1,0 +1,189 @@
+//! Sends the same load through several ways of routing to the same engines, for `kvindex bench` and `kvindex demo`.
+//!
+//! The engines may have other clients, so no cache is reset. Instead, each *contestant* gets texts of its own, with the
+//! same lengths and pauses. The contestants take turns in [`ROUNDS`] rounds, so that a drift of the engines favours none,
+//! and the differences between the rounds show the noise.
+
+mod chat;
+mod load;
+mod report;
+mod simulated;
+mod sizing;
+mod text;
+mod trace;
+
+use futures_util::future::{BoxFuture, join_all};
+use indicatif::ProgressBar;
+use kvindex_engines::EngineAddress;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+use crate::progress::progress_bar;
+pub use chat::ChatClient;
+use chat::TimedAnswer;
+use load::Script;
+pub use load::{ComparedLoad, ConversationKind};
+pub use report::ComparisonReport;
+use report::RoundResult;
+pub use simulated::on_simulated_engines;
+pub use sizing::{EngineSpeed, FleetSize};
+use text::TextWriter;
+pub use text::fresh_text;
+pub use trace::RequestTrace;
+
+/// Even, so that each of two contestants goes first equally often.
+pub const ROUNDS: usize = 4;
+
+/// The name of the contestant with which all others are compared.
+const KVINDEX: &str = "kvindex";
+
+/// A way to route requests.
+#[derive(Debug)]
+pub struct Contestant {
+    name: String,
+    /// Requests go to these addresses in turn.
+    addresses: Vec<EngineAddress>,
+    sent: AtomicUsize,
+    /// Makes its texts differ from all earlier ones.
+    salt: u64,
+    rounds: Vec<RoundResult>,
+}
+
+impl Contestant {
+    /// Sends requests directly to the engines, in turn. `engines` must not be empty.
+    #[must_use]
+    pub fn round_robin(engines: &[EngineAddress]) -> Self {
+        Self::new("round robin".into(), engines.to_vec())
+    }
+
+    /// Sends requests to kvindex's router.
+    #[must_use]
+    pub fn kvindex(router: EngineAddress) -> Self {
+        Self::new(KVINDEX.into(), vec![router])
+    }
+
+    /// Sends requests to another router, which is named by its address.
+    #[must_use]
+    pub fn other(router: EngineAddress) -> Self {
+        Self::new(router.authority.clone(), vec![router])
+    }
+
+    /// Returns its name in the report.
+    #[must_use]
+    pub fn name(&self) -> &str {
+        &self.name
+    }
+
+    fn new(name: String, addresses: Vec<EngineAddress>) -> Self {
+        Self {
+            name,
+            addresses,
+            sent: AtomicUsize::new(0),
+            salt: fastrand::u64(..),
+            rounds: Vec::new(),
+        }
+    }
+
+    fn next_address(&self) -> &EngineAddress {
+        &self.addresses[self.sent.fetch_add(1, Ordering::Relaxed) % self.addresses.len()]
+    }
+}
+
+/// A comparison, with the results of its finished rounds.
+#[derive(Debug)]
+pub struct RoutingComparison {
+    client: ChatClient,
+    engines: Vec<EngineAddress>,
+    contestants: Vec<Contestant>,
+    load: ComparedLoad,
+}
+
+impl RoutingComparison {
+    /// Creates a comparison. All contestants must route to `engines`.
+    #[must_use]
+    pub fn new(
+        client: ChatClient,
+        engines: Vec<EngineAddress>,
+        contestants: Vec<Contestant>,
+        load: ComparedLoad,
+    ) -> Self {
+        Self {
+            client,
+            engines,
+            contestants,
+            load,
+        }
+    }
+
+    /// Runs all rounds, with a progress bar on a terminal. A round with a failed request is the last. Dropping the future
+    /// closes the open requests, and keeps the finished rounds.
+    pub fn run(&mut self) -> BoxFuture<'_, ()> {
+        Box::pin(async move {
+            let count = self.contestants.len();
+            let bar = progress_bar((count * self.load.requests()) as u64, "requests");
+            bar.enable_steady_tick(Duration::from_secs(1));
+            for round in 0..ROUNDS {
+                // If rounds reuse earlier prompts, all contestants need equally long gaps between their turns.
+                let first = if self.load.reuses_rounds { 0 } else { round };
+                for position in (0..count).map(|turn| (first + turn) % count) {
+                    let contestant = &self.contestants[position];
+                    let name = &contestant.name;
+                    bar.set_message(format!("round {} of {ROUNDS}: {name}", round + 1));
+                    let result = self.play(contestant, round, &bar).await;
+                    self.contestants[position].rounds.push(result);
+                }
+                if self.report().is_some_and(|report| report.has_failures()) {
+                    break;
+                }
+            }
+            bar.finish_and_clear();
+        })
+    }
+
+    /// Returns the results of the rounds that all contestants have finished; `None` if there are none.
+    #[must_use]
+    pub fn report(&self) -> Option<ComparisonReport> {
+        let finished = self.contestants.iter().map(|one| one.rounds.len()).min()?;
+        let results = self.contestants.iter();
+        let results = results.map(|one| (one.name.as_str(), &one.rounds[..finished]));
+        (finished > 0).then(|| ComparisonReport::new(&Vec::from_iter(results)))
+    }
+
+    async fn play(&self, contestant: &Contestant, round: usize, bar: &ProgressBar) -> RoundResult {
+        let counted_before = self.client.counted_tokens(&self.engines).await;
+        let began = Instant::now();
+        let scripts = self.load.rounds[round].iter();
+        let answers = join_all(scripts.map(|script| self.follow(contestant, script, bar))).await;
+        let duration = began.elapsed();
+        let counted_after = self.client.counted_tokens(&self.engines).await;
+        let counted = counted_after.zip(counted_before);
+        RoundResult {
+            answers: answers.into_iter().flatten().collect(),
+            duration,
+            counted: counted.and_then(|(after, before)| after.since(before)),
+        }
+    }
+
+    async fn follow(
+        &self,
+        contestant: &Contestant,
+        script: &Script,
+        bar: &ProgressBar,
+    ) -> Vec<Result<TimedAnswer, String>> {
+        let writer = TextWriter {
+            salt: contestant.salt,
+            tokens_per_word: self.load.tokens_per_word,
+        };
+        let mut answers = Vec::new();
+        for chat in script {
+            sleep(chat.pause).await;
+            let messages = writer.messages(&chat.messages);
+            let address = contestant.next_address();
+            let answer = self.client.ask(address, messages, chat.answer_tokens).await;
+            answers.push(answer.map_err(|error| format!("{error:#}")));
+            bar.inc(1);
+        }
+        answers
+    }
+}

@@ -1,0 +1,64 @@
+//! The comparison of `kvindex demo`.
+
+use anyhow::Context;
+use axum::http::HeaderMap;
+use futures_util::future::BoxFuture;
+use kvindex_engines::EngineAddress;
+use std::time::Duration;
+
+use super::{
+    ChatClient, ComparedLoad, Contestant, ConversationKind, EngineSpeed, FleetSize,
+    RoutingComparison,
+};
+use crate::engine::EngineOptions;
+use crate::testbed::{EngineSpec, Testbed};
+
+const ENGINES: [&str; 2] = ["engine-0", "engine-1"];
+/// The time for each of the two contestants.
+const TIME: Duration = Duration::from_secs(8);
+/// It is not measured, so that a busy machine gets the same load. The engines count each byte as a token.
+const SPEED: EngineSpeed = EngineSpeed {
+    prefill_rate: 9_000.0,
+    token_time: Duration::from_millis(1),
+    tokens_per_word: 5.0,
+};
+
+/// Compares round robin with the router on two simulated engines, and returns the text. Takes about 15 seconds.
+///
+/// # Errors
+/// Returns an error if a component does not start, or a request fails.
+pub fn on_simulated_engines() -> BoxFuture<'static, anyhow::Result<String>> {
+    Box::pin(async move {
+        let options = EngineOptions {
+            slowness: 2.0,
+            step: SPEED.token_time,
+            ..EngineOptions::default()
+        };
+        let cache_tokens = options.blocks * options.block_size;
+        let fleet = FleetSize {
+            ranks: ENGINES.len() as u32,
+            cache_tokens: Some(cache_tokens as u64),
+            max_model_len: Some(cache_tokens as u32),
+        };
+        let load = ComparedLoad::of_conversations(ConversationKind::DEFAULT, TIME, fleet, SPEED)?;
+        let title = format!("Two simulated engines get\n{load}:");
+        let client = ChatClient::new(options.model.clone(), HeaderMap::new());
+        let mut testbed = Testbed::start(&ENGINES.map(EngineSpec::new), options).await?;
+
+        let parse = |address: &str| EngineAddress::parse(address).map_err(anyhow::Error::msg);
+        let mut engines = Vec::new();
+        for (_, engine) in &testbed.engines {
+            engines.push(parse(&engine.address())?);
+        }
+        let contestants = vec![
+            Contestant::round_robin(&engines),
+            Contestant::kvindex(parse(&testbed.url)?),
+        ];
+        let mut comparison = RoutingComparison::new(client, engines, contestants, load);
+        comparison.run().await;
+        testbed.stop_index().await?;
+        let report = comparison.report().context("no round has finished")?;
+        anyhow::ensure!(!report.has_failures(), "{report}");
+        Ok(format!("{title}\n\n{report}\n"))
+    })
+}

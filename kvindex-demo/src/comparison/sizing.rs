@@ -1,0 +1,99 @@
+//! What is known about the engines, so that a load keeps them busy without overloading them.
+
+use kvindex_engines::EngineAddress;
+use std::time::Duration;
+
+use super::chat::{ChatClient, GREETING_TOKENS};
+use super::text::TextWriter;
+
+/// The share of the time in which the engines compute prompts with round robin.
+const UTILISATION: f64 = 0.8;
+/// For an engine that does not tell its `max_model_len`.
+const ASSUMED_MODEL_LEN: u32 = 4096;
+/// Each probe is this many times longer than the previous one, until one takes [`LONG_PROBE`].
+const PROBE_GROWTH: u32 = 4;
+const FIRST_PROBE_TOKENS: u32 = 128;
+const LONG_PROBE: Duration = Duration::from_millis(500);
+const PROBE_ANSWER_TOKENS: u32 = 8;
+/// The longest first prompt of a generated conversation.
+pub(super) const MAX_PROMPT_TOKENS: u32 = 8192;
+
+/// The engines' sizes, by their own account.
+#[derive(Debug, Clone, Copy)]
+pub struct FleetSize {
+    /// The number of caches: each data-parallel rank has its own.
+    pub ranks: u32,
+    /// The capacity of the smallest cache in tokens.
+    pub cache_tokens: Option<u64>,
+    /// The most tokens of a prompt and its answer that all engines accept.
+    pub max_model_len: Option<u32>,
+}
+
+/// The speed of an idle engine, as a client sees it.
+#[derive(Debug, Clone, Copy)]
+pub struct EngineSpeed {
+    /// Prompt tokens that it computes in a second.
+    pub prefill_rate: f64,
+    /// The time for each further token of an answer.
+    pub token_time: Duration,
+    /// The tokens that its tokenizer makes of one generated word.
+    pub tokens_per_word: f64,
+}
+
+impl FleetSize {
+    /// Returns the most tokens of a request, with a margin for the chat template.
+    pub(super) fn longest_request(self) -> u32 {
+        let by_model = self.max_model_len.unwrap_or(ASSUMED_MODEL_LEN);
+        let by_cache = self
+            .cache_tokens
+            .map_or(u32::MAX, |tokens| u32::try_from(tokens).unwrap_or(u32::MAX));
+        by_model.min(by_cache) / 10 * 9
+    }
+
+    /// Returns the prompt tokens a second that a load should make the fleet compute.
+    pub(super) fn planned_rate(self, speed: EngineSpeed) -> f64 {
+        UTILISATION * f64::from(self.ranks) * speed.prefill_rate
+    }
+}
+
+impl EngineSpeed {
+    /// Sends ever longer prompts to an engine. Takes a few seconds.
+    ///
+    /// # Errors
+    /// Returns an error if a request fails.
+    pub async fn measure(
+        client: &ChatClient,
+        engine: &EngineAddress,
+        fleet: FleetSize,
+    ) -> anyhow::Result<Self> {
+        let greeting = TextWriter::fresh_chat(GREETING_TOKENS, 1.0);
+        let greeting = client.ask(engine, greeting, 2).await?;
+        let longest = MAX_PROMPT_TOKENS.min(fleet.longest_request() / 2);
+        let mut tokens_per_word = 1.0;
+        let mut tokens = FIRST_PROBE_TOKENS;
+        loop {
+            let added_words = TextWriter::words(tokens, tokens_per_word) - GREETING_TOKENS as usize;
+            let chat = TextWriter::fresh_chat(tokens, tokens_per_word);
+            let answer = client.ask(engine, chat, PROBE_ANSWER_TOKENS).await?;
+            // The difference leaves out the tokens of the chat template.
+            if let Some((long, short)) = answer.prompt_tokens.zip(greeting.prompt_tokens) {
+                let measured = long.saturating_sub(short) as f64 / added_words as f64;
+                tokens_per_word = measured.clamp(1.0, 5.0);
+            }
+            if answer.ttft >= LONG_PROBE || tokens * PROBE_GROWTH > longest {
+                let computed = answer.prompt_tokens.unwrap_or(tokens.into());
+                return Ok(Self {
+                    prefill_rate: computed.max(1) as f64 / answer.ttft.as_secs_f64(),
+                    token_time: (answer.duration - answer.ttft) / (PROBE_ANSWER_TOKENS - 1),
+                    tokens_per_word,
+                });
+            }
+            tokens *= PROBE_GROWTH;
+        }
+    }
+
+    /// Returns the tokens that an engine generates in this time; at least one.
+    pub(super) fn tokens_in(self, time: Duration) -> u32 {
+        (time.div_duration_f64(self.token_time) as u32).max(1)
+    }
+}
