@@ -1,4 +1,4 @@
-"""Compares real routers in front of real vLLM servers. Takes about two and a half hours.
+"""Compares real routers in front of real vLLM servers. Takes about two hours.
 
 cargo build --release -p kvindex-cli
 KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/arena.py > bench/results/arena.json
@@ -33,8 +33,10 @@ from rig import TARGET, processes, tools, web
 from rig.processes import until
 
 DEFAULT_ROUTERS = ["round robin", "SMG, tuned", "Dynamo, tuned", "kvindex"]
-# The peers were not tuned on this load, and Dynamo's defaults are better there.
-FURTHER_ROUTERS = {"long answers": ["Dynamo, defaults"]}
+# Dynamo was not tuned on this load. In three seeds, its defaults took 0.62 s there, and its tuned settings 0.69 s.
+ROUTERS_BY_LOAD = {
+    "long answers": ["round robin", "SMG, tuned", "Dynamo, defaults", "kvindex"]
+}
 # The peers were tuned on seed 1.
 DEFAULT_SEEDS = [2, 3, 4, 5, 6]
 # The highest mean time to first token of kvindex that counts as a success, as a multiple of the best peer's, in the
@@ -57,7 +59,7 @@ class Case:
 
 
 def routers_for(load, options):
-    return options.routers or [*FURTHER_ROUTERS.get(load, []), *DEFAULT_ROUTERS]
+    return options.routers or ROUTERS_BY_LOAD.get(load, DEFAULT_ROUTERS)
 
 
 def plan(options):

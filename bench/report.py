@@ -15,6 +15,7 @@ RESULTS = BENCH / "results"
 SUMMARY = BENCH.parent / "docs/benchmarks.md"
 TARGETS = BENCH / "targets.md"
 LINKS = ("400 Gbit/s", "100 Gbit/s", "25 Gbit/s")
+INTERVAL_COLUMNS = ("", " (low)", " (high)")
 MARKED = re.compile(
     r"(?P<mark><!-- (?P<file>\S+\.json): (?P<name>[^\n]+?) -->).*?<!-- end -->", re.S
 )
@@ -134,18 +135,25 @@ def find_row(file, name, wanted):
 
 
 def first_token_rows():
-    def seconds(ratio, router):
-        wanted = {"load": ratio["load"], "router": ratio[router]}
-        return f"{find_row('arena.json', 'routers', wanted)['mean, s']:.2f} s"
+    def seconds(load, router):
+        row = find_row("arena.json", "routers", {"load": load, "router": router})
+        return f"{row['mean, s']:.2f} s"
 
-    for ratio in load("arena.json")["tables"]["ratios"]:
-        change = ratio["first token ÷ best"] - 1
+    def ratio(row):
+        centre, low, high = (row[f"TTFT ÷ peer{end}"] for end in INTERVAL_COLUMNS)
+        return f"{centre:.2f} ({low:.2f} to {high:.2f}): {row['result']}"
+
+    for best in load("arena.json")["tables"]["best peer"]:
+        name = best["load"]
         yield {
-            "load": ratio["load"],
-            "kvindex": seconds(ratio, "router"),
-            "best other router": f"{seconds(ratio, 'best peer')} ({ratio['best peer']})",
-            "with kvindex, the first token comes": f"{abs(change) * 100:.0f} % "
-            + ("sooner" if change < 0 else "**later**"),
+            "load": name,
+            "round robin": seconds(name, "round robin"),
+            "best other router": f"{seconds(name, best['peer'])} ({best['peer']})",
+            "kvindex": seconds(name, "kvindex"),
+            "÷ round robin": ratio(
+                find_row("arena.json", "round robin", {"load": name})
+            ),
+            "÷ best other router": ratio(best),
         }
 
 
@@ -269,45 +277,42 @@ def box(x, y, width, height, colour):
 
 
 def arena_plot(rows):
-    """Returns an SVG with a line for each router and a column of bars for each load. Each load has its own scale."""
+    """Returns an SVG with a panel for each load, which has a bar for each router. Each panel has its own scale."""
     loads = list(dict.fromkeys(row["load"] for row in rows))
     routers = sorted({row["router"] for row in rows})
-    names_width = 155
-    column_width = 175
-    longest_bar = 115
+    columns = 3
+    names_width = 140
+    panel_width = 220
+    panel_height = 40 + 24 * len(routers)
+    longest_bar = 155
 
-    def top(router):
-        return 60 + 24 * routers.index(router)
-
-    title = "Mean time to first token, four vLLM servers."
-    if any(seed_range(row) for row in rows):
-        title += " Thin lines span the seeds."
+    title = "Mean time to first token of real vLLM servers. Thin lines span the seeds."
     parts = [label(10, 22, title)]
-    parts += [label(names_width - 10, top(name) + 14, name, "end") for name in routers]
-    for column, load in enumerate(loads):
-        x = names_width + column_width * column
+    for number, load in enumerate(loads):
+        line, column = divmod(number, columns)
+        x = names_width + panel_width * column
+        y = 60 + panel_height * line
+        tops = {router: y + 24 * place for place, router in enumerate(routers)}
+        if column == 0:
+            parts += [
+                label(x - 10, top + 14, name, "end") for name, top in tops.items()
+            ]
         of_load = [row for row in rows if row["load"] == load]
-        longest = max(max([row["mean, s"], *seed_range(row)]) for row in of_load)
-        parts.append(label(x, 50, load))
+        longest = max(row["mean, s (max)"] for row in of_load)
+        parts.append(label(x, y - 10, load))
         for row in of_load:
-            parts += arena_bar(row, x, top(row["router"]), longest_bar / longest)
-    width = names_width + column_width * len(loads)
-    return svg(width, 66 + 24 * len(routers), 13, parts)
-
-
-def seed_range(row):
-    """Returns the lowest and the highest mean of a single seed, or nothing if the results lack them."""
-    return [row[name] for name in ("mean, s (min)", "mean, s (max)") if name in row]
+            parts += arena_bar(row, x, tops[row["router"]], longest_bar / longest)
+    height = 30 + panel_height * math.ceil(len(loads) / columns)
+    return svg(names_width + panel_width * columns, height, 13, parts)
 
 
 def arena_bar(row, x, y, pixels_per_second):
     """Yields a router's bar, the line across the range of its seeds, and its mean as text."""
     colour = "#0969da" if "kvindex" in row["router"] else "#afb8c1"
-    end = round(row["mean, s"] * pixels_per_second)
-    yield box(x, y, end, 18, colour)
-    if seeds := seed_range(row):
-        start, end = (round(seconds * pixels_per_second) for seconds in seeds)
-        yield box(x + start, y + 8, end - start, 2, "#1f2328")
+    start = round(row["mean, s (min)"] * pixels_per_second)
+    end = round(row["mean, s (max)"] * pixels_per_second)
+    yield box(x, y, round(row["mean, s"] * pixels_per_second), 18, colour)
+    yield box(x + start, y + 8, end - start, 2, "#1f2328")
     yield label(x + end + 5, y + 14, f"{row['mean, s']:.2f} s")
 
 
