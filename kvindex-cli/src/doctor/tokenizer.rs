@@ -10,8 +10,9 @@ use kvindex_traffic::{time_text, whole_percent};
 use std::time::Instant;
 
 const CHECK: &str = "tokenizer";
-/// Shorter prompts are not measured, and the time of this one counts as that of the calls alone.
+/// A model whose mean prompt is shorter is not measured.
 const MIN_PROMPT_TOKENS: u32 = 2000;
+/// The time for a text of this length is the overhead of a call, which is subtracted.
 const SHORT_TOKENS: u32 = 8;
 /// Keeps the check cheap for the engine.
 const MAX_PROMPT_TOKENS: u32 = 100_000;

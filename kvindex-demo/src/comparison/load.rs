@@ -15,7 +15,7 @@ const MIN_PROMPT_TOKENS: u32 = 256;
 const QUESTION_PARTS: u32 = 25;
 /// What a chat template adds to each turn.
 const TEMPLATE_TOKENS: u32 = 12;
-/// Answers are short, because routing cannot make them faster.
+/// The time for generating one answer. It is short, because a cache hit shortens only the prefill.
 const ANSWER_TIME: Duration = Duration::from_millis(250);
 const MAX_ANSWER_TOKENS: u32 = 32;
 /// The open conversations fill at most this share of the caches.

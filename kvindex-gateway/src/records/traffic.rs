@@ -7,6 +7,7 @@ use super::RequestEnd;
 use super::access_log::{RequestFacts, milliseconds};
 use crate::refusal::RefusalReason;
 
+/// Sends the results of this replica's requests to a node.
 #[derive(Debug)]
 pub(crate) struct ResultReports {
     client: Client,
