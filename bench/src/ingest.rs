@@ -7,7 +7,7 @@ use kvindex_core::ids::Generation;
 use kvindex_core::{
     BatchSeq, Command, DpRank, EngineKind, EventBatch, KvIndex, StreamId, WorkerId, WorkerSpec,
 };
-use kvindex_demo::recording::Recording;
+use kvindex_emulator::recording::Recording;
 use kvindex_ingest::decode::decode;
 
 use crate::stopwatch::timed;
@@ -15,9 +15,9 @@ use crate::stopwatch::timed;
 /// Returns the registrations and streams of a recording's engines.
 pub(crate) fn workers(recording: &Recording) -> anyhow::Result<Vec<(WorkerSpec, StreamId)>> {
     let version = recording.header.version;
-    let spec = |engine: &kvindex_demo::recording::EngineHeader| {
+    let spec = |engine: &kvindex_emulator::recording::EngineHeader| {
         let mut spec = WorkerSpec::new(WorkerId::new(engine.name.clone())?, "bench");
-        if recording.header.engine == kvindex_demo::recording::EngineKind::Sglang {
+        if recording.header.engine == kvindex_emulator::recording::EngineKind::Sglang {
             spec.engine = EngineKind::Sglang;
         }
         spec.engine_version = Some(format!(
@@ -52,7 +52,7 @@ fn commands(
 ) -> Vec<Command> {
     let mut lives = vec![(0u64, false); workers.len()];
     let records = recording.records.iter().zip(hashed);
-    let command = |(record, changes): (&kvindex_demo::recording::Record, Changes)| {
+    let command = |(record, changes): (&kvindex_emulator::recording::Record, Changes)| {
         let life = lives.get_mut(record.engine as usize)?;
         life.0 += u64::from(record.seq == 0 && life.1);
         life.1 = true;

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 use kvindex_bench_output::Results;
-use kvindex_demo::recording::Recording;
+use kvindex_emulator::recording::Recording;
 use tokio::runtime::{Builder, Runtime};
 
 use replication::Scale;
@@ -102,7 +102,10 @@ struct IngestArgs {
     rounds: usize,
 }
 
-const RECORDING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kvindex-demo/cases/conv-a");
+const RECORDING: &str = concat!(
+    env!("CARGO_MANIFEST_DIR"),
+    "/../crates/emulator/cases/conv-a"
+);
 const ROUNDS: usize = 7;
 
 fn main() -> anyhow::Result<()> {

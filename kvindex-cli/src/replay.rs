@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, bail};
 use kvindex_demo::check;
-use kvindex_demo::recording::{
+use kvindex_emulator::recording::{
     EngineEndpoints, Faults, Pace, Publisher, PublisherOptions, PublisherStats, Recording,
     ReplayFrames, SeqRange,
 };

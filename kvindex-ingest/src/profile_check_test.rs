@@ -1,19 +1,16 @@
 //! The check on events of real engines: the correct profile matches, every wrong one differs.
 #![allow(clippy::unwrap_used)]
 
-use std::path::Path;
-
 use kvindex_core::EngineBlockHash;
 use kvindex_core::engine::Release;
 use kvindex_core::hash::ExtraKey;
-use kvindex_demo::recording::{EngineKind, Header, Recording};
+use kvindex_emulator::recording::{EngineKind, Header, Recording, cases_dir};
 
 use super::*;
 use crate::decode::decode;
 
 fn recording(case: &str) -> Recording {
-    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-demo/cases");
-    Recording::open(&cases.join(case)).unwrap()
+    Recording::open(&cases_dir().join(case)).unwrap()
 }
 
 fn parse(header: &Header, configured: Settings<'_>) -> HashProfile {
@@ -156,9 +153,8 @@ fn only_the_correct_profile_matches() {
 /// An engine's own profile is never reported as wrong, in any recorded case.
 #[test]
 fn no_recorded_engine_differs_from_its_own_profile() {
-    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-demo/cases");
     let mut states = Vec::new();
-    for entry in std::fs::read_dir(cases).unwrap() {
+    for entry in std::fs::read_dir(cases_dir()).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         let Some(case) = name.strip_suffix(".kvrec.gz") else {
             continue;

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command as Program, Stdio};
 
 use kvindex_core::{BatchSeq, DpRank, KvIndex, Query, StreamId, WorkerId, WorkerSpec};
-use kvindex_demo::recording::{Publisher, PublisherOptions, Recording, Truth};
+use kvindex_emulator::recording::{Publisher, PublisherOptions, Recording, Truth, cases_dir};
 use kvindex_ingest::decode::decode;
 use kvindex_testkit::wait;
 
@@ -111,8 +111,8 @@ fn check(case: &Path) -> usize {
 
 #[test]
 fn example_follows_every_recording() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-demo/cases");
-    let names = std::fs::read_dir(&folder)
+    let folder = cases_dir();
+    let names = std::fs::read_dir(folder)
         .unwrap()
         .map(|file| file.unwrap().file_name().into_string().unwrap());
     let cases = names.filter_map(|name| Some(folder.join(name.strip_suffix(".kvrec.gz")?)));

@@ -169,7 +169,7 @@ def test_cluster_with_the_charts_file_follows_the_engines_of_pods():
     api = Kubefake(
         [infernex_pod(number, events[number], replays[number]) for number in range(2)]
     )
-    recording = ROOT / "kvindex-demo/cases/basic"
+    recording = ROOT / "crates/emulator/cases/basic"
     flags = ["--port", events[0], "--replay-port", replays[0], "--linger", "600s"]
     processes.start("engines", KVINDEX, "replay", recording, *flags)
     with gzip.open(f"{recording}.requests.jsonl.gz") as lines:

@@ -336,7 +336,7 @@ def prometheus():
         f"http://{nodes[0].address}",
     ]
     processes.start(
-        "replay", KVINDEX, "replay", ROOT / "kvindex-demo/cases/basic", *flags
+        "replay", KVINDEX, "replay", ROOT / "crates/emulator/cases/basic", *flags
     )
     SimulatedEngine(nodes[0])
     counting = CountingEngine(nodes[0])

@@ -337,7 +337,7 @@ def test_master_is_found_by_the_label_of_infernexs_chart():
     )
 
 
-RECORDING = ROOT / "kvindex-demo/cases/bytes-cbor"
+RECORDING = ROOT / "crates/emulator/cases/bytes-cbor"
 POOL_HOST = "127.0.0.12"
 
 

@@ -24,8 +24,8 @@ MARKUP_ID = "<img src=x onerror=\"document.title='pwned'\">"
 MARKUP_MODEL = "</td><script>document.title='pwned'</script>"
 STORY = "Once upon a time there was a cache that knew where it was."
 RECORDINGS = {
-    "chat": ROOT / "kvindex-demo/cases/hot-a",
-    "offload": ROOT / "kvindex-demo/cases/offload-cpu",
+    "chat": ROOT / "crates/emulator/cases/hot-a",
+    "offload": ROOT / "crates/emulator/cases/offload-cpu",
 }
 BACKGROUND = "return getComputedStyle(document.body).backgroundColor"
 CHAT = "/v1/chat/completions"
@@ -41,7 +41,7 @@ def splitmix64(x):
 
 
 def recorded_prompts(model):
-    """Yields token ids. Large recordings store ids of chunks instead; see kvindex-demo/src/recording/tokens.rs."""
+    """Yields token ids. Large recordings store ids of chunks instead; see crates/emulator/src/recording/tokens.rs."""
     # The recording starts with a JSON header, followed by binary data.
     head = gzip.open(f"{RECORDINGS[model]}.kvrec.gz").read(1 << 16).decode("latin-1")
     seed = json.JSONDecoder().raw_decode(head, head.index("{"))[0].get("seed", 0)
@@ -562,7 +562,7 @@ class Demo(Node):
     """The node of `kvindex demo --stay`, with three simulated engines that have metrics and requests."""
 
     def start(self, **_):
-        recording = ROOT / "kvindex-demo/cases/basic"
+        recording = ROOT / "crates/emulator/cases/basic"
         flags = ["--stay", "--recording", recording, "--listen", self.address]
         self.process = processes.start("demo", KVINDEX, "demo", *flags)
 

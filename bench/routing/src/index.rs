@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use kvindex_demo::model::EngineEvent;
+use kvindex_emulator::model::EngineEvent;
 
 /// Seconds from the end of a step until the index has its events.
 pub const EVENT_LAG_S: f64 = 0.02;

@@ -1,7 +1,7 @@
 //! The policies of other routers, by their published formulas. A replica knows only its own requests.
 //! It sees their first tokens even if the client does not stream.
 
-use kvindex_demo::model::{BlockCache, Metrics, Stages, saved_tokens};
+use kvindex_emulator::model::{BlockCache, Metrics, Stages, saved_tokens};
 use kvindex_scheduler::Plan;
 
 use crate::client::Lookup;

@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-use kvindex_demo::model::{EngineEvent, EngineModel, Job, PeerNetwork};
+use kvindex_emulator::model::{EngineEvent, EngineModel, Job, PeerNetwork};
 use kvindex_scheduler::Plan;
 
 use crate::client::Path;

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use crate::index::LaggingIndex;
 use crate::scenario::FleetChange;
-use kvindex_demo::model::EngineModel;
+use kvindex_emulator::model::EngineModel;
 use kvindex_scheduler::Plan;
 
 /// The state of the fleet at one moment.

@@ -1,6 +1,6 @@
 //! All that a run needs, except its policy.
 
-use kvindex_demo::model::{ModelSpec, Stages};
+use kvindex_emulator::model::{ModelSpec, Stages};
 use kvindex_scheduler::Role;
 
 use crate::figures::{Figures, Run};

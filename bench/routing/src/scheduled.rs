@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::HashMap;
-use kvindex_demo::model::{EngineModel, Metrics, Stages};
+use kvindex_emulator::model::{EngineModel, Metrics, Stages};
 use kvindex_scheduler::internal::least_match_of_prefix;
 use kvindex_scheduler::{
     self as scheduler, Cached, Candidate, Candidates, DEFAULT_QUEUE_TIMEOUT, Decision, Ending,

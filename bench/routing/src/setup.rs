@@ -1,6 +1,6 @@
 //! The policies, and the conditions for replaying a whole trace.
 
-use kvindex_demo::model::{ModelSpec, Stages};
+use kvindex_emulator::model::{ModelSpec, Stages};
 
 use crate::scenario::{Member, Patience, Scenario};
 use crate::trace::{BLOCK_TOKENS, Request};

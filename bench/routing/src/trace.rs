@@ -10,7 +10,7 @@ use std::path::Path;
 
 use anyhow::Context;
 use flate2::read::MultiGzDecoder;
-use kvindex_demo::model::{Job, saved_tokens};
+use kvindex_emulator::model::{Job, saved_tokens};
 use serde::Deserialize;
 
 use crate::client::Client;

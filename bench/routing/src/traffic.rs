@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use kvindex_demo::model::Stages;
+use kvindex_emulator::model::Stages;
 
 use crate::setup::Setup;
 use crate::trace::{Request, SESSION_COPIES};

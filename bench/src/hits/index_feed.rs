@@ -12,12 +12,12 @@ use kvindex_core::ids::Generation;
 use kvindex_core::{
     BatchSeq, Command, DpRank, KvIndex, Query, StreamId, WorkerId, WorkerMatch, WorkerSpec,
 };
-use kvindex_demo::recording::splitmix64;
+use kvindex_emulator::recording::splitmix64;
 use kvindex_ingest::decode::decode;
 use kvindex_server::hits::ModelHits;
 use rmp::encode::{ValueWriteError, write_array_len, write_f64, write_nil, write_str, write_uint};
 
-use kvindex_demo::model::EngineEvent;
+use kvindex_emulator::model::EngineEvent;
 use kvindex_routing_bench::trace::{BLOCK_TOKENS, Request};
 
 pub(super) const MODEL: &str = "trace";

@@ -16,7 +16,7 @@ use kvindex_server::hits::{
 };
 
 use index_feed::{IndexFeed, MODEL, NodeStatistics, prompt_of};
-use kvindex_demo::model::{EngineEvent, EngineModel};
+use kvindex_emulator::model::{EngineEvent, EngineModel};
 use kvindex_routing_bench::replay::{EVENT_LAG_S, Observer, replay};
 use kvindex_routing_bench::setup::{Peer, Routing, Setup};
 use kvindex_routing_bench::trace::{self, Request};
@@ -403,7 +403,7 @@ pub(crate) fn run(results: &mut Results, args: &HitsArgs) -> anyhow::Result<()> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use kvindex_demo::recording::splitmix64;
+    use kvindex_emulator::recording::splitmix64;
     use kvindex_routing_bench::trace::BLOCK_TOKENS;
 
     #[test]

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use kvindex_demo::recording::Pace;
+use kvindex_emulator::recording::Pace;
 use kvindex_faults::cluster::{Channel, Cluster};
 use kvindex_proto::v1;
 use kvindex_proto::v1::query_service_client::QueryServiceClient;

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
-use kvindex_demo::recording::{Pace, Publisher, PublisherOptions};
+use kvindex_demo::check::engine_kind;
+use kvindex_emulator::recording::{Pace, Publisher, PublisherOptions};
 use kvindex_faults::cluster::{Channel, Cluster};
 use kvindex_faults::progress;
 use kvindex_proto::v1;
@@ -53,7 +54,7 @@ impl Engines {
             let request = v1::RegisterRequest {
                 worker_id: engine.name.clone(),
                 model: model.clone(),
-                engine: v1::EngineKind::from(header.engine).into(),
+                engine: engine_kind(header.engine).into(),
                 engine_version: Some(header.version.to_string()),
                 streams: vec![stream],
                 ..v1::RegisterRequest::default()

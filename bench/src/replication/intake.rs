@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use kvindex_demo::recording::Pace;
+use kvindex_emulator::recording::Pace;
 use kvindex_faults::cluster::Cluster;
 use kvindex_faults::progress;
 

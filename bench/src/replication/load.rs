@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 use anyhow::Context;
-use kvindex_demo::recording::{Checkpoint, Record, Recording, Truth, splitmix64};
+use kvindex_emulator::recording::{Checkpoint, Record, Recording, Truth, splitmix64};
 
 use crate::ingest::{blocks, decode_all, hash_all, workers};
 

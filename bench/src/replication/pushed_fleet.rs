@@ -1,6 +1,6 @@
 //! Engines that push their events to a node. All hold one system prompt, and each has conversations of its own.
 
-use kvindex_demo::recording::splitmix64;
+use kvindex_emulator::recording::splitmix64;
 use kvindex_faults::cluster::Channel;
 use kvindex_proto::v1;
 use kvindex_proto::v1::ingest_service_client::IngestServiceClient;

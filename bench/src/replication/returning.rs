@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
-use kvindex_demo::recording::Pace;
+use kvindex_emulator::recording::Pace;
 use kvindex_faults::cluster::Cluster;
 use kvindex_proto::v1;
 use kvindex_proto::v1::cluster_service_client::ClusterServiceClient;

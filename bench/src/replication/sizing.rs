@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use anyhow::{Context, ensure};
 use kvindex_bench_output::Results;
-use kvindex_demo::recording::Pace;
+use kvindex_emulator::recording::Pace;
 use kvindex_faults::cluster::Cluster;
 
 use super::engines::Engines;

@@ -6,15 +6,14 @@ use std::path::{Path, PathBuf};
 use flate2::Compression;
 use flate2::read::MultiGzDecoder;
 use flate2::write::GzEncoder;
+use kvindex_emulator::recording::cases_dir;
 use kvindex_testkit_node::Finished;
 use serde_json::Value;
 
 use crate::node::{Folder, run};
 
 pub(crate) fn case(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../kvindex-demo/cases")
-        .join(name)
+    cases_dir().join(name)
 }
 
 fn demo(case: &Path) -> (i32, String) {

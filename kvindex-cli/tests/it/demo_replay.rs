@@ -1,6 +1,6 @@
 //! Tests of `kvindex replay` into `kvindex serve`, with losses and a restart, and of `kvindex dump` on the result.
 
-use kvindex_demo::recording::{Checkpoint, Recording, Truth};
+use kvindex_emulator::recording::{Checkpoint, Recording, Truth};
 use kvindex_testkit::wait;
 use kvindex_testkit_node::{Finished, Process, ServerProcess};
 use serde_json::Value;

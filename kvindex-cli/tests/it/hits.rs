@@ -1,8 +1,8 @@
 //! `kvindex hits` on a simulated fleet with planted faults. Each fault has its own model on one real node.
 
 use kvindex_client::{Client, ClientConfig, v1};
-use kvindex_demo::model::BlockCache;
-use kvindex_demo::recording::splitmix64;
+use kvindex_emulator::model::BlockCache;
+use kvindex_emulator::recording::splitmix64;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::Finished;
 

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use crate::recording::{Answer, EngineHeader, EngineKind, Header, Query, Version};
 use kvindex_client::v1;
+use kvindex_emulator::recording::{Answer, EngineHeader, EngineKind, Header, Query, Version};
 
 use super::MODEL;
 use super::doubts::ReportedDoubt;
@@ -152,7 +152,7 @@ pub fn build_queries(header: &Header, query_index: usize, query: &Query) -> Vec<
 }
 
 fn by_tokens(query: &Query, lora: Option<&str>) -> v1::Prompt {
-    let item = |item: &crate::recording::MmItem| v1::PromptItem {
+    let item = |item: &kvindex_emulator::recording::MmItem| v1::PromptItem {
         identifier: item.identifier.clone(),
         offset: item.offset.into(),
         length: item.length.into(),

@@ -17,7 +17,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 
 pub use doubts::ReportedDoubt;
-pub use registration::register;
+pub use registration::{engine_kind, register};
 use setup::DemoSetup;
 use source::Case;
 pub use source::without_suffix;
@@ -89,7 +89,7 @@ impl RecordingCheck {
         let checked = play::play_and_check(case, setup)?;
         let verdict = verdict::Verdict::of(
             &checked.tally,
-            crate::recording::Baseline::of(&case.header().case),
+            kvindex_emulator::recording::Baseline::of(&case.header().case),
         );
         *commands = match after {
             AfterCheck::Stop => None,

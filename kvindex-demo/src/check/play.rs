@@ -2,9 +2,9 @@
 //! all queries, and compares the answers.
 
 use crate::progress::progress_bar;
-use crate::recording::{Checkpoint, Header, Query, Record};
 use anyhow::{Context, bail};
 use kvindex_client::v1;
+use kvindex_emulator::recording::{Checkpoint, Header, Query, Record};
 
 use super::ask::{self, DemoQuery, QueryMode};
 use super::setup::{DemoSetup, ExpectedPosition};

@@ -1,11 +1,11 @@
 //! Registers recorded engines as workers of a node, one worker for each engine.
 
-use crate::recording::{
-    EngineEndpoints, EngineHeader, EngineKind, EventGroupKind, GroupHeader, Header,
-};
 use anyhow::Context;
 use kvindex_client::v1;
 use kvindex_client::v1::ingest_service_client::IngestServiceClient;
+use kvindex_emulator::recording::{
+    EngineEndpoints, EngineHeader, EngineKind, EventGroupKind, GroupHeader, Header,
+};
 use tonic::transport::Channel;
 
 /// Registers every engine of a recording and returns the worker IDs. Repeating a registration is not an error.
@@ -43,7 +43,7 @@ fn registration(
     v1::RegisterRequest {
         worker_id: engine.name.clone(),
         model: model.to_owned(),
-        engine: v1::EngineKind::from(header.engine).into(),
+        engine: engine_kind(header.engine).into(),
         engine_version: Some(header.version.to_string()),
         streams: vec![stream],
         groups: groups(header, recorded),
@@ -63,7 +63,7 @@ fn groups(header: &Header, recorded: &EngineHeader) -> Vec<v1::KvCacheGroup> {
         group_idx,
         kind: group
             .event_kind()
-            .map_or(v1::GroupKind::Unspecified, v1::GroupKind::from)
+            .map_or(v1::GroupKind::Unspecified, group_kind)
             .into(),
         block_size: group.block_size,
         sliding_window: group.sliding_window.unwrap_or(0),
@@ -76,21 +76,19 @@ fn groups(header: &Header, recorded: &EngineHeader) -> Vec<v1::KvCacheGroup> {
         .collect()
 }
 
-impl From<EngineKind> for v1::EngineKind {
-    fn from(kind: EngineKind) -> Self {
-        match kind {
-            EngineKind::Vllm => Self::Vllm,
-            EngineKind::Sglang => Self::Sglang,
-        }
+/// Returns the API's value for the kind of a recorded engine.
+#[must_use]
+pub fn engine_kind(kind: EngineKind) -> v1::EngineKind {
+    match kind {
+        EngineKind::Vllm => v1::EngineKind::Vllm,
+        EngineKind::Sglang => v1::EngineKind::Sglang,
     }
 }
 
-impl From<EventGroupKind> for v1::GroupKind {
-    fn from(kind: EventGroupKind) -> Self {
-        match kind {
-            EventGroupKind::FullAttention => Self::FullAttention,
-            EventGroupKind::SlidingWindow => Self::SlidingWindow,
-            EventGroupKind::Mamba => Self::Mamba,
-        }
+fn group_kind(kind: EventGroupKind) -> v1::GroupKind {
+    match kind {
+        EventGroupKind::FullAttention => v1::GroupKind::FullAttention,
+        EventGroupKind::SlidingWindow => v1::GroupKind::SlidingWindow,
+        EventGroupKind::Mamba => v1::GroupKind::Mamba,
     }
 }

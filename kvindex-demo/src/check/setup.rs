@@ -4,11 +4,11 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use crate::recording::{Publisher, PublisherOptions};
 use anyhow::{Context, bail};
 use indicatif::ProgressBar;
 use kvindex_client::v1;
 use kvindex_client::v1::query_service_client::QueryServiceClient;
+use kvindex_emulator::recording::{Publisher, PublisherOptions};
 use kvindex_server::config::Config;
 use kvindex_server::{App, RunningApp};
 use tokio::net::TcpListener;

@@ -4,19 +4,19 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::recording::{Checkpoint, Header, Recording, Truth, TruthError};
 use anyhow::Context;
+use kvindex_emulator::recording::{Checkpoint, Header, Recording, Truth, TruthError};
 use tempfile::TempDir;
 
 const BUNDLED: &str = "hot-a";
 const BUNDLED_FILES: [(&str, &[u8]); 2] = [
     (
         "hot-a.kvrec.gz",
-        include_bytes!("../../cases/hot-a.kvrec.gz"),
+        include_bytes!("../../../crates/emulator/cases/hot-a.kvrec.gz"),
     ),
     (
         "hot-a.truth.jsonl.gz",
-        include_bytes!("../../cases/hot-a.truth.jsonl.gz"),
+        include_bytes!("../../../crates/emulator/cases/hot-a.truth.jsonl.gz"),
     ),
 ];
 

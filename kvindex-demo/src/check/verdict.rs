@@ -3,7 +3,7 @@
 
 use strum::VariantArray;
 
-use crate::recording::{Baseline, BaselineCounts};
+use kvindex_emulator::recording::{Baseline, BaselineCounts};
 
 use super::ask::QueryMode;
 use super::tally::{Count, Tally};

@@ -18,7 +18,7 @@ use super::answer::{Completion, Usage};
 use super::events::Events;
 use super::metrics::EngineCounts;
 use super::rank::Rank;
-use crate::model::Job;
+use kvindex_emulator::model::Job;
 
 /// Token id of byte 0. Many vocabularies start with special tokens.
 const BYTE_TOKEN_OFFSET: u32 = 3;

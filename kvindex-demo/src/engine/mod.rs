@@ -30,7 +30,7 @@ pub struct EngineOptions {
     pub block_size: usize,
     /// Capacity of the cache in blocks.
     pub blocks: usize,
-    /// Multiplies the times of [`crate::model`]. At 1, a prompt's token takes 55 µs.
+    /// Multiplies the times of [`kvindex_emulator::model`]. At 1, a prompt's token takes 55 µs.
     pub slowness: f64,
     /// Time to generate one output token.
     pub step: Duration,

@@ -10,7 +10,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::EngineOptions;
 use super::events::{Event, Events};
-use crate::model::{EngineEvent, EngineModel, Job, ModelSpec, Stages};
+use kvindex_emulator::model::{EngineEvent, EngineModel, Job, ModelSpec, Stages};
 
 const DEVICE: &str = "GPU";
 

@@ -7,18 +7,17 @@ use h2::{RecvStream, SendStream};
 use prost::Message;
 use serde_json::Value;
 use std::net::SocketAddr;
-use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::task::JoinHandle;
 
-use super::rig::{Front, PATH, Rig, gateway_options, prompt, with};
+use super::rig::{Front, PATH, Rig, gateway_options, post_json, prompt, with};
 use crate::headers::DESTINATION;
 use crate::picker::PROCESS_PATH;
 use crate::picker::exchange::{FULL_DUPLEX_STREAMED, NONE};
 use crate::picker::wire::processing_request::Request as ToPicker;
 use crate::picker::wire::processing_response::Response as FromPicker;
 use crate::picker::wire::{self, ProcessingRequest, ProcessingResponse};
-use kvindex_demo::testbed::{self, Reply};
+use kvindex_testkit::http::Response;
 
 /// Whether a message is the last one of its request or response.
 #[derive(Clone, Copy, PartialEq)]
@@ -124,7 +123,12 @@ impl GatewayConnection {
 
     /// Does what Envoy does: asks the picker, calls the engines until one does not fail, and passes the response through
     /// the picker. Returns the picker's refusal as a reply too.
-    pub(super) async fn post(&self, path: &str, headers: &[(&str, &str)], body: &Value) -> Reply {
+    pub(super) async fn post(
+        &self,
+        path: &str,
+        headers: &[(&str, &str)],
+        body: &Value,
+    ) -> Response {
         let mut call = self.call().await;
         call.send(encode(ToPicker::RequestHeaders(http_headers(
             &[&[(":method", "POST"), (":path", path)], headers].concat(),
@@ -135,11 +139,10 @@ impl GatewayConnection {
             Some(FromPicker::ImmediateResponse(refusal)) => {
                 let status = refusal.status.unwrap().code.try_into().unwrap();
                 let headers = pairs_of(refusal.headers.unwrap());
-                let body = String::from_utf8(refusal.body.to_vec()).unwrap();
-                return Reply {
+                return Response {
                     status,
                     headers: headers.into_iter().map(parse_header).collect(),
-                    chunks: vec![(Duration::ZERO, body)],
+                    body: refusal.body,
                 };
             }
             other => panic!("{other:?}"),
@@ -147,9 +150,7 @@ impl GatewayConnection {
         let mut engines = picked.split(',').peekable();
         let (engine, mut reply) = loop {
             let engine = engines.next().unwrap();
-            let reply = testbed::post(&format!("http://{engine}{path}"), headers, body)
-                .await
-                .unwrap();
+            let reply = post_json(&format!("http://{engine}{path}"), headers, body).await;
             if reply.status < 500 || engines.peek().is_none() {
                 break (engine, reply);
             }

@@ -1,8 +1,8 @@
 //! No request waits for an image, and later requests with that image are matched.
 
 use kvindex_client::v1;
-use kvindex_demo::testbed::Reply;
 use kvindex_testkit::engine::{IntoResponse, Json, Request, Response};
+use kvindex_testkit::http;
 use kvindex_testkit::wait;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -80,19 +80,19 @@ fn conversation(source: &Value, turns: usize) -> Value {
     json!({"model": "m", "messages": messages})
 }
 
-async fn post(rig: &Rig, key: &str, request: &Value) -> Reply {
+async fn post(rig: &Rig, key: &str, request: &Value) -> http::Response {
     rig.post_to(MESSAGES, &[("authorization", key)], request)
         .await
 }
 
 /// Sends a request, and waits until its rendering is remembered.
-async fn post_and_render(rig: &Rig, key: &str, request: &Value) -> Reply {
+async fn post_and_render(rig: &Rig, key: &str, request: &Value) -> http::Response {
     let reply = post(rig, key, request).await;
     wait::until("the calls end", async || open_calls(rig) == 0).await;
     reply
 }
 
-fn reason(reply: &Reply) -> &str {
+fn reason(reply: &http::Response) -> &str {
     reply.header("x-kvindex-outcome-reason")
 }
 

@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use super::rig::{ENGINE, FRONTS, Front, Rig, gateway_options, prompt, wait_until_idle};
 use crate::GatewayOptions;
-use kvindex_demo::testbed::Reply;
+use kvindex_testkit::http::Response;
 
 const KEY: &str = "Bearer key";
 
-fn outcome(reply: &Reply) -> (&str, &str) {
+fn outcome(reply: &Response) -> (&str, &str) {
     (
         reply.header("x-kvindex-outcome"),
         reply.header("x-kvindex-outcome-reason"),

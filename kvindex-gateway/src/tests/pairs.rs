@@ -1,10 +1,10 @@
 //! The router calls the two engines of a pair, and ends both halves together. `connectors_test.rs` has their fields.
 
 use kvindex_client::v1::{self, KvConnector};
-use kvindex_demo::testbed::Reply;
 use kvindex_engines::TRANSFER;
 use kvindex_resilience::Blame;
 use kvindex_testkit::engine::{IntoResponse, Json, Request, ScriptedEngine, StatusCode};
+use kvindex_testkit::http::Response;
 use kvindex_testkit::wait;
 use serde_json::{Value, json};
 use std::future::pending;
@@ -71,7 +71,7 @@ fn request() -> Value {
     json!({"model": "m", "prompt": Vec::from_iter(0..PROMPT_TOKENS)})
 }
 
-async fn send(rig: &Rig) -> Reply {
+async fn send(rig: &Rig) -> Response {
     wait::within_timeout("the router answers", rig.post(KEY, &request())).await
 }
 

@@ -6,17 +6,17 @@ use std::collections::BTreeSet;
 
 use super::rig::{ENGINE, FRONTS, PATH, Rig, WRONG_KEY, gateway_options, prompt, with};
 use crate::GatewayOptions;
-use kvindex_demo::testbed::Reply;
+use kvindex_testkit::http::Response;
 
 const KEY: &str = "Bearer key";
 /// Four blocks.
 const SECRET: &str = "The security code of my card is 123. Please check the last paym.";
 
-fn matched(reply: &Reply) -> u64 {
+fn matched(reply: &Response) -> u64 {
     reply.header("x-kvindex-matched-tokens").parse().unwrap()
 }
 
-fn has_explanation(reply: &Reply) -> bool {
+fn has_explanation(reply: &Response) -> bool {
     reply
         .headers
         .keys()
@@ -29,7 +29,7 @@ fn conversation() -> Value {
 }
 
 /// Sends a request to the API that it is written for.
-async fn post(rig: &Rig, key: &str, request: &Value) -> Reply {
+async fn post(rig: &Rig, key: &str, request: &Value) -> Response {
     let path = if request.get("messages").is_some() {
         "/v1/messages"
     } else {

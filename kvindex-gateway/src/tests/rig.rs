@@ -15,7 +15,7 @@ use crate::budget::Budget;
 use crate::picker::{Picker, PickerOptions};
 use crate::pipeline::Pipeline;
 use crate::{Fleet, GatewayOptions, Router, RouterOptions};
-use kvindex_demo::testbed::{self, Reply};
+use kvindex_testkit::http::{Request, Response};
 
 pub(super) const PATH: &str = "/v1/completions";
 /// The engines refuse this credential, and accept all others.
@@ -132,7 +132,7 @@ impl Rig {
     }
 
     /// Sends a request with a credential, and asks for the explanation.
-    pub(super) async fn post(&self, key: &str, body: &Value) -> Reply {
+    pub(super) async fn post(&self, key: &str, body: &Value) -> Response {
         self.post_to(PATH, &[("authorization", key)], body).await
     }
 
@@ -143,7 +143,7 @@ impl Rig {
         path: &str,
         headers: &[(&str, &str)],
         body: &Value,
-    ) -> Reply {
+    ) -> Response {
         let reply = self.post_beside_others(path, headers, body).await;
         if self.index.is_some() {
             // The front may end the request after its client has the response.
@@ -162,7 +162,7 @@ impl Rig {
         path: &str,
         headers: &[(&str, &str)],
         body: &Value,
-    ) -> Reply {
+    ) -> Response {
         let headers = [headers, &[("x-kvindex-explain", "1")]].concat();
         match self.front {
             Front::Picker => {
@@ -172,9 +172,7 @@ impl Rig {
                     .await
             }
             Front::Router => {
-                testbed::post(&format!("http://{}{path}", self.address), &headers, body)
-                    .await
-                    .unwrap()
+                post_json(&format!("http://{}{path}", self.address), &headers, body).await
             }
         }
     }
@@ -288,4 +286,13 @@ pub(super) fn wait_until_idle() {
 
 async fn bind() -> TcpListener {
     TcpListener::bind("127.0.0.1:0").await.unwrap()
+}
+
+/// Sends a POST request with a JSON body, and reads the whole response.
+pub(super) async fn post_json(url: &str, headers: &[(&str, &str)], body: &Value) -> Response {
+    let mut request = Request::post(url).json(body);
+    for (name, value) in headers {
+        request = request.header(name, value);
+    }
+    request.send().await
 }

@@ -1,6 +1,6 @@
 //! A session id tells conversations apart. It does not join unrelated prompts, and does not outrank a match.
 
-use kvindex_demo::testbed::Reply;
+use kvindex_testkit::http::Response;
 use kvindex_testkit::wait;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -30,7 +30,7 @@ fn conversation(first_message: &str, name: usize, turn: usize) -> Value {
 }
 
 /// Sends a request with an id in one of [`PLACES`].
-async fn post(rig: &Rig, place: &str, id: &str, request: Value) -> Reply {
+async fn post(rig: &Rig, place: &str, id: &str, request: Value) -> Response {
     if place == FIELD {
         rig.post_to(MESSAGES, &[], &with(request, FIELD, id)).await
     } else {
@@ -38,7 +38,7 @@ async fn post(rig: &Rig, place: &str, id: &str, request: Value) -> Reply {
     }
 }
 
-fn matched(reply: &Reply) -> u64 {
+fn matched(reply: &Response) -> u64 {
     reply.header("x-kvindex-matched-tokens").parse().unwrap()
 }
 

@@ -1,6 +1,6 @@
 //! A prompt with little text is routed without a call to a tokenizer, and is no blind pick.
 
-use kvindex_demo::testbed::Reply;
+use kvindex_testkit::http::Response;
 use kvindex_testkit::wait;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -12,7 +12,7 @@ const KEY: &str = "Bearer key";
 const MESSAGES: &str = "/v1/messages";
 
 /// Returns the reason of the outcome, and the reason why the pick was blind.
-fn reasons(reply: &Reply) -> [&str; 2] {
+fn reasons(reply: &Response) -> [&str; 2] {
     ["x-kvindex-outcome-reason", "x-kvindex-unknown"].map(|name| reply.header(name))
 }
 

@@ -13,7 +13,7 @@ use super::{DecodedBatch, decode, rank_of};
 pub(super) fn schemas() -> Vec<Value> {
     let path = concat!(
         env!("CARGO_MANIFEST_DIR"),
-        "/../kvindex-demo/wire_vectors.json"
+        "/../crates/emulator/wire_vectors.json"
     );
     serde_json::from_str(&std::fs::read_to_string(path).unwrap()).unwrap()
 }

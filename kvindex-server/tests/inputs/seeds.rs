@@ -1,13 +1,10 @@
 //! Valid inputs to start from.
 
-use kvindex_demo::recording::Recording;
+use kvindex_emulator::recording::{Recording, cases_dir};
 use kvindex_proto::v1;
 use prost::Message;
 use serde::Serialize;
 use serde_json::{Value, json};
-use std::path::Path;
-
-const CASES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../kvindex-demo/cases");
 
 /// Call numbers used by the entry points.
 const MATCH: u8 = 0;
@@ -25,7 +22,7 @@ pub(crate) fn frames() -> Vec<Vec<u8>> {
         "bytes-cbor",
         "offload-cpu",
     ];
-    let recordings = cases.map(|case| Recording::open(&Path::new(CASES).join(case)).unwrap());
+    let recordings = cases.map(|case| Recording::open(&cases_dir().join(case)).unwrap());
     let payloads = recordings
         .iter()
         .flat_map(|recording| recording.records.iter().take(6));
@@ -276,7 +273,7 @@ pub(crate) fn snapshots() -> Vec<Vec<u8>> {
     use kvindex_core::{BatchSeq, Command, DpRank, KvIndex, StreamId, WorkerId, WorkerSpec};
     use kvindex_ingest::decode::decode;
     let of_case = |case: &str| {
-        let recording = Recording::open(&Path::new(CASES).join(case)).unwrap();
+        let recording = Recording::open(&cases_dir().join(case)).unwrap();
         let index = KvIndex::default();
         let worker = WorkerId::new("w").unwrap();
         index

@@ -1,7 +1,7 @@
 //! Verification of hash profiles against events of a recorded engine. A wrong profile is reported by every related
 //! call.
 
-use kvindex_demo::recording::{Publisher, PublisherOptions};
+use kvindex_emulator::recording::{Publisher, PublisherOptions, cases_dir};
 use kvindex_proto::v1;
 use kvindex_testkit::wait;
 use kvindex_testkit_node::TestNode;
@@ -126,13 +126,12 @@ async fn hash_profiles_are_checked_against_engine_events() {
 
 /// Returns a prompt that the recorded engine holds at the end.
 fn recording_prompt() -> v1::Prompt {
-    let cases = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-demo/cases");
-    let last = kvindex_demo::recording::Truth::open(&cases.join("basic"))
+    let last = kvindex_emulator::recording::Truth::open(&cases_dir().join("basic"))
         .unwrap()
         .last()
         .unwrap()
         .unwrap();
-    let plain = |query: &&kvindex_demo::recording::Query| {
+    let plain = |query: &&kvindex_emulator::recording::Query| {
         query.lora.is_none()
             && query.salt.is_none()
             && query.mm.is_empty()

@@ -44,17 +44,16 @@ async fn page_files_have_a_strict_content_security_policy() {
     for (path, kind) in FILES {
         let response = get(&server, path).await;
         let text = response.text();
-        let header = |name: &str| response.header(name).unwrap_or_default();
         assert!(
             response.status == 200 && !text.is_empty(),
             "{path}: {response:?}"
         );
         assert!(
-            header("content-type").starts_with(kind),
+            response.header("content-type").starts_with(kind),
             "{path}: {:?}",
             response.headers
         );
-        let policy = header("content-security-policy");
+        let policy = response.header("content-security-policy");
         for part in [
             "default-src 'none'",
             "script-src 'self'",
@@ -68,11 +67,17 @@ async fn page_files_have_a_strict_content_security_policy() {
             "{path}: {policy}"
         );
         assert_eq!(
-            (header("x-content-type-options"), header("referrer-policy")),
+            (
+                response.header("x-content-type-options"),
+                response.header("referrer-policy")
+            ),
             ("nosniff", "no-referrer")
         );
         assert_eq!(
-            (header("cache-control"), header("x-frame-options")),
+            (
+                response.header("cache-control"),
+                response.header("x-frame-options")
+            ),
             ("no-cache", "DENY")
         );
         for elsewhere in [
@@ -120,7 +125,8 @@ async fn matching_etag_returns_not_modified() {
     let server = TestNode::start().await;
     let mut tags = Vec::new();
     for (path, _) in FILES {
-        let tag = get(&server, path).await.header("etag").unwrap().to_owned();
+        let tag = get(&server, path).await.header("etag").to_owned();
+        assert_ne!(tag, "", "{path}");
         assert!(
             tag.len() == 18 && tag.starts_with('"') && tag.ends_with('"'),
             "{tag}"
@@ -134,7 +140,7 @@ async fn matching_etag_returns_not_modified() {
             let response = get_unless_tagged(&server, path, &known).await;
             assert_eq!(response.status, 304);
             assert_eq!(response.text(), "");
-            assert_eq!(response.header("etag"), Some(tag.as_str()));
+            assert_eq!(response.header("etag"), tag);
             assert!(response.headers.contains_key("content-security-policy"));
         }
         let response = get_unless_tagged(&server, path, "\"0123456789abcdef\"").await;
@@ -149,7 +155,7 @@ async fn trailing_slash_redirects_and_other_paths_return_404() {
     let server = TestNode::start().await;
     let response = get(&server, "/ui/").await;
     assert_eq!(response.status, 308);
-    assert_eq!(response.header("location"), Some("../ui"));
+    assert_eq!(response.header("location"), "../ui");
     for path in ["/ui/mod.rs", "/ui/..%2fmod.rs", "/ui/app.js/", "/uix"] {
         assert_eq!(get(&server, path).await.status, 404, "{path}");
     }

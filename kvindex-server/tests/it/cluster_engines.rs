@@ -1,7 +1,7 @@
 //! A node stops while engines publish, and another one continues at the same position. No batch is lost, although the
 //! engines have no replay socket.
 
-use kvindex_demo::recording::{EngineEndpoints, Pace, Publisher, PublisherOptions};
+use kvindex_emulator::recording::{EngineEndpoints, Pace, Publisher, PublisherOptions};
 use kvindex_proto::v1;
 use kvindex_server::node::TrustState;
 use kvindex_testkit::wait;

@@ -302,7 +302,7 @@ async fn trust_covers_only_the_instances_in_the_answer() {
             .json(&question)
             .send()
             .await;
-        response.header("x-kvindex-trust").unwrap().to_owned()
+        response.header("x-kvindex-trust").to_owned()
     };
     assert_eq!(trust(query(&tokens)).await, "live");
     // An instance without a connection lowers only the trust of answers without a match, which rest on all instances.

@@ -102,7 +102,7 @@ async fn conductor_counts_cumulatively_in_json_and_msgpack() {
             .send()
             .await;
         assert_eq!(reply.status, 200);
-        assert_eq!(reply.header("content-type"), Some(MSGPACK));
+        assert_eq!(reply.header("content-type"), MSGPACK);
         assert_eq!(msgpack(&reply), conducted_answer());
     }
     // Unknown names and contexts give an empty answer.
@@ -143,7 +143,7 @@ async fn conductor_accepts_the_proxys_calls_in_msgpack() {
             .body(rmp_serde::to_vec_named(&body).unwrap())
             .send()
             .await;
-        assert_eq!(reply.header("content-type"), Some(MSGPACK), "{path}");
+        assert_eq!(reply.header("content-type"), MSGPACK, "{path}");
         (reply.status, msgpack(&reply))
     };
     let mut body = conducted(&engine, "p0", 0, 16);

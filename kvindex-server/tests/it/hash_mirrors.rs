@@ -1,17 +1,13 @@
 //! Compares computed engine hashes with those of recorded vLLM engines for every prompt: adapters, salts, images,
 //! lookahead, four algorithms, three releases, blocks of 16 to 64 tokens.
 
-use std::path::{Path, PathBuf};
-
 use kvindex_core::engine::Release;
 use kvindex_core::internal::mirror::{
     HashProfile, MirrorItem, MirrorLora, MirrorPrompt, VllmProfile,
 };
-use kvindex_demo::recording::{EngineHeader, EngineKind, Header, Query, Recording, Truth};
-
-fn cases() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-demo/cases")
-}
+use kvindex_emulator::recording::{
+    EngineHeader, EngineKind, Header, Query, Recording, Truth, cases_dir,
+};
 
 fn profile(header: &Header, engine: &EngineHeader) -> HashProfile {
     let hex = |bytes: &[u8]| {
@@ -36,7 +32,7 @@ fn profile(header: &Header, engine: &EngineHeader) -> HashProfile {
 fn mirrored(profile: &HashProfile, query: &Query, size: u32) -> Vec<u64> {
     let tokens: Vec<u64> = query.tokens.iter().copied().map(u64::from).collect();
     let item =
-        |item: &kvindex_demo::recording::MmItem| (item.offset as usize, item.length as usize);
+        |item: &kvindex_emulator::recording::MmItem| (item.offset as usize, item.length as usize);
     let items: Vec<MirrorItem<'_>> = query
         .mm
         .iter()
@@ -62,7 +58,7 @@ fn mirrored(profile: &HashProfile, query: &Query, size: u32) -> Vec<u64> {
 
 /// Checks that all computed hashes equal the engine's. Returns the number of prompts and blocks.
 fn check(case: &str) -> (usize, usize) {
-    let base = cases().join(case);
+    let base = cases_dir().join(case);
     let header = Recording::open(&base).unwrap().header;
     let mut prompts = 0;
     let mut blocks = 0;
@@ -92,12 +88,17 @@ fn check(case: &str) -> (usize, usize) {
 #[test]
 fn computed_hashes_equal_those_of_recorded_engines() {
     let mut seen = Vec::new();
-    for entry in std::fs::read_dir(cases()).unwrap() {
+    for entry in std::fs::read_dir(cases_dir()).unwrap() {
         let name = entry.unwrap().file_name().into_string().unwrap();
         let Some(case) = name.strip_suffix(".kvrec.gz") else {
             continue;
         };
-        if Recording::open(&cases().join(case)).unwrap().header.engine != EngineKind::Vllm {
+        if Recording::open(&cases_dir().join(case))
+            .unwrap()
+            .header
+            .engine
+            != EngineKind::Vllm
+        {
             continue; // recorded answers of SGLang have no hashes
         }
         let (prompts, blocks) = check(case);

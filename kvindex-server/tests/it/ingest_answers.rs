@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
-use kvindex_demo::recording::{
+use kvindex_emulator::recording::{
     Faults, Publisher, PublisherOptions, Recording, ReplayFault, ReplayFrames, SeqRange,
 };
 use kvindex_engines::workers::{RawStream, RawWorker};

@@ -4,7 +4,7 @@ use std::io::Write;
 use std::net::TcpStream;
 use std::time::Duration;
 
-use kvindex_demo::recording::{Publisher, PublisherOptions};
+use kvindex_emulator::recording::{Publisher, PublisherOptions};
 use kvindex_ingest::SyncPhase;
 use kvindex_proto::v1;
 use kvindex_server::node::TrustState;

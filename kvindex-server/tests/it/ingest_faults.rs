@@ -3,7 +3,7 @@
 
 use kvindex_core::BatchSeq;
 use kvindex_core::ids::Generation;
-use kvindex_demo::recording::{Faults, Publisher, PublisherOptions, ReplayFault, SeqRange};
+use kvindex_emulator::recording::{Faults, Publisher, PublisherOptions, ReplayFault, SeqRange};
 use kvindex_ingest::internal::StartMode;
 use kvindex_ingest::{Resume, SyncPhase};
 use kvindex_testkit::engine::EventSocket;

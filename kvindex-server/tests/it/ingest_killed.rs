@@ -2,7 +2,7 @@
 
 use std::process::{Child, Command, Stdio};
 
-use kvindex_demo::recording::{
+use kvindex_emulator::recording::{
     Faults, Publisher, PublisherOptions, Recording, ReplayFault, SeqRange,
 };
 use kvindex_server::node::TrustState;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvindex_demo::recording::{Publisher, PublisherOptions};
+use kvindex_emulator::recording::{Publisher, PublisherOptions};
 use kvindex_testkit::engine::EventSocket;
 use kvindex_testkit::{ReservedPort, wait};
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use kvindex_core::command::GapPolicy;
 use kvindex_core::query::Tokens;
 use kvindex_core::{DpRank, EngineBlockHash, Filter, Prompt, Query, StreamId, WorkerId};
-use kvindex_demo::recording::{Checkpoint, EngineEndpoints, Header, Truth};
+use kvindex_emulator::recording::{Checkpoint, EngineEndpoints, Header, Truth, cases_dir};
 use kvindex_engines::workers::{RawStream, RawWorker};
 use kvindex_server::cluster::WorkerError;
 use kvindex_server::config::Config;
@@ -270,9 +270,7 @@ pub(crate) fn worker(name: &str, endpoint: &str, replay_endpoint: &str) -> RawWo
 }
 
 pub(crate) fn case(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../kvindex-demo/cases")
-        .join(name)
+    cases_dir().join(name)
 }
 
 /// Returns every checkpoint of a case.

@@ -1,7 +1,7 @@
 //! Recordings of real engines, played over real sockets: every batch arrives once, in order, with the content of the
 //! file.
 
-use kvindex_demo::recording::{Faults, PublisherOptions, ReplayFrames, SeqRange};
+use kvindex_emulator::recording::{Faults, PublisherOptions, ReplayFrames, SeqRange};
 
 use crate::ingest_rig::{
     LED, Replay, Rig, assert_exact, follow, play_without_unread_messages, quick,

@@ -2,7 +2,6 @@
 //! commands.
 
 use std::collections::BTreeMap;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +11,9 @@ use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::Registration;
 use kvindex_core::{Command, DpRank, StreamId, WorkerId, WorkerSpec};
-use kvindex_demo::recording::{EngineEndpoints, Publisher, PublisherOptions, Recording};
+use kvindex_emulator::recording::{
+    EngineEndpoints, Publisher, PublisherOptions, Recording, cases_dir,
+};
 use kvindex_ingest::internal::{IngestCounters, StartMode, with_registration};
 use kvindex_ingest::{
     CommandSink, Ingest, IngestConfig, IngestError, Rejected, Resume, StreamStatus, Subscription,
@@ -318,8 +319,7 @@ impl Rig {
 }
 
 pub(crate) fn recording(case: &str) -> Recording {
-    let cases = Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-demo/cases");
-    Recording::open(&cases.join(case)).unwrap()
+    Recording::open(&cases_dir().join(case)).unwrap()
 }
 
 /// Starts recorded engines and follows them, with or without their replay sockets. Returns when all are connected.

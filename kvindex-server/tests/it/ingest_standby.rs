@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use kvindex_core::{Command, KvIndex, StreamId, WorkerSpec};
-use kvindex_demo::recording::{Pace, Publisher, PublisherOptions};
+use kvindex_emulator::recording::{Pace, Publisher, PublisherOptions};
 use kvindex_ingest::internal::StartMode;
 use kvindex_ingest::{CommandSink, Rejected, Resume, StreamStatus, SyncPhase};
 use kvindex_testkit::wait;

@@ -10,13 +10,13 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use kvindex_client::v1;
 use kvindex_client::v1::ingest_service_client::IngestServiceClient;
-use kvindex_demo::recording::{
+use kvindex_emulator::recording::{
     Checkpoint, Pace, Publisher, PublisherOptions, Record, Recording, Truth,
 };
 use kvindex_faults::cluster::Channel;
 use kvindex_faults::progress::Batch;
 
-use kvindex_demo::check::MODEL;
+use kvindex_demo::check::{MODEL, engine_kind};
 
 /// Time in which all nodes must have subscribed to all engines.
 const SUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -131,7 +131,7 @@ impl Engines {
             let request = v1::RegisterRequest {
                 worker_id: engine.name.clone(),
                 model: MODEL.to_owned(),
-                engine: v1::EngineKind::from(header.engine).into(),
+                engine: engine_kind(header.engine).into(),
                 engine_version: Some(header.version.to_string()),
                 streams: vec![stream],
                 replace: true,
@@ -183,7 +183,7 @@ impl Engines {
             .records
             .get(position..end)
             .unwrap_or(&[]);
-        let first = |(engine, header): (u32, &kvindex_demo::recording::EngineHeader)| {
+        let first = |(engine, header): (u32, &kvindex_emulator::recording::EngineHeader)| {
             let record = coming.iter().find(|record| record.engine == engine)?;
             Some(Batch {
                 worker: header.name.clone(),
@@ -199,7 +199,7 @@ impl Engines {
     /// Returns each worker's last batch within the first `end` records.
     pub(crate) fn last_batches(&self, end: usize) -> Vec<Batch> {
         let played = self.case.recording.records.get(..end).unwrap_or(&[]);
-        let last = |(engine, header): (u32, &kvindex_demo::recording::EngineHeader)| {
+        let last = |(engine, header): (u32, &kvindex_emulator::recording::EngineHeader)| {
             let record = played.iter().rev().find(|record| record.engine == engine)?;
             Some(Batch {
                 worker: header.name.clone(),

@@ -14,7 +14,7 @@ mod soak;
 mod stage;
 mod truth;
 
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,6 +22,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Parser;
 use kvindex_bench_output::Results;
+use kvindex_emulator::recording::cases_dir;
 use kvindex_faults::cluster::Options;
 use kvindex_faults::network::Network;
 use kvindex_faults::program;
@@ -111,9 +112,7 @@ fn main() -> anyhow::Result<ExitCode> {
 
 fn play(args: &Args) -> anyhow::Result<TestSettings> {
     let program = args.program.clone().map_or_else(program::find, Ok)?;
-    let bundled = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../../kvindex-demo/cases")
-        .join("conv-a");
+    let bundled = cases_dir().join("conv-a");
     let case = Case::open(args.recording.as_deref().unwrap_or(&bundled))?;
     let network = args
         .namespaces

@@ -8,7 +8,7 @@ use anyhow::Context;
 use kvindex_client::v1;
 use kvindex_core::WorkerId;
 use kvindex_core::internal::replication::shard_of;
-use kvindex_demo::recording::Checkpoint;
+use kvindex_emulator::recording::Checkpoint;
 use kvindex_faults::cluster::{Channel, Cluster, Options};
 use kvindex_faults::progress;
 

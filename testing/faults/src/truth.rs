@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, bail};
 use kvindex_client::v1;
 use kvindex_client::v1::query_service_client::QueryServiceClient;
-use kvindex_demo::recording::{Baseline, Checkpoint, Header};
+use kvindex_emulator::recording::{Baseline, Checkpoint, Header};
 use kvindex_faults::cluster::Channel;
 use tonic::Code;
 

@@ -165,8 +165,13 @@ pub struct Response {
 }
 
 impl Response {
-    /// Returns the first value of a header.
-    pub fn header(&self, name: &str) -> Option<&str> {
+    /// Returns the first value of a header, or an empty string if the header is missing.
+    pub fn header(&self, name: &str) -> &str {
+        self.optional_header(name).unwrap_or_default()
+    }
+
+    /// Returns the first value of a header, for a test that distinguishes a missing header from an empty one.
+    pub fn optional_header(&self, name: &str) -> Option<&str> {
         self.headers.get(name).map(|value| value.to_str().unwrap())
     }
 

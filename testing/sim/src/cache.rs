@@ -2,7 +2,7 @@
 
 use kvindex_core::engine::ClearPolicy;
 use kvindex_core::{BlockRemoved, BlockStored, EngineBlockHash, KvEvent, Tier};
-use kvindex_demo::model::BlockCache;
+use kvindex_emulator::model::BlockCache;
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 

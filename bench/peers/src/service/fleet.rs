@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::Context;
-use kvindex_demo::recording::{Header, PromptSpec, Record, Recording, TokenRule};
+use kvindex_emulator::recording::{Header, PromptSpec, Record, Recording, TokenRule};
 use serde_json::json;
 
 use crate::work::random::{Rng, mix};

@@ -31,7 +31,7 @@ pub(crate) struct ServiceArgs {
     #[arg(long, env = "KVINDEX_BIN", default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/release/kvindex"))]
     kvindex: PathBuf,
     /// Folder with the recordings
-    #[arg(long, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/../../kvindex-demo/cases"))]
+    #[arg(long, default_value = concat!(env!("CARGO_MANIFEST_DIR"), "/../../crates/emulator/cases"))]
     recordings: PathBuf,
     /// Recordings to compare answers on [default: all in the folder]
     #[arg(long, value_delimiter = ',')]

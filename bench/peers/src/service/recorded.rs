@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use dynamo_kv_router::protocols::{BlockHashOptions, compute_block_hash_for_seq};
-use kvindex_demo::recording::{
+use kvindex_emulator::recording::{
     Checkpoint, Header, Publisher, PublisherOptions, Query, Recording, Truth,
 };
 use serde_json::json;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use anyhow::{Context, ensure};
 use dynamo_kv_router::services::indexer::server::{AppState, create_router};
-use kvindex_demo::recording::EngineEndpoints;
+use kvindex_emulator::recording::EngineEndpoints;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 

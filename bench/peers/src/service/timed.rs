@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
-use kvindex_demo::recording::{Publisher, PublisherOptions};
+use kvindex_emulator::recording::{Publisher, PublisherOptions};
 use serde_json::json;
 
 use super::fleet::{BLOCK, Fleet};

@@ -3,7 +3,7 @@
 //! The scenario first runs without a fault. Its requests then arrive at the times of that run, whatever becomes of
 //! earlier ones, so every balancer gets the same requests.
 
-use kvindex_demo::model::ModelSpec;
+use kvindex_emulator::model::ModelSpec;
 
 use super::server::State;
 use crate::client::{Delivery, Path};

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use kvindex_demo::model::Stages;
+use kvindex_emulator::model::Stages;
 use kvindex_resilience::{
     Action, Admission, Attempt, AttemptWork, Blame, Breakers, Charge, Condition, EngineKey,
     Failure, GroupId, Hang, History, MetricsView, Observation, OpenAttempt, Outcome, PROBE_TIMEOUT,

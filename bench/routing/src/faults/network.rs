@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
-use kvindex_demo::model::{EngineEvent, Job};
+use kvindex_emulator::model::{EngineEvent, Job};
 
 use super::Tally;
 use super::case::{Case, Change, Effect, Order};

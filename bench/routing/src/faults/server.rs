@@ -1,6 +1,6 @@
 //! An engine that can die, freeze, refuse and fail.
 
-use kvindex_demo::model::{EngineEvent, EngineModel, Job, ModelSpec};
+use kvindex_emulator::model::{EngineEvent, EngineModel, Job, ModelSpec};
 
 /// What an engine does with its requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,6 +1,6 @@
 //! The engines of a scenario.
 
-use kvindex_demo::model::{AnswerMemory, ModelSpec, Stages, StepCost};
+use kvindex_emulator::model::{AnswerMemory, ModelSpec, Stages, StepCost};
 
 use super::dice::Dice;
 use super::load::Load;

@@ -1,6 +1,6 @@
 //! The requests of a scenario: a part of a trace, or generated conversations.
 
-use kvindex_demo::model::saved_tokens;
+use kvindex_emulator::model::saved_tokens;
 
 use super::dice::Dice;
 use crate::figures::mean;

@@ -12,7 +12,7 @@ pub mod variation;
 
 use std::ops::{Range, RangeInclusive};
 
-use kvindex_demo::model::{Stages, StepCost};
+use kvindex_emulator::model::{Stages, StepCost};
 
 use crate::figures::{Figures, quantile, sorted};
 use crate::scenario::{Member, Patience, Scenario};

@@ -2,7 +2,7 @@
 //!
 //! These come from dice of their own, so a seed has the same fleet and load in all tables.
 
-use kvindex_demo::model::{ModelSpec, Stages};
+use kvindex_emulator::model::{ModelSpec, Stages};
 use kvindex_scheduler::Role;
 
 use super::Draft;

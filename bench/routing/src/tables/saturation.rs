@@ -4,7 +4,7 @@
 //! below the queue's timeout. No two prompts share a block.
 
 use kvindex_bench_output::Results;
-use kvindex_demo::model::{AnswerMemory, ModelSpec, Stages};
+use kvindex_emulator::model::{AnswerMemory, ModelSpec, Stages};
 
 use super::Bench;
 use crate::client::Client;

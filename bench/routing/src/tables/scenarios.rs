@@ -4,7 +4,7 @@ use std::ops::RangeInclusive;
 
 use anyhow::Context;
 use kvindex_bench_output::{Results, Row};
-use kvindex_demo::model::{Stages, StepCost};
+use kvindex_emulator::model::{Stages, StepCost};
 
 use super::{Bench, KVINDEX, distinct, highest, lowest, time_ratio};
 use crate::figures::{Figures, geometric_mean, quantile, sorted};

@@ -2,7 +2,7 @@
 
 use std::ops::Range;
 
-use kvindex_demo::model::StepCost;
+use kvindex_emulator::model::StepCost;
 
 use super::joining::Joined;
 use super::saturation::{BOTTLENECKS, CONTESTS};

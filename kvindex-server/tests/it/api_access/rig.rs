@@ -168,14 +168,14 @@ impl Guarded {
         };
         assert!(status == expected || status == 413, "{status} {answer}");
         assert_eq!(
-            response.header("www-authenticate").is_some(),
+            response.headers.contains_key("www-authenticate"),
             status == 401,
             "{response:?}"
         );
         Err(Refusal {
             code: error("code"),
             message: error("message"),
-            retry_after: response.header("retry-after").map(str::to_owned),
+            retry_after: response.optional_header("retry-after").map(str::to_owned),
         })
     }
 

@@ -2,7 +2,7 @@
 
 use kvindex_core::query::{Doubts, PromptItem, Tokens};
 use kvindex_core::{EngineBlockHash, Filter, KvIndex, Matches, Prompt, Query, StreamId};
-use kvindex_demo::recording::{Answer, EngineHeader, EngineKind, Header, Version};
+use kvindex_emulator::recording::{Answer, EngineHeader, EngineKind, Header, Version};
 
 use super::replay::MODEL;
 
@@ -88,7 +88,7 @@ pub(super) struct IndexResult {
 pub(super) struct RecordedQuery<'a> {
     pub(super) header: &'a Header,
     pub(super) engine: usize,
-    pub(super) query: &'a kvindex_demo::recording::Query,
+    pub(super) query: &'a kvindex_emulator::recording::Query,
 }
 
 impl RecordedQuery<'_> {
@@ -120,7 +120,8 @@ impl RecordedQuery<'_> {
         index: &KvIndex,
         stream: &StreamId,
     ) -> Option<Matches> {
-        let item = |m: &kvindex_demo::recording::MmItem| (m.identifier.clone(), m.offset, m.length);
+        let item =
+            |m: &kvindex_emulator::recording::MmItem| (m.identifier.clone(), m.offset, m.length);
         let items: Vec<_> = self.query.mm.iter().map(item).collect();
         let items: Vec<PromptItem<'_>> = items
             .iter()

@@ -3,7 +3,7 @@
 
 use kvindex_core::Doubt;
 use kvindex_core::engine::ClearPolicy;
-use kvindex_demo::recording::{Baseline, BaselineCounts};
+use kvindex_emulator::recording::{Baseline, BaselineCounts};
 
 use super::ask::View;
 use super::page::{self, Row};

@@ -9,7 +9,7 @@ mod replay;
 mod run;
 mod score;
 
-use std::path::{Path, PathBuf};
+use kvindex_emulator::recording::cases_dir;
 
 use kvindex_core::engine::HiddenIdentity;
 
@@ -18,10 +18,6 @@ use judge::{Differences, Pinned, check};
 use page::Row;
 use replay::Setting;
 use run::replay;
-
-fn cases_dir() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../kvindex-demo/cases")
-}
 
 macro_rules! differences {
     ($high:literal, $low:literal) => {

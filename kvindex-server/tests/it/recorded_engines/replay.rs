@@ -7,7 +7,7 @@ use kvindex_core::ids::{Generation, Group};
 use kvindex_core::{
     BatchSeq, Command, DpRank, EngineKind, IndexLimits, KvIndex, StreamId, WorkerId, WorkerSpec,
 };
-use kvindex_demo::recording::{EventGroupKind, GroupHeader, Header, Record};
+use kvindex_emulator::recording::{EventGroupKind, GroupHeader, Header, Record};
 use kvindex_ingest::decode::decode;
 
 /// The model that the recorded engines are registered with.
@@ -87,8 +87,8 @@ fn spec_of(header: &Header, engine: usize, setting: Setting) -> WorkerSpec {
     let recorded = &header.engines[engine];
     let mut spec = WorkerSpec::new(WorkerId::new(recorded.name.clone()).unwrap(), MODEL);
     spec.engine = match header.engine {
-        kvindex_demo::recording::EngineKind::Vllm => EngineKind::Vllm,
-        kvindex_demo::recording::EngineKind::Sglang => EngineKind::Sglang,
+        kvindex_emulator::recording::EngineKind::Vllm => EngineKind::Vllm,
+        kvindex_emulator::recording::EngineKind::Sglang => EngineKind::Sglang,
     };
     spec.engine_version = Some(header.version.to_string());
     // The events of all other engines contain the groups, so the index must learn them from there.

@@ -1,7 +1,7 @@
 //! Runs one case from its first message to its last checkpoint, with every query in every form and view.
 
 use kvindex_core::{IndexLimits, KvIndex};
-use kvindex_demo::recording::{Checkpoint, Recording, Truth};
+use kvindex_emulator::recording::{Checkpoint, Recording, Truth};
 
 use super::ask::{RecordedQuery, View, Way};
 use super::cases_dir;

@@ -6,6 +6,7 @@ use std::process::{Child, Stdio};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
+use kvindex_emulator::recording::cases_dir;
 use kvindex_net::metric_samples;
 
 use crate::wires::{NetNamespaces, v4, v6};
@@ -176,7 +177,7 @@ impl<'a> Hosts<'a> {
     /// Registers an engine on host 2 by name with the node on host 1. Returns the time from the registration to the
     /// connection.
     pub(crate) fn engine_by_name(&mut self, listens: &str) -> anyhow::Result<Duration> {
-        let case = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../kvindex-demo/cases/conv-a");
+        let case = cases_dir().join("conv-a");
         let mut engine = self.wires.command(2, &self.program);
         engine.arg("replay").arg(case).args([
             "--host",

@@ -6,7 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, bail};
 use kvindex_client::v1;
 use kvindex_client::v1::ingest_service_client::IngestServiceClient;
-use kvindex_demo::recording::splitmix64;
+use kvindex_emulator::recording::splitmix64;
 use kvindex_faults::cluster::Channel;
 use kvindex_faults::secrets::TENANT;
 

@@ -7,7 +7,9 @@ use std::io::Write;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use kvindex_demo::recording::{Checkpoint, EventGroupKind, Query, Recording, Truth, TruthError};
+use kvindex_emulator::recording::{
+    Checkpoint, EventGroupKind, Query, Recording, Truth, TruthError,
+};
 use tempfile::TempDir;
 
 use crate::case;

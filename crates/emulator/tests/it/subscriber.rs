@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use kvindex_demo::recording::{EngineEndpoints, Publisher, PublisherError, Recording};
+use kvindex_emulator::recording::{EngineEndpoints, Publisher, PublisherError, Recording};
 use zmq::{Context, POLLIN, Socket, SocketType};
 
 /// After this time without a message, no more are expected on loopback.

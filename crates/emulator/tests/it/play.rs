@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvindex_demo::recording::{
+use kvindex_emulator::recording::{
     Faults, Pace, Publisher, PublisherError, PublisherOptions, PublisherStats, ReplayFrames,
     SeqRange, Truth,
 };

@@ -2,11 +2,10 @@
 //! over ZeroMQ like the engines did.
 //!
 //! ```
-//! use std::path::Path;
 //! use std::time::Duration;
-//! use kvindex_demo::recording::{Baseline, Publisher, PublisherOptions, Recording, Truth};
+//! use kvindex_emulator::recording::{Baseline, Publisher, PublisherOptions, Recording, Truth, cases_dir};
 //!
-//! let case = Path::new(env!("CARGO_MANIFEST_DIR")).join("cases/restart");
+//! let case = cases_dir().join("restart");
 //! let recording = Recording::open(&case)?;
 //! let first = Truth::open(&case)?.next().expect("a recording has checkpoints")?;
 //!
@@ -34,6 +33,8 @@ mod publisher;
 mod tokens;
 mod truth;
 
+use std::path::Path;
+
 pub use baseline::{Baseline, BaselineCounts};
 pub use container::{Record, Recording, RecordingError};
 pub use header::{EngineHeader, EngineKind, EventGroupKind, GroupHeader, Header, Version};
@@ -43,3 +44,9 @@ pub use publisher::{
 };
 pub use tokens::{MAX_PROMPT_TOKENS, PromptSpec, TokenRule, splitmix64};
 pub use truth::{Answer, BlockHashes, Checkpoint, Lora, MmItem, Query, Truth, TruthError};
+
+/// Returns the folder with the repository's recordings. It exists only on the machine that built the program.
+#[must_use]
+pub fn cases_dir() -> &'static Path {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/cases"))
+}

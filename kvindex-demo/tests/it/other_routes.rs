@@ -75,11 +75,7 @@ async fn inference_routes_go_to_the_engine_of_their_model() {
             "/v1/responses/render",
         ] {
             let request = rig.request("POST", path).json(&json!({"model": model}));
-            assert_eq!(
-                request.send().await.header("x-model"),
-                Some(model),
-                "{path}"
-            );
+            assert_eq!(request.send().await.header("x-model"), model, "{path}");
         }
     }
 }
@@ -108,7 +104,7 @@ async fn form_arrives_unchanged_and_only_at_a_route_for_forms() {
             let request = rig.request("POST", path).header("content-type", FORM_TYPE);
             request.body(form.clone())
         };
-        assert_eq!(post(AUDIO).send().await.header("x-model"), Some(model));
+        assert_eq!(post(AUDIO).send().await.header("x-model"), model);
         let arrived = engine.requests_to(AUDIO).remove(0);
         assert_eq!(arrived.header("content-type"), FORM_TYPE);
         assert_eq!(arrived.text(), form);
@@ -182,10 +178,10 @@ async fn allowed_web_page_can_read_every_response() {
     let rig = TwoModels::start(options).await;
     let preflight = rig.preflight(PAGE).send().await;
     assert_eq!(preflight.status, 200);
-    assert_eq!(preflight.header(ALLOW_ORIGIN), Some("*"));
+    assert_eq!(preflight.header(ALLOW_ORIGIN), "*");
     assert_eq!(
         preflight.header("access-control-allow-headers"),
-        Some("authorization")
+        "authorization"
     );
     for request in [
         rig.request("POST", "/score").json(&json!({"model": "a"})),
@@ -210,11 +206,11 @@ async fn only_listed_origins_are_allowed_whatever_engines_say() {
     for (origin, status, allowed) in [(PAGE, 200, Some(PAGE)), (other, 403, None)] {
         let preflight = rig.preflight(origin).send().await;
         assert_eq!(preflight.status, status);
-        assert_eq!(preflight.header(ALLOW_ORIGIN), allowed);
+        assert_eq!(preflight.optional_header(ALLOW_ORIGIN), allowed);
         let request = rig.request("POST", "/score").header("origin", origin);
         let request = request.header("host", "llm.example.com");
         let response = request.json(&json!({"model": "a"})).send().await;
         assert_eq!(response.status, status);
-        assert_eq!(response.header(ALLOW_ORIGIN), allowed);
+        assert_eq!(response.optional_header(ALLOW_ORIGIN), allowed);
     }
 }

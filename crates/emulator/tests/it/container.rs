@@ -6,7 +6,7 @@ use std::path::Path;
 
 use flate2::Compression;
 use flate2::write::GzEncoder;
-use kvindex_demo::recording::{EngineKind, Record, Recording, RecordingError, Version};
+use kvindex_emulator::recording::{EngineKind, Record, Recording, RecordingError, Version};
 
 use crate::{case, recording};
 

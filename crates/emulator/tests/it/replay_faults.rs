@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use kvindex_demo::recording::{Faults, Publisher, PublisherOptions, ReplayFault, ReplayFrames};
+use kvindex_emulator::recording::{Faults, Publisher, PublisherOptions, ReplayFault, ReplayFrames};
 use kvindex_testkit::wait;
 use zmq::Context;
 
