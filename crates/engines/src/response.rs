@@ -478,7 +478,8 @@ mod tests {
 
     #[test]
     fn error_and_its_status_are_found_in_an_event_of_any_length() {
-        for length in [0, 3_500, 4_500, 100_000] {
+        let longest = kvindex_testkit::count(20_000, 100_000);
+        for length in [0, 3_500, 4_500, longest] {
             // A client's own text must not change the status.
             let text = format!(
                 "{:?}",

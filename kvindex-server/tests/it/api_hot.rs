@@ -127,12 +127,15 @@ async fn hashes_of(server: &TestNode) -> Vec<u64> {
         .publish(batch("watched", 1, 0, vec![stored(9)]))
         .await
         .unwrap();
-    loop {
+    // A store is reported in several events if another worker of its shard holds a part of the blocks.
+    let mut hashes = Vec::new();
+    while hashes.len() < 9 {
         let event = events.message().await.unwrap().unwrap();
         if event.kind() == v1::ChangeKind::Stored {
-            return event.sequence_hashes;
+            hashes.extend(event.sequence_hashes);
         }
     }
+    hashes
 }
 
 #[tokio::test(flavor = "multi_thread")]

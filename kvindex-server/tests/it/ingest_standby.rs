@@ -267,6 +267,11 @@ impl Fleet {
     }
 }
 
+/// Returns the recording for [`Fleet::play`], which injects as many faults into a short recording as into a long one.
+fn case_in_parts() -> &'static str {
+    kvindex_testkit::count("synth-a", "conv-a")
+}
+
 fn slowly() -> PublisherOptions {
     PublisherOptions {
         pace: Pace::Rate(4_000.0),
@@ -277,7 +282,7 @@ fn slowly() -> PublisherOptions {
 #[test]
 fn leadership_moves_between_two_services_and_no_event_is_lost() {
     for replay in Replay::BOTH {
-        let fleet = Fleet::start("conv-a", slowly(), 2, replay);
+        let fleet = Fleet::start(case_in_parts(), slowly(), 2, replay);
         fleet.lead_all(0);
         let mut leader = 0;
         fleet.play(|_| {
@@ -307,7 +312,7 @@ fn standby_takes_over_from_a_stopped_service_without_loss() {
 #[test]
 fn commands_rejected_by_the_sink_are_sent_again() {
     for replay in Replay::BOTH {
-        let fleet = Fleet::start("conv-a", slowly(), 1, replay);
+        let fleet = Fleet::start(case_in_parts(), slowly(), 1, replay);
         fleet.lead_all(0);
         // The refusals add up, so all of them happen before the next part's commands are taken, also after a stall.
         fleet.play(|part| {

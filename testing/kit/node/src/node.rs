@@ -10,23 +10,27 @@ use kvindex_proto::v1::query_service_client::QueryServiceClient;
 use kvindex_server::config::Config;
 use kvindex_server::{App, RunningApp, StartError, StopError};
 use kvindex_testkit::http::Request;
-use kvindex_testkit::{ReservedPort, wait};
+use kvindex_testkit::{ReservedPort, count, wait};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use serde_json::Value;
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
 use crate::MetricsPage;
+use crate::cluster::SHARDS;
 use crate::messages::{batch, worker};
 
 /// Larger than any answer in the tests.
 const MAX_ANSWER_BYTES: usize = 64 << 20;
 
 /// Returns the default configuration with a shorter `server.drain`, after applying `change`.
+///
+/// Each shard costs CPU time even while idle, so only the full tier of tests runs the default number of shards.
 pub fn config(change: impl FnOnce(&mut Config)) -> Config {
     raise_open_file_limit();
     let mut config = Config::defaults();
     config.drain = Duration::from_secs(5);
+    config.cluster.shards = count(Some(SHARDS), None);
     change(&mut config);
     config
 }
