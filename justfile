@@ -26,7 +26,7 @@ test *filter:
 
 # Compare the scheduler with round robin, and the index with a recording of real engines.
 demo *args:
-    cargo run --bin kvindex -- demo {{ args }}
+    cargo kvindex demo {{ args }}
 
 # The end-to-end tests; `just e2e -k picker` runs those that match.
 e2e *args:

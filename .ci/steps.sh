@@ -14,23 +14,24 @@ export CI=true
 
 # The groups together are all steps, with the cheap ones first.
 lints=(format dependencies clippy rustdoc api packages)
-rust=(build generated demo benchmarks tests)
+rust=(build generated demo benchmarks tests other_tests)
 # These files start vLLM and SGLang. They take longest, so they start before the other files.
 engines=(e2e-engines e2e-routing e2e-transfers e2e-readme e2e-fleets e2e-stores e2e-sglang_pair e2e-bench)
 e2e=()
 for file in testing/e2e/test_*.py; do
     name="e2e-$(basename "${file#*test_}" .py)"
-    [[ " ${engines[*]} " == *" $name "* ]] || e2e+=("$name")
+    # The test of upgrades needs a second build, so .ci/nightly runs it.
+    [[ " ${engines[*]} e2e-upgrade " == *" $name "* ]] || e2e+=("$name")
 done
 all_steps=("${lints[@]}" "${rust[@]}" "${engines[@]}" "${e2e[@]}")
 
 # The fuzz targets and the comparison with peers are outside the workspace.
 manifests=(Cargo.toml testing/fuzz/Cargo.toml bench/peers/Cargo.toml)
 
-# Builds the programs with the profile and the features of `cargo test --workspace`, so that both share one build.
+# Builds the programs with the features of `cargo test`, so that both share one build.
 build_programs() {
     [ ! -e "$results/build-failed" ] || fail "not run, because the build has failed in an earlier step"
-    if ! cargo build --workspace --locked --profile test --bins --examples; then
+    if ! cargo build --workspace --locked --bins --examples; then
         touch "$results/build-failed"
         return 1
     fi
@@ -109,9 +110,19 @@ step_benchmarks() {
     testing/e2e/python bench/node_cost.py --profile dev --smoke | testing/e2e/python bench/report.py -
 }
 
-# The README's test command.
+# The README's test command, which covers the product's crates.
 step_tests() {
-    cargo test --workspace --locked --no-fail-fast
+    cargo test --locked --no-fail-fast
+    .ci/shared_builds
+}
+
+# The tests of all other crates: benchmarks, simulators and test kits. `cargo test --package` would select fewer features
+# and build again, whereas nextest filters the build of the whole workspace.
+step_other_tests() {
+    use_tool nextest
+    local products
+    products="$(cargo tree --locked --depth 0 --prefix none | sed -n 's/^\([^ ]*\) .*/package(=\1)/p' | paste -sd '|')"
+    cargo nextest run --workspace --locked --no-fail-fast --filterset "not ($products)"
 }
 
 # Formats all code and regenerates all generated files.
@@ -126,6 +137,6 @@ step_write() {
     testing/e2e/python -m ruff check --quiet --fix-only
     testing/e2e/python -m ruff format --quiet
     pytest -m generated --quiet --quiet --write
-    KVINDEX_WRITE_RECORDED=1 cargo test --workspace --locked --quiet --test it recorded_engines
+    KVINDEX_WRITE_RECORDED=1 cargo test --locked --quiet --test it recorded_engines
     step_api --write
 }

@@ -324,12 +324,13 @@ mod tests {
 
     /// Returns the `kvindex` command in a line of shell code, as words.
     fn command_in(line: &str) -> Option<Vec<String>> {
-        let words = shlex::split(
+        let words = shell_words::split(
             &line
                 .replace("$1", "1")
                 .replace("\"$@\";", "workers |")
                 .replace(" 2>", " >"),
-        )?;
+        )
+        .ok()?;
         let is_program = |at: &usize| {
             let before = words[..*at].last();
             let is_assignment = words[*at].contains('=');

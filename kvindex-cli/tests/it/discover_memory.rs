@@ -1,5 +1,5 @@
 //! Measures whether a node's memory grows while pods come and go. Run it with
-//! `cargo test --workspace --test it -- --ignored --nocapture discover_memory`.
+//! `cargo test --test it -- --ignored --nocapture discover_memory`.
 
 use kubefake::{Fake, Key, Manifest, Resource};
 use std::path::PathBuf;

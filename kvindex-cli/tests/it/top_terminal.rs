@@ -169,7 +169,7 @@ fn top_handles_keys_and_restores_the_terminal() {
     terminal.ended("0");
 }
 
-/// Writes the picture of the documentation. Run it with `cargo test --workspace --test it -- --ignored picture_of_top`,
+/// Writes the picture of the documentation. Run it with `cargo test --test it -- --ignored picture_of_top`,
 /// and set `TOP_PICTURE_OF` to the address of a node with workers and queries.
 #[test]
 #[ignore = "makes docs/images/top.svg"]

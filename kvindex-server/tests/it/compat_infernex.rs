@@ -1,5 +1,5 @@
 //! The contract of InferNex's cache-indexer. `testing/e2e/test_pool.py` tests it with discovery and a real pool.
-//! `cargo test --workspace --test it -- compat_infernex`
+//! `cargo test --test it -- compat_infernex`
 
 use kvindex_proto::v1;
 use kvindex_server::config::Config;

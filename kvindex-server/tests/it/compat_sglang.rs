@@ -1,5 +1,5 @@
 //! API of SGLang's KV indexer as used by its router: names, bytes and codes of its published specification
-//! (sgl-project/sglang, experimental/sgl-router/sgl-kv-indexer). `cargo test --workspace --test it -- compat_sglang`
+//! (sgl-project/sglang, experimental/sgl-router/sgl-kv-indexer). `cargo test --test it -- compat_sglang`
 
 use axum::body::Body;
 use hyper_util::rt::{TokioExecutor, TokioIo};

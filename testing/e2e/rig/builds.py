@@ -6,14 +6,14 @@ from pathlib import Path
 from rig import ROOT, TARGET, processes
 
 # With an example among the targets, the dependencies have the features of the tests' build, and are reused.
-BUILD = "cargo build --offline --locked --workspace --profile test --bin kvindex --example follow"
+BUILD = "cargo build --offline --locked --workspace --bin kvindex --example follow"
 
 
 def next_version():
     """Returns the path of a binary that speaks the next cluster version."""
     # The variable alone would make Cargo overwrite the ordinary core and all crates above it. With an optimisation
     # level that no profile uses, they get other files, and so does the output of the core's build script.
-    setting = "profile.test.package.kvindex-core.opt-level='s'"
+    setting = "profile.dev.package.kvindex-core.opt-level='s'"
     env = {"KVINDEX_TEST_BUILD": "next-version"}
     return build("next-version", "--config", setting, env=env)
 
@@ -21,7 +21,7 @@ def next_version():
 def static():
     """Returns the path of a statically linked binary."""
     # Cargo does not see the wrapper's flag. A profile setting makes it keep this binary apart from the ordinary one.
-    setting = "profile.test.package.kvindex-cli.strip='symbols'"
+    setting = "profile.dev.package.kvindex-cli.strip='symbols'"
     wrapper = Path(__file__).with_name("link-statically")
     return build("static", "--config", setting, env={"RUSTC_WRAPPER": wrapper})
 
