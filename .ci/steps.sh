@@ -16,14 +16,17 @@ export CI=true
 lints=(format dependencies clippy rustdoc api packages)
 rust=(build generated demo benchmarks tests other_tests)
 # These files start vLLM and SGLang. They take longest, so they start before the other files.
-engines=(e2e-engines e2e-routing e2e-transfers e2e-readme e2e-fleets e2e-stores e2e-sglang_pair e2e-bench)
+engines=(e2e-engines e2e-readme e2e-fleets e2e-stores)
+# These files need a second build or many engines, which does not fit into a run on two slow cores. They run if they are
+# named, if .ci/check selects them, and in .ci/nightly.
+long=(e2e-routing e2e-transfers e2e-sglang_pair e2e-bench e2e-upgrade)
 e2e=()
 for file in testing/e2e/test_*.py; do
     name="e2e-$(basename "${file#*test_}" .py)"
-    # The test of upgrades needs a second build, so .ci/nightly runs it.
-    [[ " ${engines[*]} e2e-upgrade " == *" $name "* ]] || e2e+=("$name")
+    [[ " ${engines[*]} ${long[*]} " == *" $name "* ]] || e2e+=("$name")
 done
-all_steps=("${lints[@]}" "${rust[@]}" "${engines[@]}" "${e2e[@]}")
+default_steps=("${lints[@]}" "${rust[@]}" "${engines[@]}" "${e2e[@]}")
+all_steps=("${default_steps[@]}" "${long[@]}")
 
 # The fuzz targets and the comparison with peers are outside the workspace.
 manifests=(Cargo.toml testing/fuzz/Cargo.toml bench/peers/Cargo.toml)
@@ -37,10 +40,11 @@ build_programs() {
     fi
 }
 
-# Runs pytest on the programs of this build. A file that hangs fails after 25 minutes, and pytest prints where it was.
+# Runs pytest on the programs of this build. A file that hangs fails after 40 minutes, and pytest prints where it was.
+# On two slow cores with a new tool cache, test_engines.py takes 26 minutes.
 pytest() {
     build_programs
-    KVINDEX_BIN=target/debug/kvindex timeout --foreground --verbose --kill-after=1m 25m testing/e2e/run "$@"
+    KVINDEX_BIN=target/debug/kvindex timeout --foreground --verbose --kill-after=1m 40m testing/e2e/run "$@"
 }
 
 run_e2e_file() {

@@ -14,7 +14,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        # The groups of .ci/steps.sh, which together are all steps.
+        # The groups of .ci/steps.sh. The group `long` is left to the nightly run.
         group: [lints, rust, engines, e2e]
     runs-on: ubuntu-24.04
     # The end-to-end tests unpack packages of Debian 12, and create namespaces as root.
