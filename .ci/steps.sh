@@ -16,7 +16,7 @@ export CI=true
 lints=(format dependencies clippy rustdoc api packages)
 rust=(build generated demo benchmarks tests other_tests)
 # These files start vLLM and SGLang. They take longest, so they start before the other files.
-engines=(e2e-engines e2e-readme e2e-fleets e2e-stores)
+engines=(e2e-engines e2e-late_join e2e-readme e2e-fleets e2e-stores)
 # These files need a second build or many engines, which does not fit into a run on two slow cores. They run if they are
 # named, if .ci/check selects them, and in .ci/nightly.
 long=(e2e-routing e2e-transfers e2e-sglang_pair e2e-bench e2e-upgrade)

@@ -2,10 +2,10 @@
 
 use kvindex_bench_output::{Results, median};
 use kvindex_core::command::{Batch, Change, Changes, StreamEvents};
-use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::Generation;
 use kvindex_core::{
-    BatchSeq, Command, DpRank, EngineKind, EventBatch, KvIndex, StreamId, WorkerId, WorkerSpec,
+    BatchSeq, Command, DpRank, EngineKind, EventBatch, KvIndex, StreamHasher, StreamId, WorkerId,
+    WorkerSpec,
 };
 use kvindex_emulator::recording::Recording;
 use kvindex_ingest::decode::decode;
@@ -82,14 +82,18 @@ pub(crate) fn hash_all(
     workers: &[(WorkerSpec, StreamId)],
     batches: &[EventBatch],
 ) -> Vec<Changes> {
-    let mut hasher = BlockHasher::new();
+    let hashers = workers
+        .iter()
+        .map(|(spec, _)| StreamHasher::new(spec.profile()));
+    let mut hashers: Vec<_> = hashers.collect();
     let engines = recording
         .records
         .iter()
-        .filter_map(|record| workers.get(record.engine as usize));
+        .map(|record| record.engine as usize);
     engines
+        .filter(|engine| *engine < workers.len())
         .zip(batches)
-        .map(|((spec, _), batch)| batch.hash_tokens(&spec.profile(), &mut hasher))
+        .map(|(engine, batch)| hashers[engine].hash(batch))
         .collect()
 }
 

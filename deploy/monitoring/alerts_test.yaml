@@ -134,7 +134,7 @@ tests:
         values: '1x60'
     alert_rule_test:
       - eval_time: 30m
-        alertname: KvindexStreamsNotLive
+        alertname: KvindexStreamsSuspect
         exp_alerts:
           - exp_labels:
               instance: '10.0.0.1:9590'
@@ -142,9 +142,26 @@ tests:
               namespace: 'ai-inference'
               severity: 'warning'
             exp_annotations:
-              description: 'Matches for these engines may be too short or wrong.'
-              runbook_url: 'docs/runbook.md#kvindexstreamsnotlive'
-              summary: '50% of the streams at 10.0.0.1:9590 are not live'
+              description: 'Matches for these engines may be too long or too short.'
+              runbook_url: 'docs/runbook.md#kvindexstreamssuspect'
+              summary: '50% of the streams at 10.0.0.1:9590 are suspect'
+  - name: a stream has missed events, and its prefixes are not recovered
+    interval: 1m
+    input_series:
+      - series: 'kvindex_ingest_unplaced_streams{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
+        values: '3x60'
+    alert_rule_test:
+      - eval_time: 30m
+        alertname: KvindexBlocksUnplaced
+        exp_alerts:
+          - exp_labels:
+              job: 'kvindex-peers'
+              namespace: 'ai-inference'
+              severity: 'warning'
+            exp_annotations:
+              description: 'The index has probably missed events that it cannot recover. Start vLLM with a fixed hash seed, and register it.'
+              runbook_url: 'docs/runbook.md#kvindexblocksunplaced'
+              summary: 'Most device blocks of 3 streams have an unknown prefix, and match nothing'
   - name: a stream is 10 s behind on one of two nodes
     interval: 1m
     input_series:
@@ -1263,6 +1280,10 @@ tests:
         values: '0x150'
       - series: 'kvindex_stream_state{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",worker="a",dp_rank="0",state="pending"}'
         values: '0x150'
+      - series: 'kvindex_stream_state{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",worker="joined-late",dp_rank="0",state="rebuilding"}'
+        values: '1x150'
+      - series: 'kvindex_ingest_unplaced_streams{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
+        values: '1x2 0x147'
       - series: 'kvindex_stream_lag_ms{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590",worker="a",dp_rank="0"}'
         values: '40x150'
       - series: 'kvindex_ingest_gaps_total{namespace="ai-inference",job="kvindex-peers",instance="10.0.0.1:9590"}'
@@ -1370,7 +1391,8 @@ tests:
       - {eval_time: 140m, alertname: KvindexCallsRefused, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexMatchSlow, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexConnectionsRefused, exp_alerts: []}
-      - {eval_time: 140m, alertname: KvindexStreamsNotLive, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexStreamsSuspect, exp_alerts: []}
+      - {eval_time: 140m, alertname: KvindexBlocksUnplaced, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexStreamLags, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexEngineWithoutEvents, exp_alerts: []}
       - {eval_time: 140m, alertname: KvindexGapsUnfilled, exp_alerts: []}

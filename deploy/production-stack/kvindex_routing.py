@@ -1,14 +1,16 @@
 """Lets kvindex schedule for vLLM production-stack's router: --callbacks kvindex_routing.callbacks"""
 
-import asyncio
 import os
+import random
 import re
 from functools import lru_cache
 
+import aiohttp
 from vllm_router.routers.routing_logic import SessionRouter
 from vllm_router.services.callbacks_service.custom_callbacks import (
     CustomCallbackHandler,
 )
+from vllm_router.services.request_service import request as forwarding
 
 from kvindex import AsyncClient, EngineList, prompt_of_tokens
 
@@ -29,6 +31,24 @@ def count(value, limit):
     return min(value, limit) if isinstance(value, int) and value > 0 else 0
 
 
+async def tokenize(request, body, urls):
+    """Returns a request's token ids from a random engine. Tries a second one if the first cannot be reached."""
+    http = request.app.state.aiohttp_client_wrapper()
+    headers = {"authorization": request.headers.get("authorization", "")}
+
+    async def ask(url):
+        async with http.post(
+            f"{url}/tokenize", json=body, headers=headers, timeout=2
+        ) as response:
+            return (await response.json())["tokens"]
+
+    chosen = random.sample(urls, min(2, len(urls)))
+    try:
+        return await ask(chosen[0])
+    except (aiohttp.ClientConnectionError, TimeoutError):
+        return await ask(chosen[-1])
+
+
 class KvindexRouter(
     SessionRouter
 ):  # The router awaits `route_request` only for a few of its own classes.
@@ -37,17 +57,11 @@ class KvindexRouter(
     ):
         urls = {endpoint.url.split("://")[-1]: endpoint.url for endpoint in endpoints}
         fallback = self._qps_routing(endpoints, request_stats)
-        http = request.app.state.aiohttp_client_wrapper()
-        headers = {"authorization": request.headers.get("authorization", "")}
         try:
-            async with http.post(
-                f"{fallback}/tokenize", json=body, headers=headers, timeout=2
-            ) as response:
-                prompt = prompt_of_tokens(
-                    body["model"],
-                    (await response.json())["tokens"],
-                    cache_salt=body.get("cache_salt"),
-                )
+            tokens = await tokenize(request, body, list(urls.values()))
+            prompt = prompt_of_tokens(
+                body["model"], tokens, cache_salt=body.get("cache_salt")
+            )
             max_tokens = body.get("max_completion_tokens") or body.get("max_tokens")
             reservation = await self.index.schedule(
                 prompt,
@@ -59,11 +73,46 @@ class KvindexRouter(
         except Exception:  # No request may fail because of the routing.
             return fallback
         request.state.kvindex_reservation = reservation
-        # Unlike `post_request`, this also runs when the client leaves.
-        asyncio.current_task().add_done_callback(lambda _: reservation.end())
         return urls.get(
             reservation.engine.address or reservation.engine.worker_id, fallback
         )
+
+
+def usage_count(name, response_end):
+    """Returns a number of the response's `usage`, or None if it has none."""
+    counts = re.findall(rb'"%b": ?(\d{1,9})\b' % name, response_end)
+    return int(counts[-1]) if counts else None
+
+
+async def forward_and_report(request, *arguments, **options):
+    """Wraps one attempt of the router, because its callbacks show neither failures nor an engine's status."""
+    parts = forward(request, *arguments, **options)
+    reservation = getattr(request.state, "kvindex_reservation", None)
+    request.state.kvindex_reservation = None
+    if reservation is None:
+        async for part in parts:
+            yield part
+        return
+    # An exception ends the reservation as failed, and a client that leaves as cancelled.
+    with reservation:
+        headers, status = await parts.__anext__()
+        if status >= 500:
+            reservation.fail()
+        elif status >= 400:
+            reservation.cancel()
+        yield headers, status
+        end = b""
+        async for chunk in parts:
+            end = (end + chunk)[-USAGE_BYTES:]
+            yield chunk
+        reservation.end(
+            cached_tokens=usage_count(b"cached_tokens", end),
+            output_tokens=usage_count(b"completion_tokens", end) or 0,
+        )
+
+
+forward = forwarding.process_request
+forwarding.process_request = forward_and_report
 
 
 class Callbacks(CustomCallbackHandler):
@@ -79,14 +128,6 @@ class Callbacks(CustomCallbackHandler):
             router.max_instance_failover_reroute_attempts = (
                 before.max_instance_failover_reroute_attempts
             )
-
-    def post_request(self, request, response_content):
-        """Tells the scheduler the length of the answers, if the response has a `usage`."""
-        reservation = getattr(request.state, "kvindex_reservation", None)
-        end = bytes((response_content or b"")[-USAGE_BYTES:])
-        counts = re.findall(rb'"completion_tokens": ?(\d{1,9})\b', end)
-        if reservation is not None and counts:
-            reservation.end(output_tokens=int(counts[-1]))
 
 
 callbacks = Callbacks()

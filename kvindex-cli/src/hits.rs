@@ -182,13 +182,9 @@ fn breaks(hits: &v1::ModelHits) -> comfy_table::Table {
 }
 
 fn curve(hits: &v1::ModelHits) -> comfy_table::Table {
-    let mut curve = table(&["cache size", ">today's routing", ">perfect routing"]);
+    let mut curve = table(&["cache size", ">hit rate"]);
     for point in &hits.curve {
-        curve.add_row([
-            format!("× {}", point.cache_size),
-            point.hit_rate.map_or("-".into(), percent),
-            percent(point.perfect_hit_rate),
-        ]);
+        curve.add_row([format!("× {}", point.cache_size), percent(point.hit_rate)]);
     }
     curve
 }

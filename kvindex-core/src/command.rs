@@ -414,6 +414,10 @@ pub struct StoredChain {
     /// if the event does not show which tokens belong to which block.
     #[serde(with = "crate::columns")]
     pub local_hashes: Column<LocalBlockHash>,
+    /// True if the engine has not announced the chain: `kvindex-ingest` inferred it from the store that follows. It
+    /// means that the engine holds at least one copy of each block, so it never adds a further copy. Only a stream that
+    /// has missed events applies it.
+    pub is_recovered: bool,
 }
 
 impl StoredChain {
@@ -437,6 +441,7 @@ impl StoredChain {
             parent: None,
             engine_hashes,
             local_hashes,
+            is_recovered: false,
         }
     }
 
@@ -452,5 +457,6 @@ impl StoredChain {
         with_parent(parent: Option<EngineBlockHash>),
         with_engine_hashes(engine_hashes: Column<EngineBlockHash>),
         with_local_hashes(local_hashes: Column<LocalBlockHash>),
+        with_is_recovered(is_recovered: bool),
     }
 }

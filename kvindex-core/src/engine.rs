@@ -117,7 +117,7 @@ impl EngineKind {
 }
 
 /// What the index must know about an engine to hash its events. [`WorkerSpec::profile`](crate::WorkerSpec::profile)
-/// returns it, and [`EventBatch::hash_tokens`](crate::EventBatch::hash_tokens) takes it.
+/// returns it, and a [`StreamHasher`](crate::StreamHasher) takes it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 #[non_exhaustive]
 pub struct EngineProfile {
@@ -163,6 +163,15 @@ impl EngineProfile {
                 .version
                 .is_none_or(|version| version >= Release::new(0, 26, 0)),
             EngineKind::Sglang | EngineKind::Other => false,
+        }
+    }
+
+    /// Returns true if a group whose events state no kind may have a sliding window. vLLM states kinds from 0.22 on.
+    /// SGLang announces only pages of full attention.
+    pub(crate) fn may_hide_windows(&self) -> bool {
+        match self.kind {
+            EngineKind::Vllm | EngineKind::Other => true,
+            EngineKind::Sglang => false,
         }
     }
 

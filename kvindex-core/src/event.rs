@@ -1,4 +1,4 @@
-//! KV events as announced by engines: decoded, but not hashed yet. [`EventBatch::hash_tokens`] replaces their token ids
+//! KV events as announced by engines: decoded, but not hashed yet. A [`StreamHasher`] replaces their token ids
 //! by hashes.
 
 use smallvec::SmallVec;
@@ -11,7 +11,7 @@ use crate::command::{Change, Changes, StoredChain};
 use crate::engine::{ClearPolicy, EngineProfile, EventKeys, GroupKind, gcd};
 use crate::hash::{BlockHasher, EngineBlockHash, ExtraKey, HashScheme, LocalBlockHash};
 use crate::ids::{DpRank, Group, Tier};
-use crate::limits::MAX_SALT_BYTES;
+use crate::limits::{MAX_BLOCK_SIZE, MAX_OWNERS_PER_STREAM, MAX_SALT_BYTES};
 
 /// The events of one engine step, in the order in which the engine emitted them.
 ///
@@ -204,26 +204,91 @@ impl BlockRemoved {
 /// For the blocks of a batch's salted prompts: the extra keys of the prompt's first hash block.
 type Salts<'a> = BTreeMap<EngineBlockHash, &'a [ExtraKey]>;
 
-impl EventBatch {
-    /// Hashes the tokens of every stored block. The result contains no token ids; only it is indexed, logged and sent
-    /// to other nodes.
-    ///
-    /// Groups of a hybrid model may have different block sizes. Like vLLM, this uses their greatest common divisor as
-    /// the hash block size, so that the groups share one chain.
+/// Replaces the token ids in one stream's events by hashes. Only the result is indexed, logged and sent to other nodes.
+///
+/// Blocks can have different sizes: in the KV-cache groups of a hybrid model, and on tiers that store chunks. All of
+/// them must be hashed in the same unit to form one chain. Like vLLM, the hasher uses the greatest common divisor of
+/// the groups' block sizes on the device. A batch need not show these sizes, so the hasher remembers them, and each
+/// stream needs its own. [`KvIndex::stream_hasher`](crate::KvIndex::stream_hasher) continues a stream of an index.
+///
+/// # Examples
+/// ```
+/// use kvindex_core::StreamHasher;
+/// use kvindex_core::command::Change;
+/// use kvindex_core::engine::EngineProfile;
+/// use kvindex_core::{BlockStored, EngineBlockHash, EventBatch, KvEvent, Tier};
+///
+/// let mut hasher = StreamHasher::new(EngineProfile::default());
+/// let block = BlockStored::new(vec![EngineBlockHash(1)], vec![7; 16], 16);
+/// let _ = hasher.hash(&EventBatch::new(vec![KvEvent::BlockStored(block)]));
+///
+/// // A later chunk of 256 tokens in host memory is hashed in the device's unit.
+/// let chunk = BlockStored::new(vec![EngineBlockHash(2)], vec![7; 256], 256).with_tier(Tier::Host);
+/// let changes = hasher.hash(&EventBatch::new(vec![KvEvent::BlockStored(chunk)]));
+/// assert!(matches!(&changes[0], Change::Stored(chain) if chain.local_hashes.len() == 16));
+/// ```
+#[derive(Debug)]
+pub struct StreamHasher {
+    profile: EngineProfile,
+    device_block_sizes: SmallVec<[(Group, u32); 2]>,
+    blocks: BlockHasher,
+}
+
+impl StreamHasher {
+    /// Creates a hasher for the first batch of a generation.
     #[must_use]
-    pub fn hash_tokens(&self, engine: &EngineProfile, hasher: &mut BlockHasher) -> Changes {
-        let hash_block_size = self
-            .block_sizes()
-            .fold(engine.hash_block_size.unwrap_or(0), gcd);
-        let salts = self.salts();
-        let unreadable = self.has_unreadable_events.then_some(Change::Unreadable);
-        self.events
-            .iter()
-            .map(|event| event.hash_tokens(engine, hash_block_size, &salts, hasher))
+    pub fn new(profile: EngineProfile) -> Self {
+        Self {
+            profile,
+            device_block_sizes: SmallVec::new(),
+            blocks: BlockHasher::new(),
+        }
+    }
+
+    /// Hashes the stream's next batch. O(its tokens).
+    #[must_use]
+    pub fn hash(&mut self, batch: &EventBatch) -> Changes {
+        for stored in batch.stored().filter(|stored| stored.tier == Tier::Device) {
+            self.record_device_block(stored.group, stored.block_size);
+        }
+        let unit = self.hash_block_size();
+        let salts = batch.salts();
+        let unreadable = batch.has_unreadable_events.then_some(Change::Unreadable);
+        let events = batch.events.iter();
+        events
+            .map(|event| event.hash_tokens(&self.profile, unit, &salts, &mut self.blocks))
             .chain(unreadable)
             .collect()
     }
 
+    /// Returns the KV-cache groups that the stream has announced on the device, each with its tokens per block.
+    #[must_use]
+    pub fn device_block_sizes(&self) -> &[(Group, u32)] {
+        &self.device_block_sizes
+    }
+
+    /// Returns the tokens that one local hash covers; 0 if no block size of the device is known yet.
+    pub(crate) fn hash_block_size(&self) -> u32 {
+        let registered = self.profile.hash_block_size.unwrap_or(0);
+        let announced = self.device_block_sizes.iter().map(|(_, size)| *size);
+        announced.fold(registered, gcd)
+    }
+
+    /// Records a block size of a group. The largest one counts, because partial blocks have fewer tokens.
+    pub(crate) fn record_device_block(&mut self, group: Group, tokens: u32) {
+        if !(1..=MAX_BLOCK_SIZE).contains(&tokens) {
+            return;
+        }
+        let sizes = &mut self.device_block_sizes;
+        if let Some((_, size)) = sizes.iter_mut().find(|(known, _)| *known == group) {
+            *size = tokens.max(*size);
+        } else if sizes.len() < MAX_OWNERS_PER_STREAM {
+            sizes.push((group, tokens));
+        }
+    }
+}
+
+impl EventBatch {
     fn stored(&self) -> impl Iterator<Item = &BlockStored> {
         self.events.iter().filter_map(|event| match event {
             KvEvent::BlockStored(stored) => Some(stored),
@@ -241,28 +306,6 @@ impl EventBatch {
             }
         }
         salts
-    }
-
-    /// Returns the block size of each (tier, group): the largest one announced, because partial blocks are announced
-    /// with fewer tokens.
-    fn block_sizes(&self) -> impl Iterator<Item = u32> {
-        let mut largest: SmallVec<[(&Tier, Group, u32); 4]> = SmallVec::new();
-        for BlockStored {
-            tier,
-            group,
-            block_size,
-            ..
-        } in self.stored()
-        {
-            match largest
-                .iter_mut()
-                .find(|(of, known, _)| (*of, known) == (tier, group))
-            {
-                Some((_, _, size)) => *size = (*size).max(*block_size),
-                None => largest.push((tier, *group, *block_size)),
-            }
-        }
-        largest.into_iter().map(|(_, _, size)| size)
     }
 }
 
@@ -334,6 +377,7 @@ impl BlockStored {
             parent: self.parent,
             engine_hashes: self.block_hashes.as_slice().into(),
             local_hashes: self.local_hashes(hashes_per_block as usize, salts, hasher),
+            is_recovered: false,
         }
     }
 

@@ -11,9 +11,10 @@ pub use crate::query::hashed::QueryCost;
 pub use crate::query::held_prefix::HeldPrefix;
 pub use crate::query::keys::PromptKeys;
 pub use crate::query::length_groups::{LengthGroup, StreamNumbering, TierLengths, grouped_lengths};
+pub use crate::query::prompt::local_hashes;
 pub use crate::sharded::{
     EvictionBudget, ExportedPiece, IndexInternals, LostBlocks, PreparedQuery, Recovery, ShardLimit,
-    ShardWriter, StreamRange,
+    ShardWriter, StreamRange, StreamWithMissedEvents, TierPlacement,
 };
 pub use crate::stream_ref::StreamRef;
 pub use crate::version::{Version, has_test_rules};

@@ -132,7 +132,7 @@ pub mod worker;
 
 pub use command::Command;
 pub use engine::EngineKind;
-pub use event::{BlockRemoved, BlockStored, EventBatch, KvEvent};
+pub use event::{BlockRemoved, BlockStored, EventBatch, KvEvent, StreamHasher};
 pub use hash::{EngineBlockHash, SequenceHash};
 pub use ids::{BatchSeq, DpRank, StreamId, Tier, WorkerId};
 pub use index::outcome::Outcome;

@@ -26,6 +26,8 @@ pub struct IngestCounters {
     pub gaps: Counter,
     /// Batches lost in these gaps.
     pub gap_batches: Counter,
+    /// Missed prefixes that were inserted before a store.
+    pub recovered_prefixes: Counter,
     /// Replays requested.
     pub replays_requested: Counter,
     /// Replays that timed out, broke off or returned invalid messages.
@@ -116,6 +118,11 @@ impl IngestCounters {
             .iter()
             .zip(&self.decode_errors)
             .map(|(name, counter)| (*name, counter.get()))
+    }
+
+    /// Counts the prefixes that were inserted into a batch.
+    pub fn count_recovered(&self, prefixes: usize) {
+        self.recovered_prefixes.add(prefixes as u64);
     }
 
     pub(super) fn count_decode_error(&self, error: &DecodeError) {

@@ -17,6 +17,7 @@ pub use crate::link::{
     EarlierMessages, EngineLink, Environment, Interest, LinkEvent, LiveMessage, Payload,
     ReplayMessage,
 };
+pub use crate::prefix_recovery::{HashSettings, PrefixRecovery, Sample, SampledChains};
 pub use crate::profile_check::HashCheck;
 pub use crate::service::StartMode;
 pub use crate::standby::SETTLED_MS;
@@ -79,7 +80,8 @@ impl<'a> IngestInternals<'a> {
     }
 }
 
-/// Like [`Ingest::on_runtime`]. The streams report to `statuses`, which may be older than the ingest.
+/// Like [`Ingest::on_runtime`]. The streams report to `statuses`, and insert the prefixes that `recovery` has sampled.
+/// Both may be older than the ingest.
 ///
 /// # Errors
 /// See [`Ingest::on_runtime`].
@@ -87,8 +89,9 @@ pub fn ingest_on_runtime(
     config: IngestConfig,
     runtime: Handle,
     statuses: Arc<StreamStatuses>,
+    recovery: Arc<PrefixRecovery>,
 ) -> Result<Ingest, IngestError> {
-    Ingest::with_statuses(config, runtime, statuses)
+    Ingest::with_statuses(config, runtime, statuses, recovery)
 }
 
 /// Creates an ingest with other links than ZeroMQ's, for a simulation.
@@ -96,8 +99,9 @@ pub fn ingest_in_environment(
     config: IngestConfig,
     environment: impl Environment,
     statuses: Arc<StreamStatuses>,
+    recovery: Arc<PrefixRecovery>,
 ) -> Ingest {
-    Ingest::in_environment(config, environment, statuses)
+    Ingest::in_environment(config, environment, statuses, recovery)
 }
 
 /// Returns a subscription whose commands apply only to one registration of its worker.

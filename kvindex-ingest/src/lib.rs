@@ -68,6 +68,14 @@
 //! Some events are ambiguous even if all of them have arrived, and the match then has a [doubt](kvindex_core::Doubt).
 //! [`TrustedMatch::is_exact`] checks both the state and the doubts.
 //!
+//! # Engines that already run
+//!
+//! An engine announces a shared system prompt only once, and its replay socket keeps only recent batches. If those are
+//! not enough, a [`FleetIndex`] recovers the missed prefixes from your queries: the engine's next event below such a
+//! prefix proves that it is cached. That needs no setting for SGLang, or for vLLM from 0.29 on. If vLLM runs with
+//! `PYTHONHASHSEED` or another hash algorithm, call [`Engine::with_hash_profile`]. The engine stays rebuilding,
+//! because other blocks may still be missing.
+//!
 //! # Concepts
 //!
 //! - An **engine** is one inference server. The index calls it a **worker**.
@@ -94,6 +102,7 @@ mod fleet;
 pub mod internal;
 mod limits;
 mod link;
+mod prefix_recovery;
 mod profile_check;
 mod read_tick;
 mod sequencer;

@@ -14,6 +14,7 @@ use crate::budget::Budget;
 use crate::config::IngestConfig;
 use crate::error::IngestError;
 use crate::link::Environment;
+use crate::prefix_recovery::PrefixRecovery;
 use crate::read_tick::ReadTick;
 use crate::sequencer::Resume;
 use crate::sink::CommandSink;
@@ -34,7 +35,7 @@ pub enum StartMode {
 /// Feeds a [`KvIndex`](kvindex_core::KvIndex), or another [`CommandSink`], with the events of engines.
 ///
 /// Use it if your program owns the index. Otherwise [`FleetIndex`](crate::FleetIndex) is simpler: it also registers
-/// the engines and limits the index's memory.
+/// the engines, limits the index's memory, and recovers the prefixes of missed events from its queries.
 ///
 /// Each stream is one tokio task. The task connects to its engine, and connects again whenever that is necessary. It
 /// fetches lost batches from the replay socket, detects restarts of the engine, and applies each batch once and in
@@ -151,23 +152,25 @@ impl Ingest {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn on_runtime(config: IngestConfig, runtime: Handle) -> Result<Self, IngestError> {
-        Self::with_statuses(config, runtime, Arc::default())
+        Self::with_statuses(config, runtime, Arc::default(), Arc::default())
     }
 
     pub(crate) fn with_statuses(
         config: IngestConfig,
         runtime: Handle,
         statuses: Arc<StreamStatuses>,
+        recovery: Arc<PrefixRecovery>,
     ) -> Result<Self, IngestError> {
         config.check()?;
         let zeromq = ZeroMq::start(runtime, config.budget, Arc::clone(statuses.counters()))?;
-        Ok(Self::in_environment(config, zeromq, statuses))
+        Ok(Self::in_environment(config, zeromq, statuses, recovery))
     }
 
     pub(crate) fn in_environment(
         config: IngestConfig,
         environment: impl Environment,
         statuses: Arc<StreamStatuses>,
+        recovery: Arc<PrefixRecovery>,
     ) -> Self {
         let millis = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
         let shared = Shared {
@@ -176,6 +179,7 @@ impl Ingest {
             budget: Budget::new(config.budget, Arc::clone(statuses.counters())),
             clock: statuses.clock,
             read_tick: ReadTick::default(),
+            recovery,
             idle_poll_ms: millis(config.idle_poll),
             replay_timeout_ms: millis(config.replay_timeout),
         };

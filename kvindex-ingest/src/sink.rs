@@ -62,6 +62,10 @@ pub struct Rejected;
 ///     fn validate(&self, subscription: &Subscription) -> Result<(), IngestError> {
 ///         self.index.validate(subscription)
 ///     }
+///
+///     fn index(&self) -> Option<&KvIndex> {
+///         Some(&self.index)
+///     }
 /// }
 ///
 /// # #[tokio::main(flavor = "current_thread")]
@@ -110,6 +114,13 @@ pub trait CommandSink: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Returns the index that the commands are applied to, if this process has it. A resumed stream reads its engine's
+    /// block sizes from there. Without them, chunks of an offload tier may not match until the engine's next store on the
+    /// device.
+    fn index(&self) -> Option<&KvIndex> {
+        None
+    }
+
     /// Returns true if [`position`](Self::position) is up to date. Only a replica of a log needs to implement it: it
     /// returns false while it may lack commands that another process has committed.
     fn is_fresh(&self, _stream: &StreamId) -> bool {
@@ -147,10 +158,15 @@ impl CommandSink for KvIndex {
         Ok(())
     }
 
+    fn index(&self) -> Option<&KvIndex> {
+        Some(self)
+    }
+
     fn position(&self, stream: &StreamId) -> Option<Resume> {
         let StreamStamp {
             generation,
             applied,
+            applied_at_ms,
             payload_digest,
             ..
         } = self.stream(stream)?;
@@ -159,6 +175,7 @@ impl CommandSink for KvIndex {
         has_position.then_some(Resume {
             generation,
             applied,
+            applied_at_ms,
             payload_digest,
         })
     }

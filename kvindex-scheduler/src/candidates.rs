@@ -18,7 +18,8 @@ pub struct Offer {
     pub excluded: EngineSet,
     /// What the index shows. It may name engines that are no candidates.
     pub matches: Matches,
-    /// The engines without events, about which `matches` says nothing.
+    /// The engines whose caches `matches` may not show, such as those without events. The scheduler also counts what it
+    /// has sent there.
     pub unseen_caches: EngineSet,
     /// What the request could pull. It may name engines that are no candidates.
     pub host_prefixes: HostPrefixes,

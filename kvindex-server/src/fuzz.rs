@@ -3,11 +3,10 @@
 
 use kvindex_core::command::{Change, GapPolicy};
 use kvindex_core::engine::EngineProfile;
-use kvindex_core::hash::BlockHasher;
 use kvindex_core::internal::replication;
 use kvindex_core::limits::IndexLimits;
 use kvindex_core::replication::ShardCommand;
-use kvindex_core::{Command, KvIndex};
+use kvindex_core::{Command, KvIndex, StreamHasher};
 use kvindex_proto::v1;
 use prost::Message;
 use serde::de::DeserializeOwned;
@@ -41,9 +40,7 @@ pub fn event_batch(payload: &[u8]) -> bool {
         return false;
     };
     assert!(blocks_of(&decoded.batch) <= payload.len());
-    let changes = decoded
-        .batch
-        .hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
+    let changes = StreamHasher::new(EngineProfile::default()).hash(&decoded.batch);
     // One more change stands for all skipped events.
     let unreadable = usize::from(decoded.skipped.total() > 0);
     assert_eq!(changes.len(), decoded.batch.events.len() + unreadable);

@@ -8,6 +8,7 @@ import itertools
 import json
 import random
 import re
+import shutil
 from collections import defaultdict
 
 import pytest
@@ -34,6 +35,7 @@ from rig.truth import (
     LossyRelay,
     Observer,
     Outcome,
+    add_to_truth_table,
     cached_tokens,
     hits_compared,
     prompt_tokens,
@@ -239,23 +241,14 @@ def check_after_abort(observer, prompt):
 
 def record_exact(name, engine, outcomes, record_property):
     """Adds a row to the truth table, and checks that it is exact. `outcomes` has pairs of a kind and an `Outcome`."""
-    low = [
-        (kind, it.predicted, it.cached)
-        for kind, it in outcomes
-        if it.predicted < it.cached
+    pairs = [(outcome.predicted, outcome.cached) for _, outcome in outcomes]
+    add_to_truth_table(record_property, engine, name, pairs)
+    wrong = [
+        (kind, outcome.predicted, outcome.cached)
+        for kind, outcome in outcomes
+        if outcome.predicted != outcome.cached
     ]
-    high = [
-        (kind, it.predicted, it.cached)
-        for kind, it in outcomes
-        if it.predicted > it.cached
-    ]
-    hits = [kind for kind, outcome in outcomes if outcome.cached]
-    equal = len(outcomes) - len(low) - len(high)
-    title = f"{engine.kind} {engine.version()}, {name}"
-    record_property(
-        "truth", (title, len(outcomes), len(hits), equal, len(low), len(high))
-    )
-    assert not low + high, "kind, predicted and cached tokens"
+    assert not wrong, "kind, predicted and cached tokens"
 
 
 def assert_exact(name, observer, record_property, rounds=2):
@@ -296,6 +289,61 @@ def test_the_match_equals_cached_tokens_of_vllm_with(setup, node, record_propert
         assert (
             web.metric(engine.address, "vllm:external_prefix_cache_hits_total") > 0
         ), "some hits came from the host"
+
+
+# A tiny OLMo 3, whose first layer has a sliding window.
+WITH_WINDOW = {
+    "architectures": ["Olmo2ForCausalLM"],
+    "model_type": "olmo2",
+    "layer_types": ["sliding_attention", "full_attention"],
+    "sliding_window": 128,
+    "num_hidden_layers": 2,
+    "hidden_size": 64,
+    "intermediate_size": 64,
+    "num_attention_heads": 1,
+    "num_key_value_heads": 1,
+}
+
+
+@NEEDS["sglang"]
+def test_sglang_with_a_sliding_window_can_reuse_less_than_the_match(
+    node, folder, record_property
+):
+    """SGLang frees a window without an event. docs/reference/limits.md says so, and must change with this test.
+
+    The load is small, because SGLang's attention for CPUs crashes once the window's pool is full.
+    """
+    model = shutil.copytree(tools.MODEL_FILES / "files", folder / "model")
+    config = model / "config.json"
+    config.write_text(json.dumps(json.loads(config.read_text()) | WITH_WINDOW))
+    engine = Sglang("--model-path", model, "--json-model-override-args", "{}")
+    observer = observe(engine.wait_until_ready(), node)
+    dice = random.Random(1)
+
+    def tokens(length):
+        return dice.choices(range(1000, 40_000), k=length)
+
+    def check(prompt):
+        outcome = observer.check(*completion(prompt))
+        return outcome.predicted, outcome.cached
+
+    first = tokens(1537)
+    document = first[:1024]
+    pairs = {
+        "new": check(first),
+        "repeated": check(first),
+        "next turn": check(first + tokens(200)),
+        "second question": check(document + tokens(300)),
+        "third question": check(document + tokens(300)),
+    }
+    add_to_truth_table(record_property, engine, "sliding window", pairs.values())
+    assert pairs == {
+        "new": (0, 0),
+        "repeated": (1536, 1536),
+        "next turn": (1536, 1536),
+        "second question": (1024, 0),
+        "third question": (1024, 1024),
+    }
 
 
 @pytest.fixture
@@ -437,36 +485,6 @@ def test_a_restarted_engine_has_a_new_generation_without_old_blocks(
     assert_hit(observer.check(*prompt()))
     assert trust()["generation"] > generation
     until_embedder_agrees("live")
-
-
-@NEEDS["vllm"]
-@pytest.mark.needs(tools.ENVOY)
-def test_a_node_that_starts_after_the_replay_buffer_has_overflowed_learns_from_the_picker(
-    node,
-):
-    def prompt():
-        return completion(text("overflowed", MATCHED_WORDS))
-
-    engine = Vllm(events={"buffer_steps": 5}).wait_until_ready()
-    observer = Observer(engine, node)
-    tokens = engine.token_ids(*prompt())
-    observer.send(*prompt())
-    for _ in range(10):
-        observer.send_marker()
-    engine.register(node)
-    observer.catch_up()
-    row = observer.match(tokens)
-    assert (row["matched_tokens"], row["trust"]["state"]) == (0, "rebuilding")
-    fronts = Fronts(node, [engine], *PATIENT)
-
-    def has_learned():
-        return (
-            fronts.send("picker", *prompt()).read()
-            and observer.match(tokens)["matched_tokens"]
-        )
-
-    until("the node has the prompt", has_learned)
-    assert_hit(observer.check(*prompt()))
 
 
 # The way from a request to a match

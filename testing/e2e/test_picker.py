@@ -655,35 +655,6 @@ def test_every_turn_hits_with_any_number_of_replicas(node, replicas):
     assert all(picker.metric("matched_tokens_total") > 0 for picker in gateway.pickers)
 
 
-def test_one_report_teaches_a_late_index_a_hot_prefix(node):
-    earlier = Node()
-    engine = SimulatedEngine(earlier)
-    send_directly(engine, STORY)
-    endpoint = earlier.workers()[0]["streams"][0]["endpoint"]
-    node.call(
-        "/v1/workers",
-        {
-            "worker_id": "w",
-            "model": "simulated",
-            "address": engine.address,
-            "endpoint": endpoint,
-        },
-    )
-    prompts = (f"{STORY}{i}" + "." * 32 for i in count())
-
-    def accepts_reports():
-        send_directly(engine, next(prompts))
-        return '"accepts_reports":true' in web.call(node.address, "/v1/workers")
-
-    until("the node has noticed that events are missing", accepts_reports)
-    assert matched(node, STORY) == 0
-    gateway = Gateway([engine], node)
-    for _ in range(5):
-        gateway.json(chat(next(prompts)))
-    until("the index has the prefix", lambda: matched(node, STORY) == 512)
-    assert gateway.picker.metric("reports_total") == 1
-
-
 def test_picker_try():
     assert (
         "saved 98 %" in processes.run(KVINDEX, "picker", "try", "--envoy", ENVOY).stdout

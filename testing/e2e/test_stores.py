@@ -1,21 +1,20 @@
-"""Stores that announce no removals: vLLM's file tier and its Mooncake connector, and events in LMCache's form."""
+"""Stores behind vLLM: its file tier, its Mooncake connector, and LMCache."""
 
 import json
 import random
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from itertools import count
 
 import pytest
 
 from rig import connectors, tools
-from rig.background import repeating
 from rig.engines import BLOCK_SIZE, MODEL, Vllm
 from rig.node import Node
 from rig.pool import Master, StoreClient, node_with_pools, pool_config
 from rig.processes import until
-from rig.publisher import Publisher
 from rig.requests import completion
-from rig.truth import Observer, cached_tokens
+from rig.truth import Observer, add_to_truth_table, cached_tokens
 
 needs_vllm = pytest.mark.needs(tools.VLLM, tools.MODEL_FILES)
 
@@ -90,13 +89,9 @@ class StoreUser:
         return Row(row[field], cached, DOUBT in row["doubts"])
 
 
-def add_to_truth_table(record_property, engine, name, rows):
-    hits = sum(row.cached > 0 for row in rows)
-    equal = sum(row.predicted == row.cached for row in rows)
-    low = sum(row.predicted < row.cached for row in rows)
-    title = f"vllm {engine.version()}, {name}"
-    record_property(
-        "truth", (title, len(rows), hits, equal, low, len(rows) - equal - low)
+def record_rows(record_property, engine, name, rows):
+    add_to_truth_table(
+        record_property, engine, name, [(row.predicted, row.cached) for row in rows]
     )
 
 
@@ -127,7 +122,7 @@ def test_file_tier_private_shared_and_after_its_files_are_deleted(
             written_by(user, new_prompt())
 
     def record(name, rows):
-        add_to_truth_table(record_property, a.engine, name, rows)
+        record_rows(record_property, a.engine, name, rows)
         return rows
 
     on_device = a.compare(*written_by(a, new_prompt()))
@@ -196,7 +191,7 @@ def test_pool_has_the_keys_that_vllms_connector_writes(folder, record_property):
 
     until("the pool is empty", is_removed)
     rows.append(a.compare(*removed, **with_pool))
-    add_to_truth_table(record_property, a.engine, "Mooncake store", rows)
+    record_rows(record_property, a.engine, "Mooncake store", rows)
     assert [(row.predicted, row.cached) for row in rows] == [
         (CACHED, CACHED),
         (CACHED, CACHED),
@@ -204,38 +199,30 @@ def test_pool_has_the_keys_that_vllms_connector_writes(folder, record_property):
     ]
 
 
-def stored(tokens, block_size, medium):
-    hashes = [dice.getrandbits(63) for _ in range(len(tokens) // block_size)]
-    tokens = tokens[: len(hashes) * block_size]
-    event = {"type": "BlockStored", "block_hashes": hashes, "parent_block_hash": None}
-    return event | {"token_ids": tokens, "block_size": block_size, "medium": medium}
+@pytest.mark.needs(tools.VLLM, tools.MODEL_FILES, tools.LMCACHE)
+def test_lmcache_is_matched_with_four_clients(node, record_property):
+    """LMCache stores asynchronously, so a chunk's event may have a batch of its own, or share one with other requests."""
+    (user,) = users_of(node, [Vllm(connector=connectors.LMCache())])
+    observer = Observer(user.engine, node)
+    user.engine.set_step_seconds(0.02)
+    prompts = [dice.choices(range(1000, 40_000), k=1800) for _ in range(16)]
 
+    def talk(prompt):
+        for end in range(300, len(prompt) + 1, 300):
+            observer.send(
+                *completion(prompt[:end], max_tokens=10 + prompt[end - 1] % 30)
+            )
 
-@pytest.mark.parametrize(
-    "medium, has_doubt",
-    [("CPU", False), ("cpu", True)],
-    ids=["multi-process", "in-process"],
-)
-def test_request_goes_to_the_engine_whose_lmcache_has_the_prompt(
-    medium, has_doubt, node
-):
-    """LMCache 0.5.7 does not import with vLLM 0.36. By its source, it announces chunks of 256 tokens by its own hashes."""
-    prompt = new_prompt()
-    with Publisher(2) as events, repeating(events.answer_replays, 0.01):
-        for engine in 0, 1:
-            events.send(engine, stored(list(range(64)), BLOCK_SIZE, "GPU"))
-        events.send(1, stored(prompt, 256, medium))
-        events.register(
-            node, MODEL, ["127.0.0.1:1", "127.0.0.1:2"], engine_version="0.36.0"
-        )
-        until(
-            "the node has the chunks",
-            lambda: node.match(MODEL, prompt)[0]["matched_tokens"] == CACHED,
-        )
-        assert (DOUBT in node.match(MODEL, prompt)[0]["doubts"]) == has_doubt
-        query = {"prompt": {"model": MODEL, "token_ids": prompt}}
-        chosen = node.call("/v1/schedule", query)["plan"][0]["engine"]
-    assert (chosen["worker_id"], chosen["cached_tokens"]) == ("engine-1", CACHED)
+    with ThreadPoolExecutor(4) as clients:
+        list(clients.map(talk, prompts))
+    # These prompts empty the device. They are shorter than a chunk, so LMCache keeps what it has.
+    short = [dice.choices(range(1000, 40_000), k=250) for _ in range(40)]
+    observer.send(*completion(short, max_tokens=1))
+
+    outcomes = [observer.check(*completion(prompt)) for prompt in prompts]
+    pairs = [(outcome.predicted, outcome.cached) for outcome in outcomes]
+    add_to_truth_table(record_property, user.engine, "LMCache, four clients", pairs)
+    assert pairs == [(1792, 1792)] * len(prompts)
 
 
 def test_stream_that_never_removes_stays_live_below_the_cap():
@@ -245,7 +232,14 @@ def test_stream_that_never_removes_stays_live_below_the_cap():
     numbers = count()
 
     def publish(tokens, medium):
-        event = stored(tokens, 1, medium) | {"type": "stored"}
+        hashes = [dice.getrandbits(63) for _ in tokens]
+        event = {
+            "type": "stored",
+            "block_hashes": hashes,
+            "token_ids": tokens,
+            "block_size": 1,
+            "medium": medium,
+        }
         batch = {
             "worker_id": "w",
             "generation": 1,

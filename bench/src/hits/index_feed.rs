@@ -6,11 +6,10 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use kvindex_core::command::{Batch, StreamEvents};
-use kvindex_core::engine::EngineProfile;
-use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::Generation;
 use kvindex_core::{
-    BatchSeq, Command, DpRank, KvIndex, Query, StreamId, WorkerId, WorkerMatch, WorkerSpec,
+    BatchSeq, Command, DpRank, KvIndex, Query, StreamHasher, StreamId, WorkerId, WorkerMatch,
+    WorkerSpec,
 };
 use kvindex_emulator::recording::splitmix64;
 use kvindex_ingest::decode::decode;
@@ -35,7 +34,6 @@ pub(super) struct IndexFeed {
     /// Payloads in transit: time of arrival, engine and content. All have the same delay, so they stay in order.
     coming: VecDeque<(f64, usize, Vec<u8>)>,
     delay_s: f64,
-    hasher: BlockHasher,
     tokens: Vec<u32>,
     /// Statistics that get the changes of the index.
     pub(super) nodes: Vec<NodeStatistics>,
@@ -57,7 +55,7 @@ impl NodeStatistics {
 struct Worker {
     spec: Arc<WorkerSpec>,
     stream: StreamId,
-    profile: EngineProfile,
+    hasher: StreamHasher,
     next: u64,
 }
 
@@ -68,7 +66,7 @@ impl IndexFeed {
         for number in 0..engines {
             let id = WorkerId::new(format!("engine-{number}"))?;
             let spec = WorkerSpec::new(id.clone(), MODEL);
-            let profile = spec.profile();
+            let hasher = StreamHasher::new(spec.profile());
             index
                 .register(spec.clone())
                 .expect("the worker is valid and new");
@@ -78,7 +76,7 @@ impl IndexFeed {
                     worker: id,
                     dp_rank: DpRank(0),
                 },
-                profile,
+                hasher,
                 next: 0,
             });
         }
@@ -87,7 +85,6 @@ impl IndexFeed {
             workers,
             coming: VecDeque::new(),
             delay_s,
-            hasher: BlockHasher::new(),
             tokens: Vec::new(),
             nodes: Vec::new(),
         })
@@ -140,7 +137,7 @@ impl IndexFeed {
                 continue;
             };
             let decoded = decode(&payload)?;
-            let changes = decoded.batch.hash_tokens(&worker.profile, &mut self.hasher);
+            let changes = worker.hasher.hash(&decoded.batch);
             let command = Command::Events(
                 StreamEvents::new(
                     worker.stream.clone(),

@@ -284,7 +284,7 @@ impl LargestErrors {
 struct Errors {
     bins: LargestErrors,
     routed: LargestErrors,
-    perfect: LargestErrors,
+    longest_match: LargestErrors,
     false_alarms: usize,
 }
 
@@ -312,7 +312,7 @@ impl Errors {
                 .set("routing", router);
             let mut bins = row.clone();
             let mut routed = row.clone();
-            let mut perfect = row;
+            let mut longest_match = row;
             for (i, bin) in BINS.into_iter().enumerate() {
                 let truth = today.true_share(i + 1, 0) - today.true_share(i, 0);
                 let shares = estimates.each_ref().map(|counts| counts.share(bin));
@@ -346,12 +346,16 @@ impl Errors {
                 let shares = points.map(|point| point.routed.unwrap_or(0.0));
                 self.routed
                     .compare(&mut routed, &size, resized.true_share(1, first), shares);
-                let shares = points.map(|point| point.perfect);
-                self.perfect
-                    .compare(&mut perfect, &size, resized.true_share(3, first), shares);
+                let shares = points.map(|point| point.longest_match);
+                self.longest_match.compare(
+                    &mut longest_match,
+                    &size,
+                    resized.true_share(3, first),
+                    shares,
+                );
             }
             *results.row("cache size") = routed;
-            *results.row("perfect routing") = perfect;
+            *results.row("longest match") = longest_match;
         }
         Ok(())
     }
@@ -377,7 +381,7 @@ pub(crate) fn run(results: &mut Results, args: &HitsArgs) -> anyhow::Result<()> 
     let Errors {
         bins,
         routed,
-        perfect,
+        longest_match,
         false_alarms,
     } = errors;
     results
@@ -390,7 +394,7 @@ pub(crate) fn run(results: &mut Results, args: &HitsArgs) -> anyhow::Result<()> 
     for (table, largest) in [
         ("bins", bins),
         ("cache size", routed),
-        ("perfect routing", perfect),
+        ("longest match", longest_match),
     ] {
         let row = results.row("largest errors").set("table", table);
         row.set("node, points", largest.0[0])
@@ -441,7 +445,7 @@ mod tests {
         for (largest, target) in [
             (&errors.bins, 2.0),
             (&errors.routed, 6.0),
-            (&errors.perfect, 6.0),
+            (&errors.longest_match, 6.0),
         ] {
             assert!(
                 largest.0[0].is_some_and(|error| error <= target),

@@ -11,9 +11,8 @@ use crate::transfer_options::TransferOptions;
 
 /// vLLM's field for its KV connectors: the source of a prompt's blocks, and the request's [`TransferOptions`].
 pub const TRANSFER: &str = "kv_transfer_params";
-/// vLLM's field for further options, and the option that makes the engine announce cache hits.
+/// vLLM's field for further options.
 pub(crate) const EXTRA_ARGS: &str = "vllm_xargs";
-const REPORT_MODE: &str = "kv_cache_report_mode";
 /// The same options in vLLM's generate call: a field of the sampling parameters.
 pub(crate) const SAMPLING: &str = "sampling_params";
 const SAMPLING_EXTRA_ARGS: &str = "extra_args";
@@ -22,7 +21,7 @@ const ROUTED_RANK: &str = "routed_dp_rank";
 
 /// Fields that clients must not set: they select an engine's peer or rank, or make the index count blocks twice.
 const RESERVED_FIELDS: [&str; 13] = [
-    REPORT_MODE,
+    "kv_cache_report_mode",
     "ec_transfer_params",
     "bootstrap_host",
     "bootstrap_port",
@@ -250,11 +249,6 @@ impl RequestBody {
         self.is_changed |= self.fields.remove(name).is_some();
     }
 
-    /// Makes vLLM 0.26 and later announce the blocks that this request finds in its cache.
-    pub fn request_report(&mut self) {
-        self.set_within(EXTRA_ARGS, REPORT_MODE, r#""full""#.into());
-    }
-
     /// Selects a data-parallel rank for SGLang's generate call, which does not read the rank header.
     pub fn set_rank(&mut self, rank: u32) {
         self.set(ROUTED_RANK, rank.to_string());
@@ -352,7 +346,7 @@ mod tests {
             parse(r#"{"b": 1e400, "vllm_xargs": null}"#).changed_text(),
             None
         );
-        let mut body = parse(
+        let body = parse(
             r#"{"b\"": [1, 2], "bootstrap_h\u006fst": 1, "vllm_xargs": {"a": 1, "kv_transfer_params": 2}}"#,
         );
         assert_eq!(
@@ -365,11 +359,6 @@ mod tests {
         assert_eq!(
             generate.changed_text().unwrap(),
             r#"{"sampling_params":{"extra_args":{}}}"#
-        );
-        body.request_report();
-        assert_eq!(
-            body.raw(EXTRA_ARGS).unwrap(),
-            r#"{"a":1,"kv_cache_report_mode":"full"}"#
         );
     }
 

@@ -127,7 +127,7 @@ impl ModelList {
         ServedModels {
             names,
             adapters,
-            longest_sequence: self.served.longest_sequence,
+            ..self.served.clone()
         }
     }
 
@@ -152,6 +152,7 @@ impl ModelList {
         let root = base.and_then(|card| card.root.as_str());
         let mut list = Self {
             served: ServedModels {
+                adapter_paths: adapter_paths(&cards),
                 longest_sequence: cards.iter().filter_map(ModelCard::longest_sequence).max(),
                 ..ServedModels::default()
             },
@@ -178,6 +179,21 @@ impl ModelList {
             Ok(list)
         }
     }
+}
+
+/// Returns the `root` of each adapter's card. Together they have the same size limit as the names.
+fn adapter_paths(cards: &[ModelCard]) -> BTreeMap<String, String> {
+    let mut paths = BTreeMap::new();
+    let mut bytes = 0;
+    for card in cards.iter().filter(|card| card.has_parent == Some(true)) {
+        if let Some(path) = card.root.as_str()
+            && bytes + path.len() <= MAX_NAMES_BYTES
+        {
+            bytes += path.len();
+            paths.insert(card.id.clone(), path.to_owned());
+        }
+    }
+    paths
 }
 
 /// Reads a card's `owned_by`. vLLM's Rust frontend writes `vllm-frontend-rs` there, and llama.cpp `llamacpp`.

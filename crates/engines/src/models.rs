@@ -11,6 +11,8 @@ pub struct ServedModels {
     pub names: Vec<String>,
     /// Names of the loaded LoRA adapters.
     pub adapters: Vec<String>,
+    /// The path of each adapter that the engine lists with one. vLLM's block hashes cover it.
+    pub adapter_paths: BTreeMap<String, String>,
     /// The most tokens that a prompt and its answer may have together, if the engine tells it: its `max_model_len`.
     pub longest_sequence: Option<u32>,
 }
@@ -221,7 +223,7 @@ mod tests {
         let served = Some(ServedModels {
             names: owned(names),
             adapters: owned(adapters),
-            longest_sequence: None,
+            ..ServedModels::default()
         });
         EngineModel {
             indexed: Some(names[0].into()),

@@ -581,17 +581,26 @@ spec:
             runbook_url: https://runbooks.example/kvindex#kvindexstreamsunfollowed
     - name: kvindex engines
       rules:
-        - alert: KvindexStreamsNotLive
+        - alert: KvindexStreamsSuspect
           expr: |
-            sum by (namespace, job, instance) (kvindex_stream_state{state=~"suspect|rebuilding"})
+            sum by (namespace, job, instance) (kvindex_stream_state{state="suspect"})
               / sum by (namespace, job, instance) (kvindex_stream_state) > 0.1
           for: 10m
           labels:
             severity: warning
           annotations:
-            summary: "{{ $value | humanizePercentage }} of the streams at {{ $labels.instance }} are not live"
-            description: "Matches for these engines may be too short or wrong."
-            runbook_url: https://runbooks.example/kvindex#kvindexstreamsnotlive
+            summary: "{{ $value | humanizePercentage }} of the streams at {{ $labels.instance }} are suspect"
+            description: "Matches for these engines may be too long or too short."
+            runbook_url: https://runbooks.example/kvindex#kvindexstreamssuspect
+        - alert: KvindexBlocksUnplaced
+          expr: 'max by (namespace, job) (kvindex_ingest_unplaced_streams) > 0'
+          for: 10m
+          labels:
+            severity: warning
+          annotations:
+            summary: "Most device blocks of {{ $value }} streams have an unknown prefix, and match nothing"
+            description: "The index has probably missed events that it cannot recover. Start vLLM with a fixed hash seed, and register it."
+            runbook_url: https://runbooks.example/kvindex#kvindexblocksunplaced
         - alert: KvindexStreamLags
           expr: 'max by (namespace, job, worker, dp_rank) (kvindex_stream_lag_ms) > 5000'
           for: 5m

@@ -27,6 +27,9 @@ const MAX_PROBE_BYTES: usize = 1 << 20;
 /// The cause of the finding of `Hits` that says that conversations do not fit the engines' caches.
 const EVICTED_CAUSE: &str = "evicted";
 
+/// The cause of the finding of `Hits` that repeats a problem of the workers.
+const UNPLACED_CAUSE: &str = "unplaced_blocks";
+
 /// Advice for a node that is not ready. The node's own reason names the remedy.
 const NOT_READY: &str =
     "`kvindex cluster status` shows the nodes; in Kubernetes, also look for Pending pods";
@@ -221,7 +224,11 @@ async fn hits(client: &Client, workers: &[v1::Worker], findings: &mut Vec<Findin
                 format!("{subject}: engines store the prompts that routers ask about"),
             ));
         }
-        for found in &hits.findings {
+        for found in hits
+            .findings
+            .iter()
+            .filter(|found| found.cause != UNPLACED_CAUSE)
+        {
             let mut remedy = found.remedy.clone();
             if found.cause == EVICTED_CAUSE
                 && let Some(advice) = pulls::host_tier_advice(&hits, workers)
@@ -327,7 +334,12 @@ fn streams(worker: &v1::Worker, findings: &mut Vec<Finding>) {
                 what,
                 "start the engine with KV events enabled, and let the node connect to it (NetworkPolicy, firewall, a container's port mapping)",
             ),
-            TrustState::Suspect | TrustState::Rebuilding | TrustState::Unspecified => {
+            TrustState::Rebuilding => Finding::warning(
+                "streams",
+                what,
+                "usually none: missed prefixes are recovered from queries, and an error here says if they are not. If the state lasts, restarting the engine ends it",
+            ),
+            TrustState::Suspect | TrustState::Unspecified => {
                 Finding::warning("streams", what, "check that the engine runs, and unregister it only if it is gone; a running engine still gets requests, but its matches may be inexact")
             }
         });

@@ -39,6 +39,7 @@ fn of_stream(index: &Index, stream: &Stream) -> u64 {
         other_tiers,
         silent_clear,
         missed_events,
+        has_recovered_blocks,
         panics,
         ..
     } = stream;
@@ -54,6 +55,7 @@ fn of_stream(index: &Index, stream: &Stream) -> u64 {
         other_tiers,
         silent_clear,
         missed_events,
+        has_recovered_blocks,
         panics,
         groups,
     ));

@@ -47,6 +47,7 @@ pub(crate) fn after_panic(damaged: &Index, failed: Option<FailedCommand<'_>>) ->
         let stream = &mut index.workers[stream_number];
         stream.stamp.coverage = Coverage::Incomplete;
         stream.missed_events = true;
+        stream.has_recovered_blocks = false;
         stream.other_tiers = false;
         stream.silent_clear = false;
         stream.report_mode = ReportModeDetector::default();

@@ -214,6 +214,9 @@ impl Survivor {
         if stream.report_mode.suspected() {
             self.doubts.insert(Doubt::RepeatedReports);
         }
+        if self.blocks > 0 && stream.assumes_full_attention() {
+            self.doubts.insert(Doubt::AssumedFullAttention);
+        }
         if is_hybrid && stream.groups.any(&spec.groups, |shape| !shape.known) {
             self.doubts.insert(Doubt::UnknownGroups);
         }

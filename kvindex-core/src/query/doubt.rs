@@ -48,6 +48,10 @@ pub enum Doubt {
     /// The match needs blocks on the [external tier](crate::Tier::External), which does not announce removals. The match
     /// may be too long.
     ExternalStore,
+    /// The index has missed events, and has recovered prefixes on the assumption that the model has full attention. The
+    /// events of vLLM before 0.22 do not show that. If the model has only a sliding window, the match may be too long.
+    /// Registered [groups](crate::WorkerSpec::groups) settle the question.
+    AssumedFullAttention,
 }
 
 named_values!(
@@ -59,6 +63,7 @@ named_values!(
     GuessedChunk,
     OtherBlockSize,
     ExternalStore,
+    AssumedFullAttention,
 );
 
 impl Doubt {
@@ -90,6 +95,9 @@ impl Doubt {
             Self::ExternalStore => {
                 "the blocks were written to a store that does not announce removals, so they may be gone"
             }
+            Self::AssumedFullAttention => {
+                "missed blocks were recovered, which is wrong if the model has only a sliding window"
+            }
         }
     }
 
@@ -105,7 +113,10 @@ impl Doubt {
     /// Returns true if the match may be shorter than the prefix that the engine can serve.
     #[must_use]
     pub fn may_be_too_short(self) -> bool {
-        !matches!(self, Self::HiddenIdentity | Self::ExternalStore)
+        !matches!(
+            self,
+            Self::HiddenIdentity | Self::ExternalStore | Self::AssumedFullAttention
+        )
     }
 }
 

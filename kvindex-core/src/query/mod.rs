@@ -44,7 +44,7 @@ mod layout_match;
 pub(crate) mod length_groups;
 mod measure;
 pub(crate) mod no_match;
-mod prompt;
+pub(crate) mod prompt;
 mod search;
 pub(crate) mod select;
 pub(crate) mod steps;

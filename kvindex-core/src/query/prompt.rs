@@ -457,55 +457,64 @@ impl<'a> Query<'a> {
                 items,
             } => (tokens, salt, items),
         };
-        let size = block_size as usize;
-        let lookahead = usize::from(scheme.lookahead);
-        let blocks = tokens
-            .len()
-            .saturating_sub(lookahead)
-            .checked_div(size)
-            .unwrap_or(0);
-        let salt = salt.filter(|_| scheme.salt);
-        let items = if scheme.items == ItemForm::Hidden {
-            &[]
-        } else {
-            items
-        };
-        let only_tokens = items.is_empty() && lookahead == 0;
+        let shows_salt = salt.is_some() && scheme.salt;
+        let shows_items = !items.is_empty() && scheme.items != ItemForm::Hidden;
         if let Tokens::LeBytes(bytes) = tokens
-            && only_tokens
-            && salt.is_none()
-            && blocks > 0
+            && !shows_salt
+            && !shows_items
+            && scheme.lookahead == 0
+            && block_size > 0
         {
-            return Cow::Owned(match size {
+            return Cow::Owned(match block_size as usize {
                 // vLLM's default. With a constant size, the hash function has no branches.
                 16 => hash_packed(bytes, 16),
                 size => hash_packed(bytes, size),
             });
         }
-        let mut sweep = ItemSweep::new(items);
-        let mut hasher = BlockHasher::new();
-        let mut out = Vec::with_capacity(blocks);
-        for i in 0..blocks {
-            let start = i * size;
-            let end = (i + 1) * size;
-            let block = tokens.slice(start, end);
-            let local = if only_tokens && (i > 0 || salt.is_none()) {
-                block.local(&mut hasher)
-            } else {
-                let items = sweep.advance(start as u64, end as u64);
-                let keys = ExtraKeyInputs {
-                    salt,
-                    items,
-                    scheme,
-                    tokens,
-                }
-                .of_block(start, end);
-                hasher.local(&block.to_vec(), &keys)
-            };
-            out.push(SequenceHash::chain(out.last().copied(), local));
-        }
-        Cow::Owned(out)
+        let mut parent = None;
+        let local = local_hashes(tokens, salt, items, block_size, scheme);
+        Cow::Owned(
+            local
+                .map(|local| *parent.insert(SequenceHash::chain(parent, local)))
+                .collect(),
+        )
     }
+}
+
+/// Returns the local hashes of a prompt's whole blocks, as an engine's events with this scheme yield them. O(tokens).
+pub fn local_hashes<'a>(
+    tokens: Tokens<'a>,
+    salt: Option<&'a str>,
+    items: &'a [PromptItem<'a>],
+    block_size: u32,
+    scheme: HashScheme,
+) -> impl Iterator<Item = LocalBlockHash> + use<'a> {
+    let size = block_size as usize;
+    let hashable = tokens.len().saturating_sub(scheme.lookahead.into());
+    let blocks = hashable.checked_div(size).unwrap_or(0);
+    let salt = salt.filter(|_| scheme.salt);
+    let items = match scheme.items {
+        ItemForm::Hidden => &[],
+        ItemForm::Bare | ItemForm::WithOffset => items,
+    };
+    let only_tokens = items.is_empty() && scheme.lookahead == 0;
+    let mut sweep = ItemSweep::new(items);
+    let mut hasher = BlockHasher::new();
+    (0..blocks).map(move |i| {
+        let start = i * size;
+        let end = (i + 1) * size;
+        let block = tokens.slice(start, end);
+        if only_tokens && (i > 0 || salt.is_none()) {
+            return block.local(&mut hasher);
+        }
+        let inputs = ExtraKeyInputs {
+            salt,
+            items: sweep.advance(start as u64, end as u64 + u64::from(scheme.lookahead)),
+            scheme,
+            tokens,
+        };
+        hasher.local(&block.to_vec(), &inputs.of_block(start, end))
+    })
 }
 
 /// Returns the sequence hashes of packed tokens without extra keys.
@@ -576,7 +585,7 @@ impl<'a> ItemSweep<'a> {
 /// Everything besides tokens that a block's hash covers.
 struct ExtraKeyInputs<'a> {
     salt: Option<&'a str>,
-    /// Items that overlap the block.
+    /// Items that overlap the block or its lookahead tokens.
     items: &'a [PromptItem<'a>],
     scheme: HashScheme,
     tokens: Tokens<'a>,
@@ -612,6 +621,26 @@ mod tests {
     use super::*;
     use proptest::collection::vec;
     use proptest::prelude::*;
+
+    /// Source: vLLM's `generate_lookahead_block_hash_extra_keys`.
+    #[test]
+    fn block_covers_an_item_that_starts_in_its_lookahead() {
+        let scheme = HashScheme {
+            items: ItemForm::WithOffset,
+            lookahead: 1,
+            ..HashScheme::default()
+        };
+        let items = [PromptItem::new("image", 2, 2)];
+        let first = local_hashes(Tokens::Ids(&[1, 2, 9, 9]), None, &items, 2, scheme).next();
+        let keys = [
+            ExtraKey::Item {
+                identifier: "image".into(),
+                offset: 2,
+            },
+            ExtraKey::Lookahead(vec![9]),
+        ];
+        assert_eq!(first, Some(BlockHasher::new().local(&[1, 2], &keys)));
+    }
 
     proptest! {
         #![proptest_config(kvindex_testkit::cases(256, 10_000))]

@@ -45,6 +45,7 @@ fn engine_with_scheme(index: &KvIndex, name: &str, kinds: &[GroupKind], scheme: 
             parent: None,
             engine_hashes: (0..HELD).map(|block| EngineBlockHash(block + 1)).collect(),
             local_hashes: (0..HELD).map(LocalBlockHash).collect::<Vec<_>>().into(),
+            is_recovered: false,
         })
     });
     let batches = vec![Batch {

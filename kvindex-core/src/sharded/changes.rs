@@ -4,8 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use super::{ApplyError, EvictError, KvIndex, RegisterError, ShardWriter};
 use crate::command::{Batch, Command, StreamEvents};
-use crate::event::{BlockStored, EventBatch, KvEvent};
-use crate::hash::BlockHasher;
+use crate::event::{BlockStored, EventBatch, KvEvent, StreamHasher};
 use crate::ids::{BatchSeq, Generation, StreamId, WorkerId};
 use crate::index::outcome::{ChangeEvent, Outcome};
 use crate::limits::MAX_DP_RANKS;
@@ -138,14 +137,14 @@ impl KvIndex {
     ) -> Result<Outcome, ApplyError> {
         check_rank(stream, batch)?;
         let mut writer = self.shard(&stream.worker).writer();
-        let Some((spec, _)) = writer.worker(&stream.worker) else {
-            let worker = stream.worker.clone();
-            return Err(ApplyError::UnknownWorker { worker });
-        };
         let stamp = writer.stream(stream).unwrap_or_default();
         let has_restarted = stamp.applied.is_some_and(|applied| seq <= applied);
         let generation = Generation(stamp.generation.0.saturating_add(has_restarted.into()));
-        let changes = batch.hash_tokens(&spec.profile(), &mut BlockHasher::new());
+        let Some(mut hasher) = writer.stream_hasher(stream, generation) else {
+            let worker = stream.worker.clone();
+            return Err(ApplyError::UnknownWorker { worker });
+        };
+        let changes = hasher.hash(batch);
         let events = StreamEvents::new(stream.clone(), generation, [Batch { seq, changes }].into())
             .with_at_ms(batch.engine_time_ms);
         let outcome = apply_or_recover(&mut writer, &Command::Events(events), None);
@@ -159,6 +158,14 @@ impl KvIndex {
         }
         check_token_counts(stream, batch)?;
         Ok(outcome)
+    }
+
+    /// Returns a hasher for a stream's next batch of `generation`, or `None` if its worker is not registered. The hasher
+    /// knows the block sizes that the index has seen in that generation. [`apply`](Self::apply) has an example.
+    #[must_use]
+    pub fn stream_hasher(&self, stream: &StreamId, generation: Generation) -> Option<StreamHasher> {
+        let index = self.shard(&stream.worker).read();
+        index.workers.stream_hasher(stream, generation)
     }
 
     /// Applies a command, and returns the counts of what it changed. O(blocks that it lists, drops or places).
@@ -185,11 +192,11 @@ impl KvIndex {
     /// # index.apply_batch(&stream, BatchSeq(0), &EventBatch::new(vec![KvEvent::BlockStored(stored)]))?;
     /// // The worker "vllm-0" has cached the tokens 1 to 8, in two blocks.
     /// use kvindex_core::command::{Batch, StreamEvents};
-    /// use kvindex_core::{hash::BlockHasher, ids::Generation};
+    /// use kvindex_core::ids::Generation;
     ///
     /// let removed = KvEvent::BlockRemoved(BlockRemoved::new(vec![EngineBlockHash(12)]));
-    /// let profile = index.worker(&worker).unwrap().profile();
-    /// let changes = EventBatch::new(vec![removed]).hash_tokens(&profile, &mut BlockHasher::new());
+    /// let mut hasher = index.stream_hasher(&stream, Generation(0)).ok_or("not registered")?;
+    /// let changes = hasher.hash(&EventBatch::new(vec![removed]));
     /// let batch = Batch::new(BatchSeq(1), changes);
     /// let command = Command::Events(StreamEvents::new(stream, Generation(0), [batch].into()));
     ///

@@ -7,12 +7,11 @@ use super::changes::apply_or_recover;
 use super::shard::{IndexShard, ShardWriter};
 use super::{KvIndex, placement};
 use crate::command::Command;
-use crate::ids::{Registration, StreamId, Tier, WorkerId};
+use crate::ids::{Registration, Tier, WorkerId};
 use crate::index::checksum::RunningSum;
 use crate::index::outcome::{ChangeEvent, Outcome};
 use crate::index::snapshot::{Snapshot, SnapshotError};
 use crate::index::usage::{self, TenantUsage, Usage};
-use crate::index::workers::stream::Stream;
 use crate::index::{HeldBlock, Index, digest};
 use crate::namespace::Namespace;
 use crate::query::{Filter, Lengths, PromptKeys, Query, QueryError, StreamNumbering, steps};
@@ -125,18 +124,6 @@ impl<'a> IndexInternals<'a> {
                 .count();
         }
         count
-    }
-
-    /// Returns true if the stream has missed events, and can learn their blocks from requests with vLLM's
-    /// `kv_cache_report_mode: full`. On other streams such requests make matches too long.
-    #[must_use]
-    pub fn accepts_reports(self, stream: &StreamId) -> bool {
-        self.index
-            .shard(&stream.worker)
-            .read()
-            .workers
-            .find_stream(stream)
-            .is_some_and(Stream::accepts_reports)
     }
 
     /// Returns the namespaces that are in use. O(namespaces × log namespaces).

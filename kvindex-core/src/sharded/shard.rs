@@ -12,8 +12,9 @@ use std::sync::Arc;
 use super::pieces::LostBlocks;
 use super::placement::shard_of;
 use crate::command::Command;
+use crate::event::StreamHasher;
 use crate::hash::SequenceHash;
-use crate::ids::{Registration, StreamId, WorkerId};
+use crate::ids::{Generation, Registration, StreamId, WorkerId};
 use crate::index::apply::Progress;
 use crate::index::apply::applier::{OnChange, STEP_BUDGET};
 use crate::index::outcome::{ChangeEvent, Outcome};
@@ -172,6 +173,15 @@ impl ShardWriter<'_> {
     #[must_use]
     pub fn stream(&self, id: &StreamId) -> Option<StreamStamp> {
         self.read(|index| index.workers.find_stream(id).map(|stream| stream.stamp))
+    }
+
+    /// See [`KvIndex::stream_hasher`](super::KvIndex::stream_hasher).
+    pub(super) fn stream_hasher(
+        &self,
+        id: &StreamId,
+        generation: Generation,
+    ) -> Option<StreamHasher> {
+        self.read(|index| index.workers.stream_hasher(id, generation))
     }
 
     /// Returns the number of (block, owner) entries of a stream of this shard.

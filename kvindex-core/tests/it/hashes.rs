@@ -4,7 +4,7 @@
 use kvindex_core::command::Change;
 use kvindex_core::engine::EngineProfile;
 use kvindex_core::hash::{BlockHasher, ExtraKey, LocalBlockHash, local_hash_of_le_bytes};
-use kvindex_core::{BlockStored, EngineBlockHash, EventBatch, KvEvent, SequenceHash};
+use kvindex_core::{BlockStored, EngineBlockHash, EventBatch, KvEvent, SequenceHash, StreamHasher};
 
 #[test]
 fn hashes_match_the_dynamo_test_vectors() {
@@ -75,7 +75,7 @@ fn adapter_name_is_not_part_of_the_block_hash() {
             .with_carries_extra_keys(true)
             .with_extra_keys(vec![keys]);
         let batch = EventBatch::new(vec![KvEvent::BlockStored(stored)]);
-        let changes = batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
+        let changes = StreamHasher::new(EngineProfile::default()).hash(&batch);
         match changes[0].clone() {
             Change::Stored(run) => (run.lora, run.local_hashes.to_vec()),
             other => panic!("{other:?}"),

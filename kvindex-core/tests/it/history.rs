@@ -369,6 +369,7 @@ impl Generator {
             .pick(&[None, Some(0), Some(3), Some(5), Some(u32::MAX)]);
         run.hashes_per_block = self.dice.pick(&[1, 1, 1, 2, 2, 3, 0, u32::MAX]);
         run.block_size = self.dice.pick(&[2, 2, 2, 2, 2, 4, 4, 0]);
+        run.is_recovered = self.dice.chance(20);
         if self.dice.chance(20) {
             run.parent = Some(self.any_name());
         }

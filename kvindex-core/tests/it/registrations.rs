@@ -2,11 +2,10 @@
 
 use kvindex_core::command::{Batch, EvictedBlocks, GapPolicy, StreamEvents};
 use kvindex_core::engine::EngineProfile;
-use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::{
     BatchSeq, Command, Coverage, EngineBlockHash, EventBatch, IndexLimits, KvEvent, KvIndex,
-    Outcome, Tier, WorkerId,
+    Outcome, StreamHasher, Tier, WorkerId,
 };
 
 use crate::rig::{Feed, Rig, engine_hash, spec, state, stored, stream};
@@ -32,7 +31,7 @@ fn worker() -> WorkerId {
 fn batch(seq: u64, registration: u64) -> Command {
     let event = KvEvent::BlockStored(stored("a", b"xy", 0));
     let batch = EventBatch::new(vec![event]);
-    let changes = batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
+    let changes = StreamHasher::new(EngineProfile::default()).hash(&batch);
     Command::Events(
         StreamEvents::new(
             stream("a"),

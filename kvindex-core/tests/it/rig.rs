@@ -10,8 +10,8 @@ use kvindex_core::ids::{Generation, Group, Registration};
 use kvindex_core::internal::{Namespace, PreparedQuery, TierLengths, grouped_lengths};
 use kvindex_core::{
     BatchSeq, BlockRemoved, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, Filter,
-    KvEvent, KvIndex, Matches, Outcome, Prompt, Query, SequenceHash, StreamId, Tier, WorkerId,
-    WorkerMatch, WorkerSpec,
+    KvEvent, KvIndex, Matches, Outcome, Prompt, Query, SequenceHash, StreamHasher, StreamId, Tier,
+    WorkerId, WorkerMatch, WorkerSpec,
 };
 
 pub(crate) const MODEL: &str = "m";
@@ -121,7 +121,7 @@ impl Rig {
         let stamp = self.index.stream(&stream(worker)).unwrap_or_default();
         let seq = BatchSeq(stamp.applied.map_or(0, |seq| seq.0 + 1));
         let batch = EventBatch::new(events);
-        let changes = batch.hash_tokens(profile, &mut BlockHasher::new());
+        let changes = StreamHasher::new(*profile).hash(&batch);
         Command::Events(
             StreamEvents::new(
                 stream(worker),

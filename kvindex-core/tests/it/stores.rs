@@ -48,7 +48,7 @@ fn store_of_large_chunks_counts_for_its_readers_only() {
     ]);
     fleet.send("writer", stored("writer", b"a", 0));
     fleet.send("reader", stored("reader", b"a", 0));
-    // As LMCache announces a chunk: one hash of its own for several of the engine's blocks.
+    // The store announces a chunk: one hash of its own for several of the engine's blocks.
     let chunk = BlockStored::new(
         vec![engine_hash("lmcache", b"abcd")],
         tokens(b"abcd"),

@@ -39,6 +39,7 @@ impl ReportedDoubt {
             v1::Doubt::GuessedChunk => Some(Doubt::GuessedChunk),
             v1::Doubt::OtherBlockSize => Some(Doubt::OtherBlockSize),
             v1::Doubt::ExternalStore => Some(Doubt::ExternalStore),
+            v1::Doubt::AssumedFullAttention => Some(Doubt::AssumedFullAttention),
         }
     }
 }

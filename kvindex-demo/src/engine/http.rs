@@ -182,7 +182,6 @@ async fn complete(
     let job = Job {
         number: number as usize,
         is_transferred: transfer_flag("do_remote_prefill"),
-        reports_hit: request["vllm_xargs"]["kv_cache_report_mode"] == "full",
         ..Job::default()
     };
     let load = engine.counts.open(prompt);

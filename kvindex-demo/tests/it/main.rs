@@ -6,12 +6,10 @@ mod options;
 mod other_routes;
 
 use kvindex_client::PromptTokens;
-use kvindex_demo::engine::{Engine, EngineOptions};
-use kvindex_demo::testbed::{EngineSpec, Testbed, post, registration};
+use kvindex_demo::engine::EngineOptions;
+use kvindex_demo::testbed::{EngineSpec, Testbed};
 use kvindex_testkit::wait;
 use serde_json::{Value, json};
-use std::cell::Cell;
-use std::time::Duration;
 
 const ONE_AND_TWO: [EngineSpec; 2] = [EngineSpec::new("one"), EngineSpec::new("two")];
 
@@ -350,60 +348,4 @@ async fn token_ids_are_accepted_and_invalid_requests_rejected() {
             reply.text()
         );
     }
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn index_that_starts_late_learns_a_hot_prefix_and_its_eviction() {
-    let options = EngineOptions {
-        blocks: 256,
-        ..EngineOptions::default()
-    };
-    let engine = Engine::start(options.clone()).await.unwrap();
-    let request = |ids: &[u32]| json!({"model": "simulated", "prompt": ids, "max_tokens": 1});
-    let url = format!("http://{}/v1/completions", engine.address());
-    let hot: Vec<u32> = (0..160).collect();
-    post(&url, &[], &request(&hot)).await.unwrap();
-    let stage = Testbed::start(&[], options.clone()).await.unwrap();
-    let mut worker = registration("late", &options, &engine);
-    worker.streams[0].replay_endpoint.clear();
-    stage.client.register(worker).await.unwrap();
-    // Sends other blocks until the index has received one, and so everything before it.
-    let next_id = Cell::new(10_000);
-    let synced_match = async |ids: &[u32]| {
-        wait::until("the index receives a block", async || {
-            let block = [next_id.replace(next_id.get() + 1); 16];
-            post(&url, &[], &request(&block)).await.unwrap();
-            // The pause keeps these blocks from filling the cache.
-            tokio::time::timeout(
-                Duration::from_millis(500),
-                stage.wait_cached("late", &block, 16),
-            )
-            .await
-            .is_ok()
-        })
-        .await;
-        stage.wait_cached("late", ids, 0).await.unwrap()
-    };
-    synced_match(&hot).await;
-    stage.router.fleet().refresh().await.unwrap();
-    // The first request leaves blocks without a known parent. The report repeats them.
-    let conversation: Vec<u32> = (0..192).collect();
-    for expected in [0, 192] {
-        assert_eq!(
-            stage
-                .post("/v1/completions", &request(&conversation))
-                .await
-                .unwrap()
-                .status,
-            200
-        );
-        assert_eq!(synced_match(&conversation).await, expected);
-    }
-    post(&url, &[], &request(&[7; 256 * 16])).await.unwrap();
-    post(&url, &[], &request(&hot)).await.unwrap();
-    assert_eq!(
-        synced_match(&conversation).await,
-        160,
-        "the report was counted as a second copy"
-    );
 }

@@ -61,8 +61,6 @@ pub(crate) struct EngineRank {
     pub(crate) dp_rank: u32,
     /// The value of the rank header that reaches it.
     pub(crate) header: u32,
-    /// Whether the index can learn from its reports of cache hits.
-    pub(crate) accepts_reports: bool,
     /// Its peer tier. The ranks of a multi-pod engine have different hosts.
     peer: Option<PeerAddress>,
 }
@@ -89,6 +87,7 @@ impl Engine {
             names: served.names.clone(),
             adapters: served.adapters.clone(),
             longest_sequence: Some(served.max_model_len).filter(|tokens| *tokens > 0),
+            ..ServedModels::default()
         };
         let cache_tokens = worker.served.as_ref().map(|served| served.cache_tokens);
         let trusts = worker
@@ -214,11 +213,6 @@ pub(super) fn addresses_of(
     })
 }
 
-fn accepts_reports(worker: &v1::Worker, dp_rank: u32) -> bool {
-    let mut streams = worker.streams.iter();
-    streams.any(|stream| stream.dp_rank == dp_rank && stream.accepts_reports)
-}
-
 /// Returns an engine for each usable address and model of the workers.
 pub(super) fn of_workers<'a>(
     workers: impl Iterator<Item = &'a v1::Worker>,
@@ -261,7 +255,6 @@ pub(super) fn of_workers<'a>(
                 worker: worker.worker_id.clone(),
                 dp_rank: rank.dp_rank,
                 header: rank.rank_header.unwrap_or(rank.dp_rank),
-                accepts_reports: accepts_reports(worker, rank.dp_rank),
                 peer: peer_of_rank(worker, rank.dp_rank),
             }));
         }

@@ -111,7 +111,7 @@ impl Picker {
         let explains = self.options.gateway.explain_headers && sent.header(EXPLAIN).is_some();
         let explanation = if explains { pick.headers() } else { Vec::new() };
         pipeline.status.record_pick(pick);
-        let body = flight.body_for(&request, &matched, &route);
+        let body = request.body.clone();
         let proxy = request.pair_caller.proxy(&route.plan).map(str::to_owned);
         let engines = destinations
             .iter()

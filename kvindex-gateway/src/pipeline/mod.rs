@@ -21,7 +21,6 @@ mod request;
 mod route;
 mod short_prompts;
 mod transfers;
-mod unknown_prefixes;
 mod waking;
 
 use kvindex_client::Client;
@@ -54,7 +53,6 @@ pub(crate) use request::{ClientRequest, RequestHead};
 pub(crate) use route::{Reservations, Route, RouteOptions, RouteTarget};
 use short_prompts::SHORT_PROMPT_BYTES;
 pub(crate) use transfers::PairCaller;
-use unknown_prefixes::UnknownPrefixes;
 
 /// Default time for which a prompt waits for its token ids.
 pub const TOKENIZE_TIMEOUT: Duration = Duration::from_millis(150);
@@ -124,7 +122,6 @@ pub(crate) struct Pipeline {
     rendering: Arc<Rendering>,
     conversations: Conversations,
     model_names: Arc<ModelNames>,
-    unknown_prefixes: UnknownPrefixes,
     refused_calls: LogThrottle,
     removed_transfer_keys: LogThrottle,
     skipped_queue: LogThrottle,
@@ -149,7 +146,6 @@ impl Pipeline {
             rendering: Rendering::new(fleet.http.clone(), options),
             conversations: Conversations::default(),
             model_names: ModelNames::new(Arc::clone(&fleet), options.tokenize_timeout),
-            unknown_prefixes: UnknownPrefixes::default(),
             refused_calls: LogThrottle::default(),
             removed_transfer_keys: LogThrottle::default(),
             skipped_queue: LogThrottle::default(),

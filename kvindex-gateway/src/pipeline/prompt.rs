@@ -14,7 +14,7 @@ use super::candidates::EligibleEngines;
 use super::conversations::{Affinity, CountedPart};
 use super::conversations::{Turn, TurnSender};
 use super::length::{PromptLength, most_computed_tokens};
-use super::rendering::{KnownMedia, MediaCredit, MediaJob, RenderJob, Rendered};
+use super::rendering::{KnownMedia, MediaCredit, MediaJob, RenderJob, Rendered, TokenQueries};
 use super::request::ClientRequest;
 use super::route::Route;
 use super::short_prompts::outcome_without_rendering;
@@ -79,7 +79,7 @@ impl PreparedPrompt {
 
     /// Records the tokens that a node expects at the chosen engine. A known prefix that this engine lacks may be out of
     /// date, and rendering it costs much less than the prefill that follows.
-    pub(super) fn record_match(&self, route: &Route) {
+    pub(super) fn record_match(&self, route: &Route, token_queries: &TokenQueries) {
         let (Some(source), Some(query)) = (&self.source, &self.query) else {
             return;
         };
@@ -91,7 +91,12 @@ impl PreparedPrompt {
         let is_missed = route.expected_hit() < u64::from(least);
         // Only the index's match confirms the hashes. The node's expected hit also includes prompts that it has just
         // routed to the engine, even if their hashes are wrong.
-        let is_confirmed = route.plan.first().scheduled.device_tokens >= u64::from(least);
+        let chosen = &route.plan.first().scheduled;
+        let is_confirmed = chosen.device_tokens >= u64::from(least);
+        if !is_confirmed && chosen.state() == v1::TrustState::Rebuilding {
+            let matched_blocks = chosen.device_tokens / u64::from(query.block_size);
+            token_queries.record_missing(query.sequence_hashes[matched_blocks as usize]);
+        }
         if is_missed {
             source.record_missed();
         }

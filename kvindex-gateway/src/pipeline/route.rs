@@ -214,7 +214,8 @@ impl Routing<'_> {
             let has_timed_out = !queue_timeout.is_zero() && began.elapsed() >= queue_timeout / 2;
             let blind_reason = match chosen {
                 Ok((route, shared)) => {
-                    self.prompt.record_match(&route);
+                    self.prompt
+                        .record_match(&route, &self.pipeline.rendering.token_queries);
                     local.place(self.local_request(), route.placement());
                     let reservations = Reservations {
                         local,

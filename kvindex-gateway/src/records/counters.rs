@@ -43,7 +43,6 @@ pub(crate) struct GatewayStatus {
     blind: CountsByLabel,
     pub(crate) ended: Arc<EndedRequests>,
     served: CountsByLabel,
-    reports: Counter,
     skipped_queue: Counter,
     duration: Histogram,
     pub(crate) open_streams: Gauge,
@@ -63,7 +62,6 @@ impl GatewayStatus {
             blind: Family::default(),
             ended: Arc::new(EndedRequests::new(client)),
             served: Family::default(),
-            reports: Counter::default(),
             skipped_queue: Counter::default(),
             duration: Histogram::new(exponential_buckets(0.000_125, 2.0, 15)),
             open_streams: Gauge::default(),
@@ -106,10 +104,6 @@ impl GatewayStatus {
         let mut last_picks = self.last_picks.lock();
         last_picks.push_front(pick);
         last_picks.truncate(LAST_PICKS);
-    }
-
-    pub(crate) fn count_report(&self) {
-        self.reports.inc();
     }
 
     pub(crate) fn count_skipped_queue(&self) {
@@ -163,11 +157,6 @@ impl GatewayStatus {
                 "matched_tokens",
                 "Prompt tokens that matched at the picked engine",
                 &self.matched_tokens,
-            ),
-            (
-                "reports",
-                "Requests that asked the engine to report its cache hit",
-                &self.reports,
             ),
             (
                 "skipped_queue",

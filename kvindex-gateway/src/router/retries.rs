@@ -213,7 +213,7 @@ impl Router {
             Arc::clone(attempts),
         );
         let explanation = self.explanation(request, matched, route);
-        let body = flight.body_for(request, matched, route);
+        let body = request.body.clone();
         let overhead = 2 * body.as_ref().map_or(0, RequestBody::overhead_bytes);
         let dispatch = for_router(&route.plan, request.pair_caller, request.api.ok(), body);
         let copies = 1 + dispatch.copies();

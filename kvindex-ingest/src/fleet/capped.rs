@@ -133,6 +133,10 @@ impl CommandSink for CappedIndex {
     fn validate(&self, subscription: &Subscription) -> Result<(), IngestError> {
         self.index.validate(subscription)
     }
+
+    fn index(&self) -> Option<&KvIndex> {
+        Some(&self.index)
+    }
 }
 
 #[cfg(test)]

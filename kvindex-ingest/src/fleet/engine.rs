@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use kvindex_core::ids::NameError;
+use kvindex_core::internal::mirror::HashProfile;
 use kvindex_core::limits::MAX_DP_RANKS;
 use kvindex_core::{DpRank, EngineKind, WorkerId, WorkerSpec};
 use kvindex_net::Endpoint;
@@ -34,6 +35,8 @@ pub struct Engine {
     ranks: u32,
     /// The ranks whose sockets do not follow from those of rank 0.
     placed_ranks: BTreeMap<DpRank, Sockets>,
+    /// The hash algorithm and the seed, as the user wrote them.
+    hash_profile: Option<(String, Option<String>)>,
 }
 
 /// The endpoints of one rank, as the user wrote them.
@@ -85,14 +88,15 @@ impl Engine {
             },
             ranks: 1,
             placed_ranks: BTreeMap::new(),
+            hash_profile: None,
         }
     }
 
     /// Sets the engine's replay socket, from which earlier and lost batches are fetched.
     ///
-    /// Without one, the index does not learn what the engine cached before it was added, and a lost batch drops the
-    /// engine's blocks. Its matches are then [rebuilding](crate::TrustState::Rebuilding) until it restarts or clears
-    /// its cache.
+    /// Without one, the index misses what the engine cached before it was added, and a lost batch drops the engine's
+    /// blocks. It [recovers](crate#engines-that-already-run) the prefixes that are still in use, but the matches are
+    /// [rebuilding](crate::TrustState::Rebuilding) until the engine restarts.
     pub fn with_replay(mut self, endpoint: impl Into<String>) -> Self {
         self.first_rank.replay = Some(endpoint.into());
         self
@@ -107,6 +111,15 @@ impl Engine {
         if let Ok(worker) = &mut self.worker {
             worker.engine = kind;
         }
+        self
+    }
+
+    /// States how vLLM hashes its blocks, so that [missed prefixes can be recovered](crate#engines-that-already-run).
+    ///
+    /// `algorithm` is the engine's `--prefix-caching-hash-algo`, and `seed` its `PYTHONHASHSEED`. Without this call, the
+    /// engine's defaults are tried, and `sha256_cbor` with the seed 0.
+    pub fn with_hash_profile(mut self, algorithm: &str, seed: Option<&str>) -> Self {
+        self.hash_profile = Some((algorithm.to_owned(), seed.map(str::to_owned)));
         self
     }
 
@@ -141,6 +154,7 @@ impl Engine {
             problem,
         };
         self.check_ranks().map_err(invalid)?;
+        let hash_profile = self.checked_hash_profile(&worker).map_err(invalid)?;
         let mut subscriptions = Vec::new();
         let mut endpoint_keys = BTreeSet::new();
         let mut replay_keys = BTreeSet::new();
@@ -152,6 +166,7 @@ impl Engine {
                 replay_keys.insert(replay.dedup_key());
                 subscription = subscription.with_replay(replay.to_string());
             }
+            subscription.hash_profile = hash_profile;
             subscriptions.push(subscription);
         }
         if let Some(shared) = endpoint_keys.intersection(&replay_keys).next() {
@@ -166,6 +181,16 @@ impl Engine {
             subscriptions,
             endpoint_keys,
         })
+    }
+
+    fn checked_hash_profile(&self, worker: &WorkerSpec) -> Result<Option<HashProfile>, String> {
+        let Some((algorithm, seed)) = &self.hash_profile else {
+            return Ok(None);
+        };
+        let profile = HashProfile::parse(algorithm, seed.as_deref(), None, worker.version());
+        profile
+            .map(Some)
+            .map_err(|error| format!("hash profile: {error}"))
     }
 
     fn check_ranks(&self) -> Result<(), String> {

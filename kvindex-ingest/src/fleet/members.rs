@@ -5,17 +5,18 @@ use std::sync::Arc;
 
 use futures_util::FutureExt;
 use futures_util::future::join_all;
-use kvindex_core::WorkerId;
+use kvindex_core::{WorkerId, WorkerSpec};
 use parking_lot::Mutex;
 use tokio::sync::OwnedMutexGuard;
-use tokio::task::JoinError;
 use tokio::task::coop::unconstrained;
+use tokio::task::{JoinError, JoinSet};
 
 use super::capped::{CappedIndex, EvictionThread};
 use super::config::{FleetConfig, MIN_MAX_BYTES};
 use super::engine::CheckedEngine;
 use super::error::FleetError;
 use crate::error::IngestError;
+use crate::prefix_recovery::{HashSettings, PrefixRecovery};
 use crate::service::Ingest;
 use crate::subscription::Subscription;
 
@@ -24,11 +25,15 @@ use crate::subscription::Subscription;
 pub(super) struct Members {
     pub(super) capped: Arc<CappedIndex>,
     pub(super) ingest: Ingest,
-    engines: Mutex<BTreeMap<WorkerId, CheckedEngine>>,
+    engines: Arc<Engines>,
     /// Held during a whole addition or removal, so that each sees the result of the previous one.
     changing: Arc<tokio::sync::Mutex<()>>,
     _eviction: EvictionThread,
+    /// The task that hashes sampled queries. Dropping the set aborts it.
+    _hashing: JoinSet<()>,
 }
+
+type Engines = Mutex<BTreeMap<WorkerId, CheckedEngine>>;
 
 /// The right to change the engines of a fleet.
 pub(super) type Turn = OwnedMutexGuard<()>;
@@ -42,10 +47,19 @@ impl Members {
         }
         let ingest = Ingest::new(config.ingest)?;
         let (capped, eviction) = CappedIndex::start(max_bytes).map_err(IngestError::Thread)?;
+        let engines = Arc::<Engines>::default();
+        let recovery = Arc::clone(&ingest.shared.recovery);
+        let mut hashing = JoinSet::new();
+        hashing.spawn(hash_samples(
+            recovery,
+            Arc::clone(&capped),
+            Arc::clone(&engines),
+        ));
         Ok(Self {
             capped,
             ingest,
-            engines: Mutex::default(),
+            engines,
+            _hashing: hashing,
             changing: Arc::default(),
             _eviction: eviction,
         })
@@ -144,6 +158,38 @@ impl Members {
         unregistered.map_err(|_| FleetError::UnknownEngine {
             engine: engine.worker.id.to_string(),
         })
+    }
+}
+
+/// Hashes the sampled queries one by one, on a blocking thread of the runtime.
+async fn hash_samples(
+    recovery: Arc<PrefixRecovery>,
+    capped: Arc<CappedIndex>,
+    engines: Arc<Engines>,
+) {
+    loop {
+        let sample = recovery.next_sample().await;
+        let recovery = Arc::clone(&recovery);
+        let capped = Arc::clone(&capped);
+        let engines = Arc::clone(&engines);
+        let hash = move || {
+            let settings = |worker: &WorkerSpec| {
+                let engines = engines.lock();
+                let first_rank = engines
+                    .get(&worker.id)
+                    .and_then(|engine| engine.subscriptions.first());
+                HashSettings {
+                    profile: first_rank.and_then(|subscription| subscription.hash_profile),
+                    adapter_path: None,
+                }
+            };
+            recovery.hash(&capped.index, &sample, settings);
+        };
+        if let Err(error) = tokio::task::spawn_blocking(hash).await
+            && error.is_panic()
+        {
+            tracing::error!(%error, "hashing a sampled query panicked; sample dropped");
+        }
     }
 }
 

@@ -83,7 +83,7 @@ const READY_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// | the memory cap is too small, and a warning is logged | raise [`FleetConfig::max_bytes`] |
 /// | the engine has no replay socket | start it with a `replay_endpoint`, and pass that to [`Engine::with_replay`] |
 /// | the replay port is wrong | compare it with the engine's `replay_endpoint`, then remove the engine and add it again |
-/// | the engine no longer has its first batches | restart it or clear its cache, while the index follows it |
+/// | the engine no longer has its first batches | usually none, because [prefixes in use are recovered](crate#engines-that-already-run); a restart makes it live |
 ///
 /// # Memory
 ///
@@ -321,7 +321,8 @@ impl FleetIndex {
     /// [`Query::with_top_k`]. With a limit of 0, the result is empty.
     ///
     /// The call does no I/O and needs no runtime. It costs what [`KvIndex::find`] costs, which is mostly the hashing of
-    /// the prompt, plus O(1) for each returned match.
+    /// the prompt, plus O(1) for each returned match. While an engine has missed events, some prompts are also copied for
+    /// [prefix recovery](crate#engines-that-already-run), which takes up to 3 % of a core in the background.
     ///
     /// # Errors
     /// Returns an error if no engine has the query's tenant and model, or if the query is invalid.
@@ -351,6 +352,11 @@ impl FleetIndex {
         if matches.is_empty() {
             self.check_model(query)?;
         }
+        self.members
+            .ingest
+            .shared
+            .recovery
+            .offer(self.index(), query);
         let trusted = |matched: WorkerMatch| {
             let trust = trust_of(StreamRef::from(&matched), &matched.stream);
             TrustedMatch { matched, trust }

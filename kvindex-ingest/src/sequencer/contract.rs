@@ -42,6 +42,9 @@ pub struct Resume {
     pub generation: Generation,
     /// Last batch applied in that generation.
     pub applied: Option<BatchSeq>,
+    /// When that batch was received, in milliseconds since the Unix epoch; 0 if unknown. If the next batch has a higher
+    /// number than a restarted engine can have reached since, the missing batches are a gap and not a restart.
+    pub applied_at_ms: u64,
     /// XXH3-64 of that batch's payload, if known. Only this digest proves that the engine has not restarted.
     pub payload_digest: Option<u64>,
 }
@@ -53,6 +56,7 @@ impl Resume {
         Self {
             generation,
             applied: None,
+            applied_at_ms: 0,
             payload_digest: None,
         }
     }
@@ -61,6 +65,13 @@ impl Resume {
     #[must_use]
     pub fn with_applied(mut self, applied: BatchSeq) -> Self {
         self.applied = Some(applied);
+        self
+    }
+
+    /// Sets the time of the last applied batch, which is the `at_ms` of its command.
+    #[must_use]
+    pub fn with_applied_at_ms(mut self, applied_at_ms: u64) -> Self {
+        self.applied_at_ms = applied_at_ms;
         self
     }
 

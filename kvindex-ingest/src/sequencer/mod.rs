@@ -432,7 +432,13 @@ impl<B> Sequencer<B> {
 
     /// Returns true if an engine that restarted after its last message could have reached batch `seq` by now.
     fn may_have_restarted(&self, seq: u64) -> bool {
-        seq <= self.now_ms.saturating_sub(self.alive_ms) / MIN_STEP_MS
+        self.may_have_restarted_since(self.alive_ms.cast_signed(), seq)
+    }
+
+    /// Returns true if an engine that restarted after `alive_ms` could have reached batch `seq` by now.
+    fn may_have_restarted_since(&self, alive_ms: i64, seq: u64) -> bool {
+        let silence_ms = self.now_ms.cast_signed().saturating_sub(alive_ms).max(0);
+        seq <= silence_ms.cast_unsigned() / MIN_STEP_MS
     }
 
     fn live_after_restart(&mut self, arrival: Arrival<B>, out: &mut Vec<Action<B>>) {

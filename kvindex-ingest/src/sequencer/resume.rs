@@ -6,10 +6,11 @@
 //!     the last applied batch is received with its digest (buffered before the resume, live, or by replay)
 //!     an earlier batch of that generation was received on the connection that still exists
 //!     there is no replay socket, and the first number received on this connection is the next one
+//!     there is no replay socket, and that number is higher than a restarted engine can have reached: a gap
 //!   The engine has restarted if
 //!     the last applied number is received with another digest
 //!     a replay does not begin with that batch
-//!     there is no replay socket, and the numbers jump, or stay below the last applied one for too long
+//!     there is no replay socket, and the numbers jump otherwise, or stay below the last applied one for too long
 //! ```
 
 use std::cmp::Ordering;
@@ -90,6 +91,13 @@ impl<B> Sequencer<B> {
             resume.saw_lower_seq = true;
         }
         self
+    }
+
+    /// Sets when the last applied batch was received, by the sequencer's clock.
+    pub(crate) fn set_alive_before_resume(&mut self, alive_ms: i64) {
+        if let Verification::Resumed(resume) = &mut self.verification {
+            resume.alive_ms = Some(alive_ms);
+        }
     }
 
     /// Returns true if it is verified that the engine is still in the followed generation.
@@ -202,12 +210,22 @@ impl<B> Sequencer<B> {
                 out.extend(self.held.take_all().iter().map(|_| Action::Duplicate));
                 out.push(Action::Duplicate);
             }
-            Ordering::Greater if arrival.seq == self.next && !resume.saw_lower_seq => {
+            Ordering::Greater if self.continues_generation(resume, arrival.seq) => {
                 self.mark_verified();
+                self.gap_to(arrival.seq, out);
                 self.apply(arrival, out);
             }
             Ordering::Equal | Ordering::Greater => self.restarted_by_numbers(Some(arrival), out),
         }
+    }
+
+    /// Returns true if a number above the last applied one belongs to the same generation. A jump is judged as after a
+    /// reconnect.
+    fn continues_generation(&self, resume: UnverifiedResume, seq: u64) -> bool {
+        let may_have_restarted = resume
+            .alive_ms
+            .is_none_or(|alive_ms| self.may_have_restarted_since(alive_ms, seq));
+        !resume.saw_lower_seq && (seq == self.next || !may_have_restarted)
     }
 
     /// Starts a new generation. The held-back batches arrived on this connection, so they belong to it; `arrival` came

@@ -15,6 +15,7 @@ use crate::limits::MAX_RESUME_WAIT_MS;
 fn resume() -> Resume {
     let last = arrival(batch(1, 5));
     Resume {
+        applied_at_ms: 0,
         generation: Generation(4),
         applied: Some(BatchSeq(5)),
         payload_digest: Some(last.digest),
@@ -196,6 +197,18 @@ fn without_replay_contradicting_numbers_start_a_new_generation() {
         .check(live(2, 6), "gen5 gap0-3 a2.4 gap5-5 a2.6");
 }
 
+/// A stream that keeps its generation through a jump reports a gap, to which the gap policy applies.
+#[test]
+fn without_replay_a_jump_is_a_gap_unless_a_restarted_engine_can_have_reached_it() {
+    let silent_for = |silence_ms: i64| {
+        let mut story = resumed(WithoutReplay);
+        story.sequencer.set_alive_before_resume(-silence_ms);
+        story
+    };
+    silent_for(1_000).check(live(1, 90_000), "gap6-89999 a1.90000");
+    silent_for(3_600_000).check(live(2, 90_000), "gen5 gap0-89999 a2.90000");
+}
+
 #[test]
 fn without_replay_lower_numbers_eventually_start_a_new_generation() {
     let mut story = resumed(WithoutReplay);
@@ -307,6 +320,7 @@ fn buffered_batches_are_older_than_the_requested_replay() {
 #[test]
 fn generation_without_applied_batches_continues() {
     let resume = Resume {
+        applied_at_ms: 0,
         generation: Generation(4),
         applied: None,
         payload_digest: None,

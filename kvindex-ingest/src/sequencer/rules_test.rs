@@ -619,6 +619,7 @@ fn a_restored_stream_is_rebuilt_under_a_new_generation() {
     let resumed = |engine: EngineSetup| {
         let config = engine.config();
         let resume = Some(Resume {
+            applied_at_ms: 0,
             generation: Generation(4),
             applied: Some(BatchSeq(9)),
             payload_digest: None,

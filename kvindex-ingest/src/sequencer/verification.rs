@@ -25,6 +25,8 @@ pub(super) struct UnverifiedResume {
     /// generation, so receiving the next number proves nothing.
     pub(super) saw_lower_seq: bool,
     pub(super) attempt: ResumeAttempt,
+    /// When the last applied batch was received, by the sequencer's clock; `None` if unknown.
+    pub(super) alive_ms: Option<i64>,
 }
 
 /// How a resumed stream with a replay socket tries to verify its generation.

@@ -142,6 +142,7 @@ fn show(action: &Action<Content>) -> String {
 fn at(generation: u64, last: Content) -> Option<Resume> {
     let payload_digest = Some(arrival(last).digest);
     Some(Resume {
+        applied_at_ms: 0,
         generation: Generation(generation),
         applied: Some(BatchSeq(last.seq)),
         payload_digest,

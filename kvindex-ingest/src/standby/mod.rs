@@ -160,6 +160,13 @@ impl<B: Clone> StreamBuffer<B> {
         self.sequencer = Some(sequencer);
     }
 
+    /// Tells the sequencer of a led stream when the index's last batch was received.
+    pub(crate) fn set_alive_before_resume(&mut self, alive_ms: i64) {
+        if let Some(sequencer) = &mut self.sequencer {
+            sequencer.set_alive_before_resume(alive_ms);
+        }
+    }
+
     /// Moves the stream to standby. Batches that the index is not known to have stay in the backlog.
     pub(crate) fn stand_by(&mut self) {
         // The engine stays verified if the stream was live and certain of its generation. Live alone is not enough:

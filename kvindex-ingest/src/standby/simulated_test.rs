@@ -139,6 +139,7 @@ impl Index {
         let digest = last.and_then(|(_, content)| content.map(|content| arrival(content).digest));
         let applied = last.map(|(seq, _)| BatchSeq(*seq));
         known.then_some(Resume {
+            applied_at_ms: 0,
             generation: self.generation,
             applied,
             payload_digest: digest,

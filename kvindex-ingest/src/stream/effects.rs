@@ -4,10 +4,9 @@ use std::ops::RangeInclusive;
 
 use kvindex_core::command::{Batch, Changes, GapPolicy};
 use kvindex_core::engine::GroupKind;
-use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::Generation;
 use kvindex_core::limits::MAX_BATCH_BYTES;
-use kvindex_core::{BatchSeq, EventBatch, KvEvent, Tier};
+use kvindex_core::{BatchSeq, EventBatch, KvEvent, StreamHasher, Tier};
 
 use super::StreamTask;
 use crate::decode::{DecodeError, DecodedBatch, decode};
@@ -64,13 +63,14 @@ impl StreamTask {
         self.check_events(&decoded);
         self.check_block_size(&decoded.batch);
         self.check_hashes(&decoded.batch);
-        let engine_ms = decoded.batch.engine_time_ms;
-        Ok((
-            decoded
-                .batch
-                .hash_tokens(&self.source.profile, &mut BlockHasher::new()),
-            engine_ms,
-        ))
+        let mut changes = self.hasher.hash(&decoded.batch);
+        if let Some(index) = self.sink.index() {
+            let recovery = &self.shared.recovery;
+            let inserted =
+                recovery.insert_prefixes(index, &self.source.stream, &self.hasher, &mut changes);
+            self.shared.counters.count_recovered(inserted);
+        }
+        Ok((changes, decoded.batch.engine_time_ms))
     }
 
     /// Logs a warning if events were skipped.
@@ -128,6 +128,7 @@ impl StreamTask {
             check.restart();
             self.status.set_hash_check(HashCheck::Unchecked);
         }
+        self.hasher = StreamHasher::new(self.source.profile);
         self.shared.counters.new_generations.add(1);
         tracing::info!(stream = %self.source.stream, %generation, "new generation; earlier blocks removed");
         self.batcher.new_generation(

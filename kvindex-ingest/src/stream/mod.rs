@@ -15,6 +15,7 @@ use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use kvindex_core::BatchSeq;
+use kvindex_core::StreamHasher;
 use kvindex_core::internal::mirror::ProfileRelease;
 use tokio::sync::{mpsc, oneshot};
 
@@ -22,6 +23,7 @@ use crate::batcher::Batcher;
 use crate::budget::{Budget, BudgetShare};
 use crate::counters::IngestCounters;
 use crate::link::{EngineLink, Environment, Payload};
+use crate::prefix_recovery::PrefixRecovery;
 use crate::profile_check::ProfileCheck;
 use crate::read_tick::{ArrivalRate, ReadTick};
 use crate::sequencer::{Action, Resume, SequencerConfig, SyncPhase};
@@ -63,6 +65,7 @@ pub(crate) struct Shared {
     pub(crate) budget: Arc<Budget>,
     pub(crate) clock: Clock,
     pub(crate) read_tick: ReadTick,
+    pub(crate) recovery: Arc<PrefixRecovery>,
     pub(crate) idle_poll_ms: u64,
     pub(crate) replay_timeout_ms: u64,
 }
@@ -79,6 +82,7 @@ pub(crate) struct StreamTask {
     buffer: StreamBuffer<Payload>,
     /// Sequencer actions that are not executed yet, because the batcher was full.
     pending_actions: VecDeque<Action<Payload>>,
+    hasher: StreamHasher,
     batcher: Batcher,
     budget: BudgetShare,
     arrival_rate: ArrivalRate,
@@ -125,6 +129,7 @@ impl StreamTask {
                 idle_poll_ms: shared.idle_poll_ms,
             }),
             pending_actions: VecDeque::new(),
+            hasher: StreamHasher::new(source.profile),
             batcher: Batcher::default(),
             budget: shared.budget.share(),
             arrival_rate: ArrivalRate::default(),
@@ -199,8 +204,36 @@ impl StreamTask {
         self.end_replay();
         self.replays_waited_ms = None;
         self.pending_actions.clear();
+        self.hasher = self.resumed_hasher(resume);
         self.buffer.lead(resume);
+        if let Some(alive_ms) = resume.and_then(|resume| self.alive_ms(&resume)) {
+            self.buffer.set_alive_before_resume(alive_ms);
+        }
         self.publish_status();
+    }
+
+    /// Returns a hasher that knows the block sizes of the batches that the sink has applied.
+    fn resumed_hasher(&self, resume: Option<Resume>) -> StreamHasher {
+        let resumed = resume.and_then(|resume| {
+            self.sink
+                .index()?
+                .stream_hasher(&self.source.stream, resume.generation)
+        });
+        resumed.unwrap_or_else(|| StreamHasher::new(self.source.profile))
+    }
+
+    /// Converts the time of the last applied batch to the stream's clock. It is negative if the batch is older than this
+    /// process. Returns `None` if the time is unknown, or lies ahead of the wall clock.
+    fn alive_ms(&self, resume: &Resume) -> Option<i64> {
+        if resume.applied_at_ms == 0 {
+            return None;
+        }
+        let age_ms = self
+            .shared
+            .environment
+            .unix_ms()
+            .checked_sub(resume.applied_at_ms)?;
+        Some(self.shared.clock.now_ms().cast_signed() - age_ms.cast_signed())
     }
 
     /// Only buffers the stream's events from now on.

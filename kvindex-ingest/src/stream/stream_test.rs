@@ -189,8 +189,12 @@ impl Rig {
             replay_endpoint: endpoint.map(Into::into),
             ..Subscription::new(&worker, "publisher")
         };
-        let ingest =
-            Ingest::in_environment(IngestConfig::default(), engine.clone(), Arc::default());
+        let ingest = Ingest::in_environment(
+            IngestConfig::default(),
+            engine.clone(),
+            Arc::default(),
+            Arc::default(),
+        );
         let stream = source.stream.clone();
         ingest.follow(source, Arc::clone(&sink)).unwrap();
         Self {

@@ -32,7 +32,8 @@ pub enum TrustState {
     /// last 3 s, as those of a live stream may lack the latest ones. With older batches waiting, it is suspect.
     ///
     /// An [incomplete](TrustReason::Incomplete) stream has lost batches, or blocks to the memory cap. Its matches are
-    /// never too long, but nothing rebuilds it: a lost block returns only if the engine announces it again.
+    /// never too long, and a lost block returns only if the engine announces it again, or if it is
+    /// [recovered](crate#engines-that-already-run) from a query.
     Rebuilding,
     /// No batch has been applied yet, so every match is empty.
     Pending,

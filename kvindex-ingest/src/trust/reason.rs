@@ -39,7 +39,8 @@ pub enum TrustReason {
     Behind,
     /// Rebuilding: batches are lost, or blocks were evicted to keep the memory cap.
     ///
-    /// It lasts until the engine restarts or clears its cache. The usual causes are:
+    /// It lasts until the engine restarts or clears its cache. After lost batches, only a clear of
+    /// [all tiers](kvindex_core::engine::ClearPolicy) counts. The usual causes are:
     ///
     /// - The memory cap is too small. Raise [`FleetConfig::max_bytes`](crate::FleetConfig::max_bytes).
     /// - The engine has no replay socket, so earlier and lost batches cannot be fetched. Start it with a

@@ -2,7 +2,7 @@
 //!
 //! For example, the index has answered for the first 40,000 of 75,000 tokens, and the previous turn had 70,000. If the
 //! engine of that turn has the 40,000, it counts as having 70,000. If it lacks them, the whole prompt counts as its work.
-//! For an engine without events, the index has answered for no part.
+//! For an unseen cache, the index has answered for no part, but a longer match counts.
 
 use super::Chooser;
 use crate::assignment::Reason;

@@ -16,7 +16,8 @@ use tokio::sync::Semaphore;
 use crate::config::Config;
 
 /// Maximum number of concurrent calls to engines' tokenizers, which bounds their memory and the load on the engines.
-const MAX_TOKENIZE_CALLS: usize = 16;
+/// One tenant gets half of them: enough for 50 calls a second that take 600 ms at busy engines.
+const MAX_TOKENIZE_CALLS: usize = 64;
 
 /// Work above which a call is long, in bytes to hash. Leaving the runtime's thread wakes another one, which can take as
 /// long as the work: for a prompt of 100,000 tokens, hashed in 60 µs, it was a third of the p99 latency.

@@ -1,5 +1,6 @@
 //! The call `Hits`.
 
+use kvindex_core::StreamId;
 use kvindex_core::limits::MAX_PROMPT_TOKENS;
 use kvindex_proto::v1;
 
@@ -12,6 +13,7 @@ use crate::hits::{
     self, Bin, HitCounts, HitRate, ModelTimeline, QueryContext, QueryScope, RETENTION_MS,
     RateSource, Timeline,
 };
+use crate::node::EngineProblem;
 
 /// The window of `Traffic`, so that all screens show the same time.
 const DEFAULT_MINUTES: u32 = kvindex_traffic::MAX_MINUTES;
@@ -100,10 +102,11 @@ impl Api {
             models: models
                 .into_iter()
                 .map(|model| {
-                    model_hits(
-                        &self.node.hits().cached_blocks(&model.tenant, &model.model),
-                        model,
-                    )
+                    let cached_blocks = self.node.hits().cached_blocks(&model.tenant, &model.model);
+                    let unplaced = self.node.unplaced_streams(&model.tenant, &model.model);
+                    let mut described = model_hits(&cached_blocks, model);
+                    add_unplaced_streams(&mut described, &unplaced);
+                    described
                 })
                 .collect(),
             minutes,
@@ -136,8 +139,7 @@ fn model_hits(
     };
     let point = |point: hits::CurvePoint| v1::CurvePoint {
         cache_size: point.size,
-        hit_rate: point.routed,
-        perfect_hit_rate: point.perfect,
+        hit_rate: point.hit_rate(),
     };
     let repeated = total.losses.supported(rate).repeated_findings();
     let finding = |found: hits::HitFinding| v1::HitFinding {
@@ -202,6 +204,33 @@ fn model_hits(
         set_eviction_remedy(&mut described, &remedy);
     }
     described
+}
+
+/// Adds an alarm if the index cannot match what some streams store. It replaces the summary's advice, which would blame
+/// the prompts for tokens that were never seen.
+fn add_unplaced_streams(hits: &mut v1::ModelHits, unplaced: &[(StreamId, EngineProblem)]) {
+    let Some(((first, problem), others)) = unplaced.split_first() else {
+        return;
+    };
+    let streams = match others.len() {
+        0 => first.to_string(),
+        more => format!("{first} and {more} more"),
+    };
+    let finding = v1::HitFinding {
+        cause: "unplaced_blocks".into(),
+        alarm: true,
+        message: format!("At {streams}, {}.", problem.message),
+        remedy: as_sentence(&problem.remedy),
+        repeats_loss: false,
+    };
+    hits.findings.insert(0, finding);
+    hits.summary = format!("{}{}", hits.headline, hits::UNRELIABLE);
+}
+
+fn as_sentence(text: &str) -> String {
+    let mut letters = text.chars();
+    let first = letters.next().map(|first| first.to_ascii_uppercase());
+    first.into_iter().chain(letters).chain(['.']).collect()
 }
 
 /// Replaces the general remedy for evictions, if these are a finding. The lost turns show the same cause.

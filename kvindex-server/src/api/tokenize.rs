@@ -1,5 +1,5 @@
-//! The call `Tokenize`, for the command line and the status page: converts a request to the prompt for a query, in the
-//! same steps as the picker.
+//! The call `Tokenize`, for the command line, the status page and InferNex's `/match_sort`: converts a request to the
+//! prompt for a query, in the same steps as the picker.
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
@@ -81,7 +81,7 @@ struct TokenizedPrompt {
 }
 
 impl Api {
-    pub(super) async fn tokenize(
+    pub(crate) async fn tokenize(
         &self,
         caller: &Caller,
         request: &v1::TokenizeRequest,

@@ -58,6 +58,7 @@ impl IngestRuntime {
             config.ingest.into(),
             handle,
             Arc::clone(node.stream_statuses()),
+            Arc::clone(node.prefix_recovery()),
         )?;
         Ok((runtime, Arc::new(ingest)))
     }

@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 
 use kvindex_core::command::{Batch, GapPolicy, StreamEvents};
-use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::internal::replication::Versions;
 use kvindex_core::replication::{
     Entry, LogPosition, NodeAddress, ShardCommand, StateMachine, StreamRange, Version,
 };
-use kvindex_core::{BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, StreamId};
+use kvindex_core::{
+    BatchSeq, BlockStored, DpRank, EngineBlockHash, EventBatch, KvEvent, StreamHasher, StreamId,
+};
 use serde_json::json;
 
 use super::messages::{BootstrapPlan, Greeting};
@@ -56,8 +57,7 @@ fn worker_changes() -> Vec<WorkerChange> {
     let definition = Box::new(definition());
     let worker = definition.spec.id.clone();
     let stored = KvEvent::BlockStored(BlockStored::new(vec![EngineBlockHash(9)], vec![7; 16], 16));
-    let changes = EventBatch::new(vec![stored])
-        .hash_tokens(&definition.spec.profile(), &mut BlockHasher::new());
+    let changes = StreamHasher::new(definition.spec.profile()).hash(&EventBatch::new(vec![stored]));
     let events = Box::new(
         StreamEvents::new(
             StreamId {
@@ -260,6 +260,13 @@ fn member_requests_version_1() {
             model: Some("M".into()),
             window: Window::ending_with(step(), 5),
         }),
+        MemberRequest::SampledChains(shaped_like(&json!({
+            "tenant": "T",
+            "chains": [{
+                "adapter": "A", "block_size": 16, "hashes": [[1, 2]],
+                "scheme": {"salt": true, "items": "WithOffset", "lookahead": 0},
+            }],
+        }))),
     ];
     check_messages("member-requests-v1.bin", &requests);
 }

@@ -19,7 +19,7 @@ use super::leader_choice::{
     TransferCause, Voters,
 };
 use super::messages::{MemberRequest, NodeResponse};
-use super::missed_streams::MissedStreams;
+use super::missed_streams::StreamWithMissedEventss;
 use crate::node::{MAX_DELAY, is_cut_off};
 
 /// Interval between two rounds.
@@ -40,7 +40,7 @@ const PAUSE_AFTER_YIELDING: Duration = Duration::from_secs(300);
 pub(super) struct Leadership {
     /// When this node last handed each shard to a voter with better connections.
     yielded_at: Mutex<BTreeMap<ShardId, Instant>>,
-    missed: MissedStreams,
+    missed: StreamWithMissedEventss,
 }
 
 /// Returns why this node must not lead the shard; `None` if it may. A leader with a reason hands the shard over at

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use kvindex_core::StreamId;
 use kvindex_core::internal::replication::Versions;
 use kvindex_core::replication::{ClusterId, NodeAddress, NodeId, ShardId, Version};
+use kvindex_ingest::internal::SampledChains;
 
 use super::directory::{DirectoryChange, KnownNode, MemberCommand};
 use super::eviction::EvictionRequest;
@@ -116,6 +117,8 @@ pub(crate) enum MemberRequest {
     Scrapes { last_id: Option<u64> },
     /// Asks for the receiver's counts of the last minutes.
     Traffic(TrafficSelection),
+    /// Passes on the block hashes of a query that the sender has sampled for prefix recovery.
+    SampledChains(SampledChains),
 }
 
 /// Reply to a [`NodeRequest`] or a [`MemberRequest`].

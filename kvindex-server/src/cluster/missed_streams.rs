@@ -20,9 +20,9 @@ struct MissedInShard {
 
 /// The latest finding of each shard's leader.
 #[derive(Debug, Default)]
-pub(super) struct MissedStreams(Mutex<BTreeMap<ShardId, MissedInShard>>);
+pub(super) struct StreamWithMissedEventss(Mutex<BTreeMap<ShardId, MissedInShard>>);
 
-impl MissedStreams {
+impl StreamWithMissedEventss {
     /// Replaces the finding for a shard.
     pub(super) fn set(&self, shard: ShardId, streams: BTreeSet<StreamId>) {
         let found_at = Instant::now();
@@ -60,7 +60,7 @@ mod tests {
             worker: WorkerId::new("w".to_owned()).unwrap(),
             dp_rank: DpRank(0),
         };
-        let missed = MissedStreams::default();
+        let missed = StreamWithMissedEventss::default();
         missed.set(ShardId(0), [stream.clone()].into());
         missed.set(ShardId(1), BTreeSet::new());
         tokio::time::advance(LIFETIME / 2).await;

@@ -27,6 +27,7 @@ mod readiness;
 mod recovery;
 mod rejoin;
 mod requests;
+mod samples;
 mod service;
 mod settings;
 mod stalls;
@@ -325,6 +326,7 @@ impl Cluster {
                 "digest comparison",
                 comparison::run(Arc::clone(self)).boxed(),
             ),
+            ("sampled queries", samples::run(Arc::clone(self)).boxed()),
             ("former members", succession::run(Arc::clone(self)).boxed()),
             ("cluster version", upgrade::run(Arc::clone(self)).boxed()),
             ("log compaction", Arc::clone(self).compact_logs().boxed()),
@@ -365,7 +367,7 @@ impl Cluster {
         let wakeups = Arc::clone(&self.assignment.wakeups);
         let proposer = Arc::new(proposer::Proposer::new(
             Arc::clone(&replica),
-            Arc::clone(&self.node),
+            self.node.index(),
             wakeups,
         ));
         if self

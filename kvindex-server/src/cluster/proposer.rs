@@ -19,11 +19,11 @@ use kvindex_core::internal::replication::{EntryEncoder, encode};
 use kvindex_core::replication::{
     CodecError, ProposeError, Replica, Role, ShardCommand, ShardId, Version,
 };
-use kvindex_core::{Command, StreamId};
+use kvindex_core::{Command, KvIndex, StreamId};
 use kvindex_ingest::{CommandSink, Rejected, Resume};
 
 use super::assignment::Wakeups;
-use crate::node::{Node, is_cut_off};
+use crate::node::is_cut_off;
 
 /// Time limit for commands, including the wait for their turn. When it expires, their streams fall back to standby.
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -188,19 +188,23 @@ impl ShardQueue {
 #[derive(Debug)]
 pub(super) struct Proposer {
     replica: Arc<Replica>,
-    node: Arc<Node>,
+    index: Arc<KvIndex>,
     queues: Vec<ShardQueue>,
     assignment: Arc<Wakeups>,
 }
 
 impl Proposer {
-    pub(super) fn new(replica: Arc<Replica>, node: Arc<Node>, assignment: Arc<Wakeups>) -> Self {
+    pub(super) fn new(
+        replica: Arc<Replica>,
+        index: Arc<KvIndex>,
+        assignment: Arc<Wakeups>,
+    ) -> Self {
         let queues = (0..replica.identity().shards)
             .map(|_| ShardQueue::default())
             .collect();
         Self {
             replica,
-            node,
+            index,
             queues,
             assignment,
         }
@@ -268,7 +272,11 @@ impl CommandSink for Proposer {
     }
 
     fn position(&self, stream: &StreamId) -> Option<Resume> {
-        self.node.index().position(stream)
+        self.index.position(stream)
+    }
+
+    fn index(&self) -> Option<&KvIndex> {
+        Some(&self.index)
     }
 
     fn is_fresh(&self, stream: &StreamId) -> bool {

@@ -101,6 +101,10 @@ async fn of_member(
             cluster.node.hits().report_route(report);
             NodeResponse::Done
         }
+        MemberRequest::SampledChains(chains) => {
+            cluster.node.add_sampled_chains(chains);
+            NodeResponse::Done
+        }
         MemberRequest::Carried(call) => NodeResponse::Carried(application.handle(call).await),
         MemberRequest::Traffic(selection) => {
             NodeResponse::Traffic(cluster.node.traffic().counts(&selection))

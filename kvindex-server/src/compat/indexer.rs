@@ -16,7 +16,8 @@ use std::sync::Arc;
 use super::body::DialectBody;
 use super::dynamo;
 use super::kv_conductor;
-use super::mooncake::{self, answer, listing, rank};
+use super::mooncake::answer::ConductorAnswer;
+use super::mooncake::{self, listing, rank};
 use super::refusal::Refusal;
 use super::wire::{QueryBy, WireFormat};
 use crate::api::{Api, RequestContext, read_query_body, read_small_body};
@@ -138,7 +139,7 @@ impl DialectQuery {
             Self::Mooncake(query) => {
                 let result = query.run(ctx).await?;
                 let headers = result.found.headers();
-                wire.answer(StatusCode::OK, headers, &answer::of(result))
+                wire.answer(StatusCode::OK, headers, &ConductorAnswer::new(result, wire))
             }
             Self::KvConductor(query) => {
                 let (found, answer) = query.run(ctx).await?;

@@ -35,6 +35,10 @@ const ASK_FOR_USAGE: &str = "Most were reported without a usage. A streamed chat
 /// Share of the tokens from which the summary explains those that were never seen.
 const MIN_NEVER_SEEN_SHARE: f64 = 0.5;
 
+/// Follows the headline while the index gives wrong matches.
+pub(crate) const UNRELIABLE: &str =
+    " The bins and the curve are unreliable while there is an alarm.";
+
 /// Name of the finding about tokens that another worker had cached.
 pub(super) const ROUTED_PAST: &str = "routed_past";
 /// Gain of the hit rate by four times the cache, from which evictions are blamed on the caches' size.
@@ -113,20 +117,18 @@ pub fn summary(counts: &HitCounts) -> String {
     } else if counts.samples > 0.0 && counts.samples < MIN_SAMPLES {
         text += &format!(" Some causes show only after {MIN_SAMPLES} matched requests.");
     } else if !alarms(counts).is_empty() {
-        text += " The bins and the curve are unreliable while there is an alarm.";
+        text += UNRELIABLE;
     } else if let [_, today, doubled, _] = counts.curve()[..] {
-        let perfect = percent(today.perfect);
         if let Some((today, doubled)) = today.routed.map(percent).zip(doubled.routed.map(percent)) {
             if counts.hit_rate().map(percent).as_ref() != Some(&today) {
                 text += &format!(" With full caches it is {today}.");
             }
-            text += &format!(
-                " Twice the cache memory would give {doubled}, and perfect routing {perfect}."
-            );
+            text += &format!(" Twice the cache memory would give {doubled}.");
         } else {
-            let doubled = percent(doubled.perfect);
+            let today = percent(today.longest_match);
+            let doubled = percent(doubled.longest_match);
             text += &format!(
-                " With perfect routing, twice the cache memory would give {doubled} instead of {perfect}."
+                " If each request goes to its longest match, twice the cache memory would give {doubled} instead of {today}."
             );
         }
     }
@@ -360,10 +362,10 @@ fn needed_cache_factor(counts: &HitCounts) -> Option<f64> {
     let [_, today, doubled, quadrupled] = counts.curve()[..] else {
         return None;
     };
-    if quadrupled.perfect - today.perfect < MIN_CACHE_GAIN {
+    if quadrupled.longest_match - today.longest_match < MIN_CACHE_GAIN {
         return None;
     }
-    let is_doubling_enough = quadrupled.perfect - doubled.perfect < MAX_FURTHER_GAIN;
+    let is_doubling_enough = quadrupled.longest_match - doubled.longest_match < MAX_FURTHER_GAIN;
     Some(if is_doubling_enough {
         doubled.size
     } else {

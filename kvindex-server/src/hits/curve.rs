@@ -76,7 +76,7 @@ impl MatchedTokens {
     }
 }
 
-/// Hit rates with perfect and with random routing.
+/// Hit rates with routing by the longest match, and with random routing.
 #[derive(Debug, Clone, Copy)]
 struct HitRange {
     best: f64,
@@ -84,7 +84,7 @@ struct HitRange {
 }
 
 impl HitRange {
-    /// Returns the hit rate of a routing with `affinity`: 0 is random, 1 is perfect.
+    /// Returns the hit rate of a routing with `affinity`: 0 is random, 1 follows the longest match.
     fn at(self, affinity: f64) -> f64 {
         self.mean + affinity * (self.best - self.mean)
     }
@@ -102,7 +102,7 @@ impl HitRange {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub(super) struct CurveSums {
     pub(super) asked: f64,
-    /// Longest match of any worker: the result of perfect routing.
+    /// Longest match of any worker.
     pub(super) best: MatchedTokens,
     /// Mean match of all workers: the result of random routing.
     pub(super) mean: MatchedTokens,
@@ -122,8 +122,17 @@ pub struct CurvePoint {
     pub size: f64,
     /// With today's routing; `None` if no route was reported.
     pub routed: Option<f64>,
-    /// If every request went to the worker with the longest match.
-    pub perfect: f64,
+    /// If every request went to the worker with the longest match in today's caches. That is no upper bound: another
+    /// routing would also fill the caches differently.
+    pub longest_match: f64,
+}
+
+impl CurvePoint {
+    /// Returns the hit rate with today's routing. If no route was reported, routing by the longest match is assumed.
+    #[must_use]
+    pub fn hit_rate(&self) -> f64 {
+        self.routed.unwrap_or(self.longest_match)
+    }
 }
 
 impl CurveSums {
@@ -149,7 +158,7 @@ impl CurveSums {
             CurvePoint {
                 size,
                 routed,
-                perfect: range.best.clamp(routed.unwrap_or(0.0), 1.0),
+                longest_match: range.best.clamp(routed.unwrap_or(0.0), 1.0),
             }
         };
         CACHE_SIZES.map(point).into()
@@ -214,7 +223,7 @@ impl CurveSums {
         None
     }
 
-    /// Returns the hit rate of today's routing within `range`; that of perfect routing if no route was reported.
+    /// Returns the hit rate of today's routing within `range`; that of the longest match if no route was reported.
     fn routed(&self, range: HitRange) -> f64 {
         let affinity = if self.best_gain >= 1.0 {
             (self.chosen_gain / self.best_gain).clamp(0.0, 1.0)
@@ -273,7 +282,7 @@ mod tests {
         };
         for point in sums.points(0.0) {
             assert!(
-                (point.perfect - point.size / 4.0).abs() < 0.015 && point.routed.is_none(),
+                (point.longest_match - point.size / 4.0).abs() < 0.015 && point.routed.is_none(),
                 "{point:?}"
             );
         }

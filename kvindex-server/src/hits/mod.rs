@@ -33,7 +33,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub use advice::{HitFinding, findings, summary};
-pub(crate) use advice::{headline, remedy_for_small_caches, with_uneven_caches};
+pub(crate) use advice::{UNRELIABLE, headline, remedy_for_small_caches, with_uneven_caches};
 pub use counts::{Bin, ComputedTokens, HitCounts, Timeline};
 pub use curve::CurvePoint;
 pub(crate) use engines::{EngineCounters, EventSupply};

@@ -6,12 +6,11 @@ use std::time::Duration;
 
 use kvindex_core::command::{Batch, StreamEvents};
 use kvindex_core::engine::EngineProfile;
-use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::Generation;
 use kvindex_core::internal::PreparedQuery;
 use kvindex_core::{
     BatchSeq, BlockStored, Command, DpRank, EngineBlockHash, EventBatch, KvEvent, KvIndex, Query,
-    StreamId, WorkerId, WorkerSpec,
+    StreamHasher, StreamId, WorkerId, WorkerSpec,
 };
 
 use super::{COUNTERS, HotPrefix, HotTenant, SampledQuery, Sketch};
@@ -76,7 +75,7 @@ impl Rig {
             Generation(0),
             vec![Batch::new(
                 seq,
-                batch.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new()),
+                StreamHasher::new(EngineProfile::default()).hash(&batch),
             )]
             .into(),
         )));

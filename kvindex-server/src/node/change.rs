@@ -347,7 +347,8 @@ impl Node {
                     duplicate: true,
                 };
             }
-            _ if seq != expected => {
+            // A sender that has joined a running engine begins above 0. The index records that as a gap.
+            Some(_) if seq != expected => {
                 self.delays.record_push_gap(events.stream, &stamp);
                 return ChangeAnswer::PublishGap { expected };
             }

@@ -26,6 +26,7 @@ pub(crate) struct HashedPrompt {
 pub(crate) struct StreamCondition {
     pub(crate) state: TrustState,
     pub(crate) is_connected: bool,
+    pub(crate) has_missed_events: bool,
     pub(crate) generation: Generation,
     /// Tokens per block; 0 if the stream has announced none.
     pub(crate) block_size: u32,
@@ -41,6 +42,7 @@ impl Node {
     ) -> Result<HashedPrompt, QueryError> {
         let index = self.index.load();
         let mut prepared = PreparedQuery::new(&index, query)?;
+        self.prefix_recovery.offer(&index, query);
         let best = if query.top_k == Some(0) {
             Vec::new()
         } else {
@@ -92,11 +94,25 @@ impl Node {
             StreamCondition {
                 state: health.trust(&stamp).state,
                 is_connected: health.is_connected(),
+                has_missed_events: false,
                 generation: stamp.generation,
                 block_size,
             }
         };
-        streams.zip(stamps).map(condition).collect()
+        let mut conditions: Vec<_> = streams.zip(stamps).map(condition).collect();
+        drop(health_of);
+        for missed in self
+            .index
+            .load()
+            .internal()
+            .streams_with_missed_events(tenant, model)
+        {
+            let stream = StreamId::new(missed.worker.id.clone(), missed.dp_rank);
+            if let Some(position) = position_of(&stream) {
+                conditions[position].has_missed_events = true;
+            }
+        }
+        conditions
     }
 
     /// Returns how current the index is, over all shards. Must be called before the index is queried.

@@ -14,6 +14,8 @@ mod lengths;
 mod matches;
 pub(crate) mod metrics;
 mod pieces;
+mod placement;
+mod prefix_recovery;
 mod publish;
 mod pushed_streams;
 mod query;
@@ -40,7 +42,7 @@ use kvindex_core::internal::{Usage, Version};
 use kvindex_core::state::{IndexStats, StreamStamp};
 use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, StreamId, WorkerId};
 use kvindex_ingest::Subscription;
-use kvindex_ingest::internal::StreamStatuses;
+use kvindex_ingest::internal::{PrefixRecovery, StreamStatuses};
 
 use crate::config::{Config, DEFAULT_SHARDS, DescriptorBudget};
 use crate::hits::HitTracker;
@@ -101,6 +103,7 @@ pub struct Node {
     feed: Feed,
     metrics: Metrics,
     streams: Arc<StreamStatuses>,
+    prefix_recovery: Arc<PrefixRecovery>,
     hits: HitTracker,
     traffic: TrafficTable,
     /// Returns milliseconds since the Unix epoch, for hit statistics and for the log entries that record a time.
@@ -140,6 +143,7 @@ impl Node {
             feed: Feed::new(config.limits.watch_buffer),
             metrics,
             streams: Arc::default(),
+            prefix_recovery: Arc::default(),
             hits: HitTracker::default(),
             traffic: TrafficTable::default(),
             clock,

@@ -3,7 +3,6 @@
 
 use bytes::Bytes;
 use kvindex_core::command::{Batch, StreamEvents};
-use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::Generation;
 use kvindex_core::{BatchSeq, EventBatch, StreamId, WorkerId};
 
@@ -17,7 +16,7 @@ pub struct PushedBatch {
     pub stream: StreamId,
     /// Generation of the engine's cache.
     pub generation: Generation,
-    /// Number of the batch in its generation, from 0.
+    /// Number of the batch in its generation. A first batch above 0 means that earlier events were missed.
     pub seq: BatchSeq,
     /// Events of the batch.
     pub content: PushedContent,
@@ -98,7 +97,7 @@ impl PushedBatch {
             seq,
             content,
         } = self;
-        let (profile, registration) = {
+        let registration = {
             let registry = node.registry.read();
             let Some(known) = registry.get(&stream.worker) else {
                 return Err(PublishError::UnknownWorker(stream.worker));
@@ -110,18 +109,26 @@ impl PushedBatch {
                     endpoint: source.endpoint.clone(),
                 });
             }
-            (known.definition.spec.profile(), known.registration)
+            known.registration
         };
-        let mut hasher = BlockHasher::new();
-        let changes = match content {
-            PushedContent::Events(batch) => batch.hash_tokens(&profile, &mut hasher),
+        let batch = match content {
+            PushedContent::Events(batch) => batch,
             PushedContent::Payload(payload) => {
                 let decoded = decode(&payload);
-                let decoded =
-                    decoded.map_err(|error| PublishError::Undecodable(error.to_string()))?;
-                decoded.batch.hash_tokens(&profile, &mut hasher)
+                decoded
+                    .map_err(|error| PublishError::Undecodable(error.to_string()))?
+                    .batch
             }
         };
+        let index = node.index.load();
+        let Some(mut hasher) = index.stream_hasher(&stream, generation) else {
+            return Err(PublishError::UnknownWorker(stream.worker));
+        };
+        let mut changes = hasher.hash(&batch);
+        let recovered =
+            node.prefix_recovery
+                .insert_prefixes(&index, &stream, &hasher, &mut changes);
+        node.streams.counters().count_recovered(recovered);
         let batches = vec![Batch::new(seq, changes)].into();
         Ok(StreamEvents::new(stream, generation, batches)
             .with_at_ms(unix_ms())

@@ -22,7 +22,7 @@ use super::registry::RegisteredWorker;
 use super::served::{EngineProblem, EngineReport};
 use super::stream_budget::RAISE_OPEN_FILES;
 use super::trust::{StreamHealth, count_states};
-use super::{Node, Trust, TrustState};
+use super::{Node, Trust};
 use crate::hits::QueryContext;
 use kvindex_engines::workers::{
     NoPulls, PairCheck, PairFault, PullKey, StreamSource, WorkerDefinition,
@@ -141,8 +141,9 @@ pub struct ListedStream {
     pub blocks: usize,
     /// Whether the engine's block hashes match the worker's hash profile.
     pub hash_check: HashCheck,
-    /// See [`accepts_reports`](kvindex_core::internal::IndexInternals::accepts_reports).
-    pub accepts_reports: bool,
+    /// A problem for each tier on which most blocks have no position in a prompt: an alarm for the device, otherwise a
+    /// warning.
+    pub placement_problems: Vec<EngineProblem>,
 }
 
 impl Node {
@@ -163,6 +164,7 @@ impl Node {
         };
         let index = self.index.load();
         let mut prepared = PreparedQuery::new(&index, effective)?;
+        self.prefix_recovery.offer(&index, query);
         let hash_us = hash(&mut prepared);
         let matches = prepared.find(&index);
         let is_miss = matches
@@ -409,16 +411,10 @@ impl Node {
                     indexed,
                     &self.health_lookup(),
                 );
-                for stream in listed
-                    .streams
-                    .iter_mut()
-                    .filter(|stream| stream.trust.state == TrustState::Rebuilding)
-                {
-                    let id = StreamId {
-                        worker: listed.definition.spec.id.clone(),
-                        dp_rank: stream.dp_rank,
-                    };
-                    stream.accepts_reports = self.index.load().internal().accepts_reports(&id);
+                let worker = &listed.definition.spec;
+                for stream in &mut listed.streams {
+                    let id = StreamId::new(worker.id.clone(), stream.dp_rank);
+                    stream.placement_problems = self.placement_problems(worker, &id);
                 }
                 listed
             })
@@ -449,6 +445,10 @@ impl Node {
                 dp_rank: stream.dp_rank.0,
                 trust: stream.trust,
                 hash_check: stream.hash_check,
+                is_unplaced: stream
+                    .placement_problems
+                    .iter()
+                    .any(|problem| problem.alarm),
             };
             listed.streams.into_iter().map(gauges)
         });
@@ -518,7 +518,7 @@ fn listed_worker(
             trust,
             blocks,
             hash_check: health.hash_check(),
-            accepts_reports: false,
+            placement_problems: Vec::new(),
         }
     };
     let streams = ranks.into_iter().map(stream).collect();

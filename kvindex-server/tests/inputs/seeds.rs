@@ -266,9 +266,9 @@ pub(crate) fn configurations() -> Vec<Vec<u8>> {
 
 /// Returns snapshots of small indexes, including one of a hybrid model.
 pub(crate) fn snapshots() -> Vec<Vec<u8>> {
+    use kvindex_core::StreamHasher;
     use kvindex_core::command::{Batch, StreamEvents};
     use kvindex_core::engine::EngineProfile;
-    use kvindex_core::hash::BlockHasher;
     use kvindex_core::ids::Generation;
     use kvindex_core::{BatchSeq, Command, DpRank, KvIndex, StreamId, WorkerId, WorkerSpec};
     use kvindex_ingest::decode::decode;
@@ -285,10 +285,8 @@ pub(crate) fn snapshots() -> Vec<Vec<u8>> {
             .filter(|record| record.engine == 0)
             .take(8)
         {
-            let changes = decode(&record.payload)
-                .unwrap()
-                .batch
-                .hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
+            let changes = StreamHasher::new(EngineProfile::default())
+                .hash(&decode(&record.payload).unwrap().batch);
             let events = StreamEvents::new(
                 StreamId {
                     worker: worker.clone(),

@@ -174,11 +174,6 @@ async fn cluster_rejects_the_same_requests_as_a_single_node() {
     for slot in 0..3 {
         let seen = ask(&mut rig, slot, 16, Linearizable).await.unwrap();
         assert_eq!(blocks(&seen), [("a", 0)]);
-        let status = publish(&mut rig, slot, batch("a", 1, 5, vec![]))
-            .await
-            .unwrap_err();
-        assert_eq!(status.code(), Code::FailedPrecondition);
-        assert!(status.message().contains("expected 0"), "{status}");
         let status = publish(&mut rig, slot, batch("nobody", 1, 0, vec![]))
             .await
             .unwrap_err();

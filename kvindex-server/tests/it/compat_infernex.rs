@@ -3,6 +3,8 @@
 
 use kvindex_proto::v1;
 use kvindex_server::config::Config;
+use kvindex_testkit::engine::{OTHER_PATHS, ScriptedEngine, StatusCode};
+use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::{prompt, tokens, worker};
 use kvindex_testkit_node::{TestNode, config};
 use serde_json::{Value, json};
@@ -216,6 +218,88 @@ async fn announced_pool_blocks_are_uncertain_and_not_l1() {
             worker.doubt_names().contains(&"external_store".into()),
             worker.worker_id == "g",
             "{worker:?}"
+        );
+    }
+}
+
+/// Adds an engine to the model `llama`. It renders a request as 520 tokens, or rejects it if it contains `invalid`.
+async fn add_tokenizing_engine(server: &mut TestNode) -> ScriptedEngine {
+    let engine = ScriptedEngine::without_routes();
+    engine.answer(
+        "/v1/models",
+        r#"{"data": [{"id": "llama"}, {"id": "alias"}]}"#,
+    );
+    engine.answer_with(OTHER_PATHS, |request| async move {
+        if !request.path().ends_with("/render") {
+            (StatusCode::NOT_FOUND, String::new())
+        } else if request.text().contains("invalid") {
+            (
+                StatusCode::BAD_REQUEST,
+                r#"{"error": {"message": "unknown role"}}"#.into(),
+            )
+        } else {
+            (
+                StatusCode::OK,
+                json!({"token_ids": tokens(520)}).to_string(),
+            )
+        }
+    });
+    let address = Some(engine.address().to_string());
+    server
+        .register_as(v1::RegisterRequest {
+            address,
+            ..worker("tokenizing")
+        })
+        .await;
+    wait::until("the node has asked the engine", async || {
+        server
+            .http("GET", "/v1/workers", "")
+            .await
+            .1
+            .contains("alias")
+    })
+    .await;
+    engine
+}
+
+fn match_sort_request(pods: &[&str], role: &str) -> Value {
+    json!({"server_ip": pods, "body": {"model": "llama", "messages": [{"role": role, "content": "Hi"}]}})
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn match_sort_has_an_engine_tokenize_and_lists_the_best_pod_first() {
+    let mut server = filled(|_| {}).await;
+    let _engine = add_tokenizing_engine(&mut server).await;
+    let request = match_sort_request(&["10.0.0.9", "10.0.0.1", "fd00::2", "10.0.0.3"], "user");
+    let scores =
+        json!([{"fd00::2": 1.0}, {"10.0.0.1": 31.0 / 32.0}, {"10.0.0.9": 0.0}, {"10.0.0.3": 0.0}]);
+    let expected = json!({"server_score_list": scores, "message": "", "status": 0});
+    assert_eq!(server.post("/match_sort", &request).await, (200, expected));
+    assert!(has_counted(&server, "infernex_match_sort").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn match_sort_names_the_cause_of_an_error() {
+    let mut server = TestNode::with(config(|config| config.dialects.served.infernex = true)).await;
+    let _engine = add_tokenizing_engine(&mut server).await;
+    for (request, expected_status, message) in [
+        (json!({"body": {}}), 400, "server_ip is required"),
+        (
+            json!({"server_ip": ["10.0.0.1"], "body": {}}),
+            400,
+            "body.messages is required",
+        ),
+        (
+            match_sort_request(&["10.0.0.1"], "invalid"),
+            412,
+            "cannot tokenize body.messages: ",
+        ),
+    ] {
+        let (status, answer) = server.post("/match_sort", &request).await;
+        assert_eq!(status, expected_status, "{answer}");
+        assert!(
+            answer["message"].as_str().unwrap().starts_with(message),
+            "{answer}"
         );
     }
 }

@@ -66,10 +66,29 @@ fn conducted_answer() -> Value {
             "1": {"gpu": 0, "cpu": 0, "disk": 0}}}}})
 }
 
+/// Returns an answer as it is in JSON: with the instances that Motor 3.0 reads under their tenant.
+fn in_json(mut answer: Value, for_motor: Value) -> Value {
+    answer["default"] = for_motor;
+    answer
+}
+
+fn conducted_json_answer() -> Value {
+    in_json(
+        conducted_answer(),
+        json!({"vllm-1": {"longest_matched": 64, "GPU": 32, "DP": {"0": 32}}}),
+    )
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn conductor_counts_cumulatively_in_json_and_msgpack() {
     let (server, _engines, tokens) = conducted_server().await;
-    wait_for_answer(&server, "/query", &query(&tokens, 16), &conducted_answer()).await;
+    wait_for_answer(
+        &server,
+        "/query",
+        &query(&tokens, 16),
+        &conducted_json_answer(),
+    )
+    .await;
     // The same query in MessagePack, with tokens as a list of numbers and as little-endian bytes, which `Value` cannot
     // express.
     let list = rmp_serde::to_vec_named(&query(&tokens, 16)).unwrap();
@@ -129,6 +148,10 @@ async fn conductor_counts_cumulatively_in_json_and_msgpack() {
     let zeros = json!({"instances": {"vllm-1": {"longest_matched": 0, "gpu": 0, "dp": {"0": 0, "1": 0},
         "cpu": 0, "disk": 0, "rank_matches": {"0": {"gpu": 0, "cpu": 0, "disk": 0},
             "1": {"gpu": 0, "cpu": 0, "disk": 0}}}}});
+    let zeros = in_json(
+        zeros,
+        json!({"vllm-1": {"longest_matched": 0, "GPU": 0, "DP": {}}}),
+    );
     wait_for_answer(&server, "/query", &query(&[], 16), &zeros).await;
 }
 
@@ -156,7 +179,11 @@ async fn conductor_accepts_the_proxys_calls_in_msgpack() {
     engine.publish(&[Event::stored(&[1], &tokens)]);
     let wanted = json!({"instances": {"p0": {"longest_matched": 16, "gpu": 16, "dp": {"0": 16}, "cpu": 16,
         "disk": 16, "rank_matches": {"0": {"gpu": 16, "cpu": 16, "disk": 16}}}}});
-    wait_for_answer(&server, "/query", &query(&tokens, 16), &wanted).await;
+    let wanted_json = in_json(
+        wanted.clone(),
+        json!({"p0": {"longest_matched": 16, "GPU": 16, "DP": {"0": 16}}}),
+    );
+    wait_for_answer(&server, "/query", &query(&tokens, 16), &wanted_json).await;
     let question = json!({"model": "llama", "block_size": 16, "token_ids": tokens, "tenant_id": "default",
         "lora_name": "", "cache_salt": null});
     assert_eq!(post("/query", question).await, (200, wanted));
@@ -311,9 +338,9 @@ async fn conductor_rejects_invalid_requests_with_reason_and_field() {
         ),
         (
             "/unregister",
-            json!({"instance_id": "a", "modelname": "m"}),
+            json!({"instance_id": "a", "rank": 0}),
             "unknown_field",
-            "modelname",
+            "rank",
         ),
     ] {
         let (status, answer) = server.post(path, &body).await;
@@ -395,7 +422,13 @@ async fn query_by_hash_takes_rolling_hashes() {
     }
     for name in ["seq_hashes", "block_hash"] {
         let by_hash = json!({"model": "llama", "block_size": 16, name: hashes});
-        wait_for_answer(&server, "/query_by_hash", &by_hash, &conducted_answer()).await;
+        wait_for_answer(
+            &server,
+            "/query_by_hash",
+            &by_hash,
+            &conducted_json_answer(),
+        )
+        .await;
     }
 }
 
@@ -406,7 +439,13 @@ async fn only_the_same_adapter_and_salt_match() {
     registered(&server, &engine, &registration(&engine, "a", 0, 2)).await;
     engine.publish(&[Event::stored(&[1], &[1, 2]).with_adapter("fr")]);
     let answer = |tokens: u64| {
-        json!({"instances": {"a": {"longest_matched": tokens, "gpu": tokens, "dp": {"0": tokens}, "cpu": tokens,
+        let ranks = if tokens > 0 {
+            json!({"0": tokens})
+        } else {
+            json!({})
+        };
+        json!({"default": {"a": {"longest_matched": tokens, "GPU": tokens, "DP": ranks}},
+            "instances": {"a": {"longest_matched": tokens, "gpu": tokens, "dp": {"0": tokens}, "cpu": tokens,
             "disk": tokens, "rank_matches": {"0": {"gpu": tokens, "cpu": tokens, "disk": tokens}}}}})
     };
     let mut question = query(&[1, 2], 2);

@@ -9,7 +9,7 @@ use kvindex_emulator::recording::{
     EngineHeader, EngineKind, Header, Query, Recording, Truth, cases_dir,
 };
 
-fn profile(header: &Header, engine: &EngineHeader) -> HashProfile {
+pub(crate) fn profile(header: &Header, engine: &EngineHeader) -> HashProfile {
     let hex = |bytes: &[u8]| {
         bytes
             .iter()

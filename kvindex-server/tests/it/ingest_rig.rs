@@ -8,9 +8,8 @@ use std::time::Duration;
 use futures_util::future::BoxFuture;
 use kvindex_core::command::Changes;
 use kvindex_core::engine::EngineProfile;
-use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::Registration;
-use kvindex_core::{Command, DpRank, StreamId, WorkerId, WorkerSpec};
+use kvindex_core::{Command, DpRank, StreamHasher, StreamId, WorkerId, WorkerSpec};
 use kvindex_emulator::recording::{
     EngineEndpoints, Publisher, PublisherOptions, Recording, cases_dir,
 };
@@ -405,9 +404,7 @@ pub(crate) fn hashed(payload: &[u8]) -> Changes {
         ),
         (0, 0, 0)
     );
-    decoded
-        .batch
-        .hash_tokens(&EngineProfile::default(), &mut BlockHasher::new())
+    StreamHasher::new(EngineProfile::default()).hash(&decoded.batch)
 }
 
 /// Waits until all batches of every engine's last run are applied, without losses.

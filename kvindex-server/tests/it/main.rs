@@ -68,6 +68,7 @@ mod ingest_replays;
 mod ingest_rig;
 mod ingest_standby;
 mod ingest_without_replay;
+mod late_join;
 mod net_listeners;
 mod pulls;
 mod recorded_engines;

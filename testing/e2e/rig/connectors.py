@@ -6,7 +6,8 @@ Each connector has an address of its own, as a pod has, and listens on vLLM's de
 import json
 from itertools import count
 
-from rig import tools
+from rig import processes, tools
+from rig.engines import VLLM_ENV
 
 hosts = (f"127.3.0.{number}" for number in count(1))
 NIXL_ENV = {
@@ -109,3 +110,44 @@ class MooncakeStore:
         self.env = Mooncake("kv_both").env
         self.env |= {"MOONCAKE_CONFIG_PATH": file, "NO_MODEL_CUDA_EVENTS": 1}
         self.config = {"kv_connector": "MooncakeStoreConnector", "kv_role": "kv_both"}
+
+
+class LMCache:
+    """LMCache in multi-process mode, with chunks of 256 tokens. Starts its server. Needs `tools.LMCACHE`."""
+
+    def __init__(self):
+        self.host = next(hosts)
+        port = next(processes.ports)
+        self.env = {
+            "NO_MODEL_PACKAGES": tools.LMCACHE.folder,
+            "NO_MODEL_LMCACHE": 1,
+            "LMCACHE_ENABLE_KV_EVENTS": "true",
+            "LMCACHE_TRACK_USAGE": "false",
+            "PYTHONHASHSEED": 0,
+        }
+        self.config = {
+            "kv_connector": "LMCacheMPConnector",
+            "kv_connector_module_path": "lmcache.integration.vllm.lmcache_mp_connector",
+            "kv_role": "kv_both",
+            "kv_connector_extra_config": {
+                "lmcache.mp.host": "tcp://127.0.0.1",
+                "lmcache.mp.port": port,
+                # This is the default on GPUs. The default for CPUs announces no chunks.
+                "lmcache.mp.mp_transfer_mode": "lmcache_driven",
+            },
+        }
+        processes.start(
+            "lmcache",
+            *(tools.VLLM / "bin/python", "-m", "lmcache.v1.multiprocess.http_server"),
+            *(
+                "--host",
+                "127.0.0.1",
+                "--port",
+                port,
+                "--http-port",
+                next(processes.ports),
+            ),
+            *("--l1-size-gb", 0.01, "--no-l1-use-lazy", "--eviction-policy", "LRU"),
+            *("--supported-transfer-mode", "auto"),
+            env=VLLM_ENV | self.env,
+        )

@@ -262,6 +262,21 @@ LLAMA_CPP = Tool(
     conda=("llama.cpp=9222=cpu*", "python=3.12"),
     wheels=("gguf==0.17.1",),
 )
+# It runs in vLLM's Python, which has its other dependencies.
+LMCACHE = Tool(
+    "lmcache",
+    wheels=(
+        "--no-deps",
+        "lmcache==0.5.7.post1",
+        "aiofile==3.14.0",
+        "aiofiles==25.1.0",
+        "caio==1.0.1",
+        "nvtx==0.2.17",
+        "opentelemetry-exporter-prometheus==0.67b2",
+        "redis==8.2.1",
+        "sortedcontainers==2.4.0",
+    ),
+)
 # Compilers for macOS. The version of Rust is `rust-version` of Cargo.toml.
 MACOS = Tool(
     "macos",
@@ -273,6 +288,10 @@ MOONCAKE = Tool(
     "mooncake",
     debian=("libibverbs1", "libnl-3-200", "libnl-route-3-200", "libnuma1"),
     wheels=("mooncake-transfer-engine-non-cuda==0.3.13.post1",),
+)
+# MindIE Motor's coordinator. It runs in vLLM's Python, which has its other dependencies.
+MOTOR = Tool(
+    "motor", wheels=("--no-deps", "mindie-motor==3.0.0b2", "pyOpenSSL==26.5.1")
 )
 # vLLM's transfers between engines. The wheel is made for CUDA, and moves host memory without it.
 NIXL = Tool(

@@ -111,6 +111,17 @@ def prompt_tokens(response):
     )
 
 
+def add_to_truth_table(record_property, engine, name, pairs):
+    """Adds a row to the table at the end of the run. `pairs` has the predicted and the cached tokens of each request."""
+    hits = sum(cached > 0 for _, cached in pairs)
+    low = sum(predicted < cached for predicted, cached in pairs)
+    high = sum(predicted > cached for predicted, cached in pairs)
+    title = f"{engine.kind} {engine.version()}, {name}"
+    record_property(
+        "truth", (title, len(pairs), hits, len(pairs) - low - high, low, high)
+    )
+
+
 @contextlib.contextmanager
 def hits_compared(node, engines, record, figures=("hit_rate", "routed_hit_rate")):
     """Checks that `hits` is within 3 points of the engines' counters, for a new node and the block's requests.

@@ -1,8 +1,10 @@
 //! Random events of an engine: the simulated engine's cache, with clears, duplicate copies and an offload tier.
 
 use kvindex_core::engine::ClearPolicy;
+use kvindex_core::internal::mirror::{HashProfile, MirrorPrompt};
 use kvindex_core::{BlockRemoved, BlockStored, EngineBlockHash, KvEvent, Tier};
 use kvindex_emulator::model::BlockCache;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -15,7 +17,9 @@ pub(crate) type Truth = BTreeMap<(Tier, EngineBlockHash), u32>;
 /// Cache of one run of an engine.
 #[derive(Debug)]
 pub(crate) struct Cache {
-    salt: u64,
+    salt: Option<u64>,
+    /// The vLLM hash of each prefix that was hashed so far.
+    vllm_hashes: RefCell<BTreeMap<Vec<u8>, EngineBlockHash>>,
     capacity: usize,
     /// The tiers that a clear empties.
     cleared: ClearPolicy,
@@ -27,13 +31,15 @@ pub(crate) struct Cache {
 }
 
 impl Cache {
-    /// Creates an empty cache. `salt` makes the block hashes differ from those of other runs.
+    /// Creates an empty cache. `salt` makes the block hashes differ from those of other runs, as a random seed does.
+    /// Without one, they are vLLM's default hashes, from which missed prefixes can be recovered.
     #[must_use]
-    pub(crate) fn new(salt: u64, capacity: usize, cleared: ClearPolicy) -> Self {
+    pub(crate) fn new(salt: Option<u64>, capacity: usize, cleared: ClearPolicy) -> Self {
         let device = BTreeMap::new();
         let host = BTreeMap::new();
         Self {
             salt,
+            vllm_hashes: RefCell::default(),
             capacity,
             cleared,
             eviction: BlockCache::new(capacity),
@@ -44,7 +50,13 @@ impl Cache {
     }
 
     fn engine_hash(&self, path: &[u8]) -> EngineBlockHash {
-        EngineBlockHash(xxh3_64_with_seed(path, self.salt))
+        if let Some(salt) = self.salt {
+            return EngineBlockHash(xxh3_64_with_seed(path, salt));
+        }
+        let mut known = self.vllm_hashes.borrow_mut();
+        *known
+            .entry(path.to_vec())
+            .or_insert_with(|| vllm_hash(path))
     }
 
     /// Returns the current content.
@@ -165,6 +177,22 @@ impl Cache {
             .with_tier(tier),
         )
     }
+}
+
+/// Returns vLLM's default hash of a prompt's last block.
+fn vllm_hash(path: &[u8]) -> EngineBlockHash {
+    let profile =
+        HashProfile::parse("sha256", None, None, None).expect("the default profile is valid");
+    let tokens: Vec<u64> = tokens(path).into_iter().map(u64::from).collect();
+    let mut hashes = Vec::new();
+    let hashed = profile.extend_block_hashes(
+        &MirrorPrompt::tokens(&tokens),
+        BLOCK as usize,
+        &mut hashes,
+        usize::MAX,
+    );
+    hashed.expect("a prompt of tokens can be hashed");
+    hashes[path.len() - 1].wire
 }
 
 fn removed(block_hashes: Vec<EngineBlockHash>, tier: Tier) -> KvEvent {

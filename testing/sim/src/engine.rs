@@ -313,7 +313,7 @@ impl Engine {
 
 impl EnginePlan {
     fn cache(&self, run: u64) -> Cache {
-        let salt = if self.salted { run } else { 0 };
+        let salt = self.salted.then_some(run);
         Cache::new(salt, self.capacity, clear_policy(&self.stream.worker))
     }
 }

@@ -3,7 +3,7 @@
 
 use futures_util::future::BoxFuture;
 use kvindex_core::ids::Registration;
-use kvindex_core::{BatchSeq, Command, StreamId};
+use kvindex_core::{BatchSeq, Command, KvIndex, StreamId};
 use kvindex_ingest::internal::{
     EarlierMessages, EngineLink, Environment, Interest, LinkEvent, LiveMessage, Reception,
     ReplayMessage, ingest_in_environment, with_registration,
@@ -191,8 +191,12 @@ impl Streams {
             process: Arc::clone(process),
         };
         let config = IngestConfig::default().with_idle_poll(IDLE);
-        let ingest =
-            ingest_in_environment(config, host.clone(), Arc::clone(server.stream_statuses()));
+        let ingest = ingest_in_environment(
+            config,
+            host.clone(),
+            Arc::clone(server.stream_statuses()),
+            Arc::clone(server.prefix_recovery()),
+        );
         let seed = format!("ingest on node {} in run {}", node.number, process.number);
         Self {
             host,
@@ -284,6 +288,10 @@ impl CommandSink for ObservedSink {
 
     fn position(&self, stream: &StreamId) -> Option<Resume> {
         self.sink.position(stream)
+    }
+
+    fn index(&self) -> Option<&KvIndex> {
+        self.sink.index()
     }
 
     fn is_fresh(&self, stream: &StreamId) -> bool {

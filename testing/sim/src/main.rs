@@ -80,6 +80,7 @@ struct Totals {
     runs: u32,
     broken: u32,
     entries: usize,
+    recovered_prefixes: usize,
     requests: RequestCounts,
     virtual_ms: u64,
 }
@@ -89,6 +90,7 @@ impl Totals {
         self.runs += 1;
         self.broken += u32::from(report.violation.is_some());
         self.entries += report.committed.iter().sum::<usize>();
+        self.recovered_prefixes += report.recovered_prefixes;
         self.requests += report.requests;
         self.virtual_ms += report.took_ms;
         let kinds: BTreeSet<Kind> = report.faults.iter().copied().collect();
@@ -105,6 +107,10 @@ impl Totals {
             println!("{:<16}{seeds:>8}{violations:>12}", kind.name());
         }
         println!("{}", self.requests);
+        println!(
+            "{} prefixes were recovered after missed events",
+            self.recovered_prefixes
+        );
         let Self {
             runs,
             broken,

@@ -2,6 +2,7 @@
 
 use kvindex_core::engine::ClearPolicy;
 use kvindex_core::hash::{LocalBlockHash, local_hash_of_le_bytes};
+use kvindex_core::query::Tokens;
 use kvindex_core::{DpRank, Prompt, Query, SequenceHash, StreamId, WorkerId, WorkerSpec};
 use kvindex_server::node::Node;
 use std::collections::BTreeMap;
@@ -61,10 +62,16 @@ pub(crate) fn sequence_hashes(path: &[u8]) -> Vec<SequenceHash> {
     hashes
 }
 
-/// Returns what the streams with a match serve of a prompt.
+/// Returns what the streams with a match serve of a prompt. Most prompts are queried by tokens, so that the node
+/// samples them for prefix recovery.
 pub(crate) fn find_matches(node: &Node, path: &[u8]) -> BTreeMap<StreamId, Served> {
     let hashes = sequence_hashes(path);
-    let prompt = Prompt::SequenceHashes(&hashes);
+    let tokens = tokens(path);
+    let prompt = if path.len().is_multiple_of(4) {
+        Prompt::SequenceHashes(&hashes)
+    } else {
+        Prompt::tokens(Tokens::Ids(&tokens), None, &[])
+    };
     let query = Query::new(MODEL, prompt).with_block_size(Some(BLOCK));
     let Ok(found) = node.find(&query, Default::default()) else {
         return BTreeMap::new();

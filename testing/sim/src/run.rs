@@ -48,6 +48,8 @@ pub struct Report {
     pub trace: (u64, u64),
     /// Number of applied entries of each shard.
     pub committed: Vec<usize>,
+    /// Number of prefixes that were recovered after missed events.
+    pub recovered_prefixes: usize,
     /// What became of the requests of the callers.
     pub requests: RequestCounts,
     /// Duration in virtual milliseconds.
@@ -104,6 +106,7 @@ impl Run {
                 recent: world.trace.recent(),
                 trace: world.trace.digest(),
                 committed: world.checker.committed(),
+                recovered_prefixes: world.checker.recovered_prefixes(),
                 requests: world.requests.counts(),
                 took_ms: world.trace.now_ms(),
             }

@@ -33,8 +33,6 @@ pub struct Job {
     pub blocks: Arc<[u64]>,
     /// Whether a prefill engine has computed the prompt, so that only its last token is computed here.
     pub is_transferred: bool,
-    /// Whether the cached blocks are announced again, as in vLLM's full report mode.
-    pub reports_hit: bool,
     /// The engine from whose host tier it should pull, by its number in the [`PeerNetwork`].
     pub source: Option<usize>,
 }
@@ -507,12 +505,6 @@ impl EngineModel {
         let stored_blocks = self.cache.prefix(&job.blocks);
         let cached_blocks = stored_blocks.max(loaded_blocks);
         let saved = saved_tokens(job.tokens, cached_blocks, self.spec.block_tokens);
-        if job.reports_hit && stored_blocks > 0 {
-            self.events.push(EngineEvent::Stored {
-                blocks: job.blocks[..stored_blocks].to_vec(),
-                parent: None,
-            });
-        }
         let computed = if sequence.has_transferred_kv() {
             job.tokens.saturating_sub(1)
         } else {

@@ -55,6 +55,11 @@ impl Applier<'_> {
             self.refuse(stored);
             return false;
         }
+        if stored.is_recovered {
+            let stream = self.stream_mut();
+            stream.has_recovered_blocks |= stream.missed_events;
+            return stream.missed_events && !stored.engine_hashes.is_empty();
+        }
         self.stream_mut().groups.learn(stored);
         !stored.engine_hashes.is_empty()
     }
@@ -64,19 +69,13 @@ impl Applier<'_> {
         self.mark_incomplete();
     }
 
-    /// Returns true if a router may have requested the chain as a report of a cache hit. Its blocks then do not count
-    /// as further copies: a match may become too short, as after any gap, but not too long.
-    fn may_be_requested_report(&self, stored: &StoredChain) -> bool {
-        stored.parent.is_none() && stored.tier == Tier::Device && self.stream().accepts_reports()
-    }
-
     /// Returns true if the chain repeats held blocks without being a new copy, see
     /// [`report_mode`](crate::index::workers::report_mode).
     pub(super) fn is_repeated_hit(&mut self, stored: &StoredChain) -> bool {
         let stream = self.stream();
         let held = &self.index.blocks;
         let counted = stream.spec.copies == CopyPolicy::Count && stream.profile.may_announce_hits();
-        if stored.tier != Tier::Device || !counted || self.may_be_requested_report(stored) {
+        if stored.tier != Tier::Device || !counted || stored.is_recovered {
             return false;
         }
         let batch = self.origin.batch;
@@ -87,7 +86,13 @@ impl Applier<'_> {
             .map(|owner| owner.number);
         let on_device =
             |block: &EngineBlockHash| owner.is_some_and(|owner| held.holds(owner, *block));
-        let repeats = stored.parent.is_none() && blocks.iter().all(on_device);
+        // After missed events, the index may know only the first blocks of a hit.
+        let known_blocks = if stream.missed_events {
+            &blocks[..1]
+        } else {
+            blocks
+        };
+        let repeats = stored.parent.is_none() && known_blocks.iter().all(on_device);
         let continues =
             stored.parent.is_some() && stream.report_mode.expects_continuation(batch, group);
         let new_below = if continues && !on_device(&blocks[0]) {
@@ -132,9 +137,10 @@ impl Applier<'_> {
         else {
             return self.refuse(stored);
         };
-        let policy = match self.stream().spec.copies {
-            CopyPolicy::Count if self.may_be_requested_report(announced) => CopyPolicy::Set,
-            policy => policy,
+        let policy = if stored.is_recovered {
+            CopyPolicy::Set
+        } else {
+            self.stream().spec.copies
         };
         if let Some(namespace) = namespace {
             self.store_with_tokens(namespace, owner, stored, policy);

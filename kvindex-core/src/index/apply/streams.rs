@@ -239,6 +239,9 @@ fn drop_blocks(applier: &mut Applier<'_>, tier: Option<&Tier>, cause: RemovalCau
         });
     }
     applier.outcome().dropped += dropped;
+    if tier.is_none_or(|tier| *tier == Tier::Device) {
+        applier.stream_mut().has_recovered_blocks = false;
+    }
     if tier.is_none() {
         let stream = applier.stream_mut();
         stream.report_mode = ReportModeDetector::default();

@@ -112,6 +112,7 @@ fn random_change(dice: &mut Dice, worker: &str) -> Change {
         parent: from.checked_sub(1).map(|parent| hashes[parent]),
         engine_hashes: hashes[from..].iter().copied().collect(),
         local_hashes: prompt[from..].iter().copied().collect(),
+        is_recovered: false,
     };
     match dice.below(60) {
         0 => {

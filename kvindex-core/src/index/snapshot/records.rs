@@ -35,6 +35,7 @@ pub(crate) struct StreamRecord {
     reports: ReportModeDetector,
     payload_digest: Option<u64>,
     missed: bool,
+    has_recovered_blocks: bool,
     panics: u8,
 }
 
@@ -72,6 +73,7 @@ impl StreamRecord {
             reports: stream.report_mode.clone(),
             payload_digest: stream.stamp.payload_digest,
             missed: stream.missed_events,
+            has_recovered_blocks: stream.has_recovered_blocks,
             panics: stream.panics,
         }
     }
@@ -81,6 +83,7 @@ impl StreamRecord {
         self.owners.clear();
         self.coverage = Coverage::Incomplete;
         self.missed = true;
+        self.has_recovered_blocks = false;
         self.silent_clear = false;
         self.reports = ReportModeDetector::default();
     }
@@ -104,6 +107,7 @@ impl StreamRecord {
         stream.other_tiers = self.other_tiers;
         stream.silent_clear = self.silent_clear;
         stream.missed_events = self.missed;
+        stream.has_recovered_blocks = self.has_recovered_blocks;
         stream.panics = self.panics;
         stream.groups = self.groups.clone();
         stream.report_mode = self.reports.clone();

@@ -5,6 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::command::StoredChain;
 use crate::engine::{GroupKind, GroupSpec, gcd};
+use crate::hash::HashScheme;
 use crate::ids::{Group, Tier};
 use crate::limits::MAX_OWNERS_PER_STREAM;
 
@@ -25,6 +26,8 @@ pub(crate) struct AnnouncedGroup {
     hash_block_size: u32,
     /// Whether its events had local hashes of different sizes, or of no size.
     mixed_hash_block_sizes: bool,
+    /// Hash scheme of its last event with tokens on the device.
+    device_scheme: Option<HashScheme>,
 }
 
 /// All groups that a stream announced, ordered by number.
@@ -94,6 +97,9 @@ impl Groups {
             known.mixed_hash_block_sizes |=
                 stored.block_size == 0 || ![0, stored.block_size].contains(&known.hash_block_size);
             known.hash_block_size = stored.block_size;
+            if stored.tier == Tier::Device {
+                known.device_scheme = Some(stored.scheme);
+            }
         }
     }
 
@@ -124,6 +130,23 @@ impl Groups {
         at.ok()
             .and_then(|at| self.0.get(at))
             .map_or(0, AnnouncedGroup::block_size)
+    }
+
+    /// Returns each announced group with its tokens per block in device memory; 0 if it has no blocks there.
+    pub(crate) fn device_block_sizes(&self) -> impl Iterator<Item = (Group, u32)> {
+        self.0.iter().map(|known| (known.group, known.device_size))
+    }
+
+    /// Returns the hash scheme of the blocks on the device; `None` before their first event with tokens.
+    pub(crate) fn device_scheme(&self) -> Option<HashScheme> {
+        self.0.iter().find_map(|known| known.device_scheme)
+    }
+
+    /// Returns true if the registration or an event states that a group has full attention.
+    pub(crate) fn has_full_attention(&self, configured: &[GroupSpec]) -> bool {
+        let mut announced = self.0.iter().map(|known| known.kind);
+        configured.iter().any(|spec| spec.kind == GroupKind::Full)
+            || announced.any(|kind| kind == Some(GroupKind::Full))
     }
 
     /// Returns true if every sequence hash covers this many tokens.
@@ -200,6 +223,7 @@ impl AnnouncedGroup {
             other_size: 0,
             hash_block_size: 0,
             mixed_hash_block_sizes: false,
+            device_scheme: None,
         }
     }
 

@@ -15,8 +15,9 @@ use super::checksum;
 use super::namespaces::WorkerSerial;
 use crate::containers::Map;
 use crate::containers::slab::Slab;
+use crate::event::StreamHasher;
 use crate::heap::{allocated, btree_bytes, vec_bytes};
-use crate::ids::{DpRank, Group, Registration, StreamId, Tier, WorkerId};
+use crate::ids::{DpRank, Generation, Group, Registration, StreamId, Tier, WorkerId};
 use crate::limits::MAX_OWNERS_PER_STREAM;
 use crate::tree::owner_set::{OwnerNumber, StreamNumber, TIERS_PER_STREAM};
 use crate::worker::WorkerSpec;
@@ -128,6 +129,18 @@ impl Workers {
         self.number_of
             .get(id)
             .map(|stream_number| &self[*stream_number])
+    }
+
+    /// Returns a hasher for a stream's next batch of `generation`; `None` if its worker is not registered.
+    pub(crate) fn stream_hasher(
+        &self,
+        id: &StreamId,
+        generation: Generation,
+    ) -> Option<StreamHasher> {
+        match self.find_stream(id) {
+            Some(stream) if stream.stamp.generation == generation => Some(stream.hasher()),
+            _ => Some(StreamHasher::new(self.get(&id.worker)?.spec.profile())),
+        }
     }
 
     /// Returns the stream with a number; `None` for the placeholder of a worker without streams.
@@ -274,6 +287,7 @@ impl Workers {
             other_tiers: false,
             silent_clear: false,
             missed_events: false,
+            has_recovered_blocks: false,
             panics: 0,
             is_coupled: false,
             groups: Groups::default(),

@@ -50,6 +50,7 @@ pub(crate) struct Model {
     by_attribute: Map<Attribute<String>, OwnerSet>,
     by_block_size: SmallVec<[(u32, OwnerSet); 1]>,
     by_store: BTreeMap<String, OwnerSet>,
+    with_missed_events: OwnerSet,
 }
 
 /// Models by tenant and name.
@@ -114,6 +115,7 @@ impl Model {
             && (word.by_layout & bits != 0) == (rule == MatchRule::Layout)
             && (word.whole_chunks & bits != 0) == (rule == MatchRule::WholeChunks)
             && word.by_layout | word.whole_chunks == with_layout
+            && self.with_missed_events.intersects(stream.number.word()) == stream.missed_events
             && (!rule.has_layout() || self.layouts.is_current(&own_layout()))
     }
 
@@ -125,6 +127,11 @@ impl Model {
     /// Returns the shared stores, each with the streams of its workers.
     pub(crate) fn stores(&self) -> impl Iterator<Item = (&String, &OwnerSet)> {
         self.by_store.iter()
+    }
+
+    /// Returns the streams that have missed events.
+    pub(crate) fn with_missed_events(&self) -> &OwnerSet {
+        &self.with_missed_events
     }
 
     /// Returns the streams whose blocks have this many tokens.
@@ -162,6 +169,11 @@ impl Model {
         if !selection.rule.has_layout() {
             self.layouts.remove(stream_number.word());
         }
+        if selection.missed_events {
+            self.with_missed_events.insert(stream_number.word());
+        } else {
+            self.with_missed_events.remove(stream_number.word());
+        }
         self.by_block_size
             .retain(|(_, streams)| !(streams.remove(stream_number.word()) && streams.is_empty()));
         match self
@@ -192,6 +204,7 @@ impl Model {
             + stores.sum::<usize>()
             + vec_bytes::<ModelWord>(self.words.capacity())
             + self.layouts.heap_bytes()
+            + self.with_missed_events.heap_bytes()
             + allocated(self.by_attribute.allocation_size())
             + attributes.sum::<usize>()
     }
@@ -312,6 +325,15 @@ impl Models {
 
     pub(crate) fn get(&self, tenant: &str, model: &str) -> Option<&Model> {
         self.0.get(tenant)?.get(model)
+    }
+
+    /// Returns the tenants that have a stream with missed events. O(models).
+    pub(crate) fn tenants_with_missed_events(&self) -> impl Iterator<Item = &String> {
+        let has_missed = |model: &Model| !model.with_missed_events.is_empty();
+        self.0
+            .iter()
+            .filter(move |(_, models)| models.values().any(has_missed))
+            .map(|(tenant, _)| tenant)
     }
 
     /// Returns the names of a tenant's models, sorted.

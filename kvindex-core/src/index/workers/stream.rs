@@ -8,6 +8,7 @@ use super::groups::{Groups, Required};
 use super::report_mode::ReportModeDetector;
 use crate::builders::builder_methods;
 use crate::engine::EngineProfile;
+use crate::event::StreamHasher;
 use crate::heap::vec_bytes;
 use crate::ids::{BatchSeq, Generation, Group, Registration, StreamId, Tier};
 use crate::index::journal::Incident;
@@ -85,6 +86,8 @@ pub(crate) struct Stream {
     pub(crate) silent_clear: bool,
     /// Whether batches or events were lost or unreadable. Their blocks may be on any tier.
     pub(crate) missed_events: bool,
+    /// Whether the device has had [recovered](crate::command::StoredChain::is_recovered) blocks since it was last empty.
+    pub(crate) has_recovered_blocks: bool,
     /// Number of commands of this generation that panicked.
     pub(crate) panics: u8,
     /// Whether a command of this stream has ever depended on the worker's other streams, or changed them: it reached the
@@ -159,6 +162,7 @@ pub(crate) struct Selection {
     pub(crate) owners: u64,
     /// Tokens per block; 0 if unknown.
     pub(crate) block_size: u32,
+    pub(crate) missed_events: bool,
 }
 
 /// Returns the owner number that a stream has reserved for a tier; `None` unless the tier is standard.
@@ -236,6 +240,7 @@ impl Stream {
             rule,
             owners,
             block_size,
+            missed_events: self.missed_events,
         }
     }
 
@@ -286,10 +291,20 @@ impl Stream {
         in_chunks || self.is_hybrid()
     }
 
-    /// Returns true if routers may ask the engine to report cache hits, so that the index learns the blocks of missed
-    /// events. Hybrid models are excluded, because they also report window blocks that they no longer hold.
-    pub(crate) fn accepts_reports(&self) -> bool {
-        self.missed_events && self.profile.may_announce_hits() && !self.is_hybrid()
+    /// Returns true if blocks were recovered although neither events nor registration show a group with full attention.
+    pub(crate) fn assumes_full_attention(&self) -> bool {
+        self.has_recovered_blocks
+            && self.profile.may_hide_windows()
+            && !self.groups.has_full_attention(&self.spec.groups)
+    }
+
+    /// Returns a hasher for the stream's next batch.
+    pub(crate) fn hasher(&self) -> StreamHasher {
+        let mut hasher = StreamHasher::new(self.profile);
+        for (group, tokens) in self.groups.device_block_sizes() {
+            hasher.record_device_block(group, tokens);
+        }
+        hasher
     }
 
     /// Starts a new generation, and discards what was learned from the previous one.

@@ -9,6 +9,7 @@ use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::{
     BatchSeq, BlockRemoved, Command, EngineBlockHash, EventBatch, KvEvent, SequenceHash,
+    StreamHasher,
 };
 
 use crate::history::Dice;
@@ -211,7 +212,7 @@ impl MoveGenerator {
         let mut hash = |events| {
             engine.next += 1;
             let changes = EventBatch::new(events);
-            let changes = changes.hash_tokens(&EngineProfile::default(), &mut BlockHasher::new());
+            let changes = StreamHasher::new(EngineProfile::default()).hash(&changes);
             Batch::new(BatchSeq(engine.next - 1), changes)
         };
         let hashed = batches.events.into_iter().map(&mut hash).collect();

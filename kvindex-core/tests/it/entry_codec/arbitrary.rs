@@ -125,11 +125,17 @@ fn stored() -> impl Strategy<Value = Change> {
     );
     let with_columns = shape.prop_flat_map(|run| {
         let columns = columns(run.hashes_per_block);
-        (Just(run), prop::option::of(hash()), columns)
+        (
+            Just(run),
+            prop::option::of(hash()),
+            columns,
+            prop::bool::weighted(0.2),
+        )
     });
-    with_columns.prop_map(|(run, parent, (engine, local))| {
+    with_columns.prop_map(|(run, parent, (engine, local), is_recovered)| {
         Change::Stored(
             run.with_parent(parent.map(EngineBlockHash))
+                .with_is_recovered(is_recovered)
                 .with_engine_hashes(engine.into_iter().map(EngineBlockHash).collect())
                 .with_local_hashes(local.into_iter().map(LocalBlockHash).collect()),
         )

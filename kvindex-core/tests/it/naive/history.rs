@@ -315,7 +315,11 @@ impl FleetGenerator {
         let cut = self.dice.below(path.len());
         let run = |from, to| Change::Stored(kept.run(path, from, to));
         let changes = match self.dice.below(10) {
-            0..=5 => vec![run(0, path.len())],
+            0..=4 => vec![run(0, path.len())],
+            5 => vec![
+                Change::Stored(kept.run(path, 0, cut).with_is_recovered(true)),
+                run(cut, path.len()),
+            ],
             6..=7 => vec![run(cut, path.len())],
             8 => vec![run(cut, path.len()), run(0, cut)],
             _ => (0..path.len()).rev().map(|at| run(at, at + 1)).collect(),

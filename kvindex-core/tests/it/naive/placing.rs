@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 
 use kvindex_core::command::{Change, StoredChain};
-use kvindex_core::engine::Release;
 use kvindex_core::hash::LocalBlockHash;
 use kvindex_core::internal::Namespace;
 use kvindex_core::worker::CopyPolicy;
@@ -45,23 +44,17 @@ impl Applying<'_> {
     }
 
     fn store(&mut self, run: &StoredChain) {
-        self.stream.size_known |= run.block_size > 0;
+        if run.is_recovered && !self.stream.missed_events {
+            return;
+        }
+        self.stream.size_known |= run.block_size > 0 && !run.is_recovered;
         if run.engine_hashes.is_empty() {
             return;
         }
         let tier = &run.tier;
         let engine = run.engine_hashes.as_slice();
         let local = run.local_hashes.as_slice();
-        let can_report = self.spec.engine == kvindex_core::EngineKind::Vllm
-            && self
-                .spec
-                .version()
-                .is_none_or(|version| version >= Release::new(0, 26, 0));
-        let is_report = can_report
-            && self.stream.missed_events
-            && run.parent.is_none()
-            && *tier == Tier::Device;
-        let policy = if is_report {
+        let policy = if run.is_recovered {
             CopyPolicy::Set
         } else {
             self.spec.copies

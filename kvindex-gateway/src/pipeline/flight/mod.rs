@@ -10,7 +10,7 @@ mod transfers;
 
 use axum::http::StatusCode;
 use kvindex_client::{Reservation, v1};
-use kvindex_engines::{Api, RequestBody, ResponseEvent, ResponseReader, ResponseUsage};
+use kvindex_engines::{Api, ResponseEvent, ResponseReader, ResponseUsage};
 use kvindex_resilience::{AttemptWork, Blame, Outcome};
 use kvindex_scheduler::{Ending, FlowId, Placement, Plan, Request};
 use std::sync::Arc;
@@ -210,21 +210,6 @@ impl InFlight {
             awaits_id: request.api == Ok(Api::Responses),
             turn: TurnAttempt::along(route, matched),
         }
-    }
-
-    /// Returns the request's fields, to which the connectors add those of the plan.
-    pub(crate) fn body_for(
-        &self,
-        request: &ClientRequest,
-        matched: &PreparedPrompt,
-        route: &Route,
-    ) -> Option<RequestBody> {
-        let mut body = request.body.clone()?;
-        if self.pipeline.unknown_prefixes.needs_report(matched, route) {
-            body.request_report();
-            self.pipeline.status.count_report();
-        }
-        Some(body)
     }
 
     pub(crate) fn attempts(&self) -> &Attempts {

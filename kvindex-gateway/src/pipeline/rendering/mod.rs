@@ -8,6 +8,7 @@
 
 mod media;
 mod media_credit;
+mod token_queries;
 
 use axum::http::HeaderMap;
 use bytes::Bytes;
@@ -31,6 +32,7 @@ use crate::records::BlindReason;
 pub(super) use media::{KnownMedia, MediaJob};
 pub(super) use media_credit::MediaCredit;
 use media_credit::MediaCredits;
+pub(super) use token_queries::TokenQueries;
 
 /// A healthy engine renders this much within the deadline. Only such a call shows that its tokenizer is slow.
 const SHORT_BYTES: usize = 32 << 10;
@@ -93,6 +95,7 @@ pub(super) struct Rendering {
     budget: Arc<Budget>,
     timeout: Duration,
     service: Option<Tokenizer>,
+    pub(super) token_queries: TokenQueries,
     media_credits: MediaCredits,
     /// Limits the log lines about engines that render no media.
     media_problems: LogThrottle,
@@ -126,6 +129,7 @@ impl Rendering {
             budget: Budget::new(MAX_CALL_BYTES),
             timeout: options.tokenize_timeout,
             service: options.render_service.clone().map(service),
+            token_queries: TokenQueries::default(),
             media_credits: MediaCredits::default(),
             media_problems: LogThrottle::default(),
         })
@@ -144,7 +148,10 @@ impl Rendering {
         let mut known = job
             .hashing
             .and_then(|hashing| self.memory.recall(job.scope, &job.request.outline, hashing));
-        if let Some(known) = known.take_if(|known| job.is_served_by(known)) {
+        let suffices = |known: &mut KnownPrefix| {
+            job.is_served_by(known) && !self.token_queries.take(&known.hashes)
+        };
+        if let Some(known) = known.take_if(suffices) {
             if known.render_time == RenderTime::Later
                 && let Some(renewal) = known.source.renew()
             {

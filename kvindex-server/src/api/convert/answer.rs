@@ -458,7 +458,6 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         topic: stream.source.map(|source| source.topic).unwrap_or_default(),
         trust: Some(trust(&stream.trust)),
         blocks: stream.blocks as u64,
-        accepts_reports: stream.accepts_reports,
         hash_check: hash_check(stream.hash_check).into(),
     };
     let mut ranks = listed.definition.ranks();
@@ -469,6 +468,21 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         rank_header: listed.definition.rank_header(dp_rank),
     };
     let ranks = ranks.into_iter().map(rank).collect();
+    let reported = listed
+        .report
+        .iter()
+        .flat_map(|report| report.problems.iter().chain(&report.metrics_problem));
+    let mut problems: Vec<_> = reported.map(engine_problem).collect();
+    let unplaced = listed
+        .streams
+        .iter()
+        .flat_map(|stream| &stream.placement_problems);
+    for problem in unplaced.map(engine_problem) {
+        // The ranks of a worker mostly have the same problem.
+        if !problems.contains(&problem) {
+            problems.push(problem);
+        }
+    }
     let streams = listed.streams.into_iter().map(stream).collect();
     let without_events = listed.definition.lacks_events();
     let WorkerDefinition {
@@ -538,12 +552,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
             .as_ref()
             .is_some_and(|report| report.is_described),
         served: listed.report.as_deref().and_then(served),
-        problems: listed
-            .report
-            .iter()
-            .flat_map(|report| report.problems.iter().chain(&report.metrics_problem))
-            .map(engine_problem)
-            .collect(),
+        problems,
     }
 }
 
@@ -651,6 +660,7 @@ fn match_doubt(doubt: Doubt) -> v1::Doubt {
         Doubt::GuessedChunk => v1::Doubt::GuessedChunk,
         Doubt::OtherBlockSize => v1::Doubt::OtherBlockSize,
         Doubt::ExternalStore => v1::Doubt::ExternalStore,
+        Doubt::AssumedFullAttention => v1::Doubt::AssumedFullAttention,
         _ => v1::Doubt::Unspecified,
     }
 }

@@ -1,15 +1,45 @@
 //! Answers of Mooncake's conductor, in JSON or MessagePack: cumulative token counts for each rank.
+//!
+//! The earlier conductor, written in Go, listed the instances under their tenant and with other keys. MindIE Motor 3.0
+//! reads that form. Its queries look like any other in JSON, so an answer in JSON has both forms.
 
 use serde::Serialize;
 use std::collections::BTreeMap;
 
 use super::MooncakeResult;
 use crate::compat::fold::{RankMatch, RankMatches};
+use crate::compat::wire::WireFormat;
 
 /// An answer to a query.
 #[derive(Debug, Serialize)]
 pub(in crate::compat) struct ConductorAnswer {
     instances: BTreeMap<String, ConductorInstanceMatch>,
+    /// The earlier form: at most one tenant, with its instances by name.
+    #[serde(flatten)]
+    by_tenant: BTreeMap<String, BTreeMap<String, TenantInstanceMatch>>,
+}
+
+/// Cached tokens of one instance in the earlier form. Each value is the maximum of its ranks.
+#[derive(Debug, Serialize)]
+struct TenantInstanceMatch {
+    longest_matched: u64,
+    #[serde(rename = "GPU")]
+    gpu: u64,
+    /// Only the ranks with a match, because Motor balances the load if there is none.
+    #[serde(rename = "DP")]
+    dp: BTreeMap<String, u64>,
+}
+
+impl From<&ConductorInstanceMatch> for TenantInstanceMatch {
+    fn from(instance: &ConductorInstanceMatch) -> Self {
+        let mut dp = instance.dp.clone();
+        dp.retain(|_, tokens| *tokens > 0);
+        Self {
+            longest_matched: instance.longest_matched,
+            gpu: instance.gpu,
+            dp,
+        }
+    }
 }
 
 /// Cached tokens of one instance. Each value is the maximum of its ranks.
@@ -63,13 +93,24 @@ impl ConductorInstanceMatch {
     }
 }
 
-/// Converts the result of a query into an answer.
-pub(in crate::compat) fn of(result: MooncakeResult) -> ConductorAnswer {
-    let instances = result
-        .instances
-        .into_iter()
-        .map(|(name, ranks)| (name, ConductorInstanceMatch::of(&ranks)));
-    ConductorAnswer {
-        instances: instances.collect(),
+impl ConductorAnswer {
+    pub(in crate::compat) fn new(result: MooncakeResult, wire: WireFormat) -> Self {
+        let instances: BTreeMap<_, _> = result
+            .instances
+            .into_iter()
+            .map(|(name, ranks)| (name, ConductorInstanceMatch::of(&ranks)))
+            .collect();
+        let mut by_tenant = BTreeMap::new();
+        let tenant = result.found.tenant;
+        if !wire.is_msgpack() && !instances.is_empty() && tenant != "instances" {
+            let earlier = instances
+                .iter()
+                .map(|(name, instance)| (name.clone(), instance.into()));
+            by_tenant.insert(tenant, earlier.collect());
+        }
+        Self {
+            instances,
+            by_tenant,
+        }
     }
 }

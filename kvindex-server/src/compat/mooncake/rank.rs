@@ -42,6 +42,13 @@ pub(in crate::compat) struct MooncakeUnregisterBody {
     #[serde(default)]
     tenant_id: String,
     dp_rank: Option<u32>,
+    // MindIE Motor 3.0 repeats these fields of the registration.
+    #[serde(rename = "type")]
+    _engine: Option<String>,
+    #[serde(rename = "modelname")]
+    _model: Option<String>,
+    #[serde(rename = "block_size")]
+    _block_size: Option<u32>,
 }
 
 /// Answer of `/register`.

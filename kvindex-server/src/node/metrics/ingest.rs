@@ -13,6 +13,8 @@ use kvindex_core::internal::durations::DurationCounts;
 use kvindex_ingest::internal::{HashCheck, IngestCounters};
 use strum::VariantArray;
 
+use super::StreamGauges;
+
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct ReasonLabels {
     reason: &'static str,
@@ -47,11 +49,8 @@ impl EncodeMetric for HistogramSnapshot {
     }
 }
 
-/// Returns the current ingest metrics. `checks` yields the result of each stream's hash check.
-pub(crate) fn registry(
-    counters: &IngestCounters,
-    checks: impl Iterator<Item = HashCheck>,
-) -> Registry {
+/// Returns the current ingest metrics.
+pub(crate) fn registry(counters: &IngestCounters, streams: &[StreamGauges]) -> Registry {
     let mut registry = Registry::with_prefix("kvindex_ingest");
     let rows = [
         (
@@ -121,6 +120,11 @@ pub(crate) fn registry(
             &counters.fallen_back,
         ),
         (
+            "recovered_prefixes",
+            "Prefixes of missed events that this node has recovered from queries",
+            &counters.recovered_prefixes,
+        ),
+        (
             "streams_reopened",
             "Times a stream was reopened after a panic",
             &counters.reopened,
@@ -185,7 +189,14 @@ pub(crate) fn registry(
     registry.register(
         "hash_checks",
         "Streams by whether their engine's hashes match its hash profile; unchecked without a profile",
-        by_state(checks),
+        by_state(streams.iter().map(|stream| stream.hash_check)),
+    );
+    let unplaced = Gauge::<i64>::default();
+    unplaced.set(streams.iter().filter(|stream| stream.is_unplaced).count() as i64);
+    registry.register(
+        "unplaced_streams",
+        "Streams whose blocks on the device mostly have no known position in a prompt, and so match nothing",
+        unplaced,
     );
     let help = "Time to commit and apply one proposal of a stream's batches";
     registry.register(

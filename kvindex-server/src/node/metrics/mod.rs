@@ -74,6 +74,8 @@ pub(crate) struct StreamGauges {
     pub(crate) dp_rank: u32,
     pub(crate) trust: Trust,
     pub(crate) hash_check: HashCheck,
+    /// Whether most of its blocks on the device have no position in a prompt.
+    pub(crate) is_unplaced: bool,
 }
 
 type HistogramFamily = Family<MethodLabels, Histogram, fn() -> Histogram>;
@@ -346,8 +348,7 @@ impl Metrics {
         let written = text::encode_registry(&mut out, &inner.registry.lock())
             .and_then(|()| match counters {
                 Some(counters) => {
-                    let checks = streams.iter().map(|stream| stream.hash_check);
-                    text::encode_registry(&mut out, &ingest::registry(counters, checks))
+                    text::encode_registry(&mut out, &ingest::registry(counters, streams))
                 }
                 None => Ok(()),
             })

@@ -73,6 +73,10 @@ impl EnginesRig {
     }
 
     fn store_prompt(&self, number: usize, generation: u64) {
+        self.store_prompt_in_batch(number, generation, BatchSeq(0));
+    }
+
+    fn store_prompt_in_batch(&self, number: usize, generation: u64, seq: BatchSeq) {
         let stored = BlockStored::new(vec![EngineBlockHash(1)], PROMPT.to_vec(), 4);
         let batch = PushedBatch {
             stream: StreamId {
@@ -80,7 +84,7 @@ impl EnginesRig {
                 dp_rank: DpRank(0),
             },
             generation: Generation(generation),
-            seq: BatchSeq(0),
+            seq,
             content: PushedContent::Events(EventBatch::new(vec![KvEvent::BlockStored(stored)])),
         };
         self.engines.node.publish(batch).unwrap();
@@ -91,7 +95,15 @@ impl EnginesRig {
     }
 
     fn prepare(&self, candidates: CandidateSource) -> PreparedRequest {
-        let query = Query::tokens("m", &PROMPT).with_top_k(0);
+        self.prepare_for_adapter(candidates, None)
+    }
+
+    fn prepare_for_adapter(
+        &self,
+        candidates: CandidateSource,
+        adapter: Option<&str>,
+    ) -> PreparedRequest {
+        let query = Query::tokens("m", &PROMPT).with_lora(adapter).with_top_k(0);
         let hashed = self.engines.node.hash_prompt(&query, || 4, None).unwrap();
         let submission = SubmittedRequest {
             id: RequestId(1),
@@ -173,6 +185,31 @@ async fn cache_of_an_engine_is_unseen_until_its_first_events() {
     rig.store_prompt(7, 1);
     assert_eq!(unseen().iter().count(), ENGINES - 1);
     assert!(!unseen().contains(rig.fleet().engines()[7].id));
+}
+
+#[tokio::test(start_paused = true)]
+async fn cache_is_unseen_after_missed_events_and_its_matches_still_count() {
+    let rig = EnginesRig::new();
+    rig.store_prompt_in_batch(7, 1, BatchSeq(50));
+    let prepared = rig.prepare(CandidateSource::Workers);
+    assert_eq!(prepared.offer.unseen_caches.iter().count(), ENGINES);
+    assert_eq!(prepared.request.known_tokens, 4);
+
+    rig.store_prompt(7, 2);
+    tokio::time::advance(Duration::from_secs(1)).await;
+    let after_restart = rig.prepare(CandidateSource::Workers);
+    assert_eq!(
+        after_restart.offer.unseen_caches.iter().count(),
+        ENGINES - 1
+    );
+}
+
+#[tokio::test(start_paused = true)]
+async fn all_caches_are_unseen_for_an_adapter_without_indexed_blocks() {
+    let rig = EnginesRig::new();
+    rig.store_prompt(7, 1);
+    let prepared = rig.prepare_for_adapter(CandidateSource::Workers, Some("sql"));
+    assert_eq!(prepared.offer.unseen_caches.iter().count(), ENGINES);
 }
 
 #[tokio::test(start_paused = true)]

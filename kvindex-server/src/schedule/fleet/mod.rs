@@ -44,8 +44,10 @@ pub(crate) struct ModelFleet {
     pub(crate) withdrawn: EngineSet,
     /// The engines that a caller gets only by naming them.
     pub(crate) unusable: EngineSet,
-    /// The engines that have sent events. The caches of all others are unseen.
+    /// The engines that have sent events.
     pub(crate) indexed: EngineSet,
+    /// The indexed engines without missed events. The caches of all other engines are unseen.
+    pub(crate) seen: EngineSet,
     pub(crate) suspect: EngineSet,
     pub(crate) peers: FleetPeers,
     pub(crate) trust_counts: TrustCounts,
@@ -175,6 +177,9 @@ impl ModelFleet {
             self.trust_counts[stream.state as usize] += 1;
             if stream.state != TrustState::Pending {
                 self.indexed.insert(engine.id);
+                if !stream.has_missed_events {
+                    self.seen.insert(engine.id);
+                }
             }
             if stream.state == TrustState::Suspect {
                 self.suspect.insert(engine.id);

@@ -68,6 +68,16 @@ pub(crate) fn prepare(
         Some(prompt) => look_up_sources(engines, fleet, &terms, prompt),
         None => HostPrefixes::default(),
     };
+    // The events of some engines do not name adapters, so the index may never learn of an adapter's blocks.
+    let is_indexed = submission
+        .prompt
+        .as_ref()
+        .is_none_or(|prompt| prompt.is_indexed);
+    let unseen_caches = if is_indexed {
+        candidates.engines().difference(&fleet.seen)
+    } else {
+        candidates.engines().clone()
+    };
     let answer = match submission.prompt {
         Some(prompt) => {
             let adapter = terms.adapter.as_deref();
@@ -77,7 +87,6 @@ pub(crate) fn prepare(
     };
     let request = request(engines, fleet, &terms, &answer);
     let matches = answer.matches.as_ref().map(PromptMatches::for_scheduler);
-    let unseen_caches = candidates.engines().difference(&fleet.indexed);
     let response = v1::ScheduleResponse {
         blind: answer.blind.unwrap_or_default().into(),
         reservation: Some(submission.reservation),

@@ -120,6 +120,18 @@ impl RecordedQuery<'_> {
         index: &KvIndex,
         stream: &StreamId,
     ) -> Option<Matches> {
+        self.with_query(way, view, stream, |query| index.find(query).unwrap())
+    }
+
+    /// Calls `use_query` with the query for this engine's worker. Returns `None` if the recording has no hashes to query
+    /// by.
+    pub(super) fn with_query<T>(
+        &self,
+        way: Way,
+        view: View,
+        stream: &StreamId,
+        use_query: impl FnOnce(&Query<'_>) -> T,
+    ) -> Option<T> {
         let item =
             |m: &kvindex_emulator::recording::MmItem| (m.identifier.clone(), m.offset, m.length);
         let items: Vec<_> = self.query.mm.iter().map(item).collect();
@@ -152,7 +164,7 @@ impl RecordedQuery<'_> {
             .with_lora(lora)
             .with_block_size(block_size)
             .with_filter(filter);
-        Some(index.find(&query).unwrap())
+        Some(use_query(&query))
     }
 
     /// Returns the adapter's name, if this engine's events contain it.

@@ -5,6 +5,7 @@
 mod ask;
 mod judge;
 mod page;
+mod properties;
 mod replay;
 mod run;
 mod score;
@@ -33,6 +34,8 @@ macro_rules! cases {
         const TESTED: &[&str] = &[$($case),*];
         $(#[test] fn $name() {
             check($case, Pinned { by_tokens: differences!$tokens, by_hashes: differences!$hashes });
+            properties::check_batch_division($case);
+            properties::check_late_joins($case);
         })*
     };
 }

@@ -2,13 +2,14 @@
 
 use kvindex_core::command::{Batch, StreamEvents};
 use kvindex_core::engine::{ClearPolicy, GroupKind, GroupSpec, HiddenIdentity};
-use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Group};
 use kvindex_core::{
-    BatchSeq, Command, DpRank, EngineKind, IndexLimits, KvIndex, StreamId, WorkerId, WorkerSpec,
+    BatchSeq, Command, DpRank, EngineKind, EventBatch, IndexLimits, KvIndex, StreamId, WorkerId,
+    WorkerSpec,
 };
 use kvindex_emulator::recording::{EventGroupKind, GroupHeader, Header, Record};
 use kvindex_ingest::decode::decode;
+use kvindex_ingest::internal::PrefixRecovery;
 
 /// The model that the recorded engines are registered with.
 pub(super) const MODEL: &str = "m";
@@ -27,11 +28,12 @@ pub(super) struct Setting {
 /// An index, and the state of each recorded engine in it.
 pub(super) struct Replayed {
     pub(super) index: KvIndex,
-    specs: Vec<WorkerSpec>,
+    pub(super) recovery: PrefixRecovery,
+    /// Number of prefixes that `recovery` has inserted.
+    pub(super) recovered: usize,
     streams: Vec<StreamId>,
     generations: Vec<u64>,
     next: Vec<u64>,
-    hasher: BlockHasher,
 }
 
 impl Replayed {
@@ -52,29 +54,51 @@ impl Replayed {
             streams: streams.collect(),
             generations: vec![0; specs.len()],
             next: vec![0; specs.len()],
-            hasher: BlockHasher::new(),
             index,
-            specs,
+            recovery: PrefixRecovery::default(),
+            recovered: 0,
         }
     }
 
-    /// Applies one message. If its sequence number starts again, this is a restart, as in the sequencer.
+    /// Applies one message.
     pub(super) fn apply(&mut self, record: &Record) {
+        self.apply_as(record, &[decode(&record.payload).unwrap().batch]);
+    }
+
+    /// Applies `batches` in place of one message.
+    pub(super) fn apply_as(&mut self, record: &Record, batches: &[EventBatch]) {
+        let engine = record.engine as usize;
+        self.follow_restart(record);
+        let stream = &self.streams[engine];
+        let generation = Generation(self.generations[engine]);
+        for batch in batches {
+            let mut hasher = self.index.stream_hasher(stream, generation).unwrap();
+            let mut changes = hasher.hash(batch);
+            self.recovered +=
+                self.recovery
+                    .insert_prefixes(&self.index, stream, &hasher, &mut changes);
+            let batch = Batch::new(BatchSeq(self.next[engine]), changes);
+            self.next[engine] += 1;
+            let events = StreamEvents::new(stream.clone(), generation, [batch].into())
+                .with_at_ms(record.t_us / 1000);
+            let outcome = self.index.apply(&Command::Events(events));
+            assert_eq!((outcome.batches, outcome.duplicates), (1, 0));
+        }
+    }
+
+    /// Misses one message.
+    pub(super) fn skip(&mut self, record: &Record) {
+        self.follow_restart(record);
+        self.next[record.engine as usize] += 1;
+    }
+
+    /// Starts a new generation if a message's sequence number starts again, as the sequencer does.
+    fn follow_restart(&mut self, record: &Record) {
         let engine = record.engine as usize;
         if record.seq == 0 && self.next[engine] > 0 {
             self.generations[engine] += 1;
+            self.next[engine] = 0;
         }
-        self.next[engine] = record.seq + 1;
-        let batch = decode(&record.payload).unwrap().batch;
-        let changes = batch.hash_tokens(&self.specs[engine].profile(), &mut self.hasher);
-        let events = StreamEvents::new(
-            self.streams[engine].clone(),
-            Generation(self.generations[engine]),
-            vec![Batch::new(BatchSeq(record.seq), changes)].into(),
-        )
-        .with_at_ms(record.t_us / 1000);
-        let outcome = self.index.apply(&Command::Events(events));
-        assert_eq!((outcome.batches, outcome.duplicates), (1, 0));
     }
 
     /// Returns the worker and rank of an engine.

@@ -32,6 +32,7 @@ class Doubt(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     DOUBT_GUESSED_CHUNK: _ClassVar[Doubt]
     DOUBT_OTHER_BLOCK_SIZE: _ClassVar[Doubt]
     DOUBT_EXTERNAL_STORE: _ClassVar[Doubt]
+    DOUBT_ASSUMED_FULL_ATTENTION: _ClassVar[Doubt]
 
 class NoMatchReason(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -214,6 +215,7 @@ DOUBT_SILENT_CLEAR: Doubt
 DOUBT_GUESSED_CHUNK: Doubt
 DOUBT_OTHER_BLOCK_SIZE: Doubt
 DOUBT_EXTERNAL_STORE: Doubt
+DOUBT_ASSUMED_FULL_ATTENTION: Doubt
 NO_MATCH_REASON_UNSPECIFIED: NoMatchReason
 NO_MATCH_REASON_UNKNOWN_MODEL: NoMatchReason
 NO_MATCH_REASON_FILTERED_OUT: NoMatchReason
@@ -1005,7 +1007,7 @@ class Served(_message.Message):
     def __init__(self, names: _Optional[_Iterable[str]] = ..., adapters: _Optional[_Iterable[str]] = ..., block_size: _Optional[int] = ..., cache_tokens: _Optional[int] = ..., max_model_len: _Optional[int] = ...) -> None: ...
 
 class WorkerStream(_message.Message):
-    __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "trust", "blocks", "hash_check", "accepts_reports")
+    __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic", "trust", "blocks", "hash_check")
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REPLAY_ENDPOINT_FIELD_NUMBER: _ClassVar[int]
@@ -1013,7 +1015,6 @@ class WorkerStream(_message.Message):
     TRUST_FIELD_NUMBER: _ClassVar[int]
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
     HASH_CHECK_FIELD_NUMBER: _ClassVar[int]
-    ACCEPTS_REPORTS_FIELD_NUMBER: _ClassVar[int]
     dp_rank: int
     endpoint: str
     replay_endpoint: str
@@ -1021,8 +1022,7 @@ class WorkerStream(_message.Message):
     trust: Trust
     blocks: int
     hash_check: HashCheck
-    accepts_reports: bool
-    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[_Union[HashCheck, str]] = ..., accepts_reports: bool = ...) -> None: ...
+    def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[_Union[HashCheck, str]] = ...) -> None: ...
 
 class HotPrefixesRequest(_message.Message):
     __slots__ = ("model", "tenant", "limit", "sequence_hash")
@@ -1249,14 +1249,12 @@ class HitPeriod(_message.Message):
     def __init__(self, start_ms: _Optional[int] = ..., tokens: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class CurvePoint(_message.Message):
-    __slots__ = ("cache_size", "hit_rate", "perfect_hit_rate")
+    __slots__ = ("cache_size", "hit_rate")
     CACHE_SIZE_FIELD_NUMBER: _ClassVar[int]
     HIT_RATE_FIELD_NUMBER: _ClassVar[int]
-    PERFECT_HIT_RATE_FIELD_NUMBER: _ClassVar[int]
     cache_size: float
     hit_rate: float
-    perfect_hit_rate: float
-    def __init__(self, cache_size: _Optional[float] = ..., hit_rate: _Optional[float] = ..., perfect_hit_rate: _Optional[float] = ...) -> None: ...
+    def __init__(self, cache_size: _Optional[float] = ..., hit_rate: _Optional[float] = ...) -> None: ...
 
 class PrefixBreak(_message.Message):
     __slots__ = ("token", "share", "repeated_share")

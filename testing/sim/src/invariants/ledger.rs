@@ -2,11 +2,10 @@
 //! the first node applied each entry.
 
 use kvindex_core::command::{Batch, Change, StreamEvents};
-use kvindex_core::hash::BlockHasher;
 use kvindex_core::ids::{Generation, Registration};
 use kvindex_core::internal::replication::{Versions, encode, shard_of};
 use kvindex_core::replication::{LogPosition, ShardCommand, ShardId};
-use kvindex_core::{BatchSeq, Command, EngineBlockHash, StreamId, Tier, WorkerId};
+use kvindex_core::{BatchSeq, Command, EngineBlockHash, StreamHasher, StreamId, Tier, WorkerId};
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_server::cluster::HostCommand;
 use kvindex_server::node::{IfDifferent, WorkerChange};
@@ -98,7 +97,8 @@ pub(crate) struct Ledger {
     contents: BTreeMap<(StreamId, u64), BTreeSet<u64>>,
     truths: BTreeMap<(StreamId, u64, u64), Arc<Truth>>,
     stored: BTreeMap<(StreamId, u64), BTreeSet<(Tier, EngineBlockHash)>>,
-    hasher: BlockHasher,
+    /// Number of stores in the logs that ingest has inserted.
+    pub(crate) recovered_prefixes: usize,
 }
 
 impl Ledger {
@@ -127,7 +127,7 @@ impl Ledger {
         let profile = spec(stream.worker.clone()).profile();
         let batch = Batch::new(
             BatchSeq(publication.seq),
-            publication.batch.hash_tokens(&profile, &mut self.hasher),
+            StreamHasher::new(profile).hash(&publication.batch),
         );
         let stored = self
             .stored
@@ -397,7 +397,8 @@ impl Ledger {
 
     fn follow_batch(&mut self, events: &StreamEvents, batch: &Batch, effects: &mut Vec<Effect>) {
         let stream = &events.stream;
-        let content = content(stream, batch.clone());
+        let announced = batch.changes.iter().filter(|change| !is_recovered(change));
+        let content = content(stream, Batch::new(batch.seq, announced.cloned().collect()));
         let runs = self
             .contents
             .get(&(stream.clone(), content))
@@ -422,6 +423,11 @@ impl Ledger {
             });
         }
         state.applied = Some(seq);
+        self.recovered_prefixes += batch
+            .changes
+            .iter()
+            .filter(|change| is_recovered(change))
+            .count();
         let runs: BTreeSet<u64> = match state.runs.take() {
             Some(before) if before.is_disjoint(&runs) && self.without_replay.contains(stream) => {
                 state.mixed = true;
@@ -441,6 +447,10 @@ impl Ledger {
             runs,
         });
     }
+}
+
+fn is_recovered(change: &Change) -> bool {
+    matches!(change, Change::Stored(chain) if chain.is_recovered)
 }
 
 fn kind_of(change: &Change) -> ChangeKind {

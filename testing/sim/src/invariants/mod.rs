@@ -343,6 +343,11 @@ impl Checker {
             .is_none_or(|state| state.complete)
     }
 
+    /// Returns the number of recovered prefixes in all logs.
+    pub(crate) fn recovered_prefixes(&self) -> usize {
+        self.state.lock().ledger.recovered_prefixes
+    }
+
     /// Returns the number of committed entries of each shard.
     pub(crate) fn committed(&self) -> Vec<usize> {
         self.state

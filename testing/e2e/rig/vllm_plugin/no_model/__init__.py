@@ -7,6 +7,15 @@ The plugin uses vLLM's internal worker interface, so it is tested with one versi
 it on PYTHONPATH.
 """
 
+import os
+
 
 def platform_class():
     return "no_model.platform.NoModelPlatform"
+
+
+def adapt_to_lmcache():
+    if os.environ.get("NO_MODEL_LMCACHE"):
+        from no_model import lmcache_names
+
+        lmcache_names.restore()

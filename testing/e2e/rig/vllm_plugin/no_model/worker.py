@@ -23,6 +23,8 @@ WINDOW_LAYER = "layers.1.attn"
 WINDOW = int(os.environ.get("NO_MODEL_WINDOW", 0))
 # Leaves a client time to abort a response.
 STEP_SECONDS = 0.001
+# Keeps the layers' memory alive after LMCache has moved the tensors into shared memory.
+ALLOCATIONS = []
 
 
 class NoModelBackend(AttentionBackend):
@@ -164,4 +166,5 @@ class NoModelWorker(WorkerBase):
 
 def untouched_memory(size):
     """Returns zeroed bytes that cost neither time nor memory before their first use."""
-    return torch.from_numpy(np.zeros(size, np.int8))
+    ALLOCATIONS.append(np.zeros(size, np.int8))
+    return torch.from_numpy(ALLOCATIONS[-1])

@@ -1,5 +1,7 @@
 //! API of InferNex's cache-indexer: the share of a prompt that each pod has on its device (L1) and in the pool (L3).
-//! docs/dialects.md has the contract.
+//! docs/dialects.md has the contract. `match_sort.rs` has the call of its first version.
+
+mod match_sort;
 
 use axum::body::Bytes;
 use axum::extract::Request;
@@ -29,11 +31,18 @@ use kvindex_net::{Endpoint, Host};
 
 const PATH: &str = "/kv-cache/hit-rate";
 
-pub(super) const ROUTES: [DialectCall; 1] = [DialectCall::new(
-    "POST",
-    PATH,
-    CallSpec::new("infernex_hit_rate", CallKind::Query),
-)];
+pub(super) const ROUTES: [DialectCall; 2] = [
+    DialectCall::new(
+        "POST",
+        PATH,
+        CallSpec::new("infernex_hit_rate", CallKind::Query),
+    ),
+    DialectCall::new(
+        "POST",
+        match_sort::PATH,
+        CallSpec::new("infernex_match_sort", CallKind::Query),
+    ),
+];
 
 /// Maximum size of a request, as in InferNex.
 const MAX_BYTES: usize = 4 << 20;
@@ -44,6 +53,10 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
     let not_allowed = async || error(StatusCode::METHOD_NOT_ALLOWED, "method not allowed");
     Router::new()
         .route(PATH, post(handle).fallback(not_allowed))
+        .route(
+            match_sort::PATH,
+            post(match_sort::handle).fallback(not_allowed),
+        )
         .with_state(Arc::clone(api))
 }
 
@@ -64,8 +77,8 @@ struct HitRatePrompt {
 }
 
 #[derive(Serialize)]
-struct HitRateResponse {
-    server_score_list: Vec<ServerScore>,
+struct ScoresResponse<Score> {
+    server_score_list: Vec<Score>,
     message: &'static str,
     status: u16,
 }
@@ -81,12 +94,25 @@ struct ServerScore {
 #[derive(Clone, Copy, Default)]
 struct PodMatch {
     device: u64,
+    /// Tokens per block of the worker with that match on the device.
+    block_size: u32,
     pool: u64,
 }
 
+/// Whether a query also asks the pool.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Levels {
+    Device,
+    DeviceAndPool,
+}
+
 async fn handle(context: RequestContext, request: Request) -> Response {
-    match scores(&context, request).await {
-        Ok(server_score_list) => Json(HitRateResponse {
+    respond(scores(&context, request).await)
+}
+
+fn respond<Score: Serialize>(scores: Result<Vec<Score>, Refusal>) -> Response {
+    match scores {
+        Ok(server_score_list) => Json(ScoresResponse {
             server_score_list,
             message: "",
             status: 0,
@@ -126,41 +152,25 @@ async fn scores(context: &RequestContext, request: Request) -> Result<Vec<Server
         prompt,
         block_size,
     } = read_query_body(api, request, MAX_BYTES, |body| parse(body, api.limits())).await?;
-    let hosts: Vec<Option<Host>> = addresses
-        .iter()
-        .map(|address| Host::parse(address).ok())
-        .collect();
-    let mut pods = hosts
-        .iter()
-        .flatten()
-        .map(|host| (host.clone(), PodMatch::default()))
-        .collect();
     let blocks = prompt.token_ids.len() as u64 / block_size;
-    if blocks > 0 {
-        find(
-            context,
-            v1::Prompt {
-                model,
-                tenant,
-                ..prompt
-            },
-            &mut pods,
-        )
-        .await?;
-    }
+    let matches = if blocks > 0 {
+        let prompt = v1::Prompt {
+            model,
+            tenant,
+            ..prompt
+        };
+        match_pods(context, prompt, &addresses, Levels::DeviceAndPool).await?
+    } else {
+        vec![PodMatch::default(); addresses.len()]
+    };
     #[allow(clippy::cast_precision_loss)] // no prompt has as many blocks
     let ratio = |tokens: u64| (tokens / block_size) as f64 / blocks.max(1) as f64;
-    let score = |(server_ip, host): (String, Option<Host>)| {
-        let found = host
-            .and_then(|host| pods.get(&host).copied())
-            .unwrap_or_default();
-        ServerScore {
-            server_ip,
-            l1_hit_ratio: ratio(found.device),
-            l3_hit_ratio: ratio(found.pool),
-        }
+    let score = |(server_ip, found): (String, PodMatch)| ServerScore {
+        server_ip,
+        l1_hit_ratio: ratio(found.device),
+        l3_hit_ratio: ratio(found.pool),
     };
-    Ok(addresses.into_iter().zip(hosts).map(score).collect())
+    Ok(addresses.into_iter().zip(matches).map(score).collect())
 }
 
 /// A checked request.
@@ -173,26 +183,13 @@ struct HitRateQuery {
 }
 
 fn parse(body: &Bytes, limits: &ApiLimits) -> Result<HitRateQuery, Refusal> {
-    let invalid = |message: &str| Refusal::new(StatusCode::BAD_REQUEST, "invalid_value", message);
     if body.trim_ascii().is_empty() {
         return Err(invalid("empty request body"));
     }
     check_json(body, limits)?;
     let request: HitRateRequest = parse_json(body)
         .map_err(|error| invalid(&format!("invalid JSON: {}", error.to_message().message)))?;
-    let addresses = request
-        .server_ip
-        .filter(|list| !list.is_empty())
-        .ok_or_else(|| invalid("server_ip is required"))?;
-    if addresses.len() > limits.candidates {
-        return Err(ApiError::over_limit(
-            "server_ip",
-            "candidates",
-            addresses.len(),
-            limits.candidates,
-        )
-        .into());
-    }
+    let addresses = check_addresses(request.server_ip, limits)?;
     let HitRatePrompt {
         token_ids,
         cache_salt,
@@ -211,12 +208,45 @@ fn parse(body: &Bytes, limits: &ApiLimits) -> Result<HitRateQuery, Refusal> {
     })
 }
 
-/// Fills in the matches of `pods`. If the prompt has no model, each pod is matched with the model that it serves.
-async fn find(
+fn invalid(message: &str) -> Refusal {
+    Refusal::new(StatusCode::BAD_REQUEST, "invalid_value", message)
+}
+
+fn check_addresses(
+    server_ip: Option<Vec<String>>,
+    limits: &ApiLimits,
+) -> Result<Vec<String>, Refusal> {
+    let addresses = server_ip.unwrap_or_default();
+    if addresses.is_empty() {
+        return Err(invalid("server_ip is required"));
+    }
+    if addresses.len() > limits.candidates {
+        return Err(ApiError::over_limit(
+            "server_ip",
+            "candidates",
+            addresses.len(),
+            limits.candidates,
+        )
+        .into());
+    }
+    Ok(addresses)
+}
+
+/// Returns the match of each address. If the prompt has no model, each pod is matched with the model that it serves.
+async fn match_pods(
     context: &RequestContext,
     prompt: v1::Prompt,
-    pods: &mut HashMap<Host, PodMatch>,
-) -> Result<(), ApiError> {
+    addresses: &[String],
+    levels: Levels,
+) -> Result<Vec<PodMatch>, ApiError> {
+    let asked_hosts: Vec<Option<Host>> = addresses
+        .iter()
+        .map(|address| Host::parse(address).ok())
+        .collect();
+    let valid_hosts = asked_hosts.iter().flatten();
+    let mut pods: HashMap<Host, PodMatch> = valid_hosts
+        .map(|host| (host.clone(), PodMatch::default()))
+        .collect();
     let RequestContext {
         api,
         caller,
@@ -244,7 +274,7 @@ async fn find(
         let request = v1::MatchRequest {
             prompt: Some(prompt),
             tier: Some(tier),
-            pool: true,
+            pool: levels == Levels::DeviceAndPool,
             ..Default::default()
         };
         async move { api.find(caller, &request, *arrived).await }
@@ -266,11 +296,15 @@ async fn find(
                     L3Source::Segment => pool.hosts.get(&host.lookup_name()).copied(),
                 });
             let best = pods.entry(host.clone()).or_default();
-            best.device = best.device.max(worker.matched_tokens);
+            if worker.matched_tokens > best.device {
+                best.device = worker.matched_tokens;
+                best.block_size = worker.block_size;
+            }
             best.pool = best.pool.max(in_pool.unwrap_or(0));
         }
     }
-    Ok(())
+    let pod_match = |host: Option<Host>| host.map_or_else(PodMatch::default, |host| pods[&host]);
+    Ok(asked_hosts.into_iter().map(pod_match).collect())
 }
 
 /// Returns the host that serves a worker's requests or, if that is unknown, publishes its events.

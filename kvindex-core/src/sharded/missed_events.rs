@@ -1,0 +1,174 @@
+//! Lookups about streams that have missed events, for prefix recovery, scheduling and diagnosis.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use super::IndexInternals;
+use crate::command::StoredChain;
+use crate::hash::{HashScheme, SequenceHash};
+use crate::ids::{DpRank, StreamId, Tier};
+use crate::index::Index;
+use crate::index::namespaces::NamespaceKey;
+use crate::index::workers::groups::Required;
+use crate::index::workers::stream::{Owner, Stream};
+use crate::tree::lengths::{AtHole, Path};
+use crate::tree::owner_set::LAST_TIER;
+use crate::worker::WorkerSpec;
+
+/// A stream whose engine may hold blocks that are unknown to the index.
+#[derive(Debug, Clone)]
+pub struct StreamWithMissedEvents {
+    /// The stream's worker.
+    pub worker: Arc<WorkerSpec>,
+    /// The stream's data-parallel rank.
+    pub dp_rank: DpRank,
+    /// Tokens per local hash, and the hash scheme of the device's blocks; `None` before the first such block.
+    pub hashing: Option<(u32, HashScheme)>,
+}
+
+/// How many blocks of a tier have a position in a prompt. The others cannot be matched by tokens.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TierPlacement {
+    /// The tier.
+    pub tier: Tier,
+    /// Blocks on the tier.
+    pub blocks: usize,
+    /// Those of them whose position is unknown.
+    pub unplaced: usize,
+}
+
+impl IndexInternals<'_> {
+    /// Returns true if a stream of the model has missed events. O(shards).
+    #[must_use]
+    pub fn model_has_missed_events(self, tenant: &str, model: &str) -> bool {
+        self.index.shards.iter().any(|shard| {
+            let index = shard.read();
+            let model = index.workers.models().get(tenant, model);
+            model.is_some_and(|model| !model.with_missed_events().is_empty())
+        })
+    }
+
+    /// Returns the worker of a stream if the stream has missed events.
+    #[must_use]
+    pub fn worker_with_missed_events(self, stream: &StreamId) -> Option<Arc<WorkerSpec>> {
+        let index = self.index.shard(&stream.worker).read();
+        let stream = index.workers.find_stream(stream)?;
+        stream.missed_events.then(|| Arc::clone(&stream.spec))
+    }
+
+    /// Returns the streams of a model that have missed events. O(shards + these streams).
+    #[must_use]
+    pub fn streams_with_missed_events(
+        self,
+        tenant: &str,
+        model: &str,
+    ) -> Vec<StreamWithMissedEvents> {
+        let mut found = Vec::new();
+        for shard in &self.index.shards {
+            let index = shard.read();
+            let Some(model) = index.workers.models().get(tenant, model) else {
+                continue;
+            };
+            let words = model.with_missed_events().words().iter();
+            for number in words.flat_map(|word| word.stream_numbers(LAST_TIER)) {
+                let stream = &index.workers[number];
+                let block_size = stream.hasher().hash_block_size();
+                let scheme = stream.groups.device_scheme();
+                found.push(StreamWithMissedEvents {
+                    worker: Arc::clone(&stream.spec),
+                    dp_rank: stream.id.dp_rank,
+                    hashing: scheme.map(|scheme| (block_size, scheme)),
+                });
+            }
+        }
+        found
+    }
+
+    /// Returns the tenants that have a stream with missed events. O(shards × models).
+    #[must_use]
+    pub fn tenants_with_missed_events(self) -> BTreeSet<String> {
+        let mut tenants = BTreeSet::new();
+        for shard in &self.index.shards {
+            let index = shard.read();
+            tenants.extend(index.workers.models().tenants_with_missed_events().cloned());
+        }
+        tenants
+    }
+
+    /// Returns how many leading blocks of `prefix` a stream holds at known positions, on the tier and in the group and
+    /// namespace of `child`. `prefix` has `child.hashes_per_block` hashes for each block. O(runs).
+    #[must_use]
+    pub fn held_prefix_blocks(
+        self,
+        stream: &StreamId,
+        child: &StoredChain,
+        prefix: &[SequenceHash],
+    ) -> usize {
+        let index = self.index.shard(&stream.worker).read();
+        let stream = index.workers.find_stream(stream);
+        let held = stream.and_then(|stream| held_prefix_blocks(&index, stream, child, prefix));
+        held.unwrap_or(0)
+    }
+
+    /// Returns the placement of a stream's blocks on each of its tiers, fastest first. O(its owners).
+    ///
+    /// Only groups that need every block count, if there are any. Events of the other groups often do not show
+    /// positions, even if none was missed.
+    #[must_use]
+    pub fn placement(self, stream: &StreamId) -> Vec<TierPlacement> {
+        let index = self.index.shard(&stream.worker).read();
+        let Some(stream) = index.workers.find_stream(stream) else {
+            return Vec::new();
+        };
+        let mut dense_groups = stream.groups.shapes(&stream.spec.groups);
+        dense_groups.retain(|shape| shape.required == Required::All);
+        let counts = |owner: &&Owner| {
+            dense_groups.is_empty() || dense_groups.iter().any(|shape| shape.group == owner.group)
+        };
+        let placement = |owners: &[Owner]| {
+            let held = owners.iter().filter(counts);
+            let held = held.map(|owner| index.blocks.owner(owner.number));
+            TierPlacement {
+                tier: owners[0].tier.clone(),
+                blocks: held.clone().map(|held| held.len()).sum(),
+                unplaced: held.map(|held| held.hashes.unplaced_count()).sum(),
+            }
+        };
+        let tiers = stream.owners.chunk_by(|one, next| one.tier == next.tier);
+        tiers.map(placement).collect()
+    }
+}
+
+/// Returns `None` if the stream has no block in the child's group or namespace.
+fn held_prefix_blocks(
+    index: &Index,
+    stream: &Stream,
+    child: &StoredChain,
+    prefix: &[SequenceHash],
+) -> Option<usize> {
+    let owner = stream.find_owner(&child.tier, child.group)?.number;
+    let namespaces = index.blocks.namespaces();
+    let key = NamespaceKey {
+        tenant: &stream.spec.tenant,
+        model: &stream.spec.model,
+        lora: child.lora.as_deref(),
+    };
+    let namespace = namespaces.with_key(key).iter().find(|id| {
+        namespaces[**id].block_size == child.block_size && namespaces[**id].scheme == child.scheme
+    })?;
+    // An owner holds only the last hash of each block, so the tree may lack the others.
+    let hashes_per_block = child.hashes_per_block.max(1) as usize;
+    let at_hole = AtHole::SkipUpTo(hashes_per_block - 1);
+    let tree = index.blocks.tree();
+    let mut path = Path::default();
+    tree.follow(*namespace, prefix, at_hole, &mut path);
+    let mut held = 0;
+    for (end, owners) in tree.segments(&path) {
+        let blocks = end / hashes_per_block;
+        if blocks > held && !owners.is_some_and(|owners| owners.contains(owner)) {
+            break;
+        }
+        held = blocks;
+    }
+    Some(held)
+}

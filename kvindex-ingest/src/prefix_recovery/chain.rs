@@ -1,0 +1,199 @@
+//! Hashes a sample as an engine would, and as the index does.
+
+use kvindex_core::hash::{HashScheme, LocalBlockHash};
+use kvindex_core::internal::mirror::{HashProfile, MirrorItem, MirrorLora, MirrorPrompt};
+use kvindex_core::internal::{StreamWithMissedEvents, local_hashes};
+use kvindex_core::query::{PromptItem, Tokens};
+use kvindex_core::{EngineBlockHash, EngineKind, WorkerSpec};
+use serde::{Deserialize, Serialize};
+use uuid::Uuid;
+
+use super::sample::Sample;
+
+/// Algorithms and seeds that are tried for vLLM: its default, and the settings of InferNex's chart.
+const VLLM_GUESSES: &[(&str, Option<&str>)] = &[("sha256", None), ("sha256_cbor", Some("0"))];
+const SGLANG_GUESS: (&str, Option<&str>) = ("sglang", None);
+
+/// What is known about an engine's hashes, beyond its worker's description.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct HashSettings {
+    /// The registered hash profile. Without one, the usual profiles of the engine are tried.
+    pub profile: Option<HashProfile>,
+    /// The path from which the engine has loaded the sample's adapter. SGLang hashes it, and vLLM from 0.31 on.
+    pub adapter_path: Option<String>,
+}
+
+/// The blocks of a sampled prompt, each with the engine's hash and the index's.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Chain {
+    pub(super) adapter: Option<String>,
+    /// Tokens per hash.
+    pub(super) block_size: u32,
+    pub(super) scheme: HashScheme,
+    pub(super) hashes: Vec<(EngineBlockHash, LocalBlockHash)>,
+}
+
+impl Chain {
+    pub(super) fn len(&self) -> usize {
+        self.hashes.len()
+    }
+}
+
+/// One way in which an engine may hash a sample.
+#[derive(Debug, PartialEq, Eq)]
+struct EngineHashing {
+    profile: HashProfile,
+    block_size: u32,
+    scheme: HashScheme,
+    adapter_path: Option<String>,
+}
+
+/// Returns a chain for each way in which one of the streams may hash the sample, with at most `max_blocks` in all.
+pub(super) fn hash_sample(
+    sample: &Sample,
+    streams: &[StreamWithMissedEvents],
+    settings: impl Fn(&WorkerSpec) -> HashSettings,
+    max_blocks: usize,
+) -> Vec<Chain> {
+    // Most streams of a model are alike, and parsing a profile computes a hash.
+    let mut engines = Vec::new();
+    let mut hashings = Vec::new();
+    for stream in streams {
+        let Some((block_size, scheme)) = stream.hashing else {
+            continue;
+        };
+        let worker = &stream.worker;
+        let settings = settings(worker);
+        let engine = (
+            worker.engine,
+            worker.version(),
+            stream.hashing,
+            settings.clone(),
+        );
+        if engines.contains(&engine) {
+            continue;
+        }
+        engines.push(engine);
+        let profiles = settings
+            .profile
+            .map_or_else(|| guess_profiles(worker), |registered| vec![registered]);
+        for profile in profiles {
+            let adapter_path = settings.adapter_path.clone();
+            let hashing = EngineHashing {
+                profile,
+                block_size,
+                scheme,
+                adapter_path,
+            };
+            if !hashings.contains(&hashing) {
+                hashings.push(hashing);
+            }
+        }
+    }
+    let blocks_each = max_blocks / hashings.len().max(1);
+    hashings
+        .iter()
+        .filter_map(|hashing| hashing.chain(sample, blocks_each))
+        .collect()
+}
+
+/// Returns the profiles to try for a worker without a registered one. A default with a random seed is left out.
+fn guess_profiles(worker: &WorkerSpec) -> Vec<HashProfile> {
+    let release = worker.version();
+    let mut guesses: Vec<(&str, Option<&str>)> = Vec::new();
+    if worker.engine == EngineKind::Vllm {
+        guesses.extend(VLLM_GUESSES);
+    }
+    // vLLM is also the default kind of a worker of which nothing is known.
+    if worker.engine == EngineKind::Sglang || release.is_none() {
+        guesses.push(SGLANG_GUESS);
+    }
+    let parse = |(algorithm, seed)| HashProfile::parse(algorithm, seed, None, release).ok();
+    guesses.into_iter().filter_map(parse).collect()
+}
+
+impl EngineHashing {
+    /// Returns the sample's first `max_blocks` blocks. Returns `None` if it has no block, if its items overlap, or if
+    /// the path of its adapter is needed and unknown.
+    fn chain(&self, sample: &Sample, max_blocks: usize) -> Option<Chain> {
+        let mut profile = self.profile;
+        match &mut profile {
+            HashProfile::Vllm(vllm) => vllm.lookahead = self.scheme.lookahead.into(),
+            HashProfile::Sglang(sglang) => sglang.eagle = self.scheme.lookahead > 0,
+        }
+        let engine_hashes = self.engine_hashes(sample, &profile, max_blocks)?;
+        let items = sample.items.iter();
+        let items: Vec<_> = items
+            .map(|item| PromptItem::new(&item.identifier, item.offset as u64, item.length as u64))
+            .collect();
+        let tokens = Tokens::Ids(&sample.tokens);
+        let local_hashes = local_hashes(
+            tokens,
+            sample.salt.as_deref(),
+            &items,
+            self.block_size,
+            self.scheme,
+        );
+        let hashes: Vec<_> = engine_hashes.into_iter().zip(local_hashes).collect();
+        (!hashes.is_empty()).then(|| Chain {
+            adapter: sample.adapter.clone(),
+            block_size: self.block_size,
+            scheme: self.scheme,
+            hashes,
+        })
+    }
+
+    fn engine_hashes(
+        &self,
+        sample: &Sample,
+        profile: &HashProfile,
+        max_blocks: usize,
+    ) -> Option<Vec<EngineBlockHash>> {
+        let tokens: Vec<u64> = sample.tokens.iter().copied().map(u64::from).collect();
+        let items = sample.items.iter().map(|item| MirrorItem {
+            identifier: &item.identifier,
+            offset: item.offset,
+            length: item.length,
+        });
+        let items: Vec<_> = items.collect();
+        let lora = sample.adapter().map(|name| MirrorLora {
+            name,
+            id: None,
+            path: self.adapter_path.as_deref(),
+        });
+        let extra_key = lora.as_ref().and_then(|lora| match profile {
+            HashProfile::Sglang(_) => Some(sglang_adapter_id(lora.name, lora.path?)),
+            HashProfile::Vllm(_) => None,
+        });
+        let prompt = MirrorPrompt {
+            lora,
+            extra_key: extra_key.as_deref(),
+            cache_salt: sample.salt.as_deref(),
+            items: &items,
+            ..MirrorPrompt::tokens(&tokens)
+        };
+        let mut hashes = Vec::new();
+        profile
+            .extend_block_hashes(&prompt, self.block_size as usize, &mut hashes, max_blocks)
+            .ok()?;
+        Some(hashes.iter().map(|hash| hash.wire).collect())
+    }
+}
+
+/// Returns the id that SGLang gives an adapter of `--lora-paths` (`LoRARef.deterministic_id`). It is the extra key of
+/// the adapter's requests.
+fn sglang_adapter_id(name: &str, path: &str) -> String {
+    let id = Uuid::new_v5(&Uuid::NAMESPACE_URL, format!("{name}\0{path}").as_bytes());
+    id.simple().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn adapter_id_equals_that_of_sglang_1_0_1() {
+        assert_eq!(
+            super::sglang_adapter_id("sql", "/adapters/sql"),
+            "3006da5b9e145d7fa441bb6ff555b0b0"
+        );
+    }
+}

@@ -1,0 +1,227 @@
+//! Recovers the prefixes that an engine cached while the index missed its events.
+//!
+//! A shared system prompt is never evicted, so the engine never announces it again. Every later block descends from it,
+//! and would be an orphan. Queries contain the missing tokens, and the engine's next store proves that it holds them.
+//! For example, the index has missed the blocks A and B:
+//!
+//! ```text
+//!   a router asks about A B C        the sample is hashed as the engine would: a, b, c
+//!   the engine stores c, parent b    b is in the table, and the index lacks A and B
+//!   the batch that is applied        stored [a b], recovered; then stored [c], parent b
+//! ```
+//!
+//! A request holds its whole prefix while it stores a block, so the inserted store is true at that position in the log.
+//! That holds only on the device, and only for full attention. An old or wrong sample is harmless, because a chain is
+//! used only after the engine has announced one of its hashes. Decision 0085 lists the variants that are not safe.
+//!
+//! Samples and chains are not part of the index. Replicas receive the inserted stores through the log.
+
+mod chain;
+#[cfg(test)]
+mod histories_test;
+mod insertion;
+#[cfg(test)]
+mod recovery_test;
+#[cfg(test)]
+mod rig_test;
+mod sample;
+mod table;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+
+use kvindex_core::command::Changes;
+use kvindex_core::{KvIndex, Prompt, Query, StreamHasher, StreamId, WorkerSpec};
+use parking_lot::{Mutex, RwLock};
+use serde::{Deserialize, Serialize};
+use tokio::sync::Notify;
+
+use chain::Chain;
+pub use chain::HashSettings;
+use sample::HashBudget;
+pub use sample::Sample;
+use table::ChainTable;
+
+/// Blocks in the tables of all tenants. They take about 8 MB, and hold 14 seconds of samples at the full budget.
+const MAX_TABLE_BLOCKS: usize = 1 << 17;
+/// Samples of a tenant that may wait to be hashed.
+const MAX_WAITING_SAMPLES: usize = 16;
+
+/// The sampled queries of one index, and the engine hashes of their prompts.
+///
+/// Its owner [offers](Self::offer) it each query, and runs one task that [hashes](Self::hash) the
+/// [samples](Self::next_sample). The tenants with missed events have equal shares of the budget and of the table, so
+/// one tenant's queries never displace another's.
+#[derive(Debug, Default)]
+pub struct PrefixRecovery {
+    tenants: RwLock<BTreeMap<String, Arc<TenantState>>>,
+    /// Number of tenants with missed events when chains were last added.
+    shares: AtomicUsize,
+    /// Set by the first chain. Until then, a batch costs only this flag.
+    has_chains: AtomicBool,
+    sample_queued: Notify,
+}
+
+#[derive(Debug, Default)]
+struct TenantState {
+    budget: HashBudget,
+    waiting: Mutex<VecDeque<Sample>>,
+    table: RwLock<ChainTable>,
+}
+
+/// The hashes of one sample, which the nodes of a cluster send to each other. They contain no token ids.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SampledChains {
+    tenant: String,
+    chains: Vec<Chain>,
+}
+
+impl PrefixRecovery {
+    /// Queues a query as a sample if it has tokens, a stream of its model has missed events, and the budget allows.
+    /// O(shards); a sample's tokens are copied.
+    pub fn offer(&self, index: &KvIndex, query: &Query<'_>) {
+        let Prompt::Tokens {
+            tokens,
+            salt,
+            items,
+            ..
+        } = query.prompt
+        else {
+            return;
+        };
+        if tokens.is_empty()
+            || !index
+                .internal()
+                .model_has_missed_events(query.tenant, query.model)
+        {
+            return;
+        }
+        let tenant = self.tenant(query.tenant);
+        if tenant.waiting.lock().len() >= MAX_WAITING_SAMPLES
+            || !tenant
+                .budget
+                .try_charge(sample::advance_cost(tokens.len()), self.shares())
+        {
+            return;
+        }
+        let sample = Sample::new(query, tokens, salt, items);
+        tenant.waiting.lock().push_back(sample);
+        self.sample_queued.notify_one();
+    }
+
+    /// Waits for a sample. Only one task may call it. Cancel safe.
+    pub async fn next_sample(&self) -> Sample {
+        loop {
+            if let Some(sample) = self.try_next_sample() {
+                return sample;
+            }
+            self.sample_queued.notified().await;
+        }
+    }
+
+    /// Returns a sample if one is waiting.
+    pub fn try_next_sample(&self) -> Option<Sample> {
+        let tenants = self.tenants.read();
+        tenants
+            .values()
+            .find_map(|tenant| tenant.waiting.lock().pop_front())
+    }
+
+    /// Hashes a sample in each way that the engines with missed events may use, and adds the chains to the table.
+    /// Returns them for other nodes; `None` if there are none. Takes up to 1 µs for each block and chain.
+    pub fn hash(
+        &self,
+        index: &KvIndex,
+        sample: &Sample,
+        settings: impl Fn(&WorkerSpec) -> HashSettings,
+    ) -> Option<SampledChains> {
+        let streams = index
+            .internal()
+            .streams_with_missed_events(&sample.tenant, &sample.model);
+        let shares = self.update_shares(index);
+        // Leave half of the table to earlier samples, whose requests may still wait at their engines.
+        let chains = chain::hash_sample(sample, &streams, settings, MAX_TABLE_BLOCKS / shares / 2);
+        let cost = sample::remaining_cost(sample, streams.len(), &chains);
+        self.tenant(&sample.tenant).budget.charge(cost, shares);
+        if chains.is_empty() {
+            return None;
+        }
+        let sampled = SampledChains {
+            tenant: sample.tenant.clone(),
+            chains,
+        };
+        self.store(sampled.clone(), shares);
+        Some(sampled)
+    }
+
+    /// Adds the chains that another node has computed. O(their blocks).
+    pub fn add(&self, index: &KvIndex, sampled: SampledChains) {
+        self.store(sampled, self.update_shares(index));
+    }
+
+    /// Inserts a recovered store before each store that proves a prefix which the index lacks, and returns their number.
+    /// `hasher` must have hashed `changes`. The index may be behind the stream, which only costs a redundant or a later
+    /// insertion.
+    pub fn insert_prefixes(
+        &self,
+        index: &KvIndex,
+        stream: &StreamId,
+        hasher: &StreamHasher,
+        changes: &mut Changes,
+    ) -> usize {
+        if !self.has_chains.load(Ordering::Relaxed) {
+            return 0;
+        }
+        let Some(worker) = index.internal().worker_with_missed_events(stream) else {
+            return 0;
+        };
+        let Some(tenant) = self.tenants.read().get(&worker.tenant).cloned() else {
+            return 0;
+        };
+        let insertion = insertion::Insertion {
+            index,
+            stream,
+            worker: &worker,
+            hasher,
+            table: &tenant.table,
+        };
+        insertion.apply(changes)
+    }
+
+    fn store(&self, sampled: SampledChains, shares: usize) {
+        let tenant = self.tenant(&sampled.tenant);
+        for chain in sampled.chains {
+            tenant
+                .table
+                .write()
+                .insert(chain, MAX_TABLE_BLOCKS / shares);
+        }
+        self.has_chains.store(true, Ordering::Relaxed);
+    }
+
+    fn tenant(&self, name: &str) -> Arc<TenantState> {
+        if let Some(tenant) = self.tenants.read().get(name) {
+            return Arc::clone(tenant);
+        }
+        Arc::clone(self.tenants.write().entry(name.to_owned()).or_default())
+    }
+
+    fn shares(&self) -> usize {
+        self.shares.load(Ordering::Relaxed).max(1)
+    }
+
+    /// Divides the table among the tenants that have missed events now, and returns their number.
+    fn update_shares(&self, index: &KvIndex) -> usize {
+        let recovering = index.internal().tenants_with_missed_events();
+        let shares = recovering.len().max(1);
+        self.shares.store(shares, Ordering::Relaxed);
+        self.tenants
+            .write()
+            .retain(|name, _| recovering.contains(name));
+        for tenant in self.tenants.read().values() {
+            tenant.table.write().trim(MAX_TABLE_BLOCKS / shares);
+        }
+        shares
+    }
+}

@@ -1,0 +1,37 @@
+//! Hashes this node's sampled queries for prefix recovery, and sends the hashes to all other nodes. Only a shard's leader
+//! inserts recovered prefixes, but a router may query any node.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::StreamExt;
+use futures_util::future::join_all;
+use futures_util::stream::repeat;
+use kvindex_ingest::internal::SampledChains;
+
+use super::Cluster;
+use super::messages::MemberRequest;
+
+/// Time limit of a call. Lost chains are not sent again, because later queries have the same prefixes.
+const TIMEOUT: Duration = Duration::from_secs(1);
+/// Samples that may be in flight, which is more than the budget allows during one timeout. So a node that does not
+/// answer delays no other node's chains.
+const MAX_IN_FLIGHT: usize = 256;
+
+pub(super) async fn run(cluster: Arc<Cluster>) {
+    let sampled = repeat(()).filter_map(|()| cluster.node.hash_next_sample());
+    sampled
+        .for_each_concurrent(MAX_IN_FLIGHT, |chains| send_to_peers(&cluster, chains))
+        .await;
+}
+
+async fn send_to_peers(cluster: &Cluster, chains: SampledChains) {
+    let me = cluster.replica().map(|replica| replica.identity().node);
+    let directory = cluster.directory();
+    let peers = directory.nodes().filter(|(node, _)| Some(*node) != me);
+    let calls = peers.map(|(_, known)| {
+        let request = MemberRequest::SampledChains(chains.clone());
+        cluster.call_member(&known.address.peer, request, TIMEOUT)
+    });
+    join_all(calls).await;
+}

@@ -1,0 +1,83 @@
+//! Finds the streams whose blocks mostly have no position in a prompt. Such a stream matches almost nothing, although
+//! its events arrive.
+
+use kvindex_core::internal::TierPlacement;
+use kvindex_core::{EngineKind, StreamId, Tier, WorkerSpec};
+
+use super::{EngineProblem, Node};
+
+/// Number of blocks on a tier below which their share means little, as in the first moments after a late join.
+const MIN_BLOCKS: usize = 64;
+
+const MISSED_EVENTS: &str = "the index has missed earlier events, so most blocks on the device have an unknown \
+    prefix and match nothing";
+const RECOVER_VLLM: &str = "such prefixes are recovered from queries by token ids, if the engine's hashes can be \
+    computed. Start vLLM with a fixed hash seed (PYTHONHASHSEED), and register seed and algorithm as the worker's \
+    hash_profile. Or restart the engine while kvindex follows it";
+const RECOVER_OTHER: &str = "send queries by token ids, from which such prefixes are recovered, or restart the engine \
+    while kvindex follows it";
+const CHECK_DEVICE_EVENTS: &str = "if the index is at its memory cap, raise limits.max_index and restart the engine. \
+    Otherwise its events lack token ids or parents";
+const CHECK_TIER_EVENTS: &str = "the connector's events probably lack token ids or parents, as in LMCache's in-process \
+    mode; use its multi-process mode. Matches on the device are not affected";
+const RESTART_FOR_TIER: &str = "the index has missed earlier events, and recovers only prefixes on the device. Restart \
+    the engine while kvindex follows it. If the warning stays, the connector's events lack token ids or parents";
+
+fn is_mostly_unplaced(placement: &TierPlacement) -> bool {
+    placement.blocks >= MIN_BLOCKS && 2 * placement.unplaced > placement.blocks
+}
+
+impl Node {
+    /// Returns a problem for each tier of a stream on which most blocks have no position. That of the device is an
+    /// alarm. O(the stream's tiers and groups).
+    pub(super) fn placement_problems(
+        &self,
+        worker: &WorkerSpec,
+        stream: &StreamId,
+    ) -> Vec<EngineProblem> {
+        let index = self.index.load();
+        let problem = |placement: TierPlacement| {
+            let tier = placement.tier.name();
+            let message = format!(
+                "most blocks on the tier {tier} have no known position in a prompt, and match no query by tokens"
+            );
+            let has_missed_events = index.internal().worker_with_missed_events(stream).is_some();
+            if placement.tier != Tier::Device {
+                let remedy = if has_missed_events {
+                    RESTART_FOR_TIER
+                } else {
+                    CHECK_TIER_EVENTS
+                };
+                EngineProblem::warning(message, remedy)
+            } else if !has_missed_events {
+                EngineProblem::error(message, CHECK_DEVICE_EVENTS)
+            } else if worker.engine == EngineKind::Vllm {
+                EngineProblem::error(MISSED_EVENTS, RECOVER_VLLM)
+            } else {
+                EngineProblem::error(MISSED_EVENTS, RECOVER_OTHER)
+            }
+        };
+        let tiers = index.internal().placement(stream).into_iter();
+        tiers.filter(is_mostly_unplaced).map(problem).collect()
+    }
+
+    /// Returns the streams of a model whose blocks on the device mostly have no position, each with its problem.
+    pub(crate) fn unplaced_streams(
+        &self,
+        tenant: &str,
+        model: &str,
+    ) -> Vec<(StreamId, EngineProblem)> {
+        let mut found = Vec::new();
+        for known in self.workers_of_model(tenant, model) {
+            let worker = &known.definition.spec;
+            let indexed = self.index.load().worker_streams(&worker.id);
+            for (dp_rank, _, _) in indexed.into_iter().flat_map(|indexed| indexed.streams) {
+                let stream = StreamId::new(worker.id.clone(), dp_rank);
+                let problems = self.placement_problems(worker, &stream);
+                let alarm = problems.into_iter().find(|problem| problem.alarm);
+                found.extend(alarm.map(|problem| (stream, problem)));
+            }
+        }
+        found
+    }
+}

@@ -1,0 +1,58 @@
+//! Connects prefix recovery to the node's index, and to what the node knows about the engines' hashes.
+
+use std::sync::Arc;
+
+use kvindex_core::WorkerSpec;
+use kvindex_ingest::internal::{HashSettings, PrefixRecovery, SampledChains};
+
+use super::{Node, in_place};
+
+/// A sample up to this length is hashed in about a millisecond, which need not move other tasks to another thread.
+const MAX_INLINE_TOKENS: usize = 8192;
+
+impl Node {
+    /// Returns the samples of queries, from which ingest must recover prefixes.
+    #[must_use]
+    pub fn prefix_recovery(&self) -> &Arc<PrefixRecovery> {
+        &self.prefix_recovery
+    }
+
+    /// Waits for a sampled query and hashes it. Returns its chains for the other nodes. Only for one caller.
+    pub(crate) async fn hash_next_sample(&self) -> Option<SampledChains> {
+        let sample = self.prefix_recovery.next_sample().await;
+        let settings = |worker: &WorkerSpec| self.hash_settings(worker, sample.adapter());
+        let hash = || {
+            self.prefix_recovery
+                .hash(&self.index.load(), &sample, settings)
+        };
+        if sample.token_count() <= MAX_INLINE_TOKENS {
+            hash()
+        } else {
+            in_place(hash)
+        }
+    }
+
+    /// Adds the chains of a query that another node has sampled.
+    pub(crate) fn add_sampled_chains(&self, chains: SampledChains) {
+        self.prefix_recovery.add(&self.index.load(), chains);
+    }
+
+    fn hash_settings(&self, worker: &WorkerSpec, adapter: Option<&str>) -> HashSettings {
+        let profile = self.registry.read().get(&worker.id).and_then(|known| {
+            let definition = &known.definition;
+            definition
+                .hash_profile
+                .as_ref()?
+                .resolve(&definition.spec)
+                .ok()
+        });
+        let adapter_path = adapter.and_then(|name| {
+            let report = self.reports.get(&worker.id)?;
+            report.models.as_ref()?.adapter_paths.get(name).cloned()
+        });
+        HashSettings {
+            profile,
+            adapter_path,
+        }
+    }
+}
