@@ -32,26 +32,28 @@ demo *args:
 e2e *args:
     testing/e2e/run {{ args }}
 
-# Compares the index with others and three nodes with one, and measures the ingest of recorded engines; needs an idle machine; writes bench/results/.
-bench *args:
-    just _measure ingest cargo run --release -p kvindex-bench -- ingest
-    cargo build --release --bin kvindex
-    just _measure replication cargo run --release -p kvindex-bench -- replication
-    just _measure indexes cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- report {{ args }}
-    just _measure fleets cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- fleets
+# Compares the embedded index with others on two traces; needs an idle machine; writes bench/index/results/.
+bench-index chat agents:
+    just _measure index indexes cargo run --release --manifest-path bench/index/Cargo.toml --target-dir target/index -- --chat {{ chat }} --agents {{ agents }}
     python3 bench/report.py
 
-# Measures the CPU time of real nodes by model and fleet size, and at their cap; needs an idle machine; writes bench/results/node-cost.json.
-bench-node *args:
+# Measures what real nodes cost, beside Dynamo's indexer; needs an idle machine; writes bench/node/results/.
+bench-node:
     cargo build --release --bin kvindex
-    just _measure node-cost env KVINDEX_BIN=target/release/kvindex testing/e2e/python bench/node_cost.py --profile release {{ args }}
+    just _node paced-ingest ingest
+    just _node json-queries json_queries
+    just _node long-prompts long_prompts
+    just _node node-cost cost --profile release
     python3 bench/report.py
+
+_node name *script:
+    just _measure node {{ name }} env KVINDEX_BIN=target/release/kvindex testing/e2e/python -m bench.node.{{ script }}
 
 # Compares routing policies on simulated engines: `just routing scenarios`, or `just routing cells --traces conversation_trace.jsonl`.
 routing *args:
     cargo run --release -p kvindex-routing-bench -- {{ args }} | python3 bench/report.py -
 
-# Measures all simulated tables of bench/results/routing.md, on the seeds that are not for tuning; needs the three traces that the page names.
+# Measures all simulated tables of bench/routing/README.md, on the seeds that are not for tuning; needs the three traces that the page names.
 bench-routing +traces:
     rm -f target/routing.cache
     just _routing routing-scenarios "{{ traces }}" scenarios --seeds report
@@ -64,7 +66,7 @@ bench-routing +traces:
     just _routing routing-no-node "{{ traces }}" no-node --seeds report --cells
     cargo run --release -p kvindex-routing-bench -- pulls cells --seeds 1000-1001 --only 'A L,agent-sessions-a P L,14 sessions for each engine' --cache target/routing.cache --traces {{ traces }} > target/routing-pulls.json
     cargo run --release -p kvindex-routing-bench -- pulls cells --seeds 1000-1000 --engines 64 --only 'agent-sessions-a A L,agent-sessions-a P L' --cache target/routing.cache --traces {{ traces }} > target/routing-pulls-large.json
-    mv target/routing-pulls.json target/routing-pulls-large.json bench/results/
+    mv target/routing-pulls.json target/routing-pulls-large.json bench/routing/results/
     just _routing routing-pulls-drains "{{ traces }}" pulls drains --seeds 1000-1019
     just _routing routing-pulls-scenarios "{{ traces }}" pulls scenarios --seeds report --runs 3 --worst 10
     just _routing admission-agents "{{ traces }}" admission agents --seeds 1000-1003
@@ -73,16 +75,10 @@ bench-routing +traces:
     python3 bench/report.py
 
 _routing name traces *args:
-    just _measure {{ name }} cargo run --release -p kvindex-routing-bench -- {{ args }} --cache target/routing.cache --traces {{ traces }}
+    just _measure routing {{ name }} cargo run --release -p kvindex-routing-bench -- {{ args }} --cache target/routing.cache --traces {{ traces }}
 
-# Compares answers, latency and memory of the server with Dynamo's standalone indexer; writes bench/results/service.json.
-bench-service *args:
-    cargo build --release --bin kvindex
-    just _measure service cargo run --release --manifest-path bench/peers/Cargo.toml --target-dir target/peers -- service --kvindex target/release/kvindex {{ args }}
-    python3 bench/report.py
-
-# Replaces a published result, unless the run fails or is a smoke test.
-_measure name +command:
+# Replaces a published result, unless the run fails.
+_measure folder name +command:
     mkdir -p target
     {{ command }} > target/{{ name }}.json
-    case "{{ command }}" in *--smoke*) ;; *) mv target/{{ name }}.json bench/results/ ;; esac
+    mv target/{{ name }}.json bench/{{ folder }}/results/

@@ -29,7 +29,7 @@ default_steps=("${lints[@]}" "${rust[@]}" "${engines[@]}" "${e2e[@]}")
 all_steps=("${default_steps[@]}" "${long[@]}")
 
 # The fuzz targets and the comparison with peers are outside the workspace.
-manifests=(Cargo.toml testing/fuzz/Cargo.toml bench/peers/Cargo.toml)
+manifests=(Cargo.toml testing/fuzz/Cargo.toml bench/index/Cargo.toml)
 
 # Builds the programs with the features of `cargo test`, so that both share one build.
 build_programs() {
@@ -110,8 +110,9 @@ step_demo() {
 # A smoke test. Its numbers are meaningless.
 step_benchmarks() {
     build_programs
-    target/debug/kvindex-bench --smoke | testing/e2e/python bench/report.py -
-    testing/e2e/python bench/node_cost.py --profile dev --smoke | testing/e2e/python bench/report.py -
+    target/debug/kvindex-rejoin-bench --program target/debug/kvindex --entries 200000 --rounds 1 |
+        testing/e2e/python bench/report.py -
+    testing/e2e/python -m bench.node.cost --profile dev --smoke | testing/e2e/python bench/report.py -
 }
 
 # The README's test command, which covers the product's crates.

@@ -2,7 +2,7 @@
 version: 2
 updates:
   - package-ecosystem: cargo
-    directories: [/, /testing/fuzz, /bench/peers]
+    directories: [/, /testing/fuzz, /bench/index]
     schedule:
       interval: weekly
     groups:

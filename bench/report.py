@@ -11,7 +11,6 @@ from itertools import groupby
 from pathlib import Path
 
 BENCH = Path(__file__).parent
-RESULTS = BENCH / "results"
 SUMMARY = BENCH.parent / "docs/benchmarks.md"
 TARGETS = BENCH / "targets.md"
 LINKS = ("400 Gbit/s", "100 Gbit/s", "25 Gbit/s")
@@ -36,8 +35,14 @@ def print_results(conditions, tables):
     print(f'{{"conditions": {encode(conditions)}, "tables": {{\n{body}\n}}}}')
 
 
+def result_path(file):
+    """Returns the path of a result file. Its name is unique among all benchmarks."""
+    [path] = BENCH.glob(f"*/results/{file}")
+    return path
+
+
 def load(file):
-    return json.loads((RESULTS / file).read_text())
+    return json.loads(result_path(file).read_text())
 
 
 def show(value):
@@ -100,23 +105,15 @@ def selected_values(source):
     return values
 
 
-def page_of(file):
-    """Returns the name of the page that shows a result file."""
-    [page] = [
-        page for page in RESULTS.glob("*.md") if f"<!-- {file}:" in page.read_text()
-    ]
-    return page.name
-
-
 def target_row(target):
     """Compares a target with its worst value. It has no result if a value is missing."""
     sources = target["source"]
     values = [value for source in sources for value in selected_values(source)]
     worst = None if None in values else max(values)
-    page = page_of(sources[0]["file"])
+    benchmark = result_path(sources[0]["file"]).parents[1].name
     return {
         "figure": target["figure"],
-        "measured": f"[{show(worst)}](results/{page})",
+        "measured": f"[{show(worst)}]({benchmark}/README.md)",
         "at most": target["at_most"],
         "reached": None if worst is None else worst <= target["at_most"],
         "reason": target["reason"],
@@ -132,6 +129,69 @@ def find_row(file, name, wanted):
     """Returns the one row of a table that has the wanted values."""
     [row] = [row for row in load(file)["tables"][name] if wanted.items() <= row.items()]
     return row
+
+
+def index_figure(trace, name):
+    """Returns the row of the comparison of indexes whose figure has this name, without its unit."""
+    rows = load("indexes.json")["tables"]["figures"]
+    [row] = [
+        row
+        for row in rows
+        if row["trace"] == trace and row["figure"].startswith(f"{name},")
+    ]
+    return row
+
+
+def overview_rows():
+    def row(part, figure, peer, *ratios):
+        low, high = (f"{ratio:.2f}" for ratio in (min(ratios), max(ratios)))
+        ratio = low if low == high else f"{low} to {high}"
+        return {
+            "part": part,
+            "figure": figure,
+            "compared with": peer,
+            "kvindex ÷ that": f"{ratio} ×",
+        }
+
+    index = "[index](#how-does-the-index-compare-with-others)"
+    for name, figure in [
+        ("query", "time of a query"),
+        ("all events", "CPU time for events"),
+        ("memory", "memory"),
+    ]:
+        ratios = [
+            index_figure(trace, name)["kvindex ÷ SMG"] for trace in ("chat", "agents")
+        ]
+        yield row(index, figure, "SMG's `kv-index` 2.0", *ratios)
+
+    service = "[service](#how-large-a-fleet-does-one-node-hold)"
+    for nodes, title in (
+        ("one node", "a single node"),
+        ("three nodes", "the busiest node of three"),
+    ):
+        result = find_row(
+            "paced-ingest.json", "paced engines", {"nodes": nodes, "engines": 64}
+        )
+        figure = f"CPU time for the events of 64 engines, {title}"
+        yield row(service, figure, "Dynamo's indexer", result["÷ Dynamo"])
+    result = find_row("json-queries.json", "queries", {"tokens": 100_000})
+    figure = "CPU time of a JSON query with 100,000 tokens"
+    yield row(service, figure, "Dynamo's indexer", result["÷ Dynamo"])
+
+    router = "[router](#will-my-first-token-come-sooner)"
+    arena = load("arena.json")["tables"]
+    for name, peer in (
+        ("round robin", "round robin"),
+        ("best peer", "the best other router"),
+    ):
+        ratios = [result["TTFT ÷ peer"] for result in arena[name]]
+        yield row(router, "mean TTFT, on six loads", peer, *ratios)
+
+
+def index_rows():
+    for result in load("indexes.json")["tables"]["figures"]:
+        columns = "trace", "figure", "kvindex", "SMG", "Dynamo"
+        yield {column: result[column] for column in columns}
 
 
 def first_token_rows():
@@ -246,6 +306,8 @@ def schedule_rows():
 
 # The tables of the page for users, by the names in its marks.
 SUMMARY_TABLES = {
+    "overview": overview_rows,
+    "indexes": index_rows,
     "first token": first_token_rows,
     "policies": policy_rows,
     "pulls": pull_rows,
@@ -356,62 +418,59 @@ def admission_plot(rows):
 
 
 def ratios_plot(rows):
-    """Returns an SVG with a bar for each figure, on a logarithmic axis. Bars end at the edge of the axis."""
-    powers = range(-7, 5)
+    """Returns an SVG with a bar for each figure of the comparison of indexes, on a logarithmic axis."""
+    powers = range(-2, 4)
+    names_width = 370
+    power_width = 70
+    top = 58
+    row_height = 22
 
     def x(ratio):
-        return round(680 + 50 * min(max(math.log2(ratio), powers[0]), powers[-1]))
+        """A bar ends at the edge of the axis."""
+        power = min(max(math.log2(ratio), powers[0]), powers[-1])
+        return round(names_width + power_width * (power - powers[0]))
 
-    rows = [row for row in rows if row["ratio"]]
     parts = [
         label(
-            8,
-            20,
-            "kvindex ÷ best peer: below 1×, kvindex is better.",
+            10,
+            22,
+            "kvindex with one shard ÷ SMG's index. Below 1 ×, kvindex needs less.",
         )
     ]
     for power in powers:
-        parts.append(
-            box(
-                x(2**power),
-                58,
-                1,
-                18 * len(rows) + 10,
-                "#d8dee4" if power else "#1f2328",
-            )
-        )
-        parts.append(
-            label(
-                x(2**power),
-                52,
-                f"1/{2**-power}×" if power < 0 else f"{2**power}×",
-                "middle",
-            )
-        )
-    for line, row in enumerate(rows):
-        y = 73 + 18 * line
-        (left, right) = sorted([x(1), x(row["ratio"])])
-        colour = "#1a7f37" if row["ratio"] <= 1 else "#cf222e"
-        parts.append(label(320, y + 4, row["figure"], "end"))
-        parts.append(box(left, y - 4, max(right - left, 3), 8, colour))
-        parts.append(label(895, y + 4, f"{show(row['ratio'])}×"))
-    return svg(960, 80 + 18 * len(rows), 11, parts)
+        colour = "#d1d9e0" if power else "#1f2328"
+        parts.append(box(x(2**power), top, 1, row_height * len(rows), colour))
+        parts.append(label(x(2**power), top - 8, f"{2**power} ×", "middle"))
+    for number, row in enumerate(rows):
+        y = top + row_height * number
+        ratio = row["kvindex ÷ SMG"]
+        left, right = sorted([x(1), x(ratio)])
+        colour = "#0969da" if ratio <= 1 else "#cf222e"
+        name, _unit = row["figure"].rsplit(", ", 1)
+        parts.append(label(names_width - 20, y + 15, f"{row['trace']}: {name}", "end"))
+        parts.append(box(left, y + 5, max(right - left, 2), 12, colour))
+        parts.append(label(x(math.inf) + 10, y + 15, f"{show(ratio)} ×"))
+    return svg(x(math.inf) + 70, top + row_height * len(rows) + 10, 13, parts)
 
 
 def rendered_files():
     """Yields the path and the up-to-date text of each page and plot."""
-    for page in RESULTS.glob("*.md"):
+    for page in BENCH.glob("*/README.md"):
         yield page, MARKED.sub(fill, page.read_text())
     yield SUMMARY, MARKED_SUMMARY.sub(fill_summary, SUMMARY.read_text())
     targets = MARKED.sub(fill, TARGETS.read_text())
     yield TARGETS, MARKED_TARGETS.sub(lambda _: f"\n\n{targets_table()}\n\n", targets)
-    output = f"\n\n```text\n{(RESULTS / 'real-model.txt').read_text()}```\n\n"
+    output = f"\n\n```text\n{result_path('real-model.txt').read_text()}```\n\n"
     for page in BENCH.parent / "README.md", BENCH.parent / "docs/bench.md":
         yield page, MARKED_OUTPUT.sub(lambda _: output, page.read_text())
-    yield RESULTS / "arena.svg", arena_plot(load("arena.json")["tables"]["routers"])
+    yield (
+        BENCH / "arena/results/arena.svg",
+        arena_plot(load("arena.json")["tables"]["routers"]),
+    )
     agents = load("admission-agents.json")["tables"]["agents"]
-    yield RESULTS / "admission.svg", admission_plot(agents)
-    yield RESULTS / "ratios.svg", ratios_plot(load("indexes.json")["tables"]["figures"])
+    yield BENCH / "routing/results/admission.svg", admission_plot(agents)
+    figures = load("indexes.json")["tables"]["figures"]
+    yield BENCH / "index/results/ratios.svg", ratios_plot(figures)
 
 
 def main():

@@ -357,7 +357,7 @@ mod tests {
             DisplayHelp, DisplayVersion, InvalidSubcommand, UnknownArgument,
         };
         let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-        let folders = [".", "docs", "docs/how-to", "bench/results", "deploy"];
+        let folders = [".", "docs", "docs/how-to", "deploy"];
         let files = folders
             .iter()
             .flat_map(|folder| root.join(folder).read_dir().unwrap())

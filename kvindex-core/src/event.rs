@@ -9,7 +9,9 @@ use crate::builders::builder_methods;
 use crate::columns::Column;
 use crate::command::{Change, Changes, StoredChain};
 use crate::engine::{ClearPolicy, EngineProfile, EventKeys, GroupKind, gcd};
-use crate::hash::{BlockHasher, EngineBlockHash, ExtraKey, HashScheme, LocalBlockHash};
+use crate::hash::{
+    BlockHasher, EngineBlockHash, ExtraKey, HashScheme, LocalBlockHash, hash_blocks, to_le_bytes,
+};
 use crate::ids::{DpRank, Group, Tier};
 use crate::limits::{MAX_BLOCK_SIZE, MAX_OWNERS_PER_STREAM, MAX_SALT_BYTES};
 
@@ -246,6 +248,9 @@ impl StreamHasher {
     }
 
     /// Hashes the stream's next batch. O(its tokens).
+    ///
+    /// Consecutive removals from the same tier and group become one change. vLLM sends an event for each removed block,
+    /// but the index removes a list of blocks several times faster, range by range.
     #[must_use]
     pub fn hash(&mut self, batch: &EventBatch) -> Changes {
         for stored in batch.stored().filter(|stored| stored.tier == Tier::Device) {
@@ -253,12 +258,26 @@ impl StreamHasher {
         }
         let unit = self.hash_block_size();
         let salts = batch.salts();
-        let unreadable = batch.has_unreadable_events.then_some(Change::Unreadable);
-        let events = batch.events.iter();
-        events
-            .map(|event| event.hash_tokens(&self.profile, unit, &salts, &mut self.blocks))
-            .chain(unreadable)
-            .collect()
+        let mut changes = Changes::new();
+        for event in &batch.events {
+            if let KvEvent::BlockRemoved(next) = event
+                && let Some(Change::Removed {
+                    tier,
+                    group,
+                    hashes,
+                }) = changes.last_mut()
+                && next.tier == *tier
+                && next.group == *group
+            {
+                hashes.extend(next.block_hashes.iter().copied());
+            } else {
+                changes.push(event.hash_tokens(&self.profile, unit, &salts, &mut self.blocks));
+            }
+        }
+        if batch.has_unreadable_events {
+            changes.push(Change::Unreadable);
+        }
+        changes
     }
 
     /// Returns the KV-cache groups that the stream has announced on the device, each with its tokens per block.
@@ -442,10 +461,12 @@ impl BlockStored {
                 .iter()
                 .find_map(|block| salts.get(block).copied());
         }
-        let hash_blocks = self.token_ids.chunks_exact(hash_block_size);
-        hash_blocks
-            .map(|tokens| hasher.local(tokens, salt.take().unwrap_or_default()))
-            .collect()
+        let tokens = to_le_bytes(&self.token_ids);
+        let mut hashes: Column<_> = hash_blocks(&tokens, hash_block_size, |hash| hash);
+        if let Some(salt) = salt {
+            hashes[0] = hasher.local(&self.token_ids[..hash_block_size], salt);
+        }
+        hashes
     }
 
     /// Returns the extra keys of the prompt's first block, if the event lists it and they consist of a salt.

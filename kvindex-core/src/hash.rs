@@ -34,13 +34,20 @@
 //! XXH3 is not a cryptographic hash. A client that chooses its tokens can cause a collision, and with it a wrong match.
 
 use serde::{Deserialize, Serialize};
+use std::borrow::Cow;
 use std::fmt;
-use xxhash_rust::xxh3::xxh3_64_with_seed;
+use xxhash_rust::const_xxh3::const_custom_default_secret;
+use xxhash_rust::xxh3::{xxh3_64_with_secret, xxh3_64_with_seed};
 
 use crate::builders::builder_methods;
 
 /// Seed of local and sequence hashes, defined by the standard.
 pub const HASH_SEED: u64 = 1337;
+
+/// XXH3 hashes a longer input with a secret, which it derives from the seed in each call.
+const MAX_SEEDED_BYTES: usize = 240;
+/// The secret for [`HASH_SEED`], derived once.
+const HASH_SECRET: [u8; 192] = const_custom_default_secret(HASH_SEED);
 
 macro_rules! hash_newtype {
     ($(#[$doc:meta])* $name:ident) => {
@@ -161,21 +168,61 @@ impl BlockHasher {
     /// assert_eq!(hash, LocalBlockHash(14643705804678351452)); // Dynamo's published test vector
     /// ```
     pub fn local(&mut self, tokens: &[u32], extra: &[ExtraKey]) -> LocalBlockHash {
+        let tokens = to_le_bytes(tokens);
+        if extra.is_empty() {
+            return local_hash_of_le_bytes(&tokens);
+        }
         self.bytes.clear();
-        self.bytes
-            .extend(tokens.iter().flat_map(|token| token.to_le_bytes()));
+        self.bytes.extend_from_slice(&tokens);
         for key in extra {
             key.encode(&mut self.bytes);
         }
-        LocalBlockHash(xxh3_64_with_seed(&self.bytes, HASH_SEED))
+        local_hash_of_le_bytes(&self.bytes)
     }
 }
 
 /// Returns the hash of one block whose tokens are little-endian bytes. Does not copy them.
-#[inline]
+#[inline(always)]
 #[must_use]
 pub fn local_hash_of_le_bytes(tokens: &[u8]) -> LocalBlockHash {
-    LocalBlockHash(xxh3_64_with_seed(tokens, HASH_SEED))
+    LocalBlockHash(if tokens.len() > MAX_SEEDED_BYTES {
+        xxh3_64_with_secret(tokens, &HASH_SECRET)
+    } else {
+        xxh3_64_with_seed(tokens, HASH_SEED)
+    })
+}
+
+/// Returns token ids as little-endian bytes. Copies them only on a big-endian machine.
+pub(crate) fn to_le_bytes(tokens: &[u32]) -> Cow<'_, [u8]> {
+    if cfg!(target_endian = "little") {
+        Cow::Borrowed(bytemuck::cast_slice(tokens))
+    } else {
+        tokens.iter().flat_map(|id| id.to_le_bytes()).collect()
+    }
+}
+
+/// Hashes the whole blocks of little-endian tokens without extra keys, and collects what `map` returns for each.
+///
+/// The block sizes that engines use get a loop of their own, because XXH3 has no branches if its input size is constant.
+pub(crate) fn hash_blocks<T, C: FromIterator<T>>(
+    tokens: &[u8],
+    block_size: usize,
+    map: impl FnMut(LocalBlockHash) -> T,
+) -> C {
+    fn fixed_size<const BYTES: usize>(tokens: &[u8]) -> impl Iterator<Item = LocalBlockHash> {
+        let (blocks, _) = tokens.as_chunks::<BYTES>();
+        blocks.iter().map(|block| local_hash_of_le_bytes(block))
+    }
+    match block_size {
+        16 => fixed_size::<{ 16 * 4 }>(tokens).map(map).collect(),
+        32 => fixed_size::<{ 32 * 4 }>(tokens).map(map).collect(),
+        64 => fixed_size::<{ 64 * 4 }>(tokens).map(map).collect(),
+        128 => fixed_size::<{ 128 * 4 }>(tokens).map(map).collect(),
+        size => {
+            let blocks = tokens.chunks_exact(size * 4);
+            blocks.map(local_hash_of_le_bytes).map(map).collect()
+        }
+    }
 }
 
 impl SequenceHash {
@@ -242,4 +289,25 @@ pub enum ItemForm {
     Bare,
     /// By the item's hash and its offset from the block's start (vLLM 0.19 and later).
     WithOffset,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_block_size_has_the_hashes_of_the_standard() {
+        let tokens: Vec<u32> = (0..700).map(|id| id * 6_135_667).collect();
+        let standard_hash = |block: &[u32]| {
+            let bytes: Vec<u8> = block.iter().flat_map(|id| id.to_le_bytes()).collect();
+            LocalBlockHash(xxh3_64_with_seed(&bytes, HASH_SEED))
+        };
+        for size in 1..=300 {
+            let expected: Vec<_> = tokens.chunks_exact(size).map(standard_hash).collect();
+            let hashes: Vec<_> = hash_blocks(&to_le_bytes(&tokens), size, |hash| hash);
+            assert_eq!(hashes, expected, "blocks of {size} tokens");
+            let first = BlockHasher::new().local(&tokens[..size], &[]);
+            assert_eq!(first, expected[0], "a block of {size} tokens");
+        }
+    }
 }

@@ -43,8 +43,8 @@ pub(crate) const MAX_ENDPOINT_BYTES: usize = 1024;
 /// replay, and the previous replay while it closes, each with the ends of a monitor.
 pub(crate) const MAX_STREAMS_PER_CONTEXT: usize = 100;
 
-/// Most file descriptors of a subscription or a replay. The socket and both ends of its monitor have two each. One is
-/// the connection, and one searches for a reachable address of a host name.
+/// Most file descriptors of a subscription or a replay. The socket and both ends of its monitor have two each, or one
+/// if libzmq was compiled with eventfd. One is the connection, and one searches for a reachable address of a host name.
 pub const DESCRIPTORS_PER_SOCKET: usize = 8;
 
 /// Most connections to an endpoint that kvindex binds. One engine should connect, and may overlap with its successor.

@@ -18,8 +18,9 @@ use crate::limits::QUEUED_MESSAGES;
 
 /// The longest time between two ticks, in milliseconds.
 const MAX_INTERVAL_MS: u64 = 50;
-/// Time that each stream adds to the interval, in milliseconds. A small fleet costs little, so its events need not wait.
-const INTERVAL_MS_PER_STREAM: u64 = 1;
+/// Time that each further stream adds to the interval, in milliseconds. With less, a fleet of eight writes more log
+/// entries than one of 64.
+const INTERVAL_MS_PER_STREAM: u64 = 5;
 
 /// The tick of all streams of an [`Ingest`](crate::Ingest).
 #[derive(Debug, Default)]
@@ -76,11 +77,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batches_wait_only_while_a_large_fleet_is_busy() {
+    fn batches_wait_only_while_several_streams_are_busy() {
         let arrivals = [1000, 1010, 1040, 1050, 1051, 1200];
         for (streams, expected) in [
             (1, arrivals),
-            (21, [1000, 1020, 1040, 1060, 1060, 1200]),
+            (5, [1000, 1020, 1040, 1060, 1060, 1200]),
             (1000, [1000, 1050, 1050, 1100, 1100, 1200]),
         ] {
             let tick = ReadTick::default();

@@ -6,7 +6,7 @@ use kvindex_core::engine::EngineProfile;
 use kvindex_core::internal::replication;
 use kvindex_core::limits::IndexLimits;
 use kvindex_core::replication::ShardCommand;
-use kvindex_core::{Command, KvIndex, StreamHasher};
+use kvindex_core::{Command, KvEvent, KvIndex, StreamHasher};
 use kvindex_proto::v1;
 use prost::Message;
 use serde::de::DeserializeOwned;
@@ -43,7 +43,15 @@ pub fn event_batch(payload: &[u8]) -> bool {
     let changes = StreamHasher::new(EngineProfile::default()).hash(&decoded.batch);
     // One more change stands for all skipped events.
     let unreadable = usize::from(decoded.skipped.total() > 0);
-    assert_eq!(changes.len(), decoded.batch.events.len() + unreadable);
+    let events = &decoded.batch.events;
+    let joined_removals = events.windows(2).filter(|pair| {
+        matches!(pair, [KvEvent::BlockRemoved(one), KvEvent::BlockRemoved(next)]
+            if one.tier == next.tier && one.group == next.group)
+    });
+    assert_eq!(
+        changes.len(),
+        events.len() - joined_removals.count() + unreadable
+    );
     true
 }
 

@@ -31,7 +31,7 @@ const OUTPUT_S: f64 = 1.0;
 const CHECKS_PER_TICK: usize = 256;
 /// Seconds between two batches of reports of a replica.
 const REPORT_PAUSE_S: f64 = 0.005;
-/// Seconds of a `Schedule` call. `bench/results/node-cost.md` has 0.3 to 0.5 ms at the node; the rest is the round trip.
+/// Seconds of a `Schedule` call. `bench/node/README.md` has 0.4 to 0.6 ms at the node; the rest is the round trip.
 const SCHEDULE_S: f64 = 0.001;
 /// The time for which a gateway lets a request wait for admission, and the seconds until a refused client retries.
 const ADMISSION_TIMEOUT: Duration = Duration::from_secs(300);

@@ -1,22 +1,17 @@
-//! Reader for traces in Mooncake's published format: one JSON object per line with the prompt's length and one hash per
-//! 512 tokens. The traces do not contain the prompts. In place of `timestamp`, a line may have `session` and `delay`: the
-//! milliseconds since the previous answer of that session.
+//! The requests of a simulation, and how they are made of a [published trace](kvindex_emulator::trace).
 
 use foldhash::{HashMap, HashSet};
 use std::borrow::Cow;
-use std::fs::File;
-use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
 use anyhow::Context;
-use flate2::read::MultiGzDecoder;
 use kvindex_emulator::model::{Job, saved_tokens};
-use serde::Deserialize;
+use kvindex_emulator::trace::{self, TOKENS_PER_ID, TracedRequest};
 
 use crate::client::Client;
 
 /// Tokens per hash in the published traces.
-pub const BLOCK_TOKENS: u64 = 512;
+pub const BLOCK_TOKENS: u64 = TOKENS_PER_ID as u64;
 /// Sessions are repeated this often with other content, so that high loads do not run out of them.
 pub(crate) const SESSION_COPIES: usize = 4;
 
@@ -112,35 +107,14 @@ impl Trace {
     }
 }
 
-#[derive(Deserialize)]
-struct Line {
-    #[serde(alias = "delay")]
-    timestamp: f64,
-    session: Option<u64>,
-    input_length: u64,
-    output_length: u64,
-    hash_ids: Vec<u64>,
-}
-
 /// Reads a trace, optionally gzipped.
 ///
 /// # Errors
 /// Returns an error if the file cannot be read, is empty, or has an invalid line.
 pub fn read(path: &Path) -> anyhow::Result<Vec<Request>> {
     let named = || format!("trace {}", path.display());
-    let mut head = [0u8; 2];
-    let is_gzip = File::open(path)
-        .with_context(named)?
-        .read_exact(&mut head)
-        .is_ok()
-        && head == [0x1f, 0x8b];
-    let file = File::open(path).with_context(named)?;
-    let bytes: Box<dyn Read> = if is_gzip {
-        Box::new(MultiGzDecoder::new(file))
-    } else {
-        Box::new(file)
-    };
-    let mut requests = parse(BufReader::new(bytes)).with_context(named)?;
+    let traced = trace::read(path).with_context(named)?;
+    let mut requests = convert(traced).with_context(named)?;
     anyhow::ensure!(
         !requests.is_empty(),
         "trace {}: the file has no requests",
@@ -171,54 +145,30 @@ pub(crate) fn block_count(requests: &[Request]) -> usize {
         .map_or(0, |last| *last as usize + 1)
 }
 
-fn parse(lines: impl BufRead) -> anyhow::Result<Vec<Request>> {
+fn convert(traced: Vec<TracedRequest>) -> anyhow::Result<Vec<Request>> {
     let mut requests: Vec<Request> = Vec::new();
-    for (index, line) in lines.lines().enumerate() {
-        let line = line.with_context(|| format!("line {}", index + 1))?;
-        if line.trim().is_empty() {
-            continue;
-        }
-        let request =
-            request(&line, requests.len()).with_context(|| format!("line {}", index + 1))?;
+    for (number, line) in traced.into_iter().enumerate() {
+        let at_s = line.timestamp / 1e3;
         let before = requests.last().map_or(0.0, |last| last.at_s);
         anyhow::ensure!(
-            request.session.is_some() || request.at_s >= before,
-            "line {}: timestamp {} ms is before the line above it; sort the trace by timestamp",
-            index + 1,
-            request.at_s * 1e3
+            line.session.is_some() || at_s >= before,
+            "request {}: timestamp {} ms is before the one above it; sort the trace by timestamp",
+            number + 1,
+            line.timestamp
         );
-        requests.push(request);
+        let mut blocks = line.hash_ids;
+        blocks.truncate((line.input_length / TOKENS_PER_ID) as usize);
+        requests.push(Request {
+            number,
+            at_s,
+            tokens: line.input_length.into(),
+            output: line.output_length.into(),
+            blocks,
+            session: line.session,
+            ..Request::default()
+        });
     }
     Ok(requests)
-}
-
-fn request(line: &str, number: usize) -> anyhow::Result<Request> {
-    const FORM: &str =
-        "expected timestamp (ms), input_length, output_length and hash_ids (one for 512 tokens)";
-    let mut line: Line = serde_json::from_str(line).context(FORM)?;
-    anyhow::ensure!(
-        line.timestamp >= 0.0,
-        "timestamp {} is negative",
-        line.timestamp
-    );
-    anyhow::ensure!(line.input_length > 0, "input_length is 0");
-    let hashes = line.hash_ids.len() as u64;
-    let full = line.input_length / BLOCK_TOKENS;
-    anyhow::ensure!(
-        hashes >= full,
-        "hash_ids has {hashes} entries, and input_length {} has {full} full blocks of {BLOCK_TOKENS} tokens",
-        line.input_length
-    );
-    line.hash_ids.truncate(usize::try_from(full)?);
-    Ok(Request {
-        number,
-        at_s: line.timestamp / 1e3,
-        tokens: line.input_length,
-        output: line.output_length,
-        blocks: line.hash_ids,
-        session: line.session,
-        ..Request::default()
-    })
 }
 
 /// Gives each distinct prefix a number, counted from 0.
@@ -305,9 +255,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn full_blocks_are_read_and_errors_reported() {
+    fn only_full_blocks_are_kept_and_timestamps_must_be_sorted() {
+        let parse = |text: &str| convert(trace::parse(text.as_bytes()).unwrap());
         let good = r#"{"timestamp": 1500, "input_length": 1030, "output_length": 7, "hash_ids": [4, 5, 6]}"#;
-        let read = parse(good.as_bytes()).unwrap();
+        let read = parse(good).unwrap();
         assert_eq!(
             read,
             [Request {
@@ -319,27 +270,9 @@ mod tests {
                 ..Request::default()
             }]
         );
-        for (bad, expected) in [
-            (
-                r#"{"timestamp": 0, "input_length": 1030, "output_length": 7, "hash_ids": [4]}"#,
-                "2 full blocks",
-            ),
-            (
-                r#"{"timestamp": 0, "input_length": 0, "output_length": 7, "hash_ids": []}"#,
-                "input_length is 0",
-            ),
-            (
-                r#"{"timestamp": 0, "input_length": 5, "hash_ids": []}"#,
-                "expected timestamp",
-            ),
-            (
-                &format!("{good}\n{}", good.replace("1500", "1499")),
-                "line 2: timestamp",
-            ),
-        ] {
-            let error = format!("{:#}", parse(bad.as_bytes()).unwrap_err());
-            assert!(error.contains(expected), "{error}");
-        }
+        let unsorted = format!("{good}\n{}", good.replace("1500", "1499"));
+        let error = parse(&unsorted).unwrap_err().to_string();
+        assert!(error.contains("request 2: timestamp"), "{error}");
     }
 
     #[test]

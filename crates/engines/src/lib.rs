@@ -58,6 +58,7 @@ mod pull_counters;
 mod reader;
 mod render;
 mod response;
+pub mod token_lists;
 mod transfer_options;
 mod transfer_report;
 mod usage;

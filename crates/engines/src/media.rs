@@ -18,6 +18,7 @@ use crate::outline::Outline;
 use crate::prompt::{
     IdSource, MAX_RENDERED_BYTES, PartialPrompt, PromptError, PromptRequest, messages_body, pack,
 };
+use crate::token_lists;
 
 /// Maximum size of a request that is rendered with its media: about 50 screenshots.
 pub const MAX_MEDIA_REQUEST_BYTES: usize = 32 << 20;
@@ -168,7 +169,10 @@ impl RenderedMedia {
     /// Reads a render response. Returns `None` unless it has items, and a query accepts all of them: without one of its
     /// items, a prompt would match the blocks of other images.
     pub(crate) fn parse(response: &[u8]) -> Option<Self> {
-        let response: MediaResponse = serde_json::from_slice(response).ok()?;
+        let parse = |json: &[u8]| serde_json::from_slice::<MediaResponse>(json);
+        let response =
+            token_lists::parse_message(response, parse, |parsed| vec![&mut parsed.token_ids])
+                .ok()?;
         let mut items = response.features?.into_items()?;
         items.sort_by_key(|item| item.offset);
         let tokens = response.token_ids.len();

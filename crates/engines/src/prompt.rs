@@ -10,6 +10,7 @@ use crate::demand::Truncation;
 use crate::json::{first_items, item_at};
 use crate::outline::{MediaPosition, Outline, PromptForm};
 use crate::parts::PartField;
+use crate::token_lists;
 
 /// Maximum size of a request that is rendered, without its media: two million tokens.
 pub const MAX_RENDERED_BYTES: usize = 8 << 20;
@@ -285,13 +286,8 @@ fn plain_source(
         return Err(PromptError::TooLarge);
     }
     if prompt.starts_with('[') {
-        // serde would copy a string into its error.
-        let ids = Some(prompt)
-            .filter(|ids| !ids.contains('"'))
-            .and_then(|ids| serde_json::from_str(ids).ok());
-        return ids
-            .map(|ids: Vec<u32>| IdSource::Given(pack(&ids)))
-            .ok_or(PromptError::NoPrompt);
+        let ids = token_lists::parse_list(prompt.as_bytes()).ok_or(PromptError::NoPrompt)?;
+        return Ok(IdSource::Given(pack(&ids)));
     }
     let text = body.raw(field).ok_or(PromptError::NoPrompt)?;
     let prompt = text.slice_ref(prompt.as_bytes());

@@ -17,6 +17,7 @@ use crate::large_work;
 use crate::media::{MediaError, MediaRequest, RenderedMedia};
 use crate::prompt::{IdSource, PromptError, PromptRequest, pack, unless_truncated};
 use crate::reader::{AskedEngine, EngineReader, on_reader_thread};
+use crate::token_lists;
 
 /// Maximum size of a response: four million token ids.
 const MAX_RESPONSE_BYTES: usize = 32 << 20;
@@ -316,15 +317,20 @@ fn read_ids(response: &[u8]) -> Option<Bytes> {
         token_ids: Vec<u32>,
     }
     // The response for completions has an item for each prompt.
-    let rendered = if response.trim_ascii_start().starts_with(b"[") {
-        serde_json::from_slice::<Vec<Rendered>>(response)
-            .ok()?
-            .into_iter()
-            .next()?
-    } else {
-        serde_json::from_slice(response).ok()?
+    let parse = |json: &[u8]| {
+        if json.trim_ascii_start().starts_with(b"[") {
+            serde_json::from_slice::<Vec<Rendered>>(json)
+        } else {
+            serde_json::from_slice(json).map(|prompt| vec![prompt])
+        }
     };
-    Some(pack(&rendered.token_ids))
+    let prompts = token_lists::parse_message(response, parse, |prompts| {
+        prompts
+            .iter_mut()
+            .map(|prompt| &mut prompt.token_ids)
+            .collect()
+    });
+    Some(pack(&prompts.ok()?.first()?.token_ids))
 }
 
 #[cfg(test)]

@@ -1,11 +1,16 @@
-//! Checks that the index can hold the engines' caches once they are full, by the capacities that the engines report.
+//! Checks that the index's memory and shards suffice once the engines' caches are full, by the capacities that the
+//! engines report.
 
 use kvindex_client::v1;
-use kvindex_server::config::PlannedMemory;
+use kvindex_server::config::{MAX_SHARDS, PlannedMemory};
 use kvindex_server::preflight::Finding;
 
 const CHECK: &str = "index size";
 const MIB: u64 = 1 << 20;
+
+/// The fleet from which `docs/sizing.md` advises more than the default of three shards.
+const STREAMS_PER_THREE_SHARDS: u64 = 1000;
+const ENTRIES_PER_THREE_SHARDS: u64 = 100_000_000;
 
 /// Returns `None` if no engine with events reports its capacity.
 pub(super) fn check(listed: &v1::ListWorkersResponse) -> Option<Finding> {
@@ -36,6 +41,28 @@ pub(super) fn check(listed: &v1::ListWorkersResponse) -> Option<Finding> {
         next.push_str("\nor start SGLang with --page-size 16: pages of one token need 16 times as many entries");
     }
     Some(Finding::warning(CHECK, what, next))
+}
+
+/// Returns a warning if the fleet is too large for the cluster's number of shards.
+pub(super) fn check_shards(listed: &v1::ListWorkersResponse, shards: usize) -> Option<Finding> {
+    let workers = &listed.workers;
+    let streams: usize = workers.iter().map(|worker| worker.streams.len()).sum();
+    let entries = workers.iter().filter_map(entries_when_full);
+    let entries = entries.fold(0, u64::saturating_add);
+    let full_shards = (3 * streams as u64 / STREAMS_PER_THREE_SHARDS)
+        .max(entries.saturating_mul(3) / ENTRIES_PER_THREE_SHARDS);
+    if shards == 0 || full_shards < shards as u64 {
+        return None;
+    }
+    let what = format!(
+        "{streams} event streams and {entries} entries are too many for {shards} shards, because one core applies and \
+         loads a shard; events become visible later, and a restart takes longer"
+    );
+    let next = format!(
+        "the number cannot be changed: start new nodes with --cluster-shards {}, and register the engines there",
+        (3 * full_shards).min(MAX_SHARDS)
+    );
+    Some(Finding::warning("shards", what, next))
 }
 
 /// Returns the blocks that a worker's device and host tiers hold.
@@ -76,6 +103,32 @@ mod tests {
             ..v1::ListWorkersResponse::default()
         };
         check(&listed).unwrap()
+    }
+
+    #[test]
+    fn large_fleet_is_advised_more_shards() {
+        let advice = |streams, blocks_each: u64, shards| {
+            let worker = v1::Worker {
+                served: Some(v1::Served {
+                    block_size: 16,
+                    cache_tokens: 16 * blocks_each,
+                    ..v1::Served::default()
+                }),
+                streams: vec![v1::WorkerStream::default(); streams],
+                ..v1::Worker::default()
+            };
+            let listed = v1::ListWorkersResponse {
+                workers: vec![worker],
+                ..v1::ListWorkersResponse::default()
+            };
+            check_shards(&listed, shards).map(|finding| format!("{finding:?}"))
+        };
+        assert_eq!(advice(999, 100_000, 3), None);
+        for (streams, blocks_each) in [(1000, 0), (100, 1_000_000)] {
+            let warning = advice(streams, blocks_each, 3).unwrap();
+            assert!(warning.contains("--cluster-shards 9,"), "{warning}");
+            assert_eq!(advice(streams, blocks_each, 9), None);
+        }
     }
 
     #[test]

@@ -53,7 +53,9 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
             None
         }
     };
-    cluster(&client, server, findings).await;
+    let status = client.probe_cluster(Digests::Skip).await;
+    let shards = status.as_ref().map_or(0, |status| status.shards.len());
+    cluster(status, server, findings).await;
     if let Some(listed) = &listed {
         let what = format!("{} responds", server.server);
         findings.push(Finding::ok(NODE_CHECK, what));
@@ -70,6 +72,7 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
             streams(worker, findings);
         }
         findings.extend(capacity::check(listed));
+        findings.extend(capacity::check_shards(listed, shards));
         findings.extend(stores::check(listed));
         pools(listed, findings);
         schedulers(&client, &listed.workers, findings).await;
@@ -131,8 +134,11 @@ fn pools(listed: &v1::ListWorkersResponse, findings: &mut Vec<Finding>) {
     }
 }
 
-async fn cluster(client: &Client, server: &ServerArgs, findings: &mut Vec<Finding>) {
-    let status = client.probe_cluster(Digests::Skip).await;
+async fn cluster(
+    status: Result<v1::ClusterStatusResponse, kvindex_client::CallError>,
+    server: &ServerArgs,
+    findings: &mut Vec<Finding>,
+) {
     if let Ok(status) = &status {
         findings.extend(diverged_shards(status));
         for listener in &status.expired_certificates {

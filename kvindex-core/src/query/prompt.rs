@@ -5,7 +5,7 @@ use std::borrow::Cow;
 use crate::builders::builder_methods;
 use crate::hash::{
     BlockHasher, EngineBlockHash, ExtraKey, HashScheme, ItemForm, LocalBlockHash, SequenceHash,
-    local_hash_of_le_bytes,
+    hash_blocks, local_hash_of_le_bytes, to_le_bytes,
 };
 use crate::index::namespaces::NamespaceKey;
 use crate::limits::{MAX_BLOCK_SIZE, MAX_HASHINGS_PER_QUERY, MAX_PROMPT_TOKENS};
@@ -59,10 +59,10 @@ impl<'a> Tokens<'a> {
         }
     }
 
-    fn local(self, hasher: &mut BlockHasher) -> LocalBlockHash {
+    fn to_le_bytes(self) -> Cow<'a, [u8]> {
         match self {
-            Self::Ids(ids) => hasher.local(ids, &[]),
-            Self::LeBytes(bytes) => local_hash_of_le_bytes(bytes),
+            Self::Ids(ids) => to_le_bytes(ids),
+            Self::LeBytes(bytes) => Cow::Borrowed(bytes),
         }
     }
 }
@@ -459,25 +459,15 @@ impl<'a> Query<'a> {
         };
         let shows_salt = salt.is_some() && scheme.salt;
         let shows_items = !items.is_empty() && scheme.items != ItemForm::Hidden;
-        if let Tokens::LeBytes(bytes) = tokens
-            && !shows_salt
-            && !shows_items
-            && scheme.lookahead == 0
-            && block_size > 0
-        {
-            return Cow::Owned(match block_size as usize {
-                // vLLM's default. With a constant size, the hash function has no branches.
-                16 => hash_packed(bytes, 16),
-                size => hash_packed(bytes, size),
-            });
-        }
         let mut parent = None;
-        let local = local_hashes(tokens, salt, items, block_size, scheme);
-        Cow::Owned(
-            local
-                .map(|local| *parent.insert(SequenceHash::chain(parent, local)))
-                .collect(),
-        )
+        let chain = move |local| *parent.insert(SequenceHash::chain(parent, local));
+        let has_extra_keys = shows_salt || shows_items || scheme.lookahead > 0;
+        Cow::Owned(if has_extra_keys || block_size == 0 {
+            let hashes = local_hashes(tokens, salt, items, block_size, scheme);
+            hashes.map(chain).collect()
+        } else {
+            hash_blocks(&tokens.to_le_bytes(), block_size as usize, chain)
+        })
     }
 }
 
@@ -505,7 +495,7 @@ pub fn local_hashes<'a>(
         let end = (i + 1) * size;
         let block = tokens.slice(start, end);
         if only_tokens && (i > 0 || salt.is_none()) {
-            return block.local(&mut hasher);
+            return local_hash_of_le_bytes(&block.to_le_bytes());
         }
         let inputs = ExtraKeyInputs {
             salt,
@@ -515,19 +505,6 @@ pub fn local_hashes<'a>(
         };
         hasher.local(&block.to_vec(), &inputs.of_block(start, end))
     })
-}
-
-/// Returns the sequence hashes of packed tokens without extra keys.
-#[inline(always)]
-fn hash_packed(tokens: &[u8], block_size: usize) -> Vec<SequenceHash> {
-    let blocks = tokens.chunks_exact(block_size * 4);
-    let mut hashes = vec![SequenceHash(0); blocks.len()];
-    let mut parent = None;
-    for (hash, block) in hashes.iter_mut().zip(blocks) {
-        *hash = SequenceHash::chain(parent, local_hash_of_le_bytes(block));
-        parent = Some(*hash);
-    }
-    hashes
 }
 
 /// Finds the items that overlap each block, in one pass over the prompt.

@@ -24,7 +24,7 @@ use super::ids::ShardId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RaftSettings {
-    /// Interval between a leader's heartbeats.
+    /// Interval between a leader's heartbeats. A follower that has just acknowledged entries gets none.
     pub heartbeat: Duration,
     /// Minimum election timeout. A follower starts an election after a random time between the minimum and the maximum
     /// without a heartbeat.
@@ -120,6 +120,7 @@ impl RaftSettings {
         let config = Config {
             cluster_name: shard.to_string(),
             heartbeat_interval: ms(self.heartbeat),
+            heartbeat_min_interval: Some(ms(self.heartbeat_suppression())),
             election_timeout_min: ms(self.min_election_timeout),
             election_timeout_max: ms(self.max_election_timeout),
             // Snapshots are triggered by bytes instead of entries, because the size of entries varies widely.
@@ -136,6 +137,15 @@ impl RaftSettings {
         config
             .validate()
             .map_err(|error| format!("invalid heartbeat or election timeout: {error}"))
+    }
+
+    /// Returns for how long an acknowledged append replaces the heartbeats to that follower.
+    ///
+    /// The time is shorter than the interval, or a late heartbeat would suppress the next one. openraft also requires
+    /// that both together stay below the election timeout.
+    fn heartbeat_suppression(&self) -> Duration {
+        let slack = self.min_election_timeout.saturating_sub(self.heartbeat);
+        self.heartbeat.min(slack) * 3 / 4
     }
 
     /// Returns the growth of the log that triggers a snapshot, in bytes. It is at least the size of the last snapshot,
@@ -155,6 +165,20 @@ impl RaftSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn suppressing_heartbeats_makes_no_valid_timing_invalid() {
+        let ms = Duration::from_millis;
+        for heartbeat in [1, 2, 5, 100, 1000] {
+            for slack in [1, 2, heartbeat, 10 * heartbeat] {
+                let timeout = ms(heartbeat + slack);
+                let settings = RaftSettings::default()
+                    .with_heartbeat(ms(heartbeat))
+                    .with_election_timeout(timeout..2 * timeout);
+                assert!(settings.raft_config(ShardId(0)).is_ok(), "{settings:?}");
+            }
+        }
+    }
 
     #[test]
     fn snapshot_threshold_follows_the_last_snapshot_and_differs_by_node_and_shard() {

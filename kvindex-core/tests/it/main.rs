@@ -19,6 +19,7 @@ mod history;
 mod hostile;
 mod hybrid;
 mod hybrid_extra_keys;
+mod joined_removals;
 mod layouts;
 mod mirrors;
 mod mistakes;

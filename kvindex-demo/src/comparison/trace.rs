@@ -1,17 +1,7 @@
-//! Makes a load of a trace in Mooncake's format.
-//!
-//! Source: `FAST25-release/traces` of kvcache-ai/Mooncake. Each line is one request:
-//!
-//! ```text
-//! {"timestamp": 0, "input_length": 600, "output_length": 52, "hash_ids": [46, 47]}
-//! ```
-//!
-//! The timestamp is in milliseconds, and each id stands for 512 tokens. Equal ids become equal texts.
+//! Makes a load of a [trace](kvindex_emulator::trace) in Mooncake's format. Equal ids become equal texts.
 
-use anyhow::{Context, ensure};
-use serde::Deserialize;
-use std::fs::File;
-use std::io::{BufRead, BufReader, Read};
+use anyhow::ensure;
+use kvindex_emulator::trace::{self, TracedRequest};
 use std::path::Path;
 use std::time::Duration;
 
@@ -19,7 +9,6 @@ use super::ROUNDS;
 use super::load::{ComparedLoad, Message, Passage, PlannedChat};
 use super::sizing::{EngineSpeed, FleetSize};
 
-const BLOCK_TOKENS: u32 = 512;
 /// With fewer requests, the rounds say nothing.
 const MIN_REQUESTS: usize = 4 * ROUNDS;
 /// An answer takes at most this part of a round.
@@ -29,60 +18,30 @@ const ANSWER_PARTS: u32 = 4;
 #[derive(Debug)]
 pub struct RequestTrace(Vec<TracedRequest>);
 
-#[derive(Debug, Clone, Deserialize)]
-struct TracedRequest {
-    timestamp: f64,
-    input_length: u32,
-    output_length: u32,
-    hash_ids: Vec<u64>,
-}
-
-impl TracedRequest {
-    fn parse(line: &str) -> anyhow::Result<Self> {
-        let request: Self = serde_json::from_str(line)?;
-        let blocks = request.input_length.div_ceil(BLOCK_TOKENS) as usize;
-        ensure!(
-            blocks > 0 && request.hash_ids.len() == blocks,
-            "hash_ids must have an id for each {BLOCK_TOKENS} tokens of input_length, which is {blocks} here"
-        );
-        Ok(request)
-    }
-
-    fn message(&self) -> Message {
-        let starts = (0..self.input_length).step_by(BLOCK_TOKENS as usize);
-        let passages = self.hash_ids.iter().zip(starts).map(|(id, start)| Passage {
-            id: *id,
-            tokens: BLOCK_TOKENS.min(self.input_length - start),
-        });
-        Message {
-            role: "user",
-            passages: passages.collect(),
-        }
+fn message(request: &TracedRequest) -> Message {
+    let passages = request
+        .passages()
+        .map(|(id, tokens)| Passage { id, tokens });
+    Message {
+        role: "user",
+        passages: passages.collect(),
     }
 }
 
 impl RequestTrace {
-    /// Reads a file with one request in each line. A name that ends with `.gz` means gzip.
+    /// Reads a file with one request in each line. It may be compressed with gzip.
     ///
     /// # Errors
     /// Returns an error if the file cannot be read, or with the number of a line that is no such request.
     pub fn read(path: &Path) -> anyhow::Result<Self> {
-        let file = File::open(path)?;
-        if path.extension().is_some_and(|suffix| suffix == "gz") {
-            return Self::parse(flate2::read::MultiGzDecoder::new(file));
-        }
-        Self::parse(file)
+        Self::new(trace::read(path)?)
     }
 
-    fn parse(file: impl Read) -> anyhow::Result<Self> {
-        let mut requests = Vec::new();
-        for (line, number) in BufReader::new(file).lines().zip(1..) {
-            let line = line?;
-            if !line.trim().is_empty() {
-                requests
-                    .push(TracedRequest::parse(&line).with_context(|| format!("line {number}"))?);
-            }
-        }
+    fn new(mut requests: Vec<TracedRequest>) -> anyhow::Result<Self> {
+        ensure!(
+            requests.iter().all(|request| request.session.is_none()),
+            "it has sessions, and a comparison needs a timestamp for each request"
+        );
         ensure!(
             requests.len() >= MIN_REQUESTS,
             "it has {} requests, and a comparison needs {MIN_REQUESTS}",
@@ -135,7 +94,7 @@ impl RequestTrace {
                 let offset = request.timestamp - requests[0].timestamp;
                 vec![PlannedChat {
                     pause: Duration::from_secs_f64(offset * seconds_per_unit),
-                    messages: vec![request.message()],
+                    messages: vec![message(request)],
                     answer_tokens: request.output_length,
                 }]
             };
@@ -179,7 +138,8 @@ mod tests {
                 r#"{{"timestamp": {number}, "input_length": 1000, "output_length": 100, "hash_ids": [0, {number}]}}"#
             )
         };
-        RequestTrace::parse(Vec::from_iter((1..=100).map(line)).join("\n").as_bytes()).unwrap()
+        let lines: Vec<_> = (1..=100).map(line).collect();
+        RequestTrace::new(trace::parse(lines.join("\n").as_bytes()).unwrap()).unwrap()
     }
 
     #[test]
@@ -213,14 +173,11 @@ mod tests {
             .load(Duration::from_secs(5), FLEET, SPEED)
             .unwrap_err();
         assert!(error.to_string().contains("raise --duration"), "{error}");
-        let other_blocks =
-            r#"{"timestamp": 0, "input_length": 128, "output_length": 1, "hash_ids": [1, 2]}"#;
-        for (text, reason) in [
-            ("", "it has 0 requests"),
-            ("\n{}", "line 2: missing field"),
-            (other_blocks, "line 1: hash_ids"),
-        ] {
-            let error = format!("{:#}", RequestTrace::parse(text.as_bytes()).unwrap_err());
+        let session =
+            r#"{"session": 1, "delay": 0, "input_length": 8, "output_length": 1, "hash_ids": [1]}"#;
+        for (text, reason) in [("", "it has 0 requests"), (session, "it has sessions")] {
+            let requests = trace::parse(text.as_bytes()).unwrap();
+            let error = RequestTrace::new(requests).unwrap_err().to_string();
             assert!(error.starts_with(reason), "{error}");
         }
     }

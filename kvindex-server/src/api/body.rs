@@ -5,7 +5,7 @@ use axum::body::{Body, Bytes};
 use axum::extract::{Path, Query, Request};
 use axum::http::Uri;
 use bytes::BytesMut;
-use kvindex_engines::RequestBody;
+use kvindex_engines::{RequestBody, token_lists};
 use kvindex_proto::v1;
 use serde::de::DeserializeOwned;
 use tokio_stream::StreamExt;
@@ -25,43 +25,81 @@ const MAX_BODY_KEY: &str = "limits.max_body";
 
 /// The place in which an HTTP call has its message. These are types and not values, so that each message is compiled
 /// with only the decoder that it needs.
-pub(super) trait MessageSource {
-    fn read<T: DeserializeOwned + Send + 'static>(
+pub(super) trait MessageSource<T> {
+    fn read(
         api: &Api,
         spec: CallSpec,
         request: Request,
     ) -> impl Future<Output = Result<T, ApiError>> + Send;
 }
 
-/// The JSON body of a POST. The content type is ignored, because `curl -d` sends that of a form.
+/// The JSON body of a POST without prompts or events. The content type is ignored, because `curl -d` sends that of a
+/// form.
 pub(super) struct JsonBody;
 
-impl MessageSource for JsonBody {
-    async fn read<T: DeserializeOwned + Send + 'static>(
-        api: &Api,
-        spec: CallSpec,
-        request: Request,
-    ) -> Result<T, ApiError> {
-        let parse = |bytes: &Bytes| parse_bounded(bytes, &api.limits);
-        if !spec.is_large {
-            parse(&read_small_body(api, request.into_body()).await?)
-        } else if spec.kind.is_query() {
-            read_query_body(api, request, usize::MAX, parse).await
+impl<T: DeserializeOwned + Send + 'static> MessageSource<T> for JsonBody {
+    async fn read(api: &Api, _: CallSpec, request: Request) -> Result<T, ApiError> {
+        let bytes = read_small_body(api, request.into_body()).await?;
+        parse_bounded(&bytes, &api.limits)
+    }
+}
+
+/// The JSON body of a POST with prompts or events.
+pub(super) struct LargeJsonBody;
+
+impl<T: TokenLists + DeserializeOwned + Send + 'static> MessageSource<T> for LargeJsonBody {
+    async fn read(api: &Api, spec: CallSpec, request: Request) -> Result<T, ApiError> {
+        let parse_large = |bytes: &Bytes| {
+            check_json(bytes, &api.limits)?;
+            token_lists::parse_message(bytes, parse, T::token_lists)
+        };
+        if spec.kind.is_query() {
+            read_query_body(api, request, usize::MAX, parse_large).await
         } else {
-            parse(&read_events(api, request).await?)
+            parse_large(&read_events(api, request).await?)
         }
+    }
+}
+
+/// A message with lists of token ids, which [`token_lists::parse_message`] fills.
+pub(super) trait TokenLists {
+    fn token_lists(&mut self) -> Vec<&mut Vec<u32>>;
+}
+
+macro_rules! with_prompt {
+    ($($message:ty),*) => {
+        $(impl TokenLists for $message {
+            fn token_lists(&mut self) -> Vec<&mut Vec<u32>> {
+                self.prompt.iter_mut().map(|prompt| &mut prompt.token_ids).collect()
+            }
+        })*
+    };
+}
+with_prompt!(v1::MatchRequest, v1::ExplainRequest, v1::ScheduleRequest);
+
+impl TokenLists for v1::MatchBatchRequest {
+    fn token_lists(&mut self) -> Vec<&mut Vec<u32>> {
+        self.requests
+            .iter_mut()
+            .flat_map(TokenLists::token_lists)
+            .collect()
+    }
+}
+
+impl TokenLists for v1::PublishRequest {
+    fn token_lists(&mut self) -> Vec<&mut Vec<u32>> {
+        self.events
+            .iter_mut()
+            .map(|event| &mut event.token_ids)
+            .collect()
     }
 }
 
 /// The query string of a GET.
 pub(super) struct QueryString;
 
-impl MessageSource for QueryString {
-    async fn read<T: DeserializeOwned + Send + 'static>(
-        _: &Api,
-        _: CallSpec,
-        request: Request,
-    ) -> Result<T, ApiError> {
+impl<T: DeserializeOwned + Send + 'static> MessageSource<T> for QueryString {
+    async fn read(_: &Api, _: CallSpec, request: Request) -> Result<T, ApiError> {
         parse_parameters(request.uri())
     }
 }
@@ -69,12 +107,8 @@ impl MessageSource for QueryString {
 /// The parameters in the path of a DELETE.
 pub(super) struct PathParameters;
 
-impl MessageSource for PathParameters {
-    async fn read<T: DeserializeOwned + Send + 'static>(
-        _: &Api,
-        _: CallSpec,
-        mut request: Request,
-    ) -> Result<T, ApiError> {
+impl<T: DeserializeOwned + Send + 'static> MessageSource<T> for PathParameters {
+    async fn read(_: &Api, _: CallSpec, mut request: Request) -> Result<T, ApiError> {
         match request.extract_parts().await {
             Ok(Path(message)) => Ok(message),
             Err(error) => Err(ApiError::new(ApiErrorKind::Invalid, error.body_text())),

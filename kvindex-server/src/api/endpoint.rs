@@ -19,7 +19,9 @@ use utoipa::ToSchema;
 
 use super::Api;
 use super::arrived::Arrived;
-use super::body::{JsonBody, MessageSource, PathParameters, QueryString};
+use super::body::{
+    JsonBody, LargeJsonBody, MessageSource, PathParameters, QueryString, TokenLists,
+};
 use super::call::{CallKind, CallSpec};
 use super::error::{ApiError, ApiErrorKind};
 use super::message_limits::MessageShape;
@@ -152,6 +154,17 @@ impl NativeCall {
             .json(JsonBody, answer, None)
     }
 
+    /// Like [`Self::post`], for a [large](Self::large) request.
+    pub(super) fn post_large<Q: ApiMessage + TokenLists, R: ApiMessage, F: Answering<R>>(
+        self,
+        path: &'static str,
+        answer: fn(RequestContext, Q) -> F,
+    ) -> Self {
+        self.route("POST", path)
+            .protobuf(answer, None)
+            .json(LargeJsonBody, answer, None)
+    }
+
     /// Serves a function over gRPC, and as a GET of `path` with the message in its query string.
     pub(super) fn get<Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
         self,
@@ -174,16 +187,18 @@ impl NativeCall {
             .json(PathParameters, answer, None)
     }
 
-    /// Like [`post`](Self::post), for a call whose response decides its name in metrics.
-    pub(super) fn post_counted_as<Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
+    /// Like [`Self::post_large`], for a call whose response decides its name in metrics.
+    pub(super) fn post_counted_as<Q: ApiMessage + TokenLists, R: ApiMessage, F: Answering<R>>(
         self,
         path: &'static str,
         name: fn(&R) -> CallName,
         answer: fn(RequestContext, Q) -> F,
     ) -> Self {
-        self.route("POST", path)
-            .protobuf(answer, Some(name))
-            .json(JsonBody, answer, Some(name))
+        self.route("POST", path).protobuf(answer, Some(name)).json(
+            LargeJsonBody,
+            answer,
+            Some(name),
+        )
     }
 
     pub(super) fn protobuf<Q: ApiMessage, R: Message + 'static, F: Answering<R>>(
@@ -211,7 +226,7 @@ impl NativeCall {
         })
     }
 
-    pub(super) fn json<S: MessageSource, Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
+    pub(super) fn json<S: MessageSource<Q>, Q: ApiMessage, R: ApiMessage, F: Answering<R>>(
         self,
         _source: S,
         answer: fn(RequestContext, Q) -> F,

@@ -3,7 +3,7 @@
 
 use std::sync::LazyLock;
 
-use super::body::JsonBody;
+use super::body::LargeJsonBody;
 use super::call::CallKind::{
     Batch, Change, Description, Inspect, Metrics, Poll, Probe, Publish, Query, Report, Schedule,
     Watch,
@@ -46,7 +46,7 @@ fn queries() -> Vec<NativeCall> {
             .route("POST", "/v1/match")
             .large(&shapes::MATCH)
             .json(
-                JsonBody,
+                LargeJsonBody,
                 |cx, request| async move { cx.api.find(&cx.caller, &request, cx.arrived).await },
                 None,
             )
@@ -57,13 +57,13 @@ fn queries() -> Vec<NativeCall> {
         call("match_batch", Batch)
             .rpc("/kvindex.v1.QueryService/MatchBatch")
             .large(&shapes::BATCH)
-            .post("/v1/match_batch", |cx, request| async move {
+            .post_large("/v1/match_batch", |cx, request| async move {
                 cx.api.find_batch(&cx.caller, &request, cx.arrived).await
             }),
         call("explain", Query)
             .rpc("/kvindex.v1.QueryService/Explain")
             .large(&shapes::EXPLAIN)
-            .post("/v1/explain", |cx, request| async move {
+            .post_large("/v1/explain", |cx, request| async move {
                 cx.api.explain(&cx.caller, &request, cx.arrived).await
             }),
         call("tokenize", Query)
@@ -162,7 +162,7 @@ fn ingest() -> Vec<NativeCall> {
         call("publish", Publish)
             .rpc("/kvindex.v1.IngestService/Publish")
             .large(&shapes::PUBLISH)
-            .post("/v1/publish", |cx, request| async move {
+            .post_large("/v1/publish", |cx, request| async move {
                 cx.api.publish(&cx.caller, request).await
             }),
     ]

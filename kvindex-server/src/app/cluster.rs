@@ -28,6 +28,17 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(10);
 const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
 /// Size of a log that no peer and no restart reads, in bytes, above which it is dropped.
 const UNREAD_LOG_BYTES: u64 = 256 << 10;
+/// Growth of a log in memory, in bytes, after which its shard takes a snapshot. A shard with a larger snapshot waits
+/// for that size, which the sizing guide plans for.
+const IN_MEMORY_LOG_BYTES: u64 = 4 << 20;
+/// Entries that a log in memory keeps after a snapshot: about a second of events, and at most 16 MiB.
+const IN_MEMORY_KEEP_ENTRIES: u64 = 16;
+
+/// Tasks that an ingest thread runs before it resumes those that have yielded, unless it runs out of work sooner.
+///
+/// A stream yields before it proposes, so that all streams of a tick share a log entry. With tokio's default of 61, one
+/// of 64 streams resumes in the middle of most ticks, and a cluster writes nearly twice as many entries.
+const INGEST_EVENT_INTERVAL: u32 = 4096;
 
 /// The cluster part of a running node.
 #[derive(Debug)]
@@ -50,6 +61,7 @@ impl IngestRuntime {
         let runtime = builder
             .worker_threads(config.ingest.threads)
             .thread_name("ingest")
+            .event_interval(INGEST_EVENT_INTERVAL)
             .enable_all()
             .build()?;
         let handle = runtime.handle().clone();
@@ -247,6 +259,9 @@ fn cluster_deps(
     if snapshot_content == SnapshotContent::Empty {
         raft.snapshot_after = UNREAD_LOG_BYTES;
         raft.keep_entries = 0;
+    } else if config.data_dir.is_none() {
+        raft.snapshot_after = config.snapshot_after.min(IN_MEMORY_LOG_BYTES);
+        raft.keep_entries = IN_MEMORY_KEEP_ENTRIES;
     }
     let storage: Arc<dyn NodeStorage> = match config.data_dir.clone() {
         None => Arc::new(InMemory),

@@ -8,9 +8,11 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use axum::routing::{get, post};
 use bytes::Bytes;
+use kvindex_engines::token_lists;
 use kvindex_proto::v1;
 use serde::Serialize;
 use serde_json::json;
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use super::body::DialectBody;
@@ -20,7 +22,8 @@ use super::mooncake::answer::ConductorAnswer;
 use super::mooncake::{self, listing, rank};
 use super::refusal::Refusal;
 use super::wire::{QueryBy, WireFormat};
-use crate::api::{Api, RequestContext, read_query_body, read_small_body};
+use crate::api::{Api, RequestContext, check_json, read_query_body, read_small_body};
+use crate::config::Dialects;
 
 pub(super) fn router(api: &Arc<Api>) -> Router {
     let mut routes = Router::new()
@@ -126,11 +129,11 @@ impl DialectQuery {
     }
 
     /// Returns the query's prompt.
-    pub(super) fn into_prompt(self) -> v1::Prompt {
+    pub(super) fn prompt_mut(&mut self) -> &mut v1::Prompt {
         match self {
-            Self::Mooncake(query) => query.prompt,
-            Self::Dynamo(query) => query.prompt,
-            Self::KvConductor(query) => query.prompt,
+            Self::Mooncake(query) => &mut query.prompt,
+            Self::Dynamo(query) => &mut query.prompt,
+            Self::KvConductor(query) => &mut query.prompt,
         }
     }
 
@@ -153,23 +156,60 @@ impl DialectQuery {
     }
 }
 
-/// Handles `/query` and `/query_by_hash`.
-async fn handle_query(ctx: RequestContext, request: Request, by: QueryBy) -> Response {
-    let header_format = WireFormat::of(&ctx.api, request.headers());
-    // Large bodies wait for a slot, which covers everything that this closure does.
-    let read = |bytes: &Bytes| {
-        let wire = header_format.refined_by_body(bytes, ctx.api.dialects().served);
-        Ok::<_, Refusal>((
+/// Parses a query. Returns it with its format, which the body may refine.
+fn parse_query(
+    body: DialectBody<'_>,
+    by: QueryBy,
+    served: Dialects,
+) -> (WireFormat, Result<DialectQuery, Refusal>) {
+    let parse = |bytes: &[u8]| {
+        let wire = body.wire.refined_by_body(bytes, served);
+        (
             wire,
             DialectQuery::read(
                 DialectBody {
                     wire,
                     bytes,
-                    limits: ctx.limits(),
+                    ..body
                 },
                 by,
             ),
-        ))
+        )
+    };
+    // `DialectQuery::read` words the refusal of a body that is too large, so it must see all of such a body.
+    if body.wire.is_msgpack() || check_json(body.bytes, body.limits).is_err() {
+        return parse(body.bytes);
+    }
+    let Ok((wire, mut query)) = token_lists::parse_message(
+        body.bytes,
+        |bytes| Ok::<_, Infallible>(parse(bytes)),
+        |(_, query)| {
+            query
+                .iter_mut()
+                .map(|query| &mut query.prompt_mut().token_ids)
+                .collect()
+        },
+    );
+    let tokens = query
+        .as_mut()
+        .map_or(0, |query| query.prompt_mut().token_ids.len());
+    if tokens > body.limits.prompt_tokens {
+        return parse(body.bytes);
+    }
+    (wire, query)
+}
+
+/// Handles `/query` and `/query_by_hash`.
+async fn handle_query(ctx: RequestContext, request: Request, by: QueryBy) -> Response {
+    let header_format = WireFormat::of(&ctx.api, request.headers());
+    // Large bodies wait for a slot, which covers everything that this closure does.
+    let read = |bytes: &Bytes| {
+        let body = DialectBody {
+            wire: header_format,
+            bytes,
+            limits: ctx.limits(),
+        };
+        Ok::<_, Refusal>(parse_query(body, by, ctx.api.dialects().served))
     };
     let parsed = match header_format.check_content_type(request.headers()) {
         Ok(()) => read_query_body(&ctx.api, request, usize::MAX, read).await,

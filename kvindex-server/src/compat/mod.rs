@@ -80,6 +80,6 @@ pub(crate) fn prompt_of(
         by,
     );
     query
-        .map(DialectQuery::into_prompt)
+        .map(|mut query| std::mem::take(query.prompt_mut()))
         .map_err(|refusal| refusal.status)
 }

@@ -14,8 +14,12 @@ use super::load::Reader;
 use super::{Config, ConfigError};
 use kvindex_net::{AddressScope, HostPort};
 
-/// Number of shards of a new cluster if none is configured.
-pub const DEFAULT_SHARDS: u16 = 8;
+/// Number of shards of a new cluster if none is configured. Each of three nodes then leads one.
+///
+/// Every shard costs a Raft round for each tick. `docs/sizing.md` says which fleets need more.
+pub const DEFAULT_SHARDS: u16 = 3;
+/// Largest number of shards.
+pub const MAX_SHARDS: u64 = 256;
 
 const LOG_STORES: [BackendKind; 2] = [BackendKind::Segments, BackendKind::Sled];
 
@@ -35,15 +39,15 @@ section! {
         pub peers: Vec<String> = "cluster.peers", "", PeerList, essential;
         /// Number of voting nodes; the cluster is created when this many nodes have started.
         pub size: u16 = "cluster.size", "3", Count(1..=9);
-        /// Number of shards, fixed when the cluster is created; 0 for that of the existing cluster, or 8 in a new one.
-        pub shards: Option<u16> = "cluster.shards", "0", Optional("0", Count(1..=256));
+        /// Number of shards, fixed when the cluster is created; 0 for that of the existing cluster, or 3 in a new one.
+        pub shards: Option<u16> = "cluster.shards", "0", Optional("0", Count(1..=MAX_SHARDS));
         /// Directory for the node's identity, log and snapshots; without it the node stores nothing on disk.
         pub data_dir: Option<PathBuf> = "server.data_dir", "", Optional("", FilePath), essential;
         /// Storage engine of the log in server.data_dir: segments or sled.
         pub log_store: BackendKind = "cluster.log_store", "segments", OneOf(&LOG_STORES);
         /// Interval between a leader's heartbeats; an election starts after 6 to 8 intervals without one.
         pub heartbeat: Duration = "cluster.heartbeat", "100ms", TIMEOUT;
-        /// Log size after which a shard writes a snapshot.
+        /// Log size after which a shard writes a snapshot; at most 4 MiB without server.data_dir.
         pub snapshot_after: u64 = "cluster.snapshot_log", "64MiB", ByteSize(1 << 20..=1 << 40);
     }
 }

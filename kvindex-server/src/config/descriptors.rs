@@ -10,13 +10,15 @@
 use kvindex_core::internal::replication::max_storage_files;
 use rustix::process::{Resource, getrlimit};
 
-use super::{Config, DEFAULT_SHARDS};
+use super::Config;
 
 /// Descriptors of runtimes, listeners, links to peers, DNS lookups and files that are reloaded. An idle node has about
 /// 35.
 const BASE_DESCRIPTORS: usize = 96;
 /// One descriptor in this many stays free for ZeroMQ's contexts, and for sockets that are being opened or closed.
 const LIMIT_PER_SPARE: usize = 32;
+/// Shards to reserve files for if `cluster.shards` is not set. The existing cluster may have more than a new one.
+const ASSUMED_SHARDS: u16 = 8;
 /// Nodes that may be members beyond `cluster.size`, while they replace others.
 const EXTRA_MEMBERS: usize = 2;
 /// Maximum connections to the metrics port and to the peer port: a few for each scraper, probe and node.
@@ -49,7 +51,7 @@ impl DescriptorBudget {
             Some(_) => usize::from(cluster.size) + EXTRA_MEMBERS - 1,
             None => 0,
         };
-        let storage = max_storage_files(cluster.shards.unwrap_or(DEFAULT_SHARDS), peers);
+        let storage = max_storage_files(cluster.shards.unwrap_or(ASSUMED_SHARDS), peers);
         let reserve = BASE_DESCRIPTORS + storage + limit / LIMIT_PER_SPARE;
         let rest = limit.saturating_sub(reserve);
         let max_accepted = rest / 4;
@@ -109,7 +111,7 @@ mod tests {
             let accepted = budget.public_connections + 2 * budget.side_connections;
             let used = accepted + budget.outgoing_connections + budget.streams;
             assert!(
-                used + BASE_DESCRIPTORS + max_storage_files(8, 2) <= limit,
+                used + BASE_DESCRIPTORS + max_storage_files(ASSUMED_SHARDS, 2) <= limit,
                 "{limit}"
             );
         }

@@ -4,12 +4,13 @@ use kvindex_core::command::GapPolicy;
 use std::time::Duration;
 
 use super::ConfigError;
-use super::cluster::DEFAULT_SHARDS;
 use super::forms::OneOf;
 use super::keys::{Key, Section, Shown, section};
 use super::limits::cores;
 use super::load::Reader;
 
+/// Maximum number of ingest threads. One thread receives the events of about 500 busy engines.
+const MAX_THREADS: usize = 8;
 /// Minimum size of the backlog, so that a single large batch fits.
 const MIN_BACKLOG_BYTES: u64 = 16 << 20;
 
@@ -18,7 +19,7 @@ section! {
     #[derive(Debug, Clone, Copy, PartialEq, Eq)]
     pub struct IngestConfig {
         /// Threads that receive events from engines.
-        pub threads: usize => cores().div_ceil(4).min(DEFAULT_SHARDS.into());
+        pub threads: usize => cores().div_ceil(4).min(MAX_THREADS);
         /// What to do with a worker's blocks when lost events cannot be recovered: purge or keep_as_suspect. A worker's
         /// own definition takes precedence.
         pub gap_policy: GapPolicy = "ingest.gap_policy", "purge", OneOf(GapPolicy::ALL);

@@ -30,7 +30,7 @@ use std::time::Duration;
 use kvindex_core::limits::IndexLimits;
 use kvindex_engines::EngineAddress;
 
-pub use cluster::{ClusterConfig, DEFAULT_SHARDS};
+pub use cluster::{ClusterConfig, DEFAULT_SHARDS, MAX_SHARDS};
 pub use descriptors::DescriptorBudget;
 pub use dialects::{Dialects, DialectsConfig, L3Source};
 use forms::{FilePath, Listen, ModelAddresses, Optional, Time};

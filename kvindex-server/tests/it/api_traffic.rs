@@ -25,7 +25,8 @@ fn served(model: &str, worker_id: &str) -> Value {
 #[tokio::test(flavor = "multi_thread")]
 async fn nothing_is_shown_before_it_is_measured() {
     let mut node = TestNode::start().await;
-    node.register("a").await;
+    // With an address, the node's first scrape could end before the call.
+    node.register_as(worker("a")).await;
     let answer = traffic(&node).await;
     let model = &answer["models"][0];
     for series in [&answer["total"], &model["series"]] {

@@ -3,6 +3,7 @@
 
 use kvindex_core::internal::replication::log_store::BackendKind;
 use kvindex_core::replication::ShardId;
+use kvindex_server::config::Config;
 use kvindex_testkit_node::messages::{blocks, prompt, removed, stored, tokens};
 use kvindex_testkit_node::{SHARDS, TestCluster};
 
@@ -106,4 +107,36 @@ async fn node_without_a_data_directory_rejoins_with_a_new_id_and_the_whole_index
         .unwrap();
     rig.wait_ready().await;
     assert_eq!((rig.id(0), rig.wait_equal().await), (4, before));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn log_in_memory_stays_small_and_restarted_node_catches_up() {
+    let in_memory = |config: &mut Config| config.cluster.data_dir = None;
+    let mut rig = TestCluster::with_slots(3);
+    rig.start_some(0..3, |_, config| in_memory(config)).await;
+    rig.wait_ready().await;
+    rig.node(0).register("a").await;
+    rig.node(0).push("a", 0, vec![stored(3)]).await;
+
+    // Removals of unknown blocks add 6.4 MB to the log, and nothing to the index.
+    let mut random = fastrand::Rng::with_seed(1);
+    for seq in 1..=80 {
+        let unknown: Vec<_> = (0..10_000).map(|_| random.u64(..)).collect();
+        rig.node(0).push("a", seq, vec![removed(&unknown)]).await;
+    }
+    rig.wait("a snapshot at each node", |rig| {
+        (0..3).all(|slot| {
+            rig.shards(slot)
+                .iter()
+                .any(|shard| shard.snapshot.is_some())
+        })
+    })
+    .await;
+
+    rig.stop(2).await;
+    rig.start_as(2, in_memory).await.unwrap();
+    rig.wait("the restarted node has the blocks", |rig| {
+        rig.running(2).node().entry_count() == 3
+    })
+    .await;
 }

@@ -42,7 +42,7 @@ struct Args {
     /// Kill the leader N times instead of running all faults
     #[arg(long, value_name = "N", num_args = 0..=1, default_missing_value = "50")]
     kills: Option<usize>,
-    /// Print the write gaps of the kills as JSON for bench/results, and the report to stderr
+    /// Print the write gaps of the kills as JSON for bench/failover/results, and the report to stderr
     #[arg(long, requires = "kills")]
     json: bool,
     /// Run fleets at full speed under a memory cap instead of the faults, and check that memory stays flat

@@ -150,9 +150,7 @@ fn remove_copies(
             0
         };
         let report_mode = &mut workers[stream_number].report_mode;
-        hashes[..last_copies]
-            .iter()
-            .for_each(|block| report_mode.record_removal(group, *block));
+        report_mode.record_removals(group, &hashes[..last_copies]);
         removed += last_copies as u64;
         unknown += u64::from(result == Removed::Unknown);
         hashes = &hashes[last_copies.max(1)..];

@@ -462,8 +462,8 @@ impl EngineHashes {
         HashRemoval::Range { range, backwards }
     }
 
-    /// Returns the range that `hashes` start with, forwards or backwards, if the owner holds one copy of all its
-    /// blocks.
+    /// Returns the range that `hashes` start with, forwards or backwards, if the owner holds all its blocks. The range
+    /// ends before a block with several copies. The first block must have only one.
     fn removable_range(
         &self,
         tree: &PrefixTree,
@@ -471,24 +471,32 @@ impl EngineHashes {
         first: Position,
         hashes: &[EngineBlockHash],
     ) -> Option<(RunRange, bool)> {
-        if hashes.len() == 1 || !owner.extra_copies.is_empty() {
+        if hashes.len() == 1 {
             return None;
         }
-        let (range, backwards) = match self.shared.match_len_back(first, hashes) {
-            len @ 2.. => (
-                Position {
-                    offset: first.offset + 1 - len as u32,
-                    ..first
-                }
-                .range(len),
-                true,
-            ),
-            _ => (
-                first.range(self.shared.match_len(owner.domain, first, hashes)),
-                false,
-            ),
+        let (len, backwards) = match self.shared.match_len_back(first, hashes) {
+            len @ 2.. => (len, true),
+            _ => (self.shared.match_len(owner.domain, first, hashes), false),
         };
-        (tree.uniform_start(range, owner.number) == (range, true)).then_some((range, backwards))
+        let range_with_len = |len: usize| {
+            let mut start = first;
+            if backwards {
+                start.offset -= len as u32 - 1;
+            }
+            start.range(len)
+        };
+        let range = range_with_len(len);
+        if tree.uniform_start(range, owner.number) != (range, true) {
+            return None;
+        }
+        if owner.extra_copies.is_empty() {
+            return Some((range, backwards));
+        }
+        // Searched last, so that each block is looked up once, even if a long list is refused block by block.
+        let first_with_copies = hashes[..len]
+            .iter()
+            .position(|block| owner.copies(*block) > 1);
+        Some((first_with_copies.map_or(range, range_with_len), backwards))
     }
 
     fn remove_private(&mut self, owner: &mut OwnerHashes, block: EngineBlockHash) -> Holding {

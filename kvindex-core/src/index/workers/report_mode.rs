@@ -169,12 +169,16 @@ impl ReportModeDetector {
             .is_some_and(|(at, of, _)| at == batch && of == group)
     }
 
-    /// Forgets the counted copies of a block whose last copy was removed.
-    pub(crate) fn record_removal(&mut self, group: Group, block: EngineBlockHash) {
-        if let Some(times) = self.counted.remove(&(group, block)) {
-            self.counted_sum = self
-                .counted_sum
-                .wrapping_sub(term(group, block).wrapping_mul(times.into()));
+    /// Forgets the counted copies of blocks whose last copy was removed.
+    pub(crate) fn record_removals(&mut self, group: Group, blocks: &[EngineBlockHash]) {
+        if self.counted.is_empty() {
+            return;
+        }
+        for block in blocks {
+            if let Some(times) = self.counted.remove(&(group, *block)) {
+                let removed = term(group, *block).wrapping_mul(times.into());
+                self.counted_sum = self.counted_sum.wrapping_sub(removed);
+            }
         }
     }
 

@@ -26,6 +26,7 @@ use crate::api::{
     read_query_body,
 };
 use crate::config::{ApiLimits, L3Source};
+use kvindex_engines::token_lists;
 use kvindex_engines::workers::WorkerDefinition;
 use kvindex_net::{Endpoint, Host};
 
@@ -66,6 +67,15 @@ pub(super) fn router(api: &Arc<Api>) -> Router {
 struct HitRateRequest {
     server_ip: Option<Vec<String>>,
     body: Option<HitRatePrompt>,
+}
+
+impl HitRateRequest {
+    fn token_lists(&mut self) -> Vec<&mut Vec<u32>> {
+        self.body
+            .iter_mut()
+            .flat_map(|prompt| &mut prompt.token_ids)
+            .collect()
+    }
 }
 
 #[derive(Default, Deserialize)]
@@ -187,7 +197,7 @@ fn parse(body: &Bytes, limits: &ApiLimits) -> Result<HitRateQuery, Refusal> {
         return Err(invalid("empty request body"));
     }
     check_json(body, limits)?;
-    let request: HitRateRequest = parse_json(body)
+    let request = token_lists::parse_message(body, parse_json, HitRateRequest::token_lists)
         .map_err(|error| invalid(&format!("invalid JSON: {}", error.to_message().message)))?;
     let addresses = check_addresses(request.server_ip, limits)?;
     let HitRatePrompt {

@@ -1,0 +1,306 @@
+"""Measures what KV events cost at the pace of real engines, beside Dynamo's indexer on the same sockets.
+
+cargo build --release --bin kvindex
+KVINDEX_BIN=target/release/kvindex testing/e2e/python -m bench.node.ingest
+
+Fails if a node loses a block. `README.md` explains the tables.
+"""
+
+import argparse
+import os
+import random
+import statistics
+import sys
+import time
+from collections import deque
+
+from bench.arena.routers import DYNAMO
+from bench.node.dynamo import (
+    DynamoIndexer,
+    batch,
+    matched_tokens,
+    register_engines,
+    stored,
+)
+from bench.report import print_results
+from rig import processes, web
+from rig.node import Node, start_cluster
+from rig.processes import cpu_seconds, until
+from rig.publisher import BLOCK_SIZE, Publisher
+
+# An engine publishes one batch for each step.
+BATCHES_PER_S = 30
+# In each step, this many of an engine's running requests fill a block.
+RUNNING_REQUESTS = 8
+DECODE_BLOCKS = 2
+# About once a second, a step also computes a prompt.
+PREFILL_BLOCKS = 256
+CONVERSATION_BLOCKS = 512
+CACHE_BLOCKS = 1024
+BUSIEST = "cores of the busiest node"
+LAYOUTS = {"one node": lambda: [Node()], "three nodes": start_cluster}
+# Three nodes and Dynamo saturate two cores at about 200 engines.
+CASES = [(layout, engines) for engines in (8, 64) for layout in LAYOUTS] + [
+    ("one node", 256)
+]
+
+dice = random.Random(1)
+TOKENS = [dice.randrange(130_000) for _ in range(4 * CONVERSATION_BLOCKS * BLOCK_SIZE)]
+
+
+class Engine:
+    """Makes the batches of a vLLM whose cache is full: it removes one block of an old conversation for each new one."""
+
+    def __init__(self):
+        self.held_blocks = 0
+        self.changed_blocks = 0
+        # The block hashes of each conversation. The last one gets the prompts.
+        self._running = [[] for _ in range(RUNNING_REQUESTS + 1)]
+        self._finished = deque()
+
+    def step(self):
+        events = []
+        for slot in dice.sample(range(RUNNING_REQUESTS), DECODE_BLOCKS):
+            events += self._extend(slot, 1)
+        if dice.randrange(BATCHES_PER_S) == 0:
+            events += self._extend(RUNNING_REQUESTS, PREFILL_BLOCKS)
+        return batch(events)
+
+    def prefill(self):
+        events = self._extend(RUNNING_REQUESTS, PREFILL_BLOCKS)
+        return batch(events)
+
+    def _extend(self, slot, blocks):
+        conversation = self._running[slot]
+        self.held_blocks += blocks
+        events = list(self._evict())
+        parent = conversation[-1] if conversation else None
+        hashes = [dice.getrandbits(63) for _ in range(blocks)]
+        start = dice.randrange(len(TOKENS) - blocks * BLOCK_SIZE)
+        tokens = TOKENS[start : start + blocks * BLOCK_SIZE]
+        tokens[0] = dice.randrange(130_000)
+        events.append(stored(hashes, parent, tokens))
+        self.changed_blocks += len(events) - 1 + blocks
+        conversation += hashes
+        if len(conversation) >= CONVERSATION_BLOCKS:
+            self._finished.append(conversation)
+            self._running[slot] = []
+        return events
+
+    def _evict(self):
+        """vLLM sends one event for each removed block."""
+        while self.held_blocks > CACHE_BLOCKS and self._finished:
+            oldest = self._finished[0]
+            hashes = [oldest.pop()]
+            if not oldest:
+                self._finished.popleft()
+            self.held_blocks -= 1
+            yield {
+                "type": "BlockRemoved",
+                "block_hashes": hashes,
+                "medium": "GPU",
+                "group_idx": 0,
+            }
+
+
+class Fleet:
+    """Engines that publish at random times."""
+
+    def __init__(self, publisher):
+        self.publisher = publisher
+        self.engines = [Engine() for _ in range(publisher.engines)]
+
+    def fill(self):
+        for _ in range(CACHE_BLOCKS // PREFILL_BLOCKS):
+            for number, engine in enumerate(self.engines):
+                self.publisher.send_payload(number, engine.prefill())
+
+    def prepare(self, seconds):
+        """Returns batches with their times. They are made beforehand, so that sending them takes little CPU time."""
+        batches = []
+        due = 0
+        while (
+            due := due + dice.expovariate(BATCHES_PER_S * len(self.engines))
+        ) < seconds:
+            number = dice.randrange(len(self.engines))
+            batches.append((due, number, self.engines[number].step()))
+        return batches
+
+    def play(self, batches, between=lambda: None):
+        began = time.monotonic()
+        for due, number, payload in batches:
+            if (early := began + due - time.monotonic()) > 0:
+                time.sleep(early)
+                between()
+            self.publisher.send_payload(number, payload)
+
+    def until_indexed(self, nodes):
+        held = sum(engine.held_blocks for engine in self.engines)
+        until(
+            "every node has every block",
+            lambda: all(node.metric("index_entries") == held for node in nodes),
+        )
+
+    def changed_blocks(self):
+        return sum(engine.changed_blocks for engine in self.engines)
+
+
+class VisibilityProbe:
+    """One more engine, which stores a block now and then. Each delay includes a query, and the wait between two."""
+
+    POLL_S = 0.003
+
+    def __init__(self, publisher, nodes):
+        self.delays = []
+        self._publisher = publisher
+        self._nodes = nodes
+        self._sent_at = None
+        self._next_at = 0
+
+    def advance(self):
+        if time.monotonic() < self._next_at:
+            return
+        number = len(self.delays)
+        tokens = BLOCK_SIZE * [number]
+        pause = self.POLL_S
+        if self._sent_at is None:
+            self._publisher.send(0, stored([number + 1], None, tokens))
+            self._sent_at = time.monotonic()
+        elif self._matches(self._nodes[number % len(self._nodes)], tokens):
+            self.delays.append(time.monotonic() - self._sent_at)
+            self._sent_at = None
+            pause = dice.uniform(0, 0.1)
+        self._next_at = time.monotonic() + pause
+
+    def _matches(self, node, tokens):
+        rows = node.match("probe", tokens, skip_hits=True)
+        return any(row["matched_tokens"] for row in rows)
+
+
+def cores_of(servers, work):
+    """Returns the cores that each server uses during `work`, and its seconds."""
+    before = [cpu_seconds(server.process) for server in servers]
+    began = time.monotonic()
+    work()
+    seconds = time.monotonic() - began
+    used = [
+        cpu_seconds(server.process) - start
+        for server, start in zip(servers, before, strict=True)
+    ]
+    return [each / seconds for each in used], seconds
+
+
+def visible_after_ms(fleet, nodes, seconds):
+    """Returns the median and the 95th percentile of the time until a query finds a new block, beside the fleet's load."""
+    with Publisher(1) as publisher:
+        worker = {
+            "worker_id": "probe",
+            "model": "probe",
+            "endpoint": publisher.endpoint(0),
+        }
+        nodes[0].change("/v1/workers", worker)
+        time.sleep(2)
+        probe = VisibilityProbe(publisher, nodes)
+        fleet.play(fleet.prepare(seconds), between=probe.advance)
+    if len(probe.delays) < 20:
+        return None, None
+    twentieths = statistics.quantiles(probe.delays, n=20)
+    return 1000 * twentieths[9], 1000 * twentieths[18]
+
+
+def sample_load(fleet, nodes, dynamo, seconds):
+    """Returns the rates and the CPU times of one round."""
+    blocks_before = fleet.changed_blocks()
+    batches = fleet.prepare(seconds)
+    entries_before = log_entries(nodes[0])
+    cores, took = cores_of([*nodes, dynamo], lambda: fleet.play(batches))
+    *node_cores, dynamo_cores = cores
+    return {
+        "batches/s": len(batches) / took,
+        "blocks/s": (fleet.changed_blocks() - blocks_before) / took,
+        "log entries/s": (log_entries(nodes[0]) - entries_before) / took,
+        BUSIEST: max(node_cores),
+        "cores of Dynamo": dynamo_cores,
+        "÷ Dynamo": max(node_cores) / dynamo_cores,
+    }
+
+
+def measure(layout, engines, seconds, rounds):
+    print(f"{layout}, {engines} engines", file=sys.stderr)
+    with processes.scope("bench-paced-ingest"), Publisher(engines) as publisher:
+        nodes = LAYOUTS[layout]()
+        dynamo = DynamoIndexer(publisher)
+        register_engines(nodes[0], publisher)
+        # Until all servers have subscribed.
+        time.sleep(3)
+        fleet = Fleet(publisher)
+        fleet.fill()
+        fleet.until_indexed(nodes)
+
+        samples = [sample_load(fleet, nodes, dynamo, seconds) for _ in range(rounds)]
+        fleet.until_indexed(nodes)
+
+        check_indexed_by(dynamo, fleet)
+        processes.kill(dynamo.process)
+        median, slow = visible_after_ms(fleet, nodes, seconds)
+    medians = {
+        column: statistics.median(sample[column] for sample in samples)
+        for column in samples[0]
+    }
+    ratios = [sample["÷ Dynamo"] for sample in samples]
+    return {
+        "nodes": layout,
+        "engines": engines,
+        **medians,
+        "÷ Dynamo (min)": min(ratios),
+        "÷ Dynamo (max)": max(ratios),
+        "visible after, median ms": median,
+        "visible after, p95 ms": slow,
+    }
+
+
+def check_indexed_by(dynamo, fleet):
+    """Fails unless Dynamo follows the engines, because its CPU time would otherwise mean nothing."""
+    tokens = BLOCK_SIZE * [1]
+    fleet.publisher.send_payload(0, batch([stored([1], None, tokens)]))
+    until(
+        "Dynamo has a new block", lambda: matched_tokens(dynamo, tokens) == BLOCK_SIZE
+    )
+
+
+def log_entries(node):
+    lines = web.call(node.address, "/metrics").splitlines()
+    applied = (line for line in lines if line.startswith("kvindex_shard_applied{"))
+    return sum(float(line.split()[-1]) for line in applied)
+
+
+def main():
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    parser.add_argument("--seconds", type=float, default=8, help="length of a round")
+    parser.add_argument("--rounds", type=int, default=3, help="rounds of each row")
+    args = parser.parse_args()
+    DYNAMO.install()
+    processes.isolate_network()
+    rows = {case: measure(*case, args.seconds, args.rounds) for case in CASES}
+    small_fleets = [
+        {
+            "nodes": layout,
+            "cores for 8 engines ÷ 64": rows[layout, 8][BUSIEST]
+            / rows[layout, 64][BUSIEST],
+        }
+        for layout in LAYOUTS
+    ]
+    conditions = {
+        "cores": len(os.sched_getaffinity(0)),
+        "rounds": args.rounds,
+        "seconds": args.seconds,
+        "Dynamo": DYNAMO.wheels[0],
+    }
+    print_results(
+        conditions, {"paced engines": list(rows.values()), "small fleets": small_fleets}
+    )
+
+
+main()
