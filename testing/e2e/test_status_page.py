@@ -224,7 +224,7 @@ def box(page, selector):
 
 def test_workers_prefixes_shards_and_rates_are_shown(page):
     page.wait_for("#hot-rows", "chat")
-    page.wait_for("#shards", "shard 7")
+    page.wait_for("#shards", "shard 2")
     page.wait_for("#node-rows", "this node")
     page.wait_for("#notices", "pending")
     until("rates are shown", lambda: "–" not in page.text("#tiles"))
