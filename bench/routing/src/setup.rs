@@ -103,7 +103,7 @@ pub enum Peer {
     LeastRequests,
     /// NVIDIA Dynamo's KV router.
     Dynamo,
-    /// The same with the settings that were best in front of real servers: `bench/arena/routers.py`.
+    /// Dynamo's router with the settings that were best on real servers; see `bench/arena/routers.py`.
     DynamoTuned,
     /// `dynamo-two-tier-cost-fn` (ai-dynamo/dynamo#14498), the default from Dynamo 1.8 on.
     DynamoTwoTier,

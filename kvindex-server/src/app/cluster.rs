@@ -31,7 +31,7 @@ const UNREAD_LOG_BYTES: u64 = 256 << 10;
 /// Growth of a log in memory, in bytes, after which its shard takes a snapshot. A shard with a larger snapshot waits
 /// for that size, which the sizing guide plans for.
 const IN_MEMORY_LOG_BYTES: u64 = 4 << 20;
-/// Entries that a log in memory keeps after a snapshot: about a second of events, and at most 16 MiB.
+/// Entries that a log in memory keeps after a snapshot: about a second of events. An entry can have 1 MiB.
 const IN_MEMORY_KEEP_ENTRIES: u64 = 16;
 
 /// Tasks that an ingest thread runs before it resumes those that have yielded, unless it runs out of work sooner.

@@ -176,7 +176,7 @@ fn parse_query(
             ),
         )
     };
-    // `DialectQuery::read` words the refusal of a body that is too large, so it must see all of such a body.
+    // Each dialect has its own error for a body above a limit, so such a body must reach its parser whole.
     if body.wire.is_msgpack() || check_json(body.bytes, body.limits).is_err() {
         return parse(body.bytes);
     }
