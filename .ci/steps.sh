@@ -104,7 +104,6 @@ step_generated() {
 step_demo() {
     build_programs
     target/debug/kvindex demo
-    target/debug/kvindex demo --nodes 3
 }
 
 # A smoke test. Its numbers are meaningless.

@@ -22,6 +22,14 @@ body:
       render: text
     validations:
       required: true
+  - type: textarea
+    id: recording
+    attributes:
+      label: A recording, if a match is wrong
+      description: >-
+        `kvindex record HOST:PORT` writes an engine's KV events to a file, which lets us replay the fault.
+        **The events contain token ids, from which anyone can read the prompts.** Attach only a recording of test
+        prompts, made with a freshly started engine, because the file begins with the engine's earlier events.
   - type: input
     id: versions
     attributes:

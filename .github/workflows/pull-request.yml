@@ -70,7 +70,6 @@ jobs:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: cargo run --locked --bin kvindex -- demo
       # A cluster also flushes a log and takes snapshots.
-      - run: cargo run --locked --bin kvindex -- demo --nodes 3
   image:
     runs-on: ubuntu-24.04
     timeout-minutes: 45

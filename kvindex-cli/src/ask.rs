@@ -44,6 +44,7 @@ pub(crate) fn run(args: MatchArgs, format: Output) -> anyhow::Result<ExitCode> {
         consistency: args.filter.consistency.unwrap_or_default().into(),
         report_applied: false,
         pool: true,
+        with_prefix_hash: true,
     };
     let (response, estimate) = with_client(&args.server, async |client| {
         let QueryPrompt { prompt, estimate } = args.prompt.message(&client, &args.server).await?;

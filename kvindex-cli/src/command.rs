@@ -5,10 +5,10 @@ use clap::{Parser, Subcommand};
 use crate::output::Output;
 use crate::{
     ask, bench, cluster, config, demo, discover, doctor, dump, explain, hits, man, picker, pool,
-    replay, router, serve, token, top, watch, workers,
+    prefixes, record, replay, router, serve, token, top, watch, workers,
 };
 
-/// Cache-aware routing for LLM engines: a lower time to first token on the engines that you have
+/// A replicated index of the KV caches of LLM engines, and a cache-aware router on top
 #[derive(Debug, Parser)]
 #[command(name = "kvindex", version, about, after_help = EXIT_CODES)]
 pub(crate) struct Cli {
@@ -44,7 +44,10 @@ pub(crate) enum Command {
     /// Prints hit rate, time to first token (TTFT) and throughput side by side. It resets no cache, but its requests keep
     /// the engines busy, and may evict the cached prompts of other clients.
     Bench(Box<bench::BenchArgs>),
-    /// The same on simulated engines, and a check with recorded ones
+    /// Try a cluster on the recorded events of real engines, in under a minute
+    ///
+    /// Three nodes follow the events, and one of them is killed and restarted. Every answer is compared with the
+    /// engines' own. Then round robin and cache-aware routing serve the same conversations on simulated engines.
     Demo(demo::DemoArgs),
     /// Show how much of a prompt each worker has cached
     Match(Box<ask::MatchArgs>),
@@ -58,7 +61,11 @@ pub(crate) enum Command {
     /// Sorts the prompt tokens of all nodes' queries by what became of them. Without queries, shows how many computed
     /// tokens were cached at another worker. The numbers are estimates from samples.
     Hits(hits::HitsArgs),
-    /// Show hit rate, time to first token, errors and engines, live
+    /// List the most queried prefixes, who holds them, and how much of the caches is duplicated
+    ///
+    /// Each node counts the queries that it has answered in about the last minute. Those of `kvindex match` are left out.
+    Prefixes(prefixes::PrefixesArgs),
+    /// Show requests or queries, engines and the index, live
     Top(Box<top::TopArgs>),
     /// List registered workers and their event streams
     ///
@@ -106,6 +113,11 @@ pub(crate) enum Command {
     /// they are, and prints what each missing engine flag would gain. Without addresses, it routes to the workers of the
     /// node at --server.
     Router(router::RouterArgs),
+    /// Record the KV events of an engine in a file, for `kvindex replay` or a bug report
+    ///
+    /// Begins with the engine's replay buffer, and runs until Ctrl-C or a limit. It needs no node. The events contain
+    /// token ids, from which anyone can read the prompts, so only you can read the file.
+    Record(record::RecordArgs),
     /// Publish a recording over ZeroMQ, as live engines would
     Replay(replay::ReplayArgs),
     /// Print the blocks in the data directory of a stopped node

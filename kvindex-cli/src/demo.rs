@@ -1,7 +1,7 @@
-//! `kvindex demo`: compares round robin with the scheduler, and checks the index against recorded engines.
+//! `kvindex demo`: checks a cluster against recorded engines, and compares round robin with cache-aware routing.
 
 use kvindex_demo::check::{AfterCheck, RecordingCheck};
-use kvindex_demo::comparison;
+use kvindex_demo::comparison::SimulatedComparison;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -17,24 +17,35 @@ pub(crate) struct DemoArgs {
     /// Keep the node and the engines running until Ctrl-C, with simulated requests, to try the status page, `kvindex top` and `kvindex explain`
     #[arg(long)]
     stay: bool,
-    /// Address of the node; port 0 lets the system choose
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:0")]
-    listen: SocketAddr,
+    /// Address of the node [default: a free port on 127.0.0.1]
+    #[arg(long, value_name = "ADDR")]
+    listen: Option<SocketAddr>,
     /// Number of nodes; with more than one, they form a cluster, and one is killed and restarted during the replay
-    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=9),
+    /// [default: 3, or 1 with --recording, --stay or --listen]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=9),
           conflicts_with_all = ["stay", "listen"])]
-    nodes: u16,
+    nodes: Option<u16>,
 }
+
+/// The end of the output for a first-time user.
+const NEXT_COMMANDS: &str = "\
+Next:
+  kvindex demo --stay            keep a node running, and query it yourself
+  kvindex serve                  start a node for your own engines, then:
+  kvindex register HOST:PORT       follow an engine's KV events
+  kvindex match --text TEXT        see how much of a prompt it has cached
+  kvindex bench HOST:PORT...     measure the router's TTFT on your engines";
 
 /// Plays the recording and compares the answers. Returns exit code 1 if an answer is wrong without being flagged as
 /// uncertain, or if more answers differ than in the reference model.
 pub(crate) fn run(args: &DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
-    let is_brief = args.recording.is_none() && args.nodes == 1 && format == Output::Table;
-    let mut check = RecordingCheck::start(args.recording.as_deref(), args.listen, args.nodes)?;
-    if is_brief {
-        output::line(
-            &tokio::runtime::Runtime::new()?.block_on(comparison::on_simulated_engines())?,
-        )?;
+    let is_plain = args.recording.is_none() && !args.stay && args.listen.is_none();
+    let nodes = args.nodes.unwrap_or(if is_plain { 3 } else { 1 });
+    let listen = args.listen.unwrap_or(([127, 0, 0, 1], 0).into());
+    let is_tour = is_plain && format == Output::Table;
+    let mut check = RecordingCheck::start(args.recording.as_deref(), listen, nodes)?;
+    if is_tour {
+        output::line(&check.tour_intro())?;
     } else if format == Output::Table {
         output::line(&check.intro())?;
     }
@@ -46,32 +57,26 @@ pub(crate) fn run(args: &DemoArgs, format: Output) -> anyhow::Result<ExitCode> {
     let report = check.run(after)?;
     match format {
         Output::Json => output::json_line(&report.json)?,
-        Output::Table if is_brief && report.is_good && !args.stay => {
-            output::line(&closing_lines(&report.summary))?;
-        }
+        Output::Table if is_tour && report.is_good => output::line(&report.tour)?,
         Output::Table => output::line(&report.text)?,
     }
     if args.stay {
         check.wait_for_ctrl_c()?;
     }
     check.shutdown()?;
-    Ok(if report.is_good {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::from(1)
-    })
+    if !report.is_good {
+        return Ok(ExitCode::FAILURE);
+    }
+    if is_tour {
+        compare_routing()?;
+        output::line(&format!("\n{NEXT_COMMANDS}"))?;
+    }
+    Ok(ExitCode::SUCCESS)
 }
 
-/// Returns the result of the check for a first-time user, and the next step.
-fn closing_lines(summary: &str) -> String {
-    let result = format!("Compared with the engines' own answers: {summary}.");
-    [
-        "Does the index know what engines have cached? The demo replayed the events of",
-        "real vLLM engines, and asked the index for the cached length of their prompts.",
-        &result,
-        "",
-        "Next, run the same comparison on your own engines:",
-        "  kvindex bench HOST:PORT HOST:PORT...",
-    ]
-    .join("\n")
+fn compare_routing() -> anyhow::Result<()> {
+    let comparison = SimulatedComparison::new()?;
+    output::line(&format!("\n2. The router. {}", comparison.description()))?;
+    let counts = tokio::runtime::Runtime::new()?.block_on(comparison.run())?;
+    output::line(&format!("\n{counts}"))
 }

@@ -10,8 +10,8 @@ use kvindex_core::internal::{HeldBlock, Namespace};
 use kvindex_server::config::{Config, Flags};
 use serde_json::json;
 
-use crate::failure;
 use crate::output::Output;
+use crate::{failure, hashes};
 
 /// Arguments of `kvindex dump`.
 #[derive(Debug, clap::Args)]
@@ -72,7 +72,7 @@ fn print_blocks(index: &KvIndex, output: Output, out: &mut impl Write) -> std::i
         };
         let worker = stream.worker.as_str();
         let rank = stream.dp_rank;
-        let hash = format!("{:016x}", hash.0);
+        let hash = hashes::format(hash.0);
         if as_json {
             let entry = json!({"worker_id": worker, "dp_rank": rank, "tier": tier.name(), "group": group,
                                    "namespace": namespace, "sequence_hash": hash, "copies": copies});

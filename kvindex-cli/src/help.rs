@@ -7,18 +7,25 @@ use crate::command::Cli;
 
 /// The beginning of `kvindex --help`.
 const INTRODUCTION: &str = "\
-Cache-aware routing for LLM engines (vLLM, SGLang): each request goes to an
-engine that has its prompt in the KV cache, so its first token comes sooner.
+kvindex is a sharded radix index of the KV caches of LLM engines (vLLM, SGLang),
+replicated with Raft. It answers prefix-match queries over gRPC and HTTP, and
+has a cache-aware router on top.
 
-To start, measure the gain on your engines, and put the router in front of them:
-  kvindex bench HOST:PORT HOST:PORT...
+Run the index for your own router, and query it:
+  kvindex serve
+  kvindex register HOST:PORT
+  kvindex match --text TEXT
+Or put the router in front of your engines, for a lower time to first token:
   kvindex router HOST:PORT HOST:PORT...
 Without engines, try `kvindex demo`.";
 
 /// Sections of the command list.
 const SECTIONS: [(&str, &[&str]); 5] = [
-    ("Run", &["router", "bench", "demo", "serve", "picker"]),
-    ("Query", &["match", "explain", "hits", "top", "watch"]),
+    ("Run", &["serve", "router", "picker", "demo", "bench"]),
+    (
+        "Query",
+        &["match", "explain", "prefixes", "hits", "top", "watch"],
+    ),
     (
         "Workers",
         &[
@@ -32,7 +39,7 @@ const SECTIONS: [(&str, &[&str]); 5] = [
         ],
     ),
     ("Operate", &["doctor", "cluster", "config", "pool", "token"]),
-    ("Tools", &["replay", "dump", "completions", "man"]),
+    ("Tools", &["record", "replay", "dump", "completions", "man"]),
 ];
 
 /// Flags that only `--help` shows.
@@ -53,7 +60,7 @@ const COMMON_ROUTER_FLAGS: [&str; 8] = [
 ];
 
 /// Examples by command and subcommand.
-const EXAMPLES: [(&[&str], &str); 42] = [
+const EXAMPLES: [(&[&str], &str); 44] = [
     (
         &["bench"],
         "kvindex bench 10.0.0.7:8000 10.0.0.8:8000\n  \
@@ -64,7 +71,18 @@ const EXAMPLES: [(&[&str], &str); 42] = [
         &["serve"],
         "kvindex serve --listen 127.0.0.1:9590\n  kvindex serve --config kvindex.toml",
     ),
-    (&["demo"], "kvindex demo --stay --listen 127.0.0.1:9590"),
+    (
+        &["demo"],
+        "kvindex demo\n  kvindex demo --stay --listen 127.0.0.1:9590",
+    ),
+    (
+        &["prefixes"],
+        "kvindex prefixes\n  kvindex prefixes --model llama --top 20",
+    ),
+    (
+        &["record"],
+        "kvindex record 10.0.0.7:8000\n  kvindex record 10.0.0.7:8000 --file bug.kvrec.gz --duration 10m",
+    ),
     (
         &["match"],
         "kvindex match --request chat.json\n  \
@@ -76,6 +94,7 @@ const EXAMPLES: [(&[&str], &str); 42] = [
         "kvindex explain --request chat.json\n  \
          kvindex explain --request turn-2.json --previous turn-1.json\n  \
          kvindex explain --model llama --tokens-file prompt.json --worker vllm-0 --table\n  \
+         kvindex explain --prefix 2d7d9303707b5a37\n  \
          kvindex explain --model llama --prompts requests.jsonl",
     ),
     (
@@ -105,7 +124,7 @@ const EXAMPLES: [(&[&str], &str); 42] = [
     (&["workers"], "kvindex workers --model llama"),
     (
         &["register"],
-        "kvindex register 10.0.0.7:8000 10.0.0.8:8000",
+        "kvindex register 10.0.0.7:8000 10.0.0.8:8000\n  kvindex register --file workers.json",
     ),
     (&["unregister"], "kvindex unregister 10.0.0.7:8000"),
     (&["drain"], "kvindex drain 10.0.0.7:8000"),
@@ -157,7 +176,7 @@ const EXAMPLES: [(&[&str], &str); 42] = [
     (&["watch"], "kvindex watch --worker vllm-0 --count 10"),
     (
         &["replay"],
-        "kvindex replay recordings/basic --linger 600s --register http://127.0.0.1:9590",
+        "kvindex replay events.kvrec.gz --linger 10m --register http://127.0.0.1:9590",
     ),
     (&["dump"], "kvindex dump --data-dir data --totals"),
     (
@@ -191,6 +210,7 @@ pub(crate) fn command() -> Command {
         command = command.mut_subcommand(name, |command| command.override_usage(usage));
     }
     let unused = [
+        "prefix",
         "sequence_hashes",
         "engine_hashes",
         "model",
@@ -215,7 +235,15 @@ pub(crate) fn command() -> Command {
                 })
         })
     });
-    command = command.mut_subcommand("doctor", hide_settings);
+    for name in ["doctor", "dump"] {
+        command = command.mut_subcommand(name, hide_settings);
+    }
+    command = command.mut_subcommand("dump", |dump| {
+        dump.mut_args(|arg| {
+            let is_data_dir = arg.get_long() == Some("data-dir");
+            if is_data_dir { arg.hide(false) } else { arg }
+        })
+    });
     command = command.mut_subcommand("router", |router| {
         show_common_flags(router).mut_subcommand("serve", show_common_flags)
     });

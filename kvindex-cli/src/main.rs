@@ -18,6 +18,7 @@ mod engine_flags;
 mod explain;
 mod failure;
 mod hash_args;
+mod hashes;
 mod help;
 mod hits;
 mod logs;
@@ -27,8 +28,10 @@ mod output;
 mod paint;
 mod picker;
 mod pool;
+mod prefixes;
 mod printable;
 mod prompt;
+mod record;
 mod replay;
 mod router;
 mod serve;
@@ -72,6 +75,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Match(args) => ask::run(*args, output),
         Command::Explain(args) => explain::run(&args, output),
         Command::Hits(args) => hits::run(args, output),
+        Command::Prefixes(args) => prefixes::run(&args, output),
         Command::Top(args) => top::run(&args, output),
         Command::Workers(args) => workers::list(args, output),
         Command::Register(args) => workers::register(*args, output),
@@ -87,6 +91,7 @@ fn run(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Watch(args) => watch::run(args, output),
         Command::Picker(args) => picker::run(args, output),
         Command::Router(args) => router::run(args, output),
+        Command::Record(args) => record::run(&args, output),
         Command::Replay(args) => replay::run(args, output),
         Command::Dump(args) => dump::run(&args, output),
         Command::Token(args) => token::run(args, output),

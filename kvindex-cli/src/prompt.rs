@@ -6,6 +6,7 @@ use clap::{ArgGroup, Args};
 use kvindex_client::v1::{self, PromptItem};
 use kvindex_client::{CallError, Client, PromptHashes, PromptTokens};
 use kvindex_core::limits::{MAX_BLOCK_SIZE, MAX_PROMPT_TOKENS};
+use kvindex_core::worker::DEFAULT_TENANT;
 use kvindex_engines::Api;
 use kvindex_server::config::PoolConfig;
 use serde::Serialize;
@@ -17,6 +18,7 @@ use tonic::Code;
 
 use crate::connect::ServerArgs;
 use crate::failure::{self, Failure};
+use crate::{hashes, prefixes, printable};
 
 /// Size limit of a file with token IDs: 12 bytes per token, enough for `4294967295,` and a space.
 const MAX_FILE_BYTES: u64 = MAX_PROMPT_TOKENS as u64 * 12;
@@ -24,7 +26,7 @@ const MAX_FILE_BYTES: u64 = MAX_PROMPT_TOKENS as u64 * 12;
 /// Defines the prompt.
 #[derive(Debug, Args)]
 #[command(group(ArgGroup::new("by").required(true).multiple(false)
-    .args(["tokens", "tokens_file", "text", "text_file", "request", "sequence_hashes", "engine_hashes"])))]
+    .args(["tokens", "tokens_file", "text", "text_file", "request", "prefix", "sequence_hashes", "engine_hashes"])))]
 #[command(next_help_heading = "Prompt")]
 pub(crate) struct PromptArgs {
     /// Prompt as token IDs, such as 1,2,3
@@ -49,12 +51,15 @@ pub(crate) struct PromptArgs {
     request: Option<String>,
     /// API of the request; needed only for Messages without `system`, which look like a chat
     #[arg(long, value_name = "NAME", value_parser = api_parser(),
-        conflicts_with_all = ["tokens", "tokens_file", "text", "text_file", "sequence_hashes", "engine_hashes"])]
+        conflicts_with_all = ["tokens", "tokens_file", "text", "text_file", "prefix", "sequence_hashes", "engine_hashes"])]
     pub(crate) api: Option<Api>,
-    /// Prompt as sequence hashes of its blocks, decimal or 0x…; requires --block-size
+    /// A hot prefix, by the hash that `kvindex prefixes` or `kvindex top` prints
+    #[arg(long, value_name = "HASH", value_parser = hashes::parse)]
+    prefix: Option<u64>,
+    /// Prompt as the sequence hashes of all its blocks, each 16 hexadecimal digits or decimal; requires --block-size
     #[arg(long, value_name = "HASHES", requires = "block_size")]
     sequence_hashes: Option<String>,
-    /// Prompt as the engine's own block hashes, decimal or 0x…; requires --block-size
+    /// Prompt as the engine's own block hashes, each 16 hexadecimal digits or decimal; requires --block-size
     #[arg(long, value_name = "HASHES", requires = "block_size")]
     engine_hashes: Option<String>,
     /// Model name; optional if the request has one, or the workers serve only one
@@ -67,12 +72,12 @@ pub(crate) struct PromptArgs {
     #[arg(long, value_name = "NAME")]
     lora: Option<String>,
     /// Cache salt of the request
-    #[arg(long, conflicts_with_all = ["sequence_hashes", "engine_hashes"])]
+    #[arg(long, conflicts_with_all = ["prefix", "sequence_hashes", "engine_hashes"])]
     salt: Option<String>,
     /// Multimodal item: content hash, position of the first placeholder token, and number of placeholder tokens;
     /// repeatable
     #[arg(long = "item", value_name = "ID:OFFSET:LENGTH", value_parser = parse_item,
-        conflicts_with_all = ["sequence_hashes", "engine_hashes"])]
+        conflicts_with_all = ["prefix", "sequence_hashes", "engine_hashes"])]
     items: Vec<PromptItem>,
     /// Tokens per block; if the prompt is given as tokens, show only workers with this block size
     #[arg(long, value_name = "TOKENS",
@@ -120,6 +125,8 @@ pub(crate) enum PromptInput {
     Text(String),
     /// The JSON body of a request for an engine.
     Request(String),
+    /// The sequence hash of a hot prefix's last block.
+    HotPrefix(u64),
     SequenceHashes(Vec<u64>),
     EngineHashes(Vec<u64>),
 }
@@ -166,6 +173,10 @@ pub(crate) struct PromptConverter<'a> {
 }
 
 impl PromptArgs {
+    fn tenant(&self) -> &str {
+        self.tenant.as_deref().unwrap_or(DEFAULT_TENANT)
+    }
+
     /// Returns the prompt for a query. Prints a warning if it stands only for a part of the request.
     pub(crate) async fn message(
         &self,
@@ -257,7 +268,9 @@ impl PromptArgs {
             "" => Err(failure::usage(format!("{flag}: the text is empty"))),
             _ => Ok(PromptInput::Text(text)),
         };
-        if let Some(list) = &self.sequence_hashes {
+        if let Some(hash) = self.prefix {
+            Ok(PromptInput::HotPrefix(hash))
+        } else if let Some(list) = &self.sequence_hashes {
             hashes_of("--sequence-hashes", list).map(PromptInput::SequenceHashes)
         } else if let Some(list) = &self.engine_hashes {
             hashes_of("--engine-hashes", list).map(PromptInput::EngineHashes)
@@ -301,7 +314,17 @@ impl PromptConverter<'_> {
             }
             PromptInput::Text(text) => self.tokenize(text, String::new()).await?,
             PromptInput::Request(request) => self.tokenize(String::new(), request).await?,
+            PromptInput::HotPrefix(hash) => {
+                let found = self.hot_prefix(hash).await?;
+                return found.ok_or_else(|| unresolved_hash(hash));
+            }
             PromptInput::SequenceHashes(hashes) => {
+                // A single hash is usually pasted from a list of hot prefixes, and then stands for the whole prefix.
+                if let [hash] = hashes[..]
+                    && let Some(prefix) = self.hot_prefix(hash).await?
+                {
+                    return Ok(prefix);
+                }
                 exact(PromptHashes::sequence(self.model().await?, block_size, hashes).message())
             }
             PromptInput::EngineHashes(hashes) => {
@@ -322,6 +345,36 @@ impl PromptConverter<'_> {
             ..prompt
         };
         Ok(QueryPrompt { prompt, estimate })
+    }
+
+    /// Returns the hot prefix that ends with a block; `None` if the node does not know its blocks.
+    async fn hot_prefix(&self, hash: u64) -> anyhow::Result<Option<QueryPrompt>> {
+        let request = v1::HotPrefixesRequest {
+            model: self.args.model.clone(),
+            tenant: self.args.tenant.clone(),
+            sequence_hash: Some(hash),
+            ..v1::HotPrefixesRequest::default()
+        };
+        let listed = self.client.hot_prefixes(request).await;
+        let listed = listed.map_err(|error| failure::from_call(self.server, error))?;
+        // Adapters and tenants share hashes. Without flags, the base model and the default tenant go first.
+        let lora = &self.args.lora;
+        let candidates = listed.prefixes.into_iter();
+        let prefix = candidates
+            .filter(|prefix| lora.is_none() || *lora == prefix.lora_name)
+            .min_by_key(|prefix| (prefix.tenant != DEFAULT_TENANT, prefix.lora_name.is_some()));
+        if let Some(prefix) = &prefix
+            && (prefix.lora_name != *lora || prefix.tenant != self.args.tenant())
+        {
+            let model =
+                prefixes::model_text(&prefix.model, prefix.lora_name.as_deref(), &prefix.tenant);
+            eprintln!("note: this is the prefix of {}", printable::name(&model));
+        }
+        let prompt = prefix.and_then(prefixes::into_prompt);
+        Ok(prompt.map(|prompt| QueryPrompt {
+            prompt,
+            estimate: None,
+        }))
     }
 
     /// Returns the model of a prompt that the node does not render.
@@ -422,6 +475,16 @@ impl PromptConverter<'_> {
     }
 }
 
+/// Returns the error for a sequence hash that identifies neither a hot prefix nor the first block of a prompt.
+pub(crate) fn unresolved_hash(hash: u64) -> anyhow::Error {
+    let hash = hashes::format(hash);
+    Failure::NoMatch(format!(
+        "cannot resolve the hash {hash}: a node finds a prefix by its last hash only while it is among the most queried \
+         there (`kvindex prefixes`); give the prompt itself, or --sequence-hashes with all its blocks"
+    ))
+    .into()
+}
+
 fn tokens_of(flag: &str, text: &str) -> anyhow::Result<PromptInput> {
     let number = |word: &str| {
         word.parse().map_err(|_| {
@@ -482,27 +545,13 @@ fn words(text: &str) -> impl Iterator<Item = &str> {
 }
 
 fn hashes_of(flag: &str, text: &str) -> anyhow::Result<Vec<u64>> {
-    let number = |word: &str| {
-        let parsed = match word.strip_prefix("0x") {
-            Some(hex) => u64::from_str_radix(hex, 16),
-            None => word.parse(),
-        };
-        parsed.map_err(|_| {
-            failure::usage(format!(
-                "{flag}: {word:?} is not a hash (0 to {}, or 0x and 16 digits)",
-                u64::MAX
-            ))
-        })
-    };
-    let hashes = words(text)
-        .map(number)
-        .collect::<anyhow::Result<Vec<u64>>>()?;
-    if hashes.is_empty() {
+    let words: Vec<&str> = words(text).collect();
+    if words.is_empty() {
         return Err(failure::usage(format!(
-            "{flag}: no hashes; example: 0x4cf1,0x77aa"
+            "{flag}: no hashes; example: 2d7d9303707b5a37,91c4e07a5b3f2d68"
         )));
     }
-    Ok(hashes)
+    hashes::parse_list(&words).map_err(|reason| failure::usage(format!("{flag}: {reason}")))
 }
 
 /// Parses `ID:OFFSET:LENGTH`. Splits from the end, because the ID may contain colons.

@@ -20,8 +20,8 @@ use crate::units;
 /// Arguments of `kvindex replay`.
 #[derive(Debug, clap::Args)]
 pub(crate) struct ReplayArgs {
-    /// Recording to play, as a path without suffix
-    #[arg(value_name = "CASE")]
+    /// Recording to play, such as a file from `kvindex record`; the suffix .kvrec.gz may be left out
+    #[arg(value_name = "PATH")]
     case: PathBuf,
     #[command(flatten)]
     play: PlayArgs,
@@ -34,9 +34,9 @@ pub(crate) struct ReplayArgs {
     /// Register the engines as workers of this node, such as http://127.0.0.1:9590
     #[arg(long, value_name = "URL")]
     register: Option<String>,
-    /// Model name to register the workers with
-    #[arg(long, value_name = "NAME", default_value = "demo-model")]
-    model: String,
+    /// Model name to register the workers with [default: the recorded one, or demo-model]
+    #[arg(long, value_name = "NAME")]
+    model: Option<String>,
 }
 
 /// Addresses and timing.
@@ -98,6 +98,8 @@ pub(crate) fn run(args: ReplayArgs, output: Output) -> anyhow::Result<ExitCode> 
         model,
     } = args;
     let recording = Recording::open(&check::without_suffix(&case))?;
+    let model = model.or_else(|| recording.header.model.clone());
+    let model = model.unwrap_or_else(|| check::MODEL.to_owned());
     let publisher = Publisher::start(recording, play.options())?;
     for engine in publisher.endpoints() {
         show_engine(output, engine)?;

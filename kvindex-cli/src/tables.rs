@@ -4,7 +4,7 @@ use comfy_table::{Cell, CellAlignment, Table, presets};
 use kvindex_client::v1::{self, TrustState};
 use std::fmt::Display;
 
-use crate::{awaited, printable};
+use crate::{awaited, hashes, printable};
 
 /// Maximum width of a worker's name in a table of matches.
 const NAME_WIDTH: usize = 40;
@@ -77,7 +77,11 @@ pub(crate) fn matches(response: &v1::MatchResponse) -> String {
             cell(trust(worker.trust.as_ref(), &worker.doubt_names())),
         ]);
     }
-    let mut text = format!("{}\n{summary}", lines(&rows));
+    let mut text = lines(&rows);
+    if let Some(hash) = response.prefix_hash {
+        text += &format!("\nlongest match: prefix {}", hashes::format(hash));
+    }
+    text += &format!("\n{summary}");
     for group in &response.groups {
         text += &format!(
             "\ngroup {}: prefill on {}, decode on {}",
@@ -183,12 +187,13 @@ fn registered_workers(response: &v1::ListWorkersResponse) -> String {
         "engine",
         ">rank",
         "events from",
-        "trust",
         ">lag ms",
         ">generation",
         ">batch",
         ">blocks",
         "hash check",
+        // Last, because its reason can be a long sentence.
+        "trust",
     ]);
     for worker in &response.workers {
         let row = |rank: Option<u32>| {
@@ -208,16 +213,17 @@ fn registered_workers(response: &v1::ListWorkersResponse) -> String {
                         .and_then(|s| s.endpoint.as_deref())
                         .unwrap_or(events_source(worker, stream)),
                 ),
-                cell(trust(stamp.as_ref(), &[])),
                 cell(stamp.as_ref().map_or(0, |stamp| stamp.lag_ms)),
                 cell(stamp.as_ref().map_or(0, |stamp| stamp.generation)),
                 cell(
                     stamp
+                        .as_ref()
                         .and_then(|stamp| stamp.applied_seq)
                         .map_or_else(|| "-".into(), |s| s.to_string()),
                 ),
                 cell(stream.map_or(0, |stream| stream.blocks)),
                 cell(stream.map_or("-", |stream| stream.hash_check().name())),
+                cell(trust(stamp.as_ref(), &[])),
             ]
         };
         if worker.ranks.is_empty() {

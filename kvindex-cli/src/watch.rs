@@ -2,7 +2,8 @@
 
 use anyhow::Context;
 use clap::Args;
-use kvindex_client::v1;
+use jiff::Timestamp;
+use kvindex_client::{Client, v1};
 use std::process::ExitCode;
 
 use crate::connect::{ServerArgs, with_client};
@@ -13,7 +14,7 @@ use crate::output::Output;
 /// Print changes of the index as they happen.
 #[derive(Debug, Args)]
 pub(crate) struct WatchArgs {
-    /// Show only this worker; repeatable
+    /// Show only this worker, by ID or address; repeatable
     #[arg(long = "worker", value_name = "ID")]
     workers: Vec<String>,
     /// Show only workers of this model
@@ -28,11 +29,11 @@ pub(crate) struct WatchArgs {
 
 pub(crate) fn run(args: WatchArgs, format: Output) -> anyhow::Result<ExitCode> {
     let server = args.server.server.as_str();
-    let request = v1::WatchRequest {
-        worker_ids: args.workers,
-        model: args.model,
-    };
     with_client(&args.server, async |client| {
+        let request = v1::WatchRequest {
+            worker_ids: worker_ids(&client, server, &args.workers).await?,
+            model: args.model,
+        };
         let mut watcher = client
             .watch(request)
             .await
@@ -58,13 +59,53 @@ pub(crate) fn run(args: WatchArgs, format: Output) -> anyhow::Result<ExitCode> {
             };
             match format {
                 Output::Json => output::json_line(&event)?,
-                Output::Table => output::line(&line(&event))?,
+                Output::Table => output::line(&format!("{}  {}", time(&event), line(&event)))?,
             }
             left = left.map(|left| left - 1);
         }
         Ok(())
     })?;
     Ok(ExitCode::SUCCESS)
+}
+
+/// Returns the ids of the workers with these ids or addresses. Fails for a name that no worker has.
+async fn worker_ids(
+    client: &Client,
+    server: &str,
+    names: &[String],
+) -> anyhow::Result<Vec<String>> {
+    if names.is_empty() {
+        return Ok(Vec::new());
+    }
+    let listed = client.list_workers(v1::ListWorkersRequest::default()).await;
+    let workers = listed
+        .map_err(|error| failure::from_call(server, error))?
+        .workers;
+    let mut ids = Vec::new();
+    for name in names {
+        let is_named = |worker: &&v1::Worker| {
+            worker.worker_id == *name || worker.address.as_ref() == Some(name)
+        };
+        let known_ids = ids.len();
+        let named = workers.iter().filter(is_named);
+        ids.extend(named.map(|worker| worker.worker_id.clone()));
+        if ids.len() == known_ids {
+            let message = format!(
+                "--worker: no worker has the ID or address {name:?}; `kvindex workers` lists them"
+            );
+            return Err(Failure::NoMatch(message).into());
+        }
+    }
+    Ok(ids)
+}
+
+/// Returns the time of a change in UTC, as in the logs. A change without one gets the current time.
+fn time(event: &v1::WatchResponse) -> String {
+    let time = match i64::try_from(event.at_ms) {
+        Ok(at_ms @ 1..) => Timestamp::from_millisecond(at_ms).ok(),
+        _ => None,
+    };
+    format!("{:.3}", time.unwrap_or_else(Timestamp::now))
 }
 
 fn line(event: &v1::WatchResponse) -> String {

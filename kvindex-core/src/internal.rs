@@ -13,8 +13,8 @@ pub use crate::query::keys::PromptKeys;
 pub use crate::query::length_groups::{LengthGroup, StreamNumbering, TierLengths, grouped_lengths};
 pub use crate::query::prompt::local_hashes;
 pub use crate::sharded::{
-    EvictionBudget, ExportedPiece, IndexInternals, LostBlocks, PreparedQuery, Recovery, ShardLimit,
-    ShardWriter, StreamRange, StreamWithMissedEvents, TierPlacement,
+    CacheDuplication, EvictionBudget, ExportedPiece, IndexInternals, LostBlocks, PreparedQuery,
+    Recovery, ShardLimit, ShardWriter, StreamRange, StreamWithMissedEvents, TierPlacement,
 };
 pub use crate::stream_ref::StreamRef;
 pub use crate::version::{Version, has_test_rules};

@@ -95,6 +95,9 @@ pub(crate) struct Budget {
     table: Mutex<LeaseTable>,
     /// The sum of all [`KeptBytes`]. Their leases count them too.
     kept_bytes: AtomicUsize,
+    /// Set by [`Self::suspend_deadlines`].
+    #[cfg(test)]
+    are_deadlines_suspended: std::sync::atomic::AtomicBool,
 }
 
 /// The permission to keep a request that its engine has, for a retry. Returned when dropped.
@@ -193,6 +196,8 @@ impl Budget {
             max_bytes,
             table: Mutex::new(table),
             kept_bytes: AtomicUsize::new(0),
+            #[cfg(test)]
+            are_deadlines_suspended: false.into(),
         })
     }
 
@@ -278,6 +283,10 @@ impl Budget {
 
     /// Ends the leases that have waited too long at `now`. O(leases).
     pub(crate) fn expire(&self, now: Instant) {
+        #[cfg(test)]
+        if self.are_deadlines_suspended.load(Ordering::Relaxed) {
+            return;
+        }
         let mut table = self.table.lock();
         let expired: Vec<_> = table
             .endable()
@@ -291,6 +300,11 @@ impl Budget {
 
 #[cfg(test)]
 impl Budget {
+    /// Stops all leases from expiring, for a test that a slow machine can keep running beyond a deadline.
+    pub(crate) fn suspend_deadlines(&self) {
+        self.are_deadlines_suspended.store(true, Ordering::Relaxed);
+    }
+
     /// Makes all leases older, in place of a long sleep.
     pub(crate) fn age(&self, time: Duration) {
         let mut table = self.table.lock();

@@ -141,7 +141,8 @@ def report_end(reservation, usage):
     """Ends a request with the engine's own counts, if its response has them."""
     usage = usage or {}
     cached_tokens = (usage.get("prompt_tokens_details") or {}).get("cached_tokens")
-    reservation.end(cached_tokens, usage.get("completion_tokens", 0))
+    output_tokens = usage.get("completion_tokens", 0)
+    reservation.end(cached_tokens, output_tokens, usage.get("prompt_tokens"))
 
 
 async def create_app(args):

@@ -479,6 +479,25 @@ class WithANode(unittest.TestCase):
             [(1, "live"), (0, "rebuilding")],
         )
 
+    def test_prompt_tokens_of_the_usage_replace_an_estimate(self) -> None:
+        reporter = self.client._scheduling.reporter
+        with mock.patch.object(reporter, "report") as report:
+            with self.client.schedule(prompt_of_tokens("llama", [1])) as reservation:
+                reservation.end(cached_tokens=32, prompt_tokens=40)
+            end = report.call_args.args[0]
+        self.assertEqual((end.prompt_tokens, end.request.prompt_tokens), (40, 40))
+
+    def test_servers_can_be_host_names_in_a_list_or_with_commas(self) -> None:
+        port = self.node.address.rpartition(":")[2]
+        names = ["down.invalid", "localhost:1", f"localhost:{port}"]
+        for servers in (names, ",".join(names)):
+            with self.assertLogs("kvindex", "WARNING") as logs:
+                client = Client(servers, routing_timeout=SOON)
+            with client:
+                answer = client.match_tokens("llama", range(64))
+                assert isinstance(answer, Known), (servers, answer)
+            self.assertIn("cannot resolve down.invalid", logs.output[0])
+
     def test_server_can_be_a_url(self) -> None:
         url = f"http://{self.node.address}"
         for servers in (url, f"{url}/", [url], [url, self.node.address]):
@@ -763,7 +782,8 @@ class WithoutANode(unittest.TestCase):
 
     def test_invalid_settings_are_rejected(self) -> None:
         for servers, part in (
-            (["a:1", "b:2"], "one name"),
+            (["a.invalid:1", "b.invalid:2"], "can be resolved"),
+            (["127.0.0.1:1", "[::1]:2"], "one name"),
             ("index:x", "must look like"),
             ([], "servers is empty"),
         ):
@@ -780,7 +800,7 @@ class WithoutANode(unittest.TestCase):
         ):
             server, expected = line.split(" | ")
             if expected == "-":
-                self.assertRaisesRegex(ValueError, "servers: ", Client, server)
+                self.assertRaisesRegex(ValueError, "servers: ", Client, [server])
             else:
                 self.assertEqual(
                     re.sub("^(dns:///|ipv.:)", "", Settings(server).target()), expected

@@ -4,6 +4,8 @@ import functools
 import os
 import re
 import runpy
+import shlex
+import sys
 from html.parser import HTMLParser
 from urllib.parse import unquote, urlsplit
 
@@ -24,6 +26,7 @@ MAINTAINER_NOTE = re.compile(
 START_NODE = (
     "kvindex serve &\nuntil curl -fs 127.0.0.1:9590/readyz; do sleep 0.1; done\n"
 )
+SERVICE = "service.md"
 PUSH_EVENTS = "how-to/push-events.md"
 
 
@@ -174,7 +177,7 @@ def test_commands_that_do_not_run_here_are_marked():
     tested_section = (
         (ROOT / "README.md")
         .read_text()
-        .split("## Connect your engines")[1]
+        .split("## Four ways to use it")[1]
         .split("\n## ")[0]
     )
     for page in PAGES:
@@ -192,7 +195,19 @@ def test_commands_that_do_not_run_here_are_marked():
                 assert re.fullmatch(r"Not run in CI: .+\.", block["mark"]), page
 
 
-@pytest.mark.needs(tools.SHELL)
+def python_check(page):
+    """Returns commands that repeat a page's Python program until it prints the text block after it. On a busy machine,
+    a query can miss its 20 ms."""
+    code = [(block["language"], block["code"]) for block in blocks(page)]
+    position = [language for language, _ in code].index("python")
+    program = shlex.quote(code[position][1])
+    shown = shlex.quote(code[position + 1][1].strip())
+    return (
+        f'until [ "$({sys.executable} -B -c {program})" = {shown} ]; do sleep 1; done\n'
+    )
+
+
+@pytest.mark.needs(tools.SHELL, tools.NEWEST_GRPC)
 @pytest.mark.parametrize("page", [page for page in PAGES if script(page)])
 def test_commands_succeed(page, own_network, folder):
     """Runs a page's blocks in one shell. A page that starts no node gets one with pushed events."""
@@ -201,6 +216,8 @@ def test_commands_succeed(page, own_network, folder):
         commands = (
             START_NODE + ("" if page == PUSH_EVENTS else script(PUSH_EVENTS)) + commands
         )
+    if page == SERVICE:
+        commands += python_check(page)
     (folder / "kvindex").symlink_to(KVINDEX)
     # The long deadline keeps a busy node from rejecting a query.
     (folder / ".curlrc").write_text(
@@ -209,6 +226,7 @@ def test_commands_succeed(page, own_network, folder):
     env = {
         "PATH": f"{folder}:{tools.SHELL / 'bin'}:{os.environ['PATH']}",
         "CURL_HOME": folder,
+        "PYTHONPATH": f"{ROOT}/python/src:{tools.NEWEST_GRPC.folder}",
     }
     assert (
         processes.start(

@@ -1,12 +1,15 @@
-"""Runs the commands of the README's "Connect your engines" word for word, against two real vLLM servers."""
+"""Runs the commands of the README's "Four ways to use it" word for word, against two real vLLM servers."""
 
 import fcntl
 import itertools
 import json
 import os
 import re
+import shlex
+import signal
 import socket
 import struct
+import sys
 from pathlib import Path
 
 import pytest
@@ -86,6 +89,12 @@ class Reader:
         return json.loads(self.run("kvindex workers --output json"))["workers"]
 
 
+def blocks(title, language):
+    """Returns the code blocks between a heading of the README and the next one."""
+    section = README.read_text().split(f"# {title}\n")[1].split("\n##")[0]
+    return pages.code_blocks(section, language)
+
+
 def counted(kind):
     """Returns each engine's own count of prompt tokens: `queries` for all, `hits` for the cached ones."""
     series = f"vllm:prefix_cache_{kind}_total"
@@ -151,10 +160,10 @@ def on_one_line(lines):
 
 
 @pytest.mark.needs(tools.VLLM, tools.MODEL_FILES, tools.SHELL)
-def test_connect_your_engines(own_network, folder):
-    section = README.read_text().split("## Connect your engines")[1].split("\n## ")[0]
-    route, request, serve = re.findall(r"```sh\n(.*?)```", section, re.S)
-    (shown_start,) = re.findall(r"```text\n(.*?)```", section, re.S)
+def test_the_router(own_network, folder):
+    (serve,) = blocks("Four ways to use it", "sh")
+    route, request = blocks("A router in front of your engines", "sh")
+    (shown_start,) = blocks("A router in front of your engines", "text")
     guide = pages.section("docs/engines.md", "Send a request")
     (shown_response,) = pages.code_blocks(guide, "text")
     advised_command = on_one_line(serve.replace(MODEL, "MODEL"))
@@ -226,3 +235,96 @@ def test_connect_your_engines(own_network, folder):
     for server in "", other:
         matches = reader.run(f"kvindex match --request chat.json {server}")
         assert cached and re.search(rf"{engine} +0 +{engine} +{cached} ", matches)
+
+
+def comparable(output):
+    """Returns the words of an output, without the figures that depend on the time or on the engine's block size."""
+    varying = r"\d+ µs|\b\d+\.\d(?= )|\d+ +device \d+|\b[0-9a-f]{16}\b"
+    return on_one_line(re.sub(varying, "_", output))
+
+
+def start_nodes(reader, count=1):
+    """Starts a new node at the default address, or a new cluster of which that is the first node."""
+    peers = ",".join(f"127.0.0.1:969{number}" for number in range(count))
+    nodes = []
+    for number in range(count):
+        flags = f" --listen 127.0.0.1:959{number} --cluster-listen 127.0.0.1:969{number} --cluster-peers {peers}"
+        nodes.append(
+            reader.start("node", "exec kvindex serve" + (flags if count > 1 else ""))
+        )
+    until("it is ready", lambda: web.call("127.0.0.1:9590", "/readyz"))
+    return nodes
+
+
+def matches(reader, lengths):
+    """Returns the tokens that the first engine has of some prompts."""
+    answers = (
+        reader.run(
+            f'kvindex match --worker {ENGINES[0]} --tokens "$(seq {first} {last})" --output json'
+        )
+        for first, last in lengths
+    )
+    return [json.loads(answer)["workers"][0]["matched_tokens"] for answer in answers]
+
+
+def definitions(reader):
+    state = "streams", "served", "problems", "described", "transfer"
+    return [
+        {field: value for field, value in worker.items() if field not in state}
+        | {"endpoints": [stream["endpoint"] for stream in worker["streams"]]}
+        for worker in reader.workers()
+    ]
+
+
+@pytest.mark.needs(tools.VLLM, tools.MODEL_FILES, tools.SHELL, tools.NEWEST_GRPC)
+def test_the_service_and_the_command_line(own_network, folder):
+    (serve,) = blocks("Four ways to use it", "sh")
+    (register,) = blocks("A service for your own router", "sh")
+    (program,) = blocks("A service for your own router", "python")
+    (shown_answer,) = blocks("A service for your own router", "text")
+    (commands,) = blocks("A command line for debugging hits", "sh")
+    (shown_tables,) = blocks("A command line for debugging hits", "text")
+    reader = Reader(folder)
+    reader.start_engines(serve)
+    (node,) = start_nodes(reader)
+
+    reader.run(register)
+    until("the engine is live", lambda: " live" in reader.run("kvindex workers"))
+    libraries = f"{README.parent}/python/src:{tools.NEWEST_GRPC.folder}"
+    client = f"PYTHONPATH={libraries} {sys.executable} -B -c {shlex.quote(program)}"
+    until("the client has the answer", lambda: reader.run(client) == shown_answer)
+    tables = reader.run(commands)
+    assert comparable(tables) == comparable(shown_tables), tables
+
+    # A recording has the prompt from the replay buffer, and a later one live.
+    recorder = reader.start("record", f"exec kvindex record {ENGINES[0]}")
+    until("it records", lambda: "warning" in recorder.log.read_text(), process=recorder)
+    later = {"model": MODEL, "prompt": list(range(2000, 2512)), "max_tokens": 1}
+    web.call(ENGINES[0], "/v1/completions", later)
+    prompts = [(0, 1099), (0, 520), (2000, 2599), (3000, 3599)]
+    expected = [1024, 512, 512, 0]
+    until("the node has the later prompt", lambda: matches(reader, prompts) == expected)
+    recorder.send_signal(signal.SIGINT)
+    assert recorder.wait(timeout=60) == 0
+    processes.kill(node)
+    (node,) = start_nodes(reader)
+    flags = "--register http://127.0.0.1:9590 --linger 10m"
+    recording = recorder.log.read_text().split("wrote ")[1].split(":")[0]
+    replay = reader.start("replay", f"exec kvindex replay {recording} {flags}")
+    until("it has played", lambda: "played" in replay.log.read_text(), process=replay)
+    until("the matches are the same", lambda: matches(reader, prompts) == expected)
+    processes.kill(node)
+
+    # A backup survives the loss of a whole cluster.
+    nodes = start_nodes(reader, 3)
+    reader.run(f"kvindex register {' '.join(ENGINES)} && kvindex drain {ENGINES[1]}")
+    until("it is drained", lambda: reader.workers()[-1]["drained"])
+    saved = definitions(reader)
+    reader.run("kvindex workers --output json > workers.json")
+    for node in nodes:
+        processes.kill(node)
+    start_nodes(reader, 3)
+    assert reader.workers() == []
+    reader.run("kvindex register --file workers.json")
+    until("the workers are the same", lambda: definitions(reader) == saved)
+    until("their blocks have returned", lambda: matches(reader, prompts) == expected)

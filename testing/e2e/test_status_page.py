@@ -558,6 +558,56 @@ def user(text):
     return {"role": "user", "content": text}
 
 
+def test_an_index_without_a_router_begins_with_its_queries(browser, screenshot, write):
+    node = Node()
+    flags = ["--register", f"http://{node.address}", "--model", "chat", "--rate", 5]
+    processes.start(
+        "replay", KVINDEX, "replay", RECORDINGS["chat"], *flags, "--linger", "3600s"
+    )
+    prompts = list(recorded_prompts("chat"))[:120]
+    rounds = count()
+
+    def query_some():
+        for tokens in prompts[next(rounds) % 20 :: 20]:
+            node.match("chat", tokens)
+
+    def is_filled():
+        steps = node.call("/v1/traffic")["total"]["steps"]
+        # The picture of the documentation needs two minutes of data.
+        return sum(bool(step["matched_share"]) for step in steps) >= (
+            12 if write else 1
+        )
+
+    with repeating(query_some, pause=1):
+        until("the plots have data", is_filled, seconds=600)
+        browser.set_size(1440, 900)
+        browser.set_color_scheme("light")
+        browser.open(node)
+        browser.wait_for("#figures", "Live event streams")
+        browser.wait_for("#worker-rows", "vllm-7")
+        assert browser.text("#figures-title") == "Queries"
+        assert re.fullmatch(r"[\d,]+", figure(browser, "Queries"))
+        assert re.fullmatch(r"[\d.]+ [µm]s", figure(browser, "Query latency"))
+        assert re.fullmatch(r"[\d.]+ %", figure(browser, "Matched share"))
+        assert re.fullmatch(r"\d of 8", figure(browser, "Live event streams"))
+        assert browser.text("#next-step") == ""
+        sections = ["#figures", "#worker-rows", "#hot", "#engines"]
+        tops = [box(browser, section)["top"] for section in sections]
+        assert tops == sorted(tops) and tops[1] < 900
+        if write:
+            time.sleep(4)  # The rates of batches need a second poll.
+        screenshot("ui-index", "html", 900)
+
+    # The first reported request brings the usual order back.
+    plan = [{"kind": "serve", "worker_id": "vllm-0"}]
+    request = {"request_id": 1, "model": "chat", "prompt_tokens": 16, "plan": plan}
+    report = {"request": request, "state": "ended", "result": "served"}
+    node.call("/v1/report", {"reports": [report]})
+    browser.wait_for("#figures-title", "Requests")
+    assert box(browser, "#engines")["top"] < box(browser, "#index")["top"]
+    assert browser.console_errors("status of 429", "status of 503") == []
+
+
 class Demo(Node):
     """The node of `kvindex demo --stay`, with three simulated engines that have metrics and requests."""
 

@@ -1,6 +1,8 @@
-//! The four figures in words, for `kvindex top`.
+//! The figures of requests and of queries in words, for `kvindex top`.
 
 use kvindex_proto::v1::{self, HitRateOrigin};
+
+use crate::steps::STEP_MS;
 
 /// Stands for a value that was not measured.
 pub const NOT_MEASURED: &str = "-";
@@ -34,6 +36,49 @@ pub fn headlines(series: &v1::TrafficSeries) -> [Headline; 4] {
         ttft(series, &summary),
         errors(series, &summary),
         waiting(series, &summary),
+    ]
+}
+
+/// Returns true if a screen begins with [`query_headlines`]: the index answers queries, and no router reports requests.
+#[must_use]
+pub fn has_only_queries(series: &v1::TrafficSeries) -> bool {
+    let summary = series.summary.unwrap_or_default();
+    summary.queries > 0 && summary.requests == 0
+}
+
+/// Returns the number of queries, their latency, and the share of their tokens that matched.
+#[must_use]
+pub fn query_headlines(series: &v1::TrafficSeries) -> [Headline; 3] {
+    let summary = series.summary.unwrap_or_default();
+    let step_seconds = STEP_MS as f64 / 1000.0;
+    let rates = Curve::new(series, 1.0, |step| Some(step.queries as f64 / step_seconds));
+    let times = Curve::new(series, f64::MIN_POSITIVE, |step| step.query_p50_ms);
+    let shares = Curve::new(series, 1.0, |step| step.matched_share);
+    [
+        Headline {
+            name: "queries",
+            value: summary.queries.to_string(),
+            note: "prefix matches, at all nodes".to_owned(),
+            plot: rates.heights(),
+            scale: format!("{:.0}/s", rates.top),
+        },
+        Headline {
+            name: "query latency",
+            value: time_text(summary.query_p50_ms),
+            note: format!(
+                "median in the node; p99 {}",
+                time_text(summary.query_p99_ms)
+            ),
+            plot: times.heights(),
+            scale: times.scale(time_text),
+        },
+        Headline {
+            name: "matched share",
+            value: share_text(summary.matched_share),
+            note: "of the tokens, by the best match".to_owned(),
+            plot: shares.heights(),
+            scale: shares.scale(share_text),
+        },
     ]
 }
 
@@ -188,6 +233,7 @@ pub fn whole_percent(share: f64) -> String {
 pub fn time_text(time_ms: Option<f64>) -> String {
     match time_ms {
         None => NOT_MEASURED.to_owned(),
+        Some(time_ms) if time_ms > 0.0 && time_ms < 0.9995 => format!("{:.0} µs", time_ms * 1e3),
         Some(time_ms) if time_ms < 9.95 => format!("{time_ms:.1} ms"),
         Some(time_ms) if time_ms < 999.5 => format!("{time_ms:.0} ms"),
         Some(time_ms) => format!("{:.1} s", time_ms / 1000.0),

@@ -1,5 +1,5 @@
 //! The last minutes of requests, with which every screen begins: hit rate, time to first token, errors and waiting
-//! requests. A node counts them for each model, and a gateway for its own requests.
+//! requests. A node counts them for each model, with the model's queries, and a gateway for its own requests.
 //!
 //! | module | content |
 //! |---|---|
@@ -22,8 +22,8 @@ mod times;
 
 pub use engine::{EngineLog, EngineSums};
 pub use headline::{
-    Headline, MIN_ERROR_SCALE, MIN_WAITING_SCALE, NOT_MEASURED, headlines, share_text, time_text,
-    whole_percent,
+    Headline, MIN_ERROR_SCALE, MIN_WAITING_SCALE, NOT_MEASURED, has_only_queries, headlines,
+    query_headlines, share_text, time_text, whole_percent,
 };
 pub use log::{TokenSums, TrafficLog, TrafficSum, sum_of_known};
 pub use sources::{MAX_DIFFERENCE, MIN_SHOWN_SHARE, SourceComparison};

@@ -2,6 +2,7 @@
 
 use kvindex_proto::v1::{self, HitRateOrigin, RequestResult};
 use serde::{Deserialize, Serialize};
+use std::time::Duration;
 
 use crate::sources::SourceComparison;
 use crate::steps::{StepRing, TimeStep, Window};
@@ -131,9 +132,25 @@ impl RequestCounts {
     }
 }
 
+/// The prefix-match queries that were answered in some time.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+struct QueryCounts {
+    times: TimeHistogram,
+    /// The prompts' tokens, and those of their best matches.
+    tokens: TokenSums,
+}
+
+impl QueryCounts {
+    fn merge(&mut self, other: &Self) {
+        self.times.merge(&other.times);
+        self.tokens.merge(other.tokens);
+    }
+}
+
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 struct StepCounts {
     requests: RequestCounts,
+    queries: QueryCounts,
     /// By the engines' own counters.
     engine_tokens: TokenSums,
     /// The highest sample.
@@ -153,6 +170,13 @@ impl TrafficLog {
         self.steps.at(step).requests.add(request);
     }
 
+    /// Counts a query that took `time`. `tokens` are those of its prompt and of its best match.
+    pub fn add_query(&mut self, step: TimeStep, tokens: TokenSums, time: Duration) {
+        let queries = &mut self.steps.at(step).queries;
+        queries.times.add(time.as_secs_f64() * 1e3);
+        queries.tokens.merge(tokens);
+    }
+
     /// Adds the increase of an engine's own counters.
     pub fn add_engine_tokens(&mut self, step: TimeStep, increase: TokenSums) {
         self.steps.at(step).engine_tokens.merge(increase);
@@ -169,12 +193,13 @@ impl TrafficLog {
 
     /// Adds another node's log of the same model.
     ///
-    /// Each request is reported to one node, so requests are added. Every node has all scrapes of the engines, so
+    /// Each request and each query reaches one node, so these are added. Every node has all scrapes of the engines, so
     /// their tokens are not. Only one node has the queue, so the number of waiting requests is the highest of any node.
     pub fn add_node(&mut self, other: &Self, window: Window) {
         for (step, theirs) in other.steps.within(window) {
             let ours = self.steps.at(step);
             ours.requests.merge(&theirs.requests);
+            ours.queries.merge(&theirs.queries);
             ours.waiting = ours.waiting.max(theirs.waiting);
         }
         self.waiting_now = self.waiting_now.max(other.waiting_now);
@@ -239,6 +264,7 @@ impl TrafficLog {
 #[derive(Debug, Clone, Default)]
 struct RatedCounts {
     requests: RequestCounts,
+    queries: QueryCounts,
     tokens: TokenSums,
     waiting: Option<u64>,
 }
@@ -259,6 +285,10 @@ impl RatedCounts {
             waiting: self.waiting,
             usage_requests: requests.with_usage,
             cancelled_requests: requests.cancelled,
+            queries: self.queries.times.count(),
+            query_p50_ms: self.queries.times.percentile_ms(50),
+            query_p99_ms: self.queries.times.percentile_ms(99),
+            matched_share: self.queries.tokens.hit_rate(),
         }
     }
 }
@@ -293,6 +323,7 @@ impl TrafficSum {
                 continue;
             };
             sum.requests.merge(&counts.requests);
+            sum.queries.merge(&counts.queries);
             sum.tokens.merge(match origin {
                 HitRateOrigin::Engines => counts.engine_tokens,
                 HitRateOrigin::Responses => counts.requests.usage,
@@ -314,6 +345,7 @@ impl TrafficSum {
         let mut whole = RatedCounts::default();
         for step in &self.steps {
             whole.requests.merge(&step.requests);
+            whole.queries.merge(&step.queries);
             whole.tokens.merge(step.tokens);
             whole.waiting = whole.waiting.max(step.waiting);
         }

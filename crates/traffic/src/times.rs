@@ -5,17 +5,17 @@ use std::collections::BTreeMap;
 
 /// With 8, the middle of a bucket is within 4.5 % of every time in it.
 const BUCKETS_PER_DOUBLING: f64 = 8.0;
-/// The start of the first bucket. The last of the 256 then begins after 68 hours.
-const SHORTEST_MS: f64 = 0.0625;
+/// The start of the first bucket, about a microsecond.
+const SHORTEST_MS: f64 = 1.0 / 1024.0;
 
 /// Counts of times, by the logarithm of the time.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
-pub(crate) struct TimeHistogram(BTreeMap<u8, u64>);
+pub(crate) struct TimeHistogram(BTreeMap<u16, u64>);
 
 impl TimeHistogram {
     pub(crate) fn add(&mut self, time_ms: f64) {
         // The cast saturates at both ends.
-        let bucket = ((time_ms / SHORTEST_MS).log2() * BUCKETS_PER_DOUBLING) as u8;
+        let bucket = ((time_ms / SHORTEST_MS).log2() * BUCKETS_PER_DOUBLING) as u16;
         *self.0.entry(bucket).or_default() += 1;
     }
 
@@ -51,7 +51,7 @@ mod tests {
 
     #[test]
     fn percentiles_are_accurate_to_5_percent_at_every_scale() {
-        for unit_ms in [0.1, 1.0, 37.0, 30_000.0] {
+        for unit_ms in [0.002, 0.1, 1.0, 37.0, 30_000.0] {
             let mut halves = [TimeHistogram::default(), TimeHistogram::default()];
             for units in 1..=100_u8 {
                 halves[usize::from(units % 2)].add(f64::from(units) * unit_ms);

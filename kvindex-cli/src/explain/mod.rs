@@ -79,10 +79,21 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
         PromptInput::Request(json) => Some(json.clone()),
         _ => None,
     };
+    let single_hash = match &input {
+        PromptInput::SequenceHashes(hashes) if hashes.len() == 1 => Some(hashes[0]),
+        _ => None,
+    };
     let (response, estimate, block) = with_client(&args.server, async |client| {
         let converter = args.prompt.converter(&client, &args.server);
         let QueryPrompt { prompt, estimate } = converter.message_with_warning(input).await?;
         let response = explain(args, &client, prompt.clone()).await?;
+        // A hash that was resolved as a hot prefix has brought its earlier blocks along.
+        if let Some(hash) = single_hash
+            && prompt.sequence_hashes == [hash]
+            && is_first_block_unknown(&response)
+        {
+            return Err(prompt::unresolved_hash(hash));
+        }
         let block = match &request {
             Some(request) => missing_block(&converter, request, &prompt, &response).await,
             None => None,
@@ -112,6 +123,21 @@ pub(crate) fn run(args: &ExplainArgs, format: Output) -> anyhow::Result<ExitCode
         output::line(&format!("\n{}", missing_block_text(block, &response)))?;
     }
     failure::check_no_match(response.no_match)
+}
+
+/// Returns true if no worker holds a prompt's first block, or is known to have lost it. A hash from the middle of a
+/// prompt looks the same, so "never stored" could be wrong.
+fn is_first_block_unknown(response: &v1::ExplainResponse) -> bool {
+    use v1::EndReason::{BeforeJournal, LostInGap, NeverStored, NoEvents};
+    let is_unknown = |worker: &v1::WorkerExplanation| {
+        worker.broke_at == Some(0)
+            && matches!(
+                worker.reason(),
+                NeverStored | BeforeJournal | LostInGap | NoEvents
+            )
+    };
+    let can_match = response.no_match.is_none() && !response.workers.is_empty();
+    can_match && response.workers.iter().all(is_unknown)
 }
 
 /// Returns the worker with the longest match. On a tie, the most recent removal explains most.

@@ -24,9 +24,9 @@ use crate::{failure, units};
 const DEFAULT_HOST: &str = "127.0.0.1";
 const DEFAULT_PORT: u16 = 8080;
 
-/// Log directives that leave out what a node inside and its libraries say about a cluster that the user never set up.
+/// Log directives that leave out what a node inside, its client and their libraries report about their normal work.
 const QUIET_NODE: &str = "openraft=error,kube_runtime=error,kube_client=off,kvindex_server::cluster=warn,\
-    kvindex_server::app=warn,kvindex_client::balancer::resolve=warn";
+    kvindex_server::app=warn,kvindex_ingest::stream=warn,kvindex_client::balancer::resolve=warn";
 
 #[derive(Debug, Args)]
 pub(super) struct RouterServeArgs {
@@ -231,7 +231,7 @@ pub(super) fn run(
 ) -> anyhow::Result<()> {
     args.check()?;
     let mut log = args.gateway.log_config(format);
-    if args.node.wants_node() && log.filter.split(',').any(|directive| directive == "info") {
+    if log.filter.split(',').any(|directive| directive == "info") {
         // First, so that the user's own directives replace them.
         log.filter = format!("{QUIET_NODE},{}", log.filter);
     }

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 
 use super::pulls::PullTotals;
 use super::sampler::Sample;
-use crate::awaited;
 use crate::tables::trust_name;
+use crate::{awaited, hashes};
 
 /// Everything on the screen.
 #[derive(Debug, Clone, Default, PartialEq, Serialize)]
@@ -310,7 +310,7 @@ fn hot_rows(now: &Sample) -> Vec<HotRow> {
         model: prefix.model.clone(),
         tenant: prefix.tenant.clone(),
         lora_name: prefix.lora_name.clone(),
-        sequence_hash: format!("{:016x}", prefix.sequence_hash),
+        sequence_hash: hashes::format(prefix.sequence_hash),
         blocks: prefix.blocks,
         tokens: prefix.tokens,
         queries_per_s: prefix.per_s,

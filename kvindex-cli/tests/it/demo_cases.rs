@@ -10,7 +10,7 @@ use kvindex_emulator::recording::cases_dir;
 use kvindex_testkit_node::Finished;
 use serde_json::Value;
 
-use crate::node::{Folder, run};
+use crate::node::{Folder, run, unwrapped};
 
 pub(crate) fn case(name: &str) -> PathBuf {
     cases_dir().join(name)
@@ -27,18 +27,24 @@ fn last_line(out: &str) -> &str {
 }
 
 #[test]
-fn scheduler_hits_more_than_round_robin_and_the_bundled_recording_gives_equal_answers() {
+fn cluster_gives_equal_answers_and_the_router_hits_more_than_round_robin() {
     let Finished { code, out, err } = run(&["demo"]);
-    assert!(
-        code == 0 && err.is_empty() && out.contains(": 7408 of 7408 equal.\n"),
-        "{out}{err}"
-    );
+    assert!(code == 0 && err.is_empty(), "{out}{err}");
+    for expected in [
+        "\n7408 of 7408 answers equal",
+        "was killed",
+        " fewer prompt tokens",
+    ] {
+        assert!(out.contains(expected), "{expected}: {out}");
+    }
+    assert!(out.lines().count() <= 40, "{out}");
     assert!(last_line(&out).contains("kvindex bench HOST"), "{out}");
-    // The guide shows this output. Only the measured figures vary between runs.
-    let guide = include_str!("../../../docs/laptop.md");
-    let is_measured = |line: &&str| line.contains(" to ") && line.starts_with(' ');
-    for line in out.lines().filter(|line| !is_measured(line)) {
-        assert!(guide.contains(line), "docs/laptop.md lacks: {line}");
+    // The guide shows this output. Only some figures vary between runs.
+    let without_figures = |text: &str| unwrapped(&text.replace(char::is_numeric, ""));
+    let guide = without_figures(include_str!("../../../docs/laptop.md"));
+    for line in out.lines().filter(|line| !line.ends_with(" ago.")) {
+        let line = without_figures(line);
+        assert!(guide.contains(&line), "docs/laptop.md lacks: {line}");
     }
     let hits = |routing| {
         let row = out
@@ -46,7 +52,7 @@ fn scheduler_hits_more_than_round_robin_and_the_bundled_recording_gives_equal_an
             .find_map(|line| line.trim().strip_prefix(routing))
             .unwrap();
         row.split_whitespace()
-            .next()
+            .nth(1)
             .unwrap()
             .parse::<u32>()
             .unwrap()

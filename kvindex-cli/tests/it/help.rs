@@ -6,7 +6,9 @@ use kvindex_testkit_node::Finished;
 
 use crate::node::{Folder, kvindex, run};
 
-const COMMANDS: [&str; 24] = [
+const COMMANDS: [&str; 26] = [
+    "prefixes",
+    "record",
     "bench",
     "serve",
     "demo",
@@ -63,12 +65,16 @@ fn help_lists_every_command_and_the_exit_codes() {
 }
 
 #[test]
-fn help_begins_with_the_router_and_that_of_doctor_is_short() {
+fn help_begins_with_the_index_and_the_router_and_leaves_out_settings() {
     let help = run(&["--help"]).out;
     let (introduction, _) = help.split_once("Usage:").unwrap();
+    assert!(introduction.contains("kvindex serve"), "{help}");
     assert!(introduction.contains("kvindex router HOST:PORT"), "{help}");
-    let help = run(&["doctor", "--help"]).out;
-    assert!(help.lines().count() <= 80, "{help}");
+    for command in ["doctor", "dump"] {
+        let help = run(&[command, "--help"]).out;
+        assert!(help.lines().count() <= 80, "{help}");
+    }
+    assert!(run(&["dump", "--help"]).out.contains("--data-dir <"));
 }
 
 #[test]

@@ -9,7 +9,7 @@ use kvindex_testkit::wait;
 use kvindex_testkit_node::messages::stored;
 use kvindex_testkit_node::{Finished, ServerProcess};
 
-use crate::node::{Folder, KVINDEX, kvindex, run, run_with_input};
+use crate::node::{Folder, KVINDEX, run, run_with_input};
 
 /// Returns token IDs 0, 1, 2 and so on, with 16 per block.
 pub(crate) fn tokens(blocks: u32) -> String {
@@ -317,31 +317,37 @@ fn workers_are_registered_replaced_and_removed() {
 }
 
 #[test]
-fn watch_prints_changes_of_the_selected_worker() {
-    let node = KVINDEX.serve(&[]);
-    let mut command = kvindex(&["watch", "--worker", "a", "--output", "json", "--count", "2"]);
-    command
-        .args(["--server", &node.url])
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    let mut watch = command.spawn().unwrap();
-    let mut line = String::new();
-    BufReader::new(watch.stderr.take().unwrap())
-        .read_line(&mut line)
-        .unwrap();
-    assert!(line.starts_with("watching http://"), "{line}");
+fn watch_prints_changes_of_a_worker_with_their_times() {
+    let node = filled(&[]);
+    let start = |name: &str, format: &str| {
+        let mut command = node.command(&["watch", "--worker", name, "--output", format]);
+        command.args(["--count", "1"]);
+        command.stdout(Stdio::piped()).stderr(Stdio::piped());
+        let mut watch = command.spawn().unwrap();
+        let mut line = String::new();
+        BufReader::new(watch.stderr.take().unwrap())
+            .read_line(&mut line)
+            .unwrap();
+        assert!(line.starts_with("watching http://"), "{line}");
+        watch
+    };
+    let watches = [start("a", "json"), start("10.0.0.1:8000", "table")];
     for worker in ["b", "a"] {
-        node.ok(&["register", worker, "--model", "llama"]);
-        push(&node, worker, 0, stored(2));
+        push(&node, worker, 1, removed(100));
     }
-    let ended = watch.wait_with_output().unwrap();
-    assert!(ended.status.success());
-    let lines = String::from_utf8(ended.stdout).unwrap();
-    let events: Vec<v1::WatchResponse> = lines
-        .lines()
-        .map(|line| serde_json::from_str(line).unwrap())
-        .collect();
-    assert_eq!(events.len(), 2, "{lines}");
-    assert!(events.iter().all(|event| event.worker_id == "a"), "{lines}");
-    assert_eq!(events[0].kind().name(), "registered");
+    let [json, text] = watches.map(|watch| {
+        let ended = watch.wait_with_output().unwrap();
+        assert!(ended.status.success());
+        String::from_utf8(ended.stdout).unwrap()
+    });
+    let event: v1::WatchResponse = serde_json::from_str(&json).unwrap();
+    assert_eq!(event.worker_id, "a", "{json}");
+    assert_eq!(event.kind().name(), "removed");
+    let (time, change) = text.split_once("  ").unwrap();
+    let time: jiff::Timestamp = time.parse().unwrap();
+    assert_eq!(time.as_millisecond() as u64, event.at_ms, "{text}");
+    assert!(change.starts_with("removed      a rank 0"), "{text}");
+
+    let Finished { code, err, .. } = node.run(&["watch", "--worker", "a", "--worker", "misspelt"]);
+    assert!(code == 4 && err.contains("\"misspelt\""), "{err}");
 }

@@ -1,12 +1,14 @@
 //! Result of applying a command: counts for metrics, and change events for subscribers.
 
+use serde::{Deserialize, Serialize};
+
 use crate::hash::SequenceHash;
 use crate::ids::{BatchSeq, Generation, Group, StreamId, Tier, WorkerId};
 use crate::namespace::Namespace;
 
 /// Counts of what a batch, a command or an eviction has changed or ignored. Add outcomes up with `+=`, for example for
 /// metrics.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[non_exhaustive]
 pub struct Outcome {
     /// Batches applied.

@@ -24,7 +24,7 @@ impl ReplicaDeps {
     /// Keeps the log and the snapshots in memory.
     ///
     /// The node then forgets its votes and entries when it stops, so each start needs a new
-    /// [`NodeId`](super::NodeId). The [module's page](super) has an example.
+    /// [`NodeId`](super::NodeId).
     ///
     /// # Panics
     /// Panics if called outside a tokio runtime.

@@ -1,4 +1,4 @@
-//! The state machine of a host that replicates only an index.
+//! The state machine of a [`ReplicatedIndex`](super::ReplicatedIndex).
 
 use bytes::Bytes;
 use std::collections::BTreeSet;
@@ -11,39 +11,29 @@ use super::ids::ShardId;
 use super::machine::{LogPosition, Piece, StateMachine};
 use crate::command::Command;
 use crate::ids::{StreamId, WorkerId};
+use crate::index::outcome::Outcome;
 use crate::index::snapshot::pieces::StreamRange;
 use crate::sharded::KvIndex;
 use crate::version::Version;
 
-/// The [`StateMachine`] that applies the log to a [`KvIndex`]. The [module's page](super) has an example.
+/// The answer to a proposal: the sum of its commands' outcomes, or why the first of them was not applied.
+pub(super) type MachineAnswer = Result<Outcome, String>;
+
+/// Applies the log to a [`KvIndex`]. Answers each entry with a [`MachineAnswer`] in msgpack.
 ///
-/// The answer to a [proposal](super::Replica::propose_as_leader) is empty if all went well. Otherwise it is a text
-/// that says why the first command failed: its worker is not registered, belongs to another shard or has an
-/// unsupported engine, its blocks exceed a [limit](crate::limits), it is a [`Host`](ShardCommand::Host) command, or it
-/// has panicked. The entry's other commands are applied all the same.
-///
-/// A snapshot of a shard is one piece, so that shard applies no entries while it is exported, about 40 ns for each
-/// block that a worker holds. Queries continue. More shards make this pause shorter.
+/// A snapshot of a shard is one piece, so that shard applies no entries while it is exported.
 #[derive(Debug)]
-pub struct IndexMachine {
+pub(super) struct IndexMachine {
     index: Arc<KvIndex>,
 }
 
 impl IndexMachine {
-    /// Creates the state machine for `index`. The index must be empty, and have as many
-    /// [shards](KvIndex::with_shards) as the [cluster](super::NodeIdentity::shards). Its limits must be the same on
-    /// all nodes.
-    #[must_use]
-    pub fn new(index: Arc<KvIndex>) -> Self {
+    /// Creates the state machine for an empty index.
+    pub(super) fn new(index: Arc<KvIndex>) -> Self {
         Self { index }
     }
 
-    fn apply_command(
-        &self,
-        shard: ShardId,
-        command: &Command,
-        version: Version,
-    ) -> Result<(), String> {
+    fn apply_command(&self, shard: ShardId, command: &Command, version: Version) -> MachineAnswer {
         let worker = command.worker();
         let own_shard = ShardId(self.index.internal().shard_of(worker));
         if own_shard != shard {
@@ -61,23 +51,7 @@ impl IndexMachine {
                 "a command of worker {worker} panicked; this is a bug, report it"
             ));
         };
-        if outcome.unknown_worker > 0 {
-            return Err(format!(
-                "worker {worker} is not registered; register it first"
-            ));
-        }
-        if outcome.unsupported_engine > 0 {
-            return Err(format!(
-                "the engine of worker {worker} is too old; upgrade it"
-            ));
-        }
-        if outcome.refused > 0 {
-            return Err(format!(
-                "{} blocks of worker {worker} were not stored; check the limits of the index",
-                outcome.refused
-            ));
-        }
-        Ok(())
+        Ok(outcome)
     }
 
     fn workers_of(&self, shard: ShardId) -> Vec<WorkerId> {
@@ -91,18 +65,21 @@ impl IndexMachine {
 impl StateMachine for IndexMachine {
     fn apply(&self, shard: ShardId, _: LogPosition, entry: Entry) -> Result<Bytes, String> {
         // A mistake of the proposer is an answer. As an error, it would stop the shard on every node for good.
+        let mut total = Outcome::default();
         let mut first_failure = None;
         for command in &entry.commands {
             let applied = match command {
                 ShardCommand::Index(command) => self.apply_command(shard, command, entry.version),
-                ShardCommand::Host(_) => Err(
-                    "IndexMachine applies no host commands; wrap it in a state machine that does"
-                        .to_owned(),
-                ),
+                ShardCommand::Host(_) => Err("a replicated index applies no host commands".into()),
             };
-            first_failure = first_failure.or(applied.err());
+            match applied {
+                Ok(outcome) => total += outcome,
+                Err(reason) => first_failure = first_failure.or(Some(reason)),
+            }
         }
-        Ok(first_failure.map(Bytes::from).unwrap_or_default())
+        let answer: MachineAnswer = first_failure.map_or(Ok(total), Err);
+        let encoded = rmp_serde::to_vec(&answer).map_err(|error| error.to_string())?;
+        Ok(encoded.into())
     }
 
     fn shard_count(&self) -> Option<u16> {
@@ -138,4 +115,62 @@ impl StateMachine for IndexMachine {
     }
 
     fn imported(&self, _: ShardId, _: LogPosition) {}
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use crate::{IndexLimits, WorkerSpec};
+
+    fn empty_index() -> Arc<KvIndex> {
+        Arc::new(KvIndex::with_shards(2, IndexLimits::default()))
+    }
+
+    fn register(number: usize) -> Command {
+        let worker = WorkerId::new(format!("w-{number}")).unwrap();
+        Command::register(WorkerSpec::new(worker, "m"))
+    }
+
+    #[test]
+    fn mistakes_of_the_proposer_are_answers_and_not_errors() {
+        let index = empty_index();
+        let machine = IndexMachine::new(Arc::clone(&index));
+        let apply = |shard: u16, commands: Vec<ShardCommand>| {
+            let version = Version::NEWEST;
+            let entry = Entry { version, commands };
+            let answer = machine.apply(ShardId(shard), LogPosition::default(), entry);
+            rmp_serde::from_slice::<MachineAnswer>(&answer.unwrap()).unwrap()
+        };
+        let own = index.internal().shard_of(register(0).worker());
+
+        let reason = apply(1 - own, vec![register(0).into()]).unwrap_err();
+        assert!(reason.contains("belongs to"), "{reason}");
+        assert!(index.workers().is_empty());
+
+        let host_command = ShardCommand::Host(Bytes::new());
+        let reason = apply(own, vec![host_command, register(0).into()]).unwrap_err();
+        assert!(reason.contains("no host commands"), "{reason}");
+        assert_eq!(index.workers().len(), 1);
+    }
+
+    #[test]
+    fn import_replaces_the_workers_of_its_shard_and_no_others() {
+        let source = empty_index();
+        let target = empty_index();
+        for number in 0..16 {
+            let _ = source.apply(&register(number));
+            let _ = target.apply(&register(number + 8));
+        }
+        let exporter = IndexMachine::new(Arc::clone(&source));
+        let importer = IndexMachine::new(Arc::clone(&target));
+        for shard in [ShardId(0), ShardId(1)] {
+            assert_ne!(target.internal().digest(), source.internal().digest());
+            let piece = exporter.export(shard, None, 1);
+            importer
+                .import(shard, &StreamRange::default(), &piece.bytes)
+                .unwrap();
+        }
+        assert_eq!(target.internal().digest(), source.internal().digest());
+    }
 }

@@ -32,9 +32,8 @@ pub struct Piece {
 /// The replicated state of a node, shared by all its shards. Calls for different shards may be concurrent; calls for
 /// one shard are sequential.
 ///
-/// [`IndexMachine`](super::IndexMachine) implements it for an index. To replicate other state too, wrap that type:
-/// apply the [`Host`](super::ShardCommand::Host) commands yourself, pass the others on, and add your state to the
-/// pieces.
+/// A [`ReplicatedIndex`](super::ReplicatedIndex) has its own. Implement this trait only to replicate other state together
+/// with an index, as `kvindex-server` does.
 ///
 /// A snapshot consists of one or more [pieces](Piece), so that a large shard can apply entries while it is exported. A
 /// machine that exports everything as one piece never gets a call of [`replay`](Self::replay).

@@ -65,7 +65,8 @@ impl StartError {
     }
 }
 
-/// All shards of a cluster on one node. The [module's page](super) has an example.
+/// All shards of a cluster on one node. A [`ReplicatedIndex`](super::ReplicatedIndex) starts one, and uses it for an
+/// index.
 ///
 /// All methods take `&self`, so tasks can share a replica in an [`Arc`]. Call [`shutdown`](Self::shutdown) before
 /// dropping it.
@@ -314,7 +315,7 @@ impl Replica {
 
     /// Logs a rejected request. Repetitions are suppressed, because a misconfigured node sends many requests per
     /// second.
-    fn log_refusal(&self, refusal: &Refusal) {
+    pub(super) fn log_refusal(&self, refusal: &Refusal) {
         let mut last_refusal = self.last_refusal.lock();
         let known =
             |(what, when): &(Refusal, Instant)| what == refusal && when.elapsed() < LOG_INTERVAL;

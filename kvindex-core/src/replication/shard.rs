@@ -40,7 +40,7 @@ use super::wire::{Request, Response, WirePosition};
 use crate::limits::MAX_BATCH_BYTES;
 
 /// Delay before a retry when there is no leader or its lease has expired.
-const RETRY_DELAY: Duration = Duration::from_millis(25);
+pub(super) const RETRY_DELAY: Duration = Duration::from_millis(25);
 
 /// Largest log entry, in bytes: the largest batch, and the description of its stream. The leader could store a larger
 /// entry but not send it to any follower.

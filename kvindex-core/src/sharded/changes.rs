@@ -39,16 +39,11 @@ impl KvIndex {
     /// # Ok::<(), Box<dyn std::error::Error>>(())
     /// ```
     pub fn register(&self, worker: WorkerSpec) -> Result<(), RegisterError> {
-        worker.validate()?;
         let mut writer = self.shard(&worker.id).writer();
-        match writer.worker(&worker.id) {
-            Some((known, _)) if *known == worker => Ok(()),
-            Some(_) => Err(RegisterError::Conflict { worker: worker.id }),
-            None => {
-                apply_or_recover(&mut writer, &Command::register(worker), None);
-                Ok(())
-            }
+        if writer.needs_registration(&worker)? {
+            apply_or_recover(&mut writer, &Command::register(worker), None);
         }
+        Ok(())
     }
 
     /// Removes a worker with its streams and blocks. O(its entries).
@@ -135,29 +130,11 @@ impl KvIndex {
         seq: BatchSeq,
         batch: &EventBatch,
     ) -> Result<Outcome, ApplyError> {
-        check_rank(stream, batch)?;
         let mut writer = self.shard(&stream.worker).writer();
-        let stamp = writer.stream(stream).unwrap_or_default();
-        let has_restarted = stamp.applied.is_some_and(|applied| seq <= applied);
-        let generation = Generation(stamp.generation.0.saturating_add(has_restarted.into()));
-        let Some(mut hasher) = writer.stream_hasher(stream, generation) else {
-            let worker = stream.worker.clone();
-            return Err(ApplyError::UnknownWorker { worker });
-        };
-        let changes = hasher.hash(batch);
-        let events = StreamEvents::new(stream.clone(), generation, [Batch { seq, changes }].into())
-            .with_at_ms(batch.engine_time_ms);
+        let events = writer.batch_events(stream, seq, batch)?;
         let outcome = apply_or_recover(&mut writer, &Command::Events(events), None);
         drop(writer);
-
-        if outcome.refused > 0 {
-            return Err(ApplyError::BlocksRefused {
-                stream: stream.clone(),
-                blocks: outcome.refused,
-            });
-        }
-        check_token_counts(stream, batch)?;
-        Ok(outcome)
+        check_applied_batch(stream, batch, outcome)
     }
 
     /// Returns a hasher for a stream's next batch of `generation`, or `None` if its worker is not registered. The hasher
@@ -307,6 +284,57 @@ impl KvIndex {
         }
         commands
     }
+}
+
+/// The rules of [`KvIndex::register`] and [`KvIndex::apply_batch`], which a replicated index shares.
+impl ShardWriter<'_> {
+    /// Returns true if `worker` is not registered yet, and false if an equal description is.
+    pub(crate) fn needs_registration(&self, worker: &WorkerSpec) -> Result<bool, RegisterError> {
+        worker.validate()?;
+        match self.worker(&worker.id) {
+            None => Ok(true),
+            Some((known, _)) if *known == *worker => Ok(false),
+            Some(_) => Err(RegisterError::Conflict {
+                worker: worker.id.clone(),
+            }),
+        }
+    }
+
+    /// Hashes the next batch of a stream. A batch number that is not above the last one starts a new generation.
+    pub(crate) fn batch_events(
+        &self,
+        stream: &StreamId,
+        seq: BatchSeq,
+        batch: &EventBatch,
+    ) -> Result<StreamEvents, ApplyError> {
+        check_rank(stream, batch)?;
+        let stamp = self.stream(stream).unwrap_or_default();
+        let has_restarted = stamp.applied.is_some_and(|applied| seq <= applied);
+        let generation = Generation(stamp.generation.0.saturating_add(has_restarted.into()));
+        let Some(mut hasher) = self.stream_hasher(stream, generation) else {
+            let worker = stream.worker.clone();
+            return Err(ApplyError::UnknownWorker { worker });
+        };
+        let changes = hasher.hash(batch);
+        let events = StreamEvents::new(stream.clone(), generation, [Batch { seq, changes }].into());
+        Ok(events.with_at_ms(batch.engine_time_ms))
+    }
+}
+
+/// Returns the outcome of an applied batch, or an error if the index has ignored a part of the batch.
+pub(crate) fn check_applied_batch(
+    stream: &StreamId,
+    batch: &EventBatch,
+    outcome: Outcome,
+) -> Result<Outcome, ApplyError> {
+    if outcome.refused > 0 {
+        return Err(ApplyError::BlocksRefused {
+            stream: stream.clone(),
+            blocks: outcome.refused,
+        });
+    }
+    check_token_counts(stream, batch)?;
+    Ok(outcome)
 }
 
 /// Applies a command by the newest rules. After a panic, repairs the shard and resumes the panic.

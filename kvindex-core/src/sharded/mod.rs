@@ -1,6 +1,7 @@
 //! The public index: one shard or several, each with its own lock and writer. Each worker belongs to one shard.
 
-mod changes;
+pub(crate) mod changes;
+mod duplication;
 mod errors;
 mod eviction;
 mod internals;
@@ -28,6 +29,7 @@ use shard::IndexShard;
 pub use crate::index::eviction::EvictionBudget;
 pub use crate::index::snapshot::SnapshotError;
 pub use crate::index::snapshot::pieces::StreamRange;
+pub use duplication::CacheDuplication;
 pub use errors::{ApplyError, EvictError, RegisterError};
 pub use eviction::ShardLimit;
 pub use internals::IndexInternals;

@@ -2,11 +2,11 @@
 #![allow(clippy::unwrap_used)]
 
 mod copies;
-mod index_machine;
 mod machine;
 mod members;
 mod network;
 mod refusals;
+mod replicated_index;
 mod rig;
 mod snapshots;
 mod storage;

@@ -11,6 +11,7 @@ mod show;
 mod source;
 mod stay;
 pub mod tally;
+mod tour;
 pub mod verdict;
 
 use std::net::SocketAddr;
@@ -47,8 +48,8 @@ pub struct CheckReport {
     /// False if an answer is wrong without being flagged as uncertain, or if more answers differ than in the reference
     /// model.
     pub is_good: bool,
-    /// One line, such as `7408 of 7408 equal`.
-    pub summary: String,
+    /// A short text for a first-time user: one prompt's matches, one miss, and the number of equal answers.
+    pub tour: String,
     /// Sample answers and differences. The last line is the summary.
     pub text: String,
     /// The same for programs.
@@ -76,6 +77,12 @@ impl RecordingCheck {
         show::intro(&self.case, &self.setup)
     }
 
+    /// Like [`Self::intro`], for a first-time user.
+    #[must_use]
+    pub fn tour_intro(&self) -> String {
+        tour::intro(&self.case, self.setup.node_count())
+    }
+
     /// Plays the recording.
     ///
     /// # Errors
@@ -97,13 +104,14 @@ impl RecordingCheck {
         };
         let mut text = show::as_text(case, &checked, &verdict, commands.as_ref());
         let mut json = show::as_json(case, &checked, &verdict, commands.as_ref());
-        if let Some(cluster) = setup.verdict()? {
+        let cluster = setup.verdict()?;
+        if let Some(cluster) = &cluster {
             text = format!("\n{}\n{text}", cluster.text());
             json["cluster"] = cluster.json();
         }
         Ok(CheckReport {
             is_good: verdict.is_good(),
-            summary: verdict.summary(),
+            tour: tour::text(case, setup, &checked, &verdict, cluster.as_ref())?,
             text,
             json,
         })

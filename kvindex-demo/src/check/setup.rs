@@ -61,7 +61,8 @@ struct ClusterRun {
 pub(super) struct ClusterVerdict {
     nodes: usize,
     shards: usize,
-    killed: String,
+    /// A sentence about the node that was killed.
+    pub(super) killed: String,
     compared: u64,
 }
 
@@ -144,6 +145,25 @@ impl DemoSetup {
                 .address(0)
                 .unwrap_or(SocketAddr::from(([127, 0, 0, 1], 0))),
         }
+    }
+
+    pub(super) fn node_count(&self) -> usize {
+        self.clients.len()
+    }
+
+    /// Asks the first node why the matches of a query end.
+    pub(super) fn explain(
+        &mut self,
+        query: &v1::MatchRequest,
+    ) -> anyhow::Result<v1::ExplainResponse> {
+        let request = v1::ExplainRequest {
+            prompt: query.prompt.clone(),
+            tier: query.tier.clone(),
+            ..v1::ExplainRequest::default()
+        };
+        let client = self.clients.first_mut().context("no node")?;
+        let response = self.runtime.block_on(client.explain(request));
+        Ok(response.context("Explain call failed")?.into_inner())
     }
 
     /// Returns a description of the node or cluster.

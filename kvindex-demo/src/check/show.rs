@@ -136,7 +136,11 @@ fn table(case: &Case, samples: &[SampleQuery]) -> Table {
     table
 }
 
-fn engine_answer(case: &Case, sample: &SampleQuery, worker: &v1::WorkerMatch) -> Option<u64> {
+pub(super) fn engine_answer(
+    case: &Case,
+    sample: &SampleQuery,
+    worker: &v1::WorkerMatch,
+) -> Option<u64> {
     let index = case
         .header()
         .engines

@@ -26,7 +26,7 @@ use load::Script;
 pub use load::{ComparedLoad, ConversationKind};
 pub use report::ComparisonReport;
 use report::RoundResult;
-pub use simulated::on_simulated_engines;
+pub use simulated::SimulatedComparison;
 pub use sizing::{EngineSpeed, FleetSize};
 use text::TextWriter;
 pub use text::fresh_text;

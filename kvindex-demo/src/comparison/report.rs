@@ -210,6 +210,34 @@ impl ComparisonReport {
         self.routings.iter().any(|routing| routing.failed > 0)
     }
 
+    /// Returns a table of the tokens that two contestants had computed, and a sentence that compares the second with the
+    /// first. `None` if the engines have not reported them.
+    pub(super) fn token_counts(&self) -> Option<String> {
+        let [other, own] = &self.routings[..] else {
+            return None;
+        };
+        let computed =
+            |routing: &RoutingFigures| routing.prompt_tokens?.checked_sub(routing.cached_tokens?);
+        let mut lines = vec![" routing      prompt tokens  hit rate  computed tokens".to_owned()];
+        for routing in [other, own] {
+            lines.push(format!(
+                " {:<11}  {:>13}  {:>8}  {:>15}",
+                routing.name,
+                routing.prompt_tokens?,
+                whole_percent(routing.hit_rate?),
+                computed(routing)?
+            ));
+        }
+        let ratio = computed(own)? as f64 / computed(other)? as f64;
+        let direction = if ratio <= 1.0 { "fewer" } else { "more" };
+        lines.push(format!(
+            "\nWith {}, the engines computed {} {direction} prompt tokens.",
+            own.name,
+            whole_percent((1.0 - ratio).abs())
+        ));
+        Some(lines.join("\n"))
+    }
+
     fn table_lines(&self) -> Vec<String> {
         let names = self.routings.iter().map(|routing| routing.name.len());
         let width = names.max().unwrap_or(0);

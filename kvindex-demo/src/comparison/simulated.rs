@@ -23,12 +23,19 @@ const SPEED: EngineSpeed = EngineSpeed {
     tokens_per_word: 5.0,
 };
 
-/// Compares round robin with the router on two simulated engines, and returns the text. Takes about 15 seconds.
-///
-/// # Errors
-/// Returns an error if a component does not start, or a request fails.
-pub fn on_simulated_engines() -> BoxFuture<'static, anyhow::Result<String>> {
-    Box::pin(async move {
+/// Round robin and the router on two simulated engines.
+#[derive(Debug)]
+pub struct SimulatedComparison {
+    options: EngineOptions,
+    load: ComparedLoad,
+}
+
+impl SimulatedComparison {
+    /// Plans the load, which is the same on every machine.
+    ///
+    /// # Errors
+    /// Returns an error if the load does not fit the engines, which is a bug.
+    pub fn new() -> anyhow::Result<Self> {
         let options = EngineOptions {
             slowness: 2.0,
             step: SPEED.token_time,
@@ -41,24 +48,45 @@ pub fn on_simulated_engines() -> BoxFuture<'static, anyhow::Result<String>> {
             max_model_len: Some(cache_tokens as u32),
         };
         let load = ComparedLoad::of_conversations(ConversationKind::DEFAULT, TIME, fleet, SPEED)?;
-        let title = format!("Two simulated engines get\n{load}:");
-        let client = ChatClient::new(options.model.clone(), HeaderMap::new());
-        let mut testbed = Testbed::start(&ENGINES.map(EngineSpec::new), options).await?;
+        Ok(Self { options, load })
+    }
 
-        let parse = |address: &str| EngineAddress::parse(address).map_err(anyhow::Error::msg);
-        let mut engines = Vec::new();
-        for (_, engine) in &testbed.engines {
-            engines.push(parse(&engine.address())?);
-        }
-        let contestants = vec![
-            Contestant::round_robin(&engines),
-            Contestant::kvindex(parse(&testbed.url)?),
-        ];
-        let mut comparison = RoutingComparison::new(client, engines, contestants, load);
-        comparison.run().await;
-        testbed.stop_index().await?;
-        let report = comparison.report().context("no round has finished")?;
-        anyhow::ensure!(!report.has_failures(), "{report}");
-        Ok(format!("{title}\n\n{report}\n"))
-    })
+    /// Returns a sentence about the engines and the load.
+    #[must_use]
+    pub fn description(&self) -> String {
+        format!(
+            "With each routing, two simulated engines serve\n{}.",
+            self.load
+        )
+    }
+
+    /// Sends the load, and returns a table of the token counts. Times are left out, because they would depend on the build
+    /// and on the machine's other work. Takes about 15 seconds.
+    ///
+    /// # Errors
+    /// Returns an error if a component does not start, or a request fails.
+    pub fn run(self) -> BoxFuture<'static, anyhow::Result<String>> {
+        Box::pin(async move {
+            let client = ChatClient::new(self.options.model.clone(), HeaderMap::new());
+            let mut testbed = Testbed::start(&ENGINES.map(EngineSpec::new), self.options).await?;
+
+            let parse = |address: &str| EngineAddress::parse(address).map_err(anyhow::Error::msg);
+            let mut engines = Vec::new();
+            for (_, engine) in &testbed.engines {
+                engines.push(parse(&engine.address())?);
+            }
+            let contestants = vec![
+                Contestant::round_robin(&engines),
+                Contestant::kvindex(parse(&testbed.url)?),
+            ];
+            let mut comparison = RoutingComparison::new(client, engines, contestants, self.load);
+            comparison.run().await;
+            testbed.stop_index().await?;
+            let report = comparison.report().context("no round has finished")?;
+            anyhow::ensure!(!report.has_failures(), "{report}");
+            report
+                .token_counts()
+                .context("the engines have reported no cached tokens")
+        })
+    }
 }

@@ -72,6 +72,8 @@ async fn body_that_never_fits_is_not_told_to_retry() {
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_responses_at_the_router_go_on_beside_other_requests() {
     let rig = rig_without_queue(Front::Router).await;
+    // Filling 40 pairs of socket buffers can take longer than a client may leave its response unread.
+    rig.budget.suspend_deadlines();
     let request = with(prompt("a"), "answer", "endless").to_string();
     let mut unread = Vec::new();
     for count in 1..=40 {

@@ -23,7 +23,7 @@ use crate::node::{
     check_pushed_stream, query_for_rollup, unix_ms,
 };
 use crate::pool::PoolLookup;
-use kvindex_engines::workers::{RawWorker, WorkerDefinition};
+use kvindex_engines::workers::WorkerDefinition;
 use kvindex_net::{Endpoint, Host};
 
 /// Number of queries of a batch above which it is a long call, even before their cost is known.
@@ -195,6 +195,7 @@ impl Api {
         let options = FindOptions {
             group_rollup: validated.group_rollup,
             counted: super::hits::query_context(request),
+            with_prefix_hash: request.with_prefix_hash,
         };
         let mut found = self.with_memory(caller, *cost, || {
             self.node.find(&validated.query(), options)
@@ -358,10 +359,21 @@ impl Api {
             }
         };
         let _slot = self.report_slot(caller, arrived).await?;
-        let tenants = self.node.hits().hot_prefixes(|tenant| {
-            named.is_none_or(|named| named == tenant) && caller.can_access(tenant)
-        });
-        Ok(convert::hot_response(&tenants, request, limit))
+        let is_listed =
+            |tenant: &str| named.is_none_or(|named| named == tenant) && caller.can_access(tenant);
+        let tenants = self.node.hits().hot_prefixes(is_listed);
+        let mut response = convert::hot_response(&tenants, request, limit);
+        if request.with_duplication {
+            let model = request.model.as_deref();
+            let counts = self.node.cache_duplication(&|namespace| {
+                is_listed(&namespace.tenant) && model.is_none_or(|model| *model == *namespace.model)
+            });
+            response.duplication = Some(v1::CacheDuplication {
+                cached_tokens: counts.cached_tokens,
+                distinct_tokens: counts.distinct_tokens,
+            });
+        }
+        Ok(response)
     }
 
     /// Registers a worker.
@@ -372,11 +384,8 @@ impl Api {
     ) -> Result<v1::RegisterResponse, ApiError> {
         let if_different = IfDifferent::from(request.replace);
         request.tenant = caller.tenant(Right::Admin, &request.tenant)?.to_owned();
-        let written = RawWorker {
-            by_tenant: !caller.has_all_tenants(),
-            ..convert::raw_worker(request)
-        };
-        let mut definition = written.check(self.gap_policy)?;
+        request.by_tenant |= !caller.has_all_tenants();
+        let mut definition = convert::raw_worker(request).check(self.gap_policy)?;
         let worker_id = definition.spec.id.to_string();
         caller.check_worker_id(&worker_id, &definition.spec.tenant)?;
         if !definition.from_engine.is_empty() {

@@ -46,6 +46,7 @@ use crate::pool::Pools;
 use crate::schedule::Schedulers;
 pub(crate) use body::{parse as parse_json, read_query_body, read_small_body};
 pub(crate) use call::{CallKind, CallSpec, DialectCall, GRPC};
+pub use convert::check_registration;
 pub(crate) use convert::{ValidatedQuery, publication, raw_worker};
 pub(crate) use endpoint::RequestContext;
 pub(crate) use error::{ApiError, ApiErrorKind, shortened};

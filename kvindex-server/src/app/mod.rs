@@ -102,7 +102,7 @@ impl TenantStreamLimits for Access {
     }
 }
 
-/// The kvindex server.
+/// Starts a node. The [crate's page](crate) has an example.
 #[derive(Debug)]
 pub struct App;
 

@@ -127,9 +127,12 @@ pub fn summary(counts: &HitCounts) -> String {
         } else {
             let today = percent(today.longest_match);
             let doubled = percent(doubled.longest_match);
-            text += &format!(
-                " If each request goes to its longest match, twice the cache memory would give {doubled} instead of {today}."
-            );
+            let gain = if doubled == today {
+                format!("the hit rate is {today}, and twice the cache memory would not raise it")
+            } else {
+                format!("twice the cache memory would give {doubled} instead of {today}")
+            };
+            text += &format!(" If each request goes to its longest match, {gain}.");
         }
     }
     if let Some(share) = recomputed_share(counts) {

@@ -650,7 +650,7 @@ mod tests {
                 &Query::tokens(model, &[1]),
                 FindOptions {
                     counted: Some(Default::default()),
-                    group_rollup: false,
+                    ..FindOptions::default()
                 },
             )
             .unwrap();

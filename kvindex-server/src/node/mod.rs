@@ -38,7 +38,7 @@ use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::sync::Notify;
 
 use kvindex_core::internal::replication::ShardLags;
-use kvindex_core::internal::{Usage, Version};
+use kvindex_core::internal::{CacheDuplication, Namespace, Usage, Version};
 use kvindex_core::state::{IndexStats, StreamStamp};
 use kvindex_core::{Command, IndexLimits, KvIndex, Outcome, StreamId, WorkerId};
 use kvindex_ingest::Subscription;
@@ -226,6 +226,14 @@ impl Node {
     #[must_use]
     pub fn usage(&self) -> Usage {
         in_place(|| self.index.load().internal().usage())
+    }
+
+    /// Returns how much of the device caches in the selected namespaces is duplicated. O(blocks).
+    pub(crate) fn cache_duplication(
+        &self,
+        is_selected: &dyn Fn(&Namespace) -> bool,
+    ) -> CacheDuplication {
+        in_place(|| self.index.load().internal().cache_duplication(is_selected))
     }
 
     /// Returns a digest of the index's content.

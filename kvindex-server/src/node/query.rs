@@ -10,15 +10,16 @@ use kvindex_core::internal::{Namespace, PreparedQuery, QueryCost, StreamRef};
 use kvindex_core::query::{NoMatch, WorkerExplanation};
 use kvindex_core::replication::ShardId;
 use kvindex_core::state::StreamStamp;
-use kvindex_core::{DpRank, KvIndex, Query, QueryError, StreamId, WorkerMatch};
+use kvindex_core::{DpRank, KvIndex, Query, QueryError, SequenceHash, StreamId, WorkerMatch};
 
 use kvindex_proto::v1;
+use kvindex_traffic::TokenSums;
 
 use super::engines::is_cut_off;
 use super::groups::{GroupBest, best_of_groups};
 use super::lengths::group_lengths;
 use super::metrics::{StreamGauges, escape_label};
-use super::registry::RegisteredWorker;
+use super::registry::{RegisteredWorker, WorkerOrigin};
 use super::served::{EngineProblem, EngineReport};
 use super::stream_budget::RAISE_OPEN_FILES;
 use super::trust::{StreamHealth, count_states};
@@ -59,6 +60,8 @@ pub struct FindOptions {
     pub group_rollup: bool,
     /// Set if the query counts for the hit statistics and the hot prefixes.
     pub counted: Option<QueryContext>,
+    /// Also return [`FindResult::prefix_hash`].
+    pub with_prefix_hash: bool,
 }
 
 /// Result of [`Node::find`].
@@ -74,6 +77,8 @@ pub struct FindResult {
     pub groups: Vec<GroupBest>,
     /// Set if the hit statistics wait for a report about this query.
     pub sample: Option<u32>,
+    /// Sequence hash of the last block of the best match, if requested.
+    pub prefix_hash: Option<SequenceHash>,
     /// Set if the query cannot match.
     pub no_match: Option<NoMatch>,
     /// Microseconds spent hashing the prompt.
@@ -116,6 +121,8 @@ pub struct ExplainResult {
 pub struct ListedWorker {
     /// Definition of the worker.
     pub definition: WorkerDefinition,
+    /// What has registered the worker.
+    pub origin: WorkerOrigin,
     /// Shard that holds the worker.
     pub shard: ShardId,
     /// Streams of the worker, subscribed and pushed.
@@ -156,6 +163,7 @@ impl Node {
         let FindOptions {
             group_rollup,
             counted,
+            with_prefix_hash,
         } = options;
         let effective = &if group_rollup {
             query_for_rollup(query.clone())
@@ -225,8 +233,22 @@ impl Node {
         if let Some(reason) = &no_match {
             self.metrics.record_no_match(reason);
         }
+        let is_unknown_model = matches!(no_match, Some(NoMatch::UnknownModel { .. }));
+        if counted.is_some() && !is_unknown_model {
+            let tokens = TokenSums {
+                prompt: matches.prompt_tokens as u64,
+                cached: best as u64,
+            };
+            self.traffic().add_query(query, tokens, started.elapsed());
+        }
+        let prefix_hash = if with_prefix_hash {
+            prefix_hash(&mut prepared, &index, best)
+        } else {
+            None
+        };
         Ok(FindResult {
             no_match,
+            prefix_hash,
             prompt_tokens: matches.prompt_tokens,
             workers,
             lengths,
@@ -478,9 +500,21 @@ fn hash(prepared: &mut PreparedQuery<'_>) -> u64 {
     micros_since(started)
 }
 
+/// Returns the sequence hash of the block that ends after `tokens` tokens of a prompt that a worker holds.
+fn prefix_hash(
+    prepared: &mut PreparedQuery<'_>,
+    index: &KvIndex,
+    tokens: usize,
+) -> Option<SequenceHash> {
+    let held = prepared.held_prefix(index)?;
+    let blocks = tokens / held.block_size as usize;
+    held.hashes.get(blocks.checked_sub(1)?).copied()
+}
+
 fn listed_worker(
     RegisteredWorker {
         definition,
+        origin,
         drained,
         ..
     }: RegisteredWorker,
@@ -524,6 +558,7 @@ fn listed_worker(
     let streams = ranks.into_iter().map(stream).collect();
     ListedWorker {
         definition,
+        origin,
         shard,
         streams,
         drained,

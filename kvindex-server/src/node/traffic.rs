@@ -1,8 +1,8 @@
-//! The last minutes of each model's requests, as far as they were reported to this node. None of this is in the log.
+//! The last minutes of each model's requests and queries, as far as they have reached this node. None of this is in the log.
 //!
 //! Only registered names get counts of their own, so callers cannot choose the size of the table.
 
-use kvindex_core::{WorkerId, WorkerSpec};
+use kvindex_core::{Query, WorkerId, WorkerSpec};
 use kvindex_proto::v1;
 use kvindex_traffic::{
     EngineLog, EngineSums, MAX_MINUTES, TimeStep, TokenSums, TrafficLog, TrafficSum, Window,
@@ -11,7 +11,7 @@ use parking_lot::{Mutex, RwLock};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::time::SystemTime;
+use std::time::{Duration, SystemTime};
 
 use super::Node;
 use crate::hits::CountedEnds;
@@ -173,6 +173,14 @@ impl NodeTraffic<'_> {
             logs.engines.insert(worker.to_owned(), EngineLog::default());
         }
         logs.engines.get_mut(worker)
+    }
+
+    /// Counts a query for a model that has workers. `tokens` are those of its prompt and of its best match.
+    pub(super) fn add_query(self, query: &Query<'_>, tokens: TokenSums, time: Duration) {
+        let key = TrafficKey::of_model(query.tenant, query.model);
+        let step = TimeStep::at(SystemTime::now());
+        let logs = self.node.traffic.logs(&key);
+        logs.lock().log.add_query(step, tokens, time);
     }
 
     /// Adds the increase of an engine's own counters.

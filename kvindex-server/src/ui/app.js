@@ -5,7 +5,7 @@ import { drawCluster, drawPools, isSingleNode } from "./cluster.js";
 import { byId, el, modelKey, modelName, setText, time, updateChildren } from "./draw.js";
 import { drawEngines } from "./engines.js";
 import { explainHotPrefix, initExplain } from "./explain.js";
-import { drawFigures } from "./figures.js";
+import { drawFigures, hasOnlyQueries } from "./figures.js";
 import { drawHits } from "./hits.js";
 import { drawHotPrefixes } from "./hot.js";
 import { drawLosses } from "./losses.js";
@@ -162,7 +162,9 @@ function drawSelectedModels() {
   const hits = data.hits && { ...data.hits, models: data.hits.models.filter((model) => keysInUse.has(modelKey(model))) };
   if (data.traffic !== undefined) {
     const series = selected === ALL_MODELS ? data.traffic.total : models[0].series;
-    drawFigures({ traffic: data.traffic, series, workers, awaitedWorkers: data.awaitedWorkers });
+    const streams = data.streams.filter(({ worker }) => isSelected(worker));
+    drawFigures({ traffic: data.traffic, series, workers, awaitedWorkers: data.awaitedWorkers, streams });
+    placeIndexSections(hasOnlyQueries(series));
   }
   if (workers !== undefined) drawEngines(workers, models);
   drawPulls(data.schedule?.models.filter(isSelected) ?? []);
@@ -170,6 +172,21 @@ function drawSelectedModels() {
     drawLosses(hits);
     drawHits(hits);
   }
+}
+
+/** Moves the streams and the hot prefixes above the engines and unfolds them, or moves them back below "Internals". */
+function placeIndexSections(areFirst) {
+  const index = byId("index");
+  const hot = byId("hot");
+  if (areFirst === (hot.nextElementSibling === byId("engines"))) return;
+  if (areFirst) {
+    byId("engines").before(index, hot);
+  } else {
+    byId("internals").after(index);
+    byId("schedule").after(hot);
+  }
+  index.open = areFirst;
+  hot.open = areFirst;
 }
 
 /** Fills the lists from which the form of Explain suggests models and tenants. */

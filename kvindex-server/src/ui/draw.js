@@ -124,6 +124,7 @@ export function percent(share) {
 /** Formats 1234 ms as 1.2 s. */
 export function time(ms) {
   if (!isMeasured(ms)) return NOT_MEASURED;
+  if (ms > 0 && ms < 0.9995) return `${integerFormat.format(ms * 1000)} µs`;
   if (ms < 9.95 && !Number.isInteger(ms)) return `${ms.toFixed(1)} ms`;
   if (ms < 999.5) return `${integerFormat.format(ms)} ms`;
   if (ms < 120_000) return `${(ms / 1000).toFixed(1)} s`;

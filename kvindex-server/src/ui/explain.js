@@ -94,14 +94,16 @@ async function readPrompt() {
   return { prompt: `{"${format}":[${parseNumbers(input, format)}],${others.slice(1)}` };
 }
 
-/** Parses numbers separated by spaces, commas, brackets or line breaks; hashes may be hexadecimal. */
+/** Parses numbers separated by spaces, commas, brackets or line breaks. Hashes may be written as this page shows them. */
 function parseNumbers(text, format) {
   const max = format === "token_ids" ? 0xffff_ffffn : 0xffff_ffff_ffff_ffffn;
   const words = text.split(/[\s,;[\]"']+/).filter((word) => word !== "");
   if (words.length === 0) throw new Error("enter at least one token id or hash");
+  const areHashes = format !== "token_ids" && words.every((word) => /^[0-9a-f]{16}$/i.test(word));
   return words
     .map((word, i) => {
-      const value = /^(\d+|0x[0-9a-f]+)$/i.test(word) ? BigInt(word) : undefined;
+      const literal = areHashes ? `0x${word}` : word;
+      const value = /^(\d+|0x[0-9a-f]+)$/i.test(literal) ? BigInt(literal) : undefined;
       if (value === undefined || value > max) throw new Error(`value ${i + 1}, ${JSON.stringify(word.slice(0, 40))}, is not an integer from 0 to ${max}`);
       return value.toString();
     })

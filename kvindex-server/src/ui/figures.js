@@ -1,7 +1,9 @@
-// Shows the four figures at the top: hit rate, time to first token, errors and waiting requests.
+// Shows the four figures at the top. For requests, these are hit rate, time to first token, errors and waiting requests.
+// If no router reports requests, they are queries, query latency, matched share and event streams.
 
-import { NOT_MEASURED, byId, count, el, isMeasured, measured, number, percent, setText, setTextWithCode, time, updateChildren } from "./draw.js";
+import { NOT_MEASURED, byId, count, el, isMeasured, measured, number, percent, rate, setText, setTextWithCode, time, updateChildren } from "./draw.js";
 import { plot } from "./plot.js";
+import { describeStates } from "./streams.js";
 
 // The plots leave out the minutes before the first request, but cover at least this many.
 const MIN_PLOT_MINUTES = 2;
@@ -9,33 +11,88 @@ const MIN_PLOT_MINUTES = 2;
 const MIN_ERROR_SCALE = 0.05;
 // The same for waiting requests.
 const MIN_WAITING_SCALE = 4;
+// The same for the latency of queries.
+const MIN_LATENCY_SCALE_MS = 0.01;
 // Shares of errors from which the figure has the colour of a warning, and of a fault. The dashboard has the same.
 const ERRORS_WARN = 0.01;
 const ERRORS_BAD = 0.05;
 
-/** Draws the figures of `series`, which is a part of the response `traffic`. `workers` are of the same models. */
-export function drawFigures({ traffic, series, workers, awaitedWorkers }) {
+/** Returns true if the index answers queries, and no router reports requests. */
+export const hasOnlyQueries = ({ summary }) => summary.queries > 0 && summary.requests === 0;
+
+/** Draws the figures of `series`, which is a part of the response `traffic`. `workers` and `streams` are of the same models. */
+export function drawFigures({ traffic, series, workers, awaitedWorkers, streams }) {
   const steps = recentSteps(series.steps, traffic.step_ms);
-  const figures = [hitRate(series), firstToken(series), errors(series), waiting(series)];
+  const showsQueries = hasOnlyQueries(series);
+  const figures = showsQueries
+    ? [queries(series, traffic.step_ms), queryLatency(series), matchedShare(series)]
+    : [hitRate(series), firstToken(series), errors(series), waiting(series)];
   const items = figures.map(({ read, format, minTop, ...texts }) => {
     const values = steps.map(read);
     const top = Math.max(minTop, ...values.filter(isMeasured));
     return { key: texts.name, ...texts, curve: { values, top, format, stepMs: traffic.step_ms } };
   });
+  if (showsQueries) items.push(liveStreams(streams));
   updateChildren(byId("figures"), items, figureElement);
-  const notes = [`${number(series.summary.requests)} in the last ${traffic.minutes} minutes`];
-  for (const node of traffic.missing_nodes) notes.push(`node ${node} did not respond, so its requests are missing`);
+  const subject = showsQueries ? "queries" : "requests";
+  const notes = [`${number(series.summary[subject])} in the last ${traffic.minutes} minutes`];
+  for (const node of traffic.missing_nodes) notes.push(`node ${node} did not respond, so its ${subject} are missing`);
+  setText("figures-title", showsQueries ? "Queries" : "Requests");
   setText("figures-note", notes.join("; "));
-  setTextWithCode("next-step", nextStep(series.summary, workers, awaitedWorkers));
+  setTextWithCode("next-step", showsQueries ? "" : nextStep(series.summary, workers, awaitedWorkers));
 }
 
 /** Returns the steps of the whole minutes since the first activity. */
 function recentSteps(steps, stepMs) {
   const stepsPerMinute = 60_000 / stepMs;
-  const first = steps.findIndex((step) => step.requests > 0 || step.prompt_tokens > 0 || step.waiting > 0);
+  const first = steps.findIndex((step) => step.requests > 0 || step.queries > 0 || step.prompt_tokens > 0 || step.waiting > 0);
   const activeSteps = first === -1 ? steps.length : steps.length - first;
   const minutes = Math.max(MIN_PLOT_MINUTES, Math.ceil(activeSteps / stepsPerMinute));
   return steps.slice(-minutes * stepsPerMinute);
+}
+
+function queries({ summary }, stepMs) {
+  return {
+    name: "Queries",
+    kind: "queries",
+    read: (step) => (step.queries * 1000) / stepMs,
+    format: (perSecond) => `${rate(perSecond)}/s`,
+    minTop: 1,
+    value: number(summary.queries),
+    note: "prefix matches, at all nodes",
+  };
+}
+
+function queryLatency({ summary }) {
+  return {
+    name: "Query latency",
+    kind: "query-latency",
+    read: (step) => step.query_p50_ms,
+    format: time,
+    minTop: MIN_LATENCY_SCALE_MS,
+    value: time(summary.query_p50_ms),
+    note: `median in the node; p99 ${time(summary.query_p99_ms)}`,
+  };
+}
+
+function matchedShare({ summary }) {
+  return {
+    name: "Matched share",
+    kind: "hit-rate",
+    read: (step) => step.matched_share,
+    format: percent,
+    minTop: 1,
+    value: measured(summary.matched_share, percent),
+    note: "of the prompt tokens, by the best match",
+  };
+}
+
+/** Returns the figure of the event streams, which has no history and so no plot. */
+function liveStreams(streams) {
+  const { live, others } = describeStates(streams);
+  const kind = others === "" ? "streams" : "streams.warn";
+  const note = streams.length === 0 ? "no engine has KV events" : others || "all matches are up to date";
+  return { key: "streams", name: "Live event streams", kind, value: live, note };
 }
 
 function hitRate({ summary, hit_rate_origin: origin }) {
@@ -105,7 +162,7 @@ function figureElement({ name, kind, value, note, curve }) {
     el("h3", {}, name),
     el("p.value", {}, value),
     el("p.note", {}, note),
-    plot({ ...curve, label: plotLabel(name, curve) }),
+    curve === undefined ? "" : plot({ ...curve, label: plotLabel(name, curve) }),
   );
 }
 
@@ -122,7 +179,7 @@ function nextStep(summary, workers, awaitedWorkers) {
     return "No engine is registered. Add one with `kvindex register HOST:PORT`, in the configuration file or by discovery.";
   }
   if (summary.requests === 0) {
-    return "No request has ended in this time. Send requests to the address that `kvindex router` has printed, or through your gateway.";
+    return "No request has ended in this time, and no query has arrived. Query this node from your router, or send requests to the address that `kvindex router` has printed.";
   }
   if (summary.requests === summary.errors) return "";
   if (!isMeasured(summary.hit_rate)) {

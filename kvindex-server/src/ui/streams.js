@@ -42,15 +42,23 @@ function batchRate(earlier, later, elapsedMs) {
   return isComparable ? ((later.seq - earlier.seq) * 1000) / elapsedMs : undefined;
 }
 
-export function drawIndexTiles(streams, hot) {
+/** Returns the streams by trust state in words, such as `{ live: "6 of 8", others: "2 suspect" }`. */
+export function describeStates(streams) {
   const inState = (state) => streams.filter(({ trust }) => trust.state === state).length;
   const badStates = STATES.filter((state) => state !== "live" && inState(state) > 0);
-  const live = `${number(inState("live"))} of ${number(streams.length)}`;
+  return {
+    live: `${number(inState("live"))} of ${number(streams.length)}`,
+    others: badStates.map((state) => `${number(inState(state))} ${state}`).join(", "),
+  };
+}
+
+export function drawIndexTiles(streams, hot) {
+  const { live, others } = describeStates(streams);
   const lag = streams.reduce((largest, { trust }) => Math.max(largest, trust.lag_ms), 0);
   const blocks = compact(sum(streams.map(({ stream }) => stream?.blocks ?? 0)));
   const rates = streams.map((stream) => stream.rate).filter((value) => value !== undefined);
   const tiles = [
-    { name: "live streams", value: live, details: badStates.map((state) => `${number(inState(state))} ${state}`).join(", ") },
+    { name: "live streams", value: live, details: others },
     { name: "largest lag", value: time(lag), details: lag === 0 ? "no batches waiting" : "age of the oldest batch not yet applied" },
     { name: "cached blocks", value: blocks, details: "all workers and tiers" },
     { name: "queries/s", value: rate(hot?.queries_per_s), details: "this node" },

@@ -39,7 +39,7 @@ async fn hot_prefixes_include_their_number_of_holders() {
     }
     assert_eq!(
         hot(&server, "").await,
-        json!({"prefixes": [], "queries_per_s": 0.0}),
+        json!({"prefixes": [], "queries_per_s": 0.0, "duplication": null}),
         "no queries yet"
     );
     for number in 0..8 {

@@ -177,6 +177,7 @@ class Reservation:
         self._record: Optional[schedule_pb2.RoutedRequest] = None
         self._ttft_ms: Optional[float] = None
         self._cached_tokens: Optional[int] = None
+        self._prompt_tokens: Optional[int] = None
 
     @property
     def plan(self) -> Sequence[schedule_pb2.PlanStep]:
@@ -230,11 +231,20 @@ class Reservation:
         self._output_tokens = tokens
         self._progress.output_tokens = tokens
 
-    def end(self, cached_tokens: Optional[int] = None, output_tokens: int = 0) -> None:
-        """Ends the request, with its response's `cached_tokens` and its number of generated tokens. The
-        `cached_tokens` count in `hits`, and tell the scheduler whether a pull has worked."""
+    def end(
+        self,
+        cached_tokens: Optional[int] = None,
+        output_tokens: int = 0,
+        prompt_tokens: Optional[int] = None,
+    ) -> None:
+        """Ends the request, with the counts from its response's `usage`. The `cached_tokens` count in `hits`, and tell
+        the scheduler whether a pull has worked. The `prompt_tokens` replace an estimate, so that a request that was
+        not tokenized counts in the hit rate too."""
         if self._record is None:
             return
+        if prompt_tokens is not None:
+            self._prompt_tokens = prompt_tokens
+            self._record.prompt_tokens = prompt_tokens
         self._output_tokens = output_tokens or self._output_tokens
         # The answers of a request are generated side by side.
         steps = self._output_tokens // max(self._record.sequences, 1)
@@ -293,6 +303,7 @@ class Reservation:
                 state=name,
                 ttft_ms=ttft_ms,
                 cached_tokens=self._cached_tokens,
+                prompt_tokens=self._prompt_tokens,
                 output_tokens=self._output_tokens,
                 **more,
             )

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import functools
 import ipaddress
 import json
+import logging
 import os
 import re
+import socket
 import threading
 import time
 from dataclasses import dataclass
@@ -24,8 +27,8 @@ _SERVICE_CONFIG: dict[str, Any] = {"loadBalancingConfig": [{"round_robin": {}}]}
 class Settings:
     """Addresses, timeouts and credentials of a client."""
 
-    #: One address (`host`, `host:9590` or `http://host:9590`), several of one address family, or one host name, which
-    #: includes all its addresses. `https://` needs `ca`.
+    #: One address (`host`, `host:9590` or `http://host:9590`), or several as a list or with commas. A single host name
+    #: stands for all its addresses, and follows their changes. The names in a list are looked up once. `https://` needs `ca`.
     servers: Union[str, Sequence[str]] = "127.0.0.1:9590"
     #: Timeout of routing calls in seconds. A later answer costs more latency than it saves. A new client's
     #: calls get one more second, in which it connects.
@@ -47,25 +50,34 @@ class Settings:
 
     def target(self) -> str:
         """Returns the gRPC target."""
+        return self._target
+
+    @functools.cached_property
+    def _target(self) -> str:
         servers = self._addresses()
         if not servers:
             raise ValueError(
                 "servers is empty: give at least one address, such as 127.0.0.1:9590"
             )
-        families = {_family(server) for server in servers}
-        if families == {4}:
-            return "ipv4:" + ",".join(servers)
-        if families == {6}:
-            return "ipv6:" + ",".join(servers)
-        if len(servers) == 1:
+        if len(servers) == 1 and _family(servers[0]) is None:
             return "dns:///" + servers[0]
+        # gRPC takes either one name, or a list of addresses of one family.
+        resolved = [found for found in map(_look_up, servers) if found]
+        if not resolved:
+            raise ValueError(f"servers: none of the names in {servers} can be resolved")
+        for family in 4, 6:
+            if all(family in found for found in resolved):
+                addresses = [address for found in resolved for address in found[family]]
+                return f"ipv{family}:" + ",".join(addresses)
         raise ValueError(
-            f"servers: {servers} mixes host names or address families; give IPv4 addresses only, IPv6 addresses only, "
+            f"servers: {servers} mixes address families; give IPv4 addresses only, IPv6 addresses only, "
             "or one name that resolves to all nodes"
         )
 
     def _addresses(self) -> list[str]:
-        servers = [self.servers] if isinstance(self.servers, str) else self.servers
+        servers = self.servers
+        if isinstance(servers, str):
+            servers = re.split(", *", servers)
         return [
             _address(server, is_encrypted=self.ca is not None) for server in servers
         ]
@@ -86,7 +98,7 @@ class Settings:
             ("grpc.max_reconnect_backoff_ms", 5_000),
             ("grpc.dns_min_time_between_resolutions_ms", 5_000),
         ]
-        if not isinstance(self.servers, str):
+        if not isinstance(self.servers, str) or "," in self.servers:
             # By default gRPC sends all addresses joined as the authority, which is invalid and rejected by the nodes.
             options.append(
                 ("grpc.default_authority", self.server_name or self._addresses()[0])
@@ -194,6 +206,29 @@ def _address(server: str, *, is_encrypted: bool) -> str:
             f"servers: {server!r}: https:// goes with ca, and http:// without"
         )
     return f"{found[2]}:{found[3] or _DEFAULT_PORTS[found[1]]}"
+
+
+def _look_up(server: str) -> dict[int, list[str]]:
+    """Returns the IP addresses of a server by family, each with its port. Empty if its name cannot be resolved."""
+    family = _family(server)
+    if family is not None:
+        return {family: [server]}
+    host, _, port = server.rpartition(":")
+    try:
+        records = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
+    except OSError as error:
+        # The name of a node that is down may be missing, and the other nodes can answer.
+        logging.getLogger("kvindex").warning(
+            "cannot resolve %s; this client will not use it: %s", host, error
+        )
+        return {}
+    found: dict[int, list[str]] = {}
+    for kind, _, _, _, (address, *_) in records:
+        if kind == socket.AF_INET6:
+            found.setdefault(6, []).append(f"[{address}]:{port}")
+        else:
+            found.setdefault(4, []).append(f"{address}:{port}")
+    return found
 
 
 def _family(server: str) -> Optional[int]:

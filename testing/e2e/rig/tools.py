@@ -305,7 +305,7 @@ SCHEMATHESIS = Tool(
     wheels=("schemathesis==4.32.5", "hypothesis==6.179.0", "jsonschema-rs==0.60.3"),
 )
 # What the commands in the documentation need.
-SHELL = Tool("shell", conda=("curl", "jq"))
+SHELL = Tool("shell", conda=("curl", "grpcurl", "jq"))
 COMPOSE = Tool("compose", conda=("docker-compose",))
 SYSTEMD = Tool("systemd", debian=("systemd", "libsystemd-shared"))
 # The oldest and the newest libraries that the Python client supports.

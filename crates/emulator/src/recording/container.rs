@@ -4,10 +4,13 @@
 //! `u32 engine | u64 seq | u64 t_us | u16 topic length | u32 payload length | topic | payload`, all big-endian.
 
 use std::fs::File;
-use std::io::{self, BufReader, ErrorKind, Read};
+use std::io::{self, BufReader, BufWriter, ErrorKind, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use flate2::Compression;
 use flate2::read::MultiGzDecoder;
+use flate2::write::GzEncoder;
 use thiserror::Error;
 
 use crate::recording::header::Header;
@@ -17,9 +20,9 @@ const RECORD_HEAD_BYTES: usize = 4 + 8 + 8 + 2 + 4;
 /// Real headers have a few kilobytes.
 const MAX_HEADER_BYTES: u32 = 4 << 20;
 /// The largest recorded batch has 36 KiB.
-const MAX_PAYLOAD_BYTES: u32 = 64 << 20;
-/// All payloads are kept in memory: bounds what a small file can unpack to.
-const MAX_TOTAL_BYTES: u64 = 2 << 30;
+pub(super) const MAX_PAYLOAD_BYTES: u32 = 64 << 20;
+/// Maximum size of a recording before compression. All payloads are kept in memory, so this bounds what a small file can unpack to.
+pub const MAX_TOTAL_BYTES: u64 = 2 << 30;
 /// Number of socket pairs that a libzmq context supports by default.
 const MAX_ENGINES: usize = 500;
 
@@ -145,6 +148,54 @@ impl Recording {
     }
 }
 
+impl Record {
+    /// Returns the record's size in the file, before compression.
+    pub(super) fn stored_bytes(&self) -> u64 {
+        (RECORD_HEAD_BYTES + self.topic.len() + self.payload.len()) as u64
+    }
+}
+
+/// Writes a recording. The file is valid only after [`finish`](Self::finish).
+#[derive(Debug)]
+pub(super) struct RecordingWriter(GzEncoder<BufWriter<File>>);
+
+impl RecordingWriter {
+    /// Creates a file that only its owner can read, because token ids reveal prompts. Fails if the file exists.
+    pub(super) fn create(path: &Path, header: &serde_json::Value) -> io::Result<Self> {
+        let mut options = File::options();
+        let file = options
+            .write(true)
+            .create_new(true)
+            .mode(0o600)
+            .open(path)?;
+        let mut output = GzEncoder::new(BufWriter::new(file), Compression::fast());
+        let header = header.to_string();
+        output.write_all(MAGIC)?;
+        output.write_all(&(header.len() as u32).to_be_bytes())?;
+        output.write_all(header.as_bytes())?;
+        Ok(Self(output))
+    }
+
+    pub(super) fn append(&mut self, record: &Record) -> io::Result<()> {
+        let topic_bytes = u16::try_from(record.topic.len()).map_err(io::Error::other)?;
+        let payload_bytes = u32::try_from(record.payload.len()).map_err(io::Error::other)?;
+        let fields: [&[u8]; 7] = [
+            &record.engine.to_be_bytes(),
+            &record.seq.to_be_bytes(),
+            &record.t_us.to_be_bytes(),
+            &topic_bytes.to_be_bytes(),
+            &payload_bytes.to_be_bytes(),
+            &record.topic,
+            &record.payload,
+        ];
+        fields.iter().try_for_each(|field| self.0.write_all(field))
+    }
+
+    pub(super) fn finish(self) -> io::Result<()> {
+        self.0.finish()?.flush()
+    }
+}
+
 /// Returns `CASE` + suffix. `with_extension` would remove the version from `basic-v0.11.0`.
 pub(crate) fn case_file(case: &Path, suffix: &str) -> PathBuf {
     let mut name = case.as_os_str().to_owned();
@@ -213,7 +264,7 @@ impl<R: Read> Reader<R> {
                     engine.index
                 )));
             }
-            if engine.block_size == 0 || engine.hash_block_size() == 0 {
+            if engine.hash_block_size == Some(0) {
                 return Err(self.bad_header(format!("engine {index} has block size 0")));
             }
         }

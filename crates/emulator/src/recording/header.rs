@@ -19,6 +19,9 @@ pub struct Header {
     pub engine: EngineKind,
     /// The engine's release.
     pub version: Version,
+    /// The model that the engines serve; only in recordings of running servers.
+    #[serde(default)]
+    pub model: Option<String>,
     /// Seed of the token rule; only for cases with generated prompts.
     #[serde(default)]
     pub seed: Option<u64>,
@@ -123,11 +126,12 @@ pub struct EngineHeader {
     /// The data-parallel rank.
     #[serde(default)]
     pub dp_rank: u32,
-    /// Tokens per block (SGLang: per page).
+    /// Tokens per block (SGLang: per page); 0 if the header lacks it. Only the engines' own answers need it.
+    #[serde(default, deserialize_with = "block_size")]
     pub block_size: u32,
     /// Tokens per block hash in the truth; absent means `block_size`.
     #[serde(default)]
-    hash_block_size: Option<u32>,
+    pub(super) hash_block_size: Option<u32>,
     /// Block size to which the scheduler rounds cache hits, in tokens; absent means `block_size`.
     #[serde(default)]
     scheduler_block_size: Option<u32>,
@@ -202,6 +206,13 @@ impl GroupHeader {
             "MambaSpec" => Some(EventGroupKind::Mamba),
             _ => None,
         }
+    }
+}
+
+fn block_size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u32, D::Error> {
+    match u32::deserialize(deserializer)? {
+        0 => Err(serde::de::Error::custom("an engine has block size 0")),
+        tokens => Ok(tokens),
     }
 }
 

@@ -1,5 +1,5 @@
-//! Recorded KV events of real engines, the engines' own answers to queries, and a publisher that replays a recording
-//! over ZeroMQ like the engines did.
+//! Recorded KV events of real engines, the engines' own answers to queries, a [`Recorder`], and a [`Publisher`] that
+//! replays a recording over ZeroMQ like the engines did.
 //!
 //! ```
 //! use std::time::Duration;
@@ -30,18 +30,20 @@ mod baseline;
 mod container;
 mod header;
 mod publisher;
+mod recorder;
 mod tokens;
 mod truth;
 
 use std::path::Path;
 
 pub use baseline::{Baseline, BaselineCounts};
-pub use container::{Record, Recording, RecordingError};
+pub use container::{MAX_TOTAL_BYTES, Record, Recording, RecordingError};
 pub use header::{EngineHeader, EngineKind, EventGroupKind, GroupHeader, Header, Version};
 pub use publisher::{
     EngineEndpoints, Faults, Pace, Publisher, PublisherError, PublisherOptions, PublisherStats,
     ReplayFault, ReplayFrames, SeqRange,
 };
+pub use recorder::{RecordedStream, Recorder, RecorderError, RecorderOptions, RecorderStats};
 pub use tokens::{MAX_PROMPT_TOKENS, PromptSpec, TokenRule, splitmix64};
 pub use truth::{Answer, BlockHashes, Checkpoint, Lora, MmItem, Query, Truth, TruthError};
 

@@ -4,6 +4,7 @@
 mod connect;
 mod container;
 mod play;
+mod record;
 mod replay_faults;
 mod subscriber;
 mod truth;

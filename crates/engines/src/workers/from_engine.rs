@@ -14,8 +14,11 @@ use super::{FieldError, RawWorker, WorkerDefinition, WrittenChoice};
 const MAX_SELF_RAISED_RANKS: usize = 64;
 
 /// A field of a definition that its engine can tell.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[derive(
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, strum::Display,
+)]
 #[serde(rename_all = "snake_case")]
+#[strum(serialize_all = "snake_case")]
 #[allow(missing_docs)] // the names of the fields
 pub enum EngineField {
     Model,

@@ -160,6 +160,7 @@ fn hot_prefixes_and_query_rate_come_from_the_node() {
     now.hot = Some(v1::HotPrefixesResponse {
         prefixes: vec![prefix],
         queries_per_s: 30.0,
+        duplication: None,
     });
     let board = Dashboard::new("http://n", &now, None);
     assert_eq!(board.node.queries_per_s, Some(30.0));

@@ -1,7 +1,8 @@
-//! The top of the screen: hit rate, time to first token, errors and waiting requests, each with a plot.
+//! The top of the screen: hit rate, time to first token, errors and waiting requests, each with a plot. If no router
+//! reports requests, it has queries, query latency, matched share and event streams instead.
 
 use kvindex_client::v1;
-use kvindex_traffic::{Headline, headlines};
+use kvindex_traffic::{Headline, has_only_queries, headlines, query_headlines};
 use ratatui::Frame;
 use ratatui::layout::{Constraint, Layout, Rect};
 use ratatui::style::{Color, Style};
@@ -9,6 +10,7 @@ use ratatui::text::{Line, Span};
 use ratatui::widgets::Paragraph;
 
 use super::{BOLD, DIM};
+use crate::top::board::NodeLine;
 
 /// Width of a tile whose plot has a character for two steps of ten minutes.
 const MIN_TILE_WIDTH: u16 = 39;
@@ -22,6 +24,7 @@ const BARS: [char; 9] = [' ', '▁', '▂', '▃', '▄', '▅', '▆', '▇', '
 const GAP: char = '·';
 /// In the order of the figures.
 const COLORS: [Color; 4] = [Color::Green, Color::Cyan, Color::Red, Color::Yellow];
+const QUERY_COLORS: [Color; 4] = [Color::Yellow, Color::Cyan, Color::Green, Color::Green];
 
 /// How the four tiles are arranged.
 #[derive(Debug, Clone, Copy)]
@@ -62,7 +65,22 @@ impl TileGrid {
     }
 }
 
-pub(super) fn draw(frame: &mut Frame<'_>, area: Rect, grid: TileGrid, series: &v1::TrafficSeries) {
+pub(super) fn draw(
+    frame: &mut Frame<'_>,
+    area: Rect,
+    grid: TileGrid,
+    series: &v1::TrafficSeries,
+    node: &NodeLine,
+) {
+    let (headlines, colors) = if has_only_queries(series) {
+        let [queries, latency, matched] = query_headlines(series);
+        (
+            [queries, latency, matched, live_streams(node)],
+            QUERY_COLORS,
+        )
+    } else {
+        (headlines(series), COLORS)
+    };
     let rows = Layout::vertical([Constraint::Length(grid.tile_height()); 2]);
     let rows = if grid.columns == 4 {
         vec![area]
@@ -71,9 +89,27 @@ pub(super) fn draw(frame: &mut Frame<'_>, area: Rect, grid: TileGrid, series: &v
     };
     let columns = Layout::horizontal(vec![Constraint::Fill(1); grid.columns.into()]);
     let areas = rows.into_iter().flat_map(|row| columns.split(row).to_vec());
-    for ((headline, color), area) in headlines(series).iter().zip(COLORS).zip(areas) {
+    for ((headline, color), area) in headlines.iter().zip(colors).zip(areas) {
         let lines = tile(headline, color, area.width, grid.plot_lines);
         frame.render_widget(Paragraph::new(lines), area);
+    }
+}
+
+/// Returns the figure of the event streams, which has no history and so no plot.
+fn live_streams(node: &NodeLine) -> Headline {
+    let note = if node.streams == 0 {
+        "no engine has KV events"
+    } else if node.live == node.streams {
+        "all matches are up to date"
+    } else {
+        "`kvindex workers` has the reasons"
+    };
+    Headline {
+        name: "live event streams",
+        value: format!("{} of {}", node.live, node.streams),
+        note: note.to_owned(),
+        plot: Vec::new(),
+        scale: String::new(),
     }
 }
 

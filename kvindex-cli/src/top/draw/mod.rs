@@ -1,11 +1,12 @@
 //! Draws the screen, for a terminal and as text. It begins with what the clients see, continues with the engines,
-//! and ends with the index.
+//! and ends with the index. If no router reports requests, the index comes before the engines.
 
 mod engines;
 mod figures;
 mod heights;
 
-use kvindex_client::v1::{EngineSchedule, TrustState};
+use kvindex_client::v1::{EngineSchedule, TrafficSeries, TrustState};
+use kvindex_traffic::has_only_queries;
 use ratatui::backend::TestBackend;
 use ratatui::layout::{Alignment, Constraint, Layout, Rect};
 use ratatui::style::{Color, Modifier, Style};
@@ -67,57 +68,85 @@ fn sections(
         .area()
         .height
         .saturating_sub(fixed_lines(grid, board, &notes));
-    let [engines, workers, schedule, shards, hot] = heights::divide(table_lines(board, view), free);
-    let heights = [
-        1,
-        notes.height() as u16,
-        grid.height(),
-        engines,
-        pull_lines(board),
-        INDEX_LINES,
-        workers,
-        schedule,
-        shards,
-        hot,
-    ];
     let [body, footer] =
         Layout::vertical([Constraint::Fill(1), Constraint::Length(1)]).areas(frame.area());
-    let [
-        title,
-        notes_area,
-        tiles,
-        engines,
-        pulls,
-        index,
-        workers,
-        schedule,
-        shards,
-        hot,
-    ] = Layout::vertical(heights.map(Constraint::Length)).areas(body);
+    let top_lines = [1, notes.height() as u16, grid.height()].map(Constraint::Length);
+    let [title, notes_area, tiles, rest] =
+        Layout::vertical(top_lines.into_iter().chain([Constraint::Fill(1)])).areas(body);
+    let areas = TableAreas::new(rest, free, board, view);
     frame.render_widget(Paragraph::new(title_line(board)), title);
     frame.render_widget(Paragraph::new(notes), notes_area);
-    if let Some(total) = board
-        .traffic
-        .as_ref()
-        .and_then(|traffic| traffic.total.as_ref())
-    {
-        figures::draw(frame, tiles, grid, total);
+    if let Some(total) = total_series(board) {
+        figures::draw(frame, tiles, grid, total, &board.node);
     }
-    engines::draw(frame, engines, &engines::rows(board, view));
+    engines::draw(frame, areas.engines, &engines::rows(board, view));
     if let Some(totals) = &board.pulls {
         let text = Text::from_iter(totals.lines());
         let title = " pulls since the scheduler's start ".to_owned();
-        frame.render_widget(Paragraph::new(text).block(section(title)), pulls);
+        frame.render_widget(Paragraph::new(text).block(section(title)), areas.pulls);
     }
-    frame.render_widget(index_summary(&board.node), index);
-    if !workers.is_empty() {
-        workers_with_details(frame, workers, board, view);
+    frame.render_widget(index_summary(&board.node), areas.index);
+    if !areas.workers.is_empty() {
+        workers_with_details(frame, areas.workers, board, view);
     }
-    schedule_table(frame, schedule, board);
-    shard_table(frame, shards, &board.shards);
+    schedule_table(frame, areas.schedule, board);
+    shard_table(frame, areas.shards, &board.shards);
     let hottest = board.hot.chunks(SECTION_ROWS).next().unwrap_or_default();
-    hot_table(frame, hot, hottest);
+    hot_table(frame, areas.hot, hottest);
     frame.render_widget(Paragraph::new(footer_line(view)), footer);
+}
+
+fn total_series(board: &Dashboard) -> Option<&TrafficSeries> {
+    board.traffic.as_ref()?.total.as_ref()
+}
+
+/// The areas of the sections below the figures.
+struct TableAreas {
+    engines: Rect,
+    pulls: Rect,
+    index: Rect,
+    workers: Rect,
+    schedule: Rect,
+    shards: Rect,
+    hot: Rect,
+}
+
+impl TableAreas {
+    /// Divides `area`, of which `free` lines are left for tables. An earlier table gets its lines first.
+    fn new(area: Rect, free: u16, board: &Dashboard, view: &View) -> Self {
+        let split =
+            |heights: [u16; 7]| Layout::vertical(heights.map(Constraint::Length)).areas(area);
+        let [engines, workers, schedule, shards, hot] = table_lines(board, view);
+        let pulls = pull_lines(board);
+        if total_series(board).is_some_and(has_only_queries) {
+            let [workers, hot, engines, schedule, shards] =
+                heights::divide([workers, hot, engines, schedule, shards], free);
+            let [index, workers, hot, engines, pulls, schedule, shards] =
+                split([INDEX_LINES, workers, hot, engines, pulls, schedule, shards]);
+            return Self {
+                engines,
+                pulls,
+                index,
+                workers,
+                schedule,
+                shards,
+                hot,
+            };
+        }
+        let [engines, workers, schedule, shards, hot] =
+            heights::divide([engines, workers, schedule, shards, hot], free);
+        let [engines, pulls, index, workers, schedule, shards, hot] =
+            split([engines, pulls, INDEX_LINES, workers, schedule, shards, hot]);
+        Self {
+            engines,
+            pulls,
+            index,
+            workers,
+            schedule,
+            shards,
+            hot,
+        }
+    }
 }
 
 /// Returns the lines of everything but the tables.
@@ -575,14 +604,7 @@ fn shard_row(shard: &ShardRow) -> Row<'static> {
 
 fn hot_table(frame: &mut Frame<'_>, area: Rect, hot: &[HotRow]) {
     let names = [
-        "per s",
-        "share",
-        "tokens",
-        "blocks",
-        "held by",
-        "model",
-        "tenant",
-        "ends with",
+        "per s", "share", "tokens", "blocks", "held by", "model", "tenant", "prefix",
     ];
     let widths = [
         Constraint::Length(8),
@@ -611,7 +633,7 @@ fn hot_table(frame: &mut Frame<'_>, area: Rect, hot: &[HotRow]) {
         ])
     };
     let title = format!(" hot prefixes: top {} by queries ", hot.len());
-    let left = ["model", "tenant", "ends with"];
+    let left = ["model", "tenant", "prefix"];
     let table = Table::new(hot.iter().map(row).collect::<Vec<_>>(), widths)
         .header(heading(&names, &left))
         .block(section(title));

@@ -14,12 +14,12 @@ use prost::Message;
 use super::descriptions::DescriptionCache;
 use super::fields::FieldWriter;
 use super::reason_text::reason_text;
-use super::transfer::worker_transfer;
+use super::transfer::{stated_transfer, worker_transfer};
 use crate::config::PoolConfig;
 use crate::hits::{HotPrefix, HotTenant};
 use crate::node::{
     EngineProblem, EngineReport, ExplainResult, ExplainedWorker, FeedEvent, FeedKind, FindResult,
-    GroupBest, ListedWorker, Trust, TrustedMatch, api_trust_state, lag_ms,
+    GroupBest, ListedWorker, Trust, TrustedMatch, WorkerOrigin, api_trust_state, lag_ms,
 };
 use crate::pool::{PoolAnswer, PoolState};
 use kvindex_engines::workers::WorkerDefinition;
@@ -95,6 +95,7 @@ impl MatchAnswer {
             freshness: Some(self.freshness.clone()),
             workers: Vec::new(),
             lengths,
+            prefix_hash: found.prefix_hash.map(|hash| hash.0),
             pool: self.pool.as_deref().map(pool_match),
             no_match: found.no_match.as_ref().map(no_match),
             prompt_tokens: found.prompt_tokens as u64,
@@ -244,6 +245,7 @@ pub(crate) fn hot_response(
     v1::HotPrefixesResponse {
         prefixes,
         queries_per_s,
+        duplication: None,
     }
 }
 
@@ -448,6 +450,14 @@ fn group(group: &kvindex_core::engine::GroupSpec) -> v1::KvCacheGroup {
 #[deny(clippy::wildcard_enum_match_arm)]
 pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
     let transfer = worker_transfer(&listed);
+    let stated_transfer = stated_transfer(&listed.definition);
+    let origin = match listed.origin {
+        WorkerOrigin::Registered => v1::WorkerOrigin::Api,
+        WorkerOrigin::Static => v1::WorkerOrigin::Configuration,
+        WorkerOrigin::Discovered => v1::WorkerOrigin::Discovery,
+    };
+    let engine_fields = listed.definition.from_engine.iter();
+    let engine_fields = engine_fields.map(ToString::to_string).collect();
     let stream = |stream: crate::node::ListedStream| v1::WorkerStream {
         dp_rank: stream.dp_rank.0,
         endpoint: stream.source.as_ref().map(|source| source.endpoint.clone()),
@@ -493,6 +503,7 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         pod_unready,
         pod_terminating,
         pd_proxy,
+        by_tenant,
         ..
     } = listed.definition;
     v1::Worker {
@@ -546,6 +557,10 @@ pub(crate) fn worker(listed: ListedWorker) -> v1::Worker {
         pod_unready,
         pod_terminating,
         transfer,
+        stated_transfer,
+        origin: origin.into(),
+        engine_fields,
+        by_tenant,
         without_events,
         described: listed
             .report
@@ -746,6 +761,7 @@ mod tests {
         };
         let found = FindResult {
             prompt_tokens: 40,
+            prefix_hash: Some(kvindex_core::SequenceHash(7)),
             workers,
             lengths: vec![v1::MatchLength {
                 worker_ids: vec!["a".into()],

@@ -6,10 +6,18 @@ use kvindex_core::engine::{ClearPolicy, HiddenIdentity};
 use kvindex_core::worker::{CopyPolicy, PodRef};
 use kvindex_proto::v1;
 
-use kvindex_engines::workers::{Connector, RawStream, RawWorker};
+use kvindex_engines::workers::{Connector, FieldError, RawStream, RawWorker, WorkerDefinition};
 use kvindex_engines::workers::{
     RankRouting, RawGroup, RawGroupKind, RawHashProfile, WrittenChoice,
 };
+
+/// Checks the fields of a register request as a node does, without asking the engine, and returns the definition.
+///
+/// # Errors
+/// Returns an error for the first field that is missing, malformed or contradicts another.
+pub fn check_registration(request: v1::RegisterRequest) -> Result<WorkerDefinition, FieldError> {
+    raw_worker(request).check(GapPolicy::default())
+}
 
 /// Converts a register request to a worker definition that is not validated yet.
 pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
@@ -29,7 +37,7 @@ pub(crate) fn raw_worker(request: v1::RegisterRequest) -> RawWorker {
         worker_id: request.worker_id,
         model: request.model,
         base_names: Vec::new(),
-        by_tenant: false,
+        by_tenant: request.by_tenant,
         rank_routing: RankRouting::default(),
         tenant: request.tenant,
         engine: engine_kind(request.engine),

@@ -15,6 +15,7 @@ pub(crate) use answer::{
     MatchAnswer, block_hashing, engine_problem, explain_response, hot_response, pool, watch_event,
     worker,
 };
+pub use definition::check_registration;
 pub(crate) use definition::raw_worker;
 pub(crate) use descriptions::DescriptionCache;
 pub(crate) use events::publication;

@@ -1,7 +1,7 @@
 //! Converts what a worker's definition knows about transfers.
 
 use kvindex_core::DpRank;
-use kvindex_engines::workers::{Connector, NoPulls};
+use kvindex_engines::workers::{Connector, KvProperty, NoPulls, WorkerDefinition};
 use kvindex_proto::v1;
 
 use crate::node::ListedWorker;
@@ -46,6 +46,26 @@ pub(super) fn worker_transfer(listed: &ListedWorker) -> Option<v1::WorkerTransfe
                 ..v1::EngineProblem::default()
             });
         }
+    }
+    Some(transfer)
+}
+
+/// Returns the settings that a registration or a pod's labels have stated.
+pub(super) fn stated_transfer(worker: &WorkerDefinition) -> Option<v1::WorkerTransfer> {
+    let stated = worker.transfer.stated.as_deref()?;
+    let mut transfer = v1::WorkerTransfer {
+        bootstrap_port: stated.bootstrap_port.unwrap_or(0).into(),
+        peer_host: stated.peer_host.clone().unwrap_or_default(),
+        peer_port: stated.peer_port.unwrap_or(0).into(),
+        shared_store: stated.shared_store.clone().unwrap_or_default(),
+        ..v1::WorkerTransfer::default()
+    };
+    for connector in &stated.connectors {
+        transfer.push_connectors(api_connector(*connector));
+    }
+    if let Some(label) = stated.identity.get(KvProperty::Weights) {
+        let name = KvProperty::Weights.name().to_owned();
+        transfer.identity.insert(name, label.to_owned());
     }
     Some(transfer)
 }

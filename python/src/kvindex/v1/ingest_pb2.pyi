@@ -30,7 +30,7 @@ EVENT_TYPE_REMOVED: EventType
 EVENT_TYPE_CLEARED: EventType
 
 class RegisterRequest(_message.Message):
-    __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "endpoint", "replay_endpoint", "topic", "data_parallel_size", "replace", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk", "connector", "bootstrap_port", "peer_host", "peer_port", "weights", "shared_store")
+    __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "endpoint", "replay_endpoint", "topic", "data_parallel_size", "replace", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk", "connector", "bootstrap_port", "peer_host", "peer_port", "weights", "shared_store", "by_tenant")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -68,6 +68,7 @@ class RegisterRequest(_message.Message):
     PEER_PORT_FIELD_NUMBER: _ClassVar[int]
     WEIGHTS_FIELD_NUMBER: _ClassVar[int]
     SHARED_STORE_FIELD_NUMBER: _ClassVar[int]
+    BY_TENANT_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     model: str
     tenant: str
@@ -98,7 +99,8 @@ class RegisterRequest(_message.Message):
     peer_port: int
     weights: str
     shared_store: str
-    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[_query_pb2.EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[_query_pb2.Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[_query_pb2.CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[_query_pb2.GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., data_parallel_size: _Optional[int] = ..., replace: bool = ..., hash_profile: _Optional[_Union[_query_pb2.HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[_query_pb2.KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[_query_pb2.ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[_query_pb2.HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., connector: _Optional[_Union[_query_pb2.KvConnector, str]] = ..., bootstrap_port: _Optional[int] = ..., peer_host: _Optional[str] = ..., peer_port: _Optional[int] = ..., weights: _Optional[str] = ..., shared_store: _Optional[str] = ...) -> None: ...
+    by_tenant: bool
+    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[_query_pb2.EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[_query_pb2.Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[_query_pb2.CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[_query_pb2.GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[StreamSource, _Mapping]]] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., data_parallel_size: _Optional[int] = ..., replace: bool = ..., hash_profile: _Optional[_Union[_query_pb2.HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[_query_pb2.KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[_query_pb2.ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[_query_pb2.HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., connector: _Optional[_Union[_query_pb2.KvConnector, str]] = ..., bootstrap_port: _Optional[int] = ..., peer_host: _Optional[str] = ..., peer_port: _Optional[int] = ..., weights: _Optional[str] = ..., shared_store: _Optional[str] = ..., by_tenant: bool = ...) -> None: ...
 
 class StreamSource(_message.Message):
     __slots__ = ("dp_rank", "endpoint", "replay_endpoint", "topic")

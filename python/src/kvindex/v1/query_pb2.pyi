@@ -82,6 +82,13 @@ class EngineKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     ENGINE_KIND_SGLANG: _ClassVar[EngineKind]
     ENGINE_KIND_OTHER: _ClassVar[EngineKind]
 
+class WorkerOrigin(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    WORKER_ORIGIN_UNSPECIFIED: _ClassVar[WorkerOrigin]
+    WORKER_ORIGIN_API: _ClassVar[WorkerOrigin]
+    WORKER_ORIGIN_CONFIGURATION: _ClassVar[WorkerOrigin]
+    WORKER_ORIGIN_DISCOVERY: _ClassVar[WorkerOrigin]
+
 class GroupKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     GROUP_KIND_UNSPECIFIED: _ClassVar[GroupKind]
@@ -249,6 +256,10 @@ ENGINE_KIND_UNSPECIFIED: EngineKind
 ENGINE_KIND_VLLM: EngineKind
 ENGINE_KIND_SGLANG: EngineKind
 ENGINE_KIND_OTHER: EngineKind
+WORKER_ORIGIN_UNSPECIFIED: WorkerOrigin
+WORKER_ORIGIN_API: WorkerOrigin
+WORKER_ORIGIN_CONFIGURATION: WorkerOrigin
+WORKER_ORIGIN_DISCOVERY: WorkerOrigin
 GROUP_KIND_UNSPECIFIED: GroupKind
 GROUP_KIND_FULL_ATTENTION: GroupKind
 GROUP_KIND_SLIDING_WINDOW: GroupKind
@@ -362,7 +373,7 @@ class PromptItem(_message.Message):
     def __init__(self, identifier: _Optional[str] = ..., offset: _Optional[int] = ..., length: _Optional[int] = ...) -> None: ...
 
 class MatchRequest(_message.Message):
-    __slots__ = ("prompt", "candidates", "role", "pd_group", "labels", "tier", "top_k", "min_matched_blocks", "group_rollup", "consistency", "report_applied", "pool", "will_report", "total_tokens", "skip_hits", "lengths")
+    __slots__ = ("prompt", "candidates", "role", "pd_group", "labels", "tier", "top_k", "min_matched_blocks", "group_rollup", "consistency", "report_applied", "pool", "will_report", "total_tokens", "skip_hits", "lengths", "with_prefix_hash")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -386,6 +397,7 @@ class MatchRequest(_message.Message):
     TOTAL_TOKENS_FIELD_NUMBER: _ClassVar[int]
     SKIP_HITS_FIELD_NUMBER: _ClassVar[int]
     LENGTHS_FIELD_NUMBER: _ClassVar[int]
+    WITH_PREFIX_HASH_FIELD_NUMBER: _ClassVar[int]
     prompt: Prompt
     candidates: _containers.RepeatedScalarFieldContainer[str]
     role: str
@@ -402,10 +414,11 @@ class MatchRequest(_message.Message):
     total_tokens: int
     skip_hits: bool
     lengths: bool
-    def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., min_matched_blocks: _Optional[int] = ..., group_rollup: bool = ..., consistency: _Optional[_Union[Consistency, str]] = ..., report_applied: bool = ..., pool: bool = ..., will_report: bool = ..., total_tokens: _Optional[int] = ..., skip_hits: bool = ..., lengths: bool = ...) -> None: ...
+    with_prefix_hash: bool
+    def __init__(self, prompt: _Optional[_Union[Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[str]] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., tier: _Optional[str] = ..., top_k: _Optional[int] = ..., min_matched_blocks: _Optional[int] = ..., group_rollup: bool = ..., consistency: _Optional[_Union[Consistency, str]] = ..., report_applied: bool = ..., pool: bool = ..., will_report: bool = ..., total_tokens: _Optional[int] = ..., skip_hits: bool = ..., lengths: bool = ..., with_prefix_hash: bool = ...) -> None: ...
 
 class MatchResponse(_message.Message):
-    __slots__ = ("workers", "prompt_tokens", "groups", "timing", "freshness", "no_match", "pool", "lengths")
+    __slots__ = ("workers", "prompt_tokens", "groups", "timing", "freshness", "no_match", "pool", "lengths", "prefix_hash")
     WORKERS_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     GROUPS_FIELD_NUMBER: _ClassVar[int]
@@ -414,6 +427,7 @@ class MatchResponse(_message.Message):
     NO_MATCH_FIELD_NUMBER: _ClassVar[int]
     POOL_FIELD_NUMBER: _ClassVar[int]
     LENGTHS_FIELD_NUMBER: _ClassVar[int]
+    PREFIX_HASH_FIELD_NUMBER: _ClassVar[int]
     workers: _containers.RepeatedCompositeFieldContainer[WorkerMatch]
     prompt_tokens: int
     groups: _containers.RepeatedCompositeFieldContainer[GroupMatch]
@@ -422,7 +436,8 @@ class MatchResponse(_message.Message):
     no_match: NoMatch
     pool: PoolMatch
     lengths: _containers.RepeatedCompositeFieldContainer[MatchLength]
-    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerMatch, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupMatch, _Mapping]]] = ..., timing: _Optional[_Union[Timing, _Mapping]] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., no_match: _Optional[_Union[NoMatch, _Mapping]] = ..., pool: _Optional[_Union[PoolMatch, _Mapping]] = ..., lengths: _Optional[_Iterable[_Union[MatchLength, _Mapping]]] = ...) -> None: ...
+    prefix_hash: int
+    def __init__(self, workers: _Optional[_Iterable[_Union[WorkerMatch, _Mapping]]] = ..., prompt_tokens: _Optional[int] = ..., groups: _Optional[_Iterable[_Union[GroupMatch, _Mapping]]] = ..., timing: _Optional[_Union[Timing, _Mapping]] = ..., freshness: _Optional[_Union[Freshness, _Mapping]] = ..., no_match: _Optional[_Union[NoMatch, _Mapping]] = ..., pool: _Optional[_Union[PoolMatch, _Mapping]] = ..., lengths: _Optional[_Iterable[_Union[MatchLength, _Mapping]]] = ..., prefix_hash: _Optional[int] = ...) -> None: ...
 
 class MatchLength(_message.Message):
     __slots__ = ("matched_tokens", "device_tokens", "block_size", "state", "drained", "worker_ids", "dp_ranks", "generations", "sample_id")
@@ -860,7 +875,7 @@ class Pool(_message.Message):
     def __init__(self, pool_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., state: _Optional[_Union[PoolState, str]] = ..., reason: _Optional[str] = ...) -> None: ...
 
 class Worker(_message.Message):
-    __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk", "https", "drained", "served", "problems", "shard", "pod_unready", "without_events", "described", "transfer", "pod_terminating", "ranks", "pd_proxy")
+    __slots__ = ("worker_id", "model", "tenant", "engine", "engine_version", "address", "pod", "service", "role", "pd_group", "labels", "copies", "gap_policy", "streams", "hash_profile", "groups", "cleared", "hidden_identity", "offload_chunk", "https", "drained", "served", "problems", "shard", "pod_unready", "without_events", "described", "transfer", "pod_terminating", "ranks", "pd_proxy", "origin", "engine_fields", "stated_transfer", "by_tenant")
     class LabelsEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -899,6 +914,10 @@ class Worker(_message.Message):
     POD_TERMINATING_FIELD_NUMBER: _ClassVar[int]
     RANKS_FIELD_NUMBER: _ClassVar[int]
     PD_PROXY_FIELD_NUMBER: _ClassVar[int]
+    ORIGIN_FIELD_NUMBER: _ClassVar[int]
+    ENGINE_FIELDS_FIELD_NUMBER: _ClassVar[int]
+    STATED_TRANSFER_FIELD_NUMBER: _ClassVar[int]
+    BY_TENANT_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     model: str
     tenant: str
@@ -930,7 +949,11 @@ class Worker(_message.Message):
     pod_terminating: bool
     ranks: _containers.RepeatedCompositeFieldContainer[WorkerRank]
     pd_proxy: str
-    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[WorkerStream, _Mapping]]] = ..., hash_profile: _Optional[_Union[HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., https: bool = ..., drained: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[EngineProblem, _Mapping]]] = ..., shard: _Optional[int] = ..., pod_unready: bool = ..., without_events: bool = ..., described: bool = ..., transfer: _Optional[_Union[WorkerTransfer, _Mapping]] = ..., pod_terminating: bool = ..., ranks: _Optional[_Iterable[_Union[WorkerRank, _Mapping]]] = ..., pd_proxy: _Optional[str] = ...) -> None: ...
+    origin: WorkerOrigin
+    engine_fields: _containers.RepeatedScalarFieldContainer[str]
+    stated_transfer: WorkerTransfer
+    by_tenant: bool
+    def __init__(self, worker_id: _Optional[str] = ..., model: _Optional[str] = ..., tenant: _Optional[str] = ..., engine: _Optional[_Union[EngineKind, str]] = ..., engine_version: _Optional[str] = ..., address: _Optional[str] = ..., pod: _Optional[_Union[Pod, _Mapping]] = ..., service: _Optional[str] = ..., role: _Optional[str] = ..., pd_group: _Optional[str] = ..., labels: _Optional[_Mapping[str, str]] = ..., copies: _Optional[_Union[CopyPolicy, str]] = ..., gap_policy: _Optional[_Union[GapPolicy, str]] = ..., streams: _Optional[_Iterable[_Union[WorkerStream, _Mapping]]] = ..., hash_profile: _Optional[_Union[HashProfile, _Mapping]] = ..., groups: _Optional[_Iterable[_Union[KvCacheGroup, _Mapping]]] = ..., cleared: _Optional[_Union[ClearPolicy, str]] = ..., hidden_identity: _Optional[_Union[HiddenIdentity, str]] = ..., offload_chunk: _Optional[int] = ..., https: bool = ..., drained: bool = ..., served: _Optional[_Union[Served, _Mapping]] = ..., problems: _Optional[_Iterable[_Union[EngineProblem, _Mapping]]] = ..., shard: _Optional[int] = ..., pod_unready: bool = ..., without_events: bool = ..., described: bool = ..., transfer: _Optional[_Union[WorkerTransfer, _Mapping]] = ..., pod_terminating: bool = ..., ranks: _Optional[_Iterable[_Union[WorkerRank, _Mapping]]] = ..., pd_proxy: _Optional[str] = ..., origin: _Optional[_Union[WorkerOrigin, str]] = ..., engine_fields: _Optional[_Iterable[str]] = ..., stated_transfer: _Optional[_Union[WorkerTransfer, _Mapping]] = ..., by_tenant: bool = ...) -> None: ...
 
 class WorkerRank(_message.Message):
     __slots__ = ("dp_rank", "address", "rank_header")
@@ -1025,24 +1048,36 @@ class WorkerStream(_message.Message):
     def __init__(self, dp_rank: _Optional[int] = ..., endpoint: _Optional[str] = ..., replay_endpoint: _Optional[str] = ..., topic: _Optional[str] = ..., trust: _Optional[_Union[Trust, _Mapping]] = ..., blocks: _Optional[int] = ..., hash_check: _Optional[_Union[HashCheck, str]] = ...) -> None: ...
 
 class HotPrefixesRequest(_message.Message):
-    __slots__ = ("model", "tenant", "limit", "sequence_hash")
+    __slots__ = ("model", "tenant", "limit", "sequence_hash", "with_duplication")
     MODEL_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     LIMIT_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_HASH_FIELD_NUMBER: _ClassVar[int]
+    WITH_DUPLICATION_FIELD_NUMBER: _ClassVar[int]
     model: str
     tenant: str
     limit: int
     sequence_hash: int
-    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., limit: _Optional[int] = ..., sequence_hash: _Optional[int] = ...) -> None: ...
+    with_duplication: bool
+    def __init__(self, model: _Optional[str] = ..., tenant: _Optional[str] = ..., limit: _Optional[int] = ..., sequence_hash: _Optional[int] = ..., with_duplication: bool = ...) -> None: ...
 
 class HotPrefixesResponse(_message.Message):
-    __slots__ = ("prefixes", "queries_per_s")
+    __slots__ = ("prefixes", "queries_per_s", "duplication")
     PREFIXES_FIELD_NUMBER: _ClassVar[int]
     QUERIES_PER_S_FIELD_NUMBER: _ClassVar[int]
+    DUPLICATION_FIELD_NUMBER: _ClassVar[int]
     prefixes: _containers.RepeatedCompositeFieldContainer[HotPrefix]
     queries_per_s: float
-    def __init__(self, prefixes: _Optional[_Iterable[_Union[HotPrefix, _Mapping]]] = ..., queries_per_s: _Optional[float] = ...) -> None: ...
+    duplication: CacheDuplication
+    def __init__(self, prefixes: _Optional[_Iterable[_Union[HotPrefix, _Mapping]]] = ..., queries_per_s: _Optional[float] = ..., duplication: _Optional[_Union[CacheDuplication, _Mapping]] = ...) -> None: ...
+
+class CacheDuplication(_message.Message):
+    __slots__ = ("cached_tokens", "distinct_tokens")
+    CACHED_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    DISTINCT_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    cached_tokens: int
+    distinct_tokens: int
+    def __init__(self, cached_tokens: _Optional[int] = ..., distinct_tokens: _Optional[int] = ...) -> None: ...
 
 class HotPrefix(_message.Message):
     __slots__ = ("tenant", "model", "lora_name", "block_size", "blocks", "tokens", "sequence_hash", "share", "per_s", "held_by", "sequence_hashes")

@@ -83,7 +83,7 @@ class TrafficSeries(_message.Message):
     def __init__(self, summary: _Optional[_Union[TrafficFigures, _Mapping]] = ..., steps: _Optional[_Iterable[_Union[TrafficFigures, _Mapping]]] = ..., hit_rate_origin: _Optional[_Union[HitRateOrigin, str]] = ..., waiting_now: _Optional[int] = ...) -> None: ...
 
 class TrafficFigures(_message.Message):
-    __slots__ = ("hit_rate", "prompt_tokens", "ttft_p50_ms", "ttft_p95_ms", "ttft_requests", "requests", "errors", "invalid_requests", "error_rate", "waiting", "usage_requests", "cancelled_requests")
+    __slots__ = ("hit_rate", "prompt_tokens", "ttft_p50_ms", "ttft_p95_ms", "ttft_requests", "requests", "errors", "invalid_requests", "error_rate", "waiting", "usage_requests", "cancelled_requests", "queries", "query_p50_ms", "query_p99_ms", "matched_share")
     HIT_RATE_FIELD_NUMBER: _ClassVar[int]
     PROMPT_TOKENS_FIELD_NUMBER: _ClassVar[int]
     TTFT_P50_MS_FIELD_NUMBER: _ClassVar[int]
@@ -96,6 +96,10 @@ class TrafficFigures(_message.Message):
     WAITING_FIELD_NUMBER: _ClassVar[int]
     USAGE_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     CANCELLED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
+    QUERIES_FIELD_NUMBER: _ClassVar[int]
+    QUERY_P50_MS_FIELD_NUMBER: _ClassVar[int]
+    QUERY_P99_MS_FIELD_NUMBER: _ClassVar[int]
+    MATCHED_SHARE_FIELD_NUMBER: _ClassVar[int]
     hit_rate: float
     prompt_tokens: int
     ttft_p50_ms: float
@@ -108,7 +112,11 @@ class TrafficFigures(_message.Message):
     waiting: int
     usage_requests: int
     cancelled_requests: int
-    def __init__(self, hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., ttft_p50_ms: _Optional[float] = ..., ttft_p95_ms: _Optional[float] = ..., ttft_requests: _Optional[int] = ..., requests: _Optional[int] = ..., errors: _Optional[int] = ..., invalid_requests: _Optional[int] = ..., error_rate: _Optional[float] = ..., waiting: _Optional[int] = ..., usage_requests: _Optional[int] = ..., cancelled_requests: _Optional[int] = ...) -> None: ...
+    queries: int
+    query_p50_ms: float
+    query_p99_ms: float
+    matched_share: float
+    def __init__(self, hit_rate: _Optional[float] = ..., prompt_tokens: _Optional[int] = ..., ttft_p50_ms: _Optional[float] = ..., ttft_p95_ms: _Optional[float] = ..., ttft_requests: _Optional[int] = ..., requests: _Optional[int] = ..., errors: _Optional[int] = ..., invalid_requests: _Optional[int] = ..., error_rate: _Optional[float] = ..., waiting: _Optional[int] = ..., usage_requests: _Optional[int] = ..., cancelled_requests: _Optional[int] = ..., queries: _Optional[int] = ..., query_p50_ms: _Optional[float] = ..., query_p99_ms: _Optional[float] = ..., matched_share: _Optional[float] = ...) -> None: ...
 
 class EngineTraffic(_message.Message):
     __slots__ = ("worker_id", "status", "running", "waiting", "cache_use", "hit_rate", "requests", "errors", "ttft_mean_ms", "rejected")

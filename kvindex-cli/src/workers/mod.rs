@@ -1,5 +1,7 @@
 //! `kvindex workers`, `register`, `unregister`, `drain`, `undrain` and `clear`.
 
+mod restore;
+
 use clap::Args;
 use kvindex_client::{CallError, v1};
 use std::process::ExitCode;
@@ -29,8 +31,16 @@ pub(crate) struct WorkersArgs {
 #[derive(Debug, Args)]
 pub(crate) struct RegisterArgs {
     /// Addresses of the engines' APIs, also as `https://HOST:PORT`; or a unique ID of one worker, with --address or --model
-    #[arg(value_name = "HOST:PORT", required = true)]
+    #[arg(value_name = "HOST:PORT", required_unless_present = "file")]
     workers: Vec<String>,
+    /// Restore the workers in a file from `kvindex workers --output json`; - for standard input
+    ///
+    /// Skips the workers that a configuration or discovery had registered. Checks the whole file first, and can be repeated.
+    #[arg(long, value_name = "PATH", conflicts_with_all = [
+        "workers", "model", "tenant", "engine", "engine_version", "address", "service", "role", "group", "labels", "copies",
+        "gap_policy", "endpoint", "peer_host", "KvTransferArgs", "EngineArgs", "HashArgs",
+    ])]
+    file: Option<String>,
     /// Model name, as used in queries [default: the first one that the engine lists]
     #[arg(long)]
     model: Option<String>,
@@ -135,6 +145,9 @@ pub(crate) fn list(args: WorkersArgs, format: Output) -> anyhow::Result<ExitCode
 }
 
 pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<ExitCode> {
+    if let Some(path) = &args.file {
+        return restore::run(path, args.replace, &args.server, format);
+    }
     let named = named_workers(&args)?;
     let mut shared = v1::RegisterRequest {
         model: args.model.unwrap_or_default(),
@@ -159,7 +172,7 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
     args.engine_facts.fill(&mut shared);
     args.transfer.fill(&mut shared);
     let total = named.len();
-    let mut errors = with_client(&args.server, async |client| {
+    let errors = with_client(&args.server, async |client| {
         let mut errors = Vec::new();
         for worker in named {
             let request = v1::RegisterRequest {
@@ -179,6 +192,11 @@ pub(crate) fn register(args: RegisterArgs, format: Output) -> anyhow::Result<Exi
         }
         Ok(errors)
     })?;
+    summarize_errors(errors, total)
+}
+
+/// Returns one error for all the workers that are not registered, of `total`.
+fn summarize_errors(mut errors: Vec<String>, total: usize) -> anyhow::Result<ExitCode> {
     if errors.is_empty() {
         return Ok(ExitCode::SUCCESS);
     }

@@ -1,0 +1,101 @@
+//! Tests of looking into an index that another router queries: `prefixes`, the hashes that commands print, and `top`.
+
+use kvindex_testkit::http::Request;
+use kvindex_testkit::wait;
+use kvindex_testkit_node::{Finished, ServerProcess};
+use serde_json::json;
+
+use crate::node::unwrapped;
+use crate::round_trip::{filled, tokens};
+
+/// Starts a node on which `a` has 3 blocks and `b` has the first of them. A router has queried prompts of 1 and 4 blocks.
+fn queried() -> ServerProcess {
+    let node = filled(&[]);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    for tokens in [16, 64, 16, 64] {
+        let token_ids: Vec<u32> = (0..tokens).collect();
+        let query = json!({"prompt": {"model": "llama", "token_ids": token_ids}});
+        let request = Request::post(format!("{}/v1/match", node.url)).json(&query);
+        assert_eq!(runtime.block_on(request.send()).status, 200);
+    }
+    node
+}
+
+/// Returns the hash that `match` prints for the first blocks of the prompt.
+fn matched_hash(node: &ServerProcess, blocks: u32) -> String {
+    let out = node.ok(&["match", "--tokens", &tokens(blocks)]);
+    let mut lines = out.lines();
+    let hash = lines.find_map(|line| line.strip_prefix("longest match: prefix "));
+    hash.unwrap_or_else(|| panic!("{out}")).to_owned()
+}
+
+#[test]
+fn prefixes_have_their_holders_and_the_hash_that_match_prints() {
+    let node = queried();
+    let out = node.ok(&["prefixes"]);
+    for (blocks, length, holders) in [(1, "16", "llama a, b"), (4, "48", "llama a")] {
+        let start = format!("{} {length} ", matched_hash(&node, blocks));
+        let row = out
+            .lines()
+            .map(unwrapped)
+            .find(|row| row.starts_with(&start));
+        assert!(
+            row.is_some_and(|row| row.ends_with(holders)),
+            "{start}: {out}"
+        );
+    }
+    let summary = "device caches: 64 tokens, 48 distinct; 25 % are duplicates\n";
+    assert!(out.ends_with(summary), "{out}");
+    let of_other_model = node.json(&["prefixes", "--model", "other"]);
+    assert_eq!(of_other_model["prefixes"], json!([]));
+    assert_eq!(of_other_model["duplication"]["cached_tokens"], 0);
+}
+
+#[test]
+fn explain_resolves_a_printed_hash_or_says_that_it_cannot() {
+    let node = queried();
+    let hot = matched_hash(&node, 3);
+    let with_prefix = format!("0x{hot}");
+    let by_hashes = ["explain", "--block-size", "16", "--sequence-hashes"];
+    for command in [&["explain", "--prefix"][..], &by_hashes] {
+        for hash in [&hot, &with_prefix] {
+            let answer = node.json(&[command, &[hash]].concat());
+            let best = &answer["workers"][0];
+            assert_eq!(best["matched"]["matched_tokens"], 48, "{answer}");
+            assert_eq!(best["reason"], "complete", "{answer}");
+        }
+        // Worker `a` holds the second block, but no query has ended there.
+        for hash in [matched_hash(&node, 2), "2d7d9303707b5a37".into()] {
+            let Finished { code, out, err } = node.run(&[command, &[&hash]].concat());
+            assert_eq!((code, out.as_str()), (4, ""), "{err}");
+            assert!(
+                err.contains(&format!("cannot resolve the hash {hash}")),
+                "{err}"
+            );
+        }
+    }
+}
+
+#[test]
+fn top_begins_with_queries_if_no_router_reports_requests() {
+    let node = queried();
+    // A person's query is not counted.
+    matched_hash(&node, 1);
+    let out = wait::until_blocking("top has the figures", || {
+        let out = node.ok(&["top", "--once", "--interval", "0.2s"]);
+        Some(unwrapped(&out)).filter(|out| out.contains("queries 4 "))
+    });
+    // The best matches have 128 of 160 tokens.
+    for figure in [
+        "query latency",
+        "matched share 80 %",
+        "live event streams 2 of 2",
+    ] {
+        assert!(out.contains(figure), "{figure}: {out}");
+    }
+    assert!(!out.contains("time to first token"), "{out}");
+    assert!(
+        out.find("workers: ").unwrap() < out.find("engines").unwrap(),
+        "{out}"
+    );
+}
