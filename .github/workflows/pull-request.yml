@@ -69,7 +69,6 @@ jobs:
         with:
           save-if: ${{ github.ref == 'refs/heads/main' }}
       - run: cargo run --locked --bin kvindex -- demo
-      # A cluster also flushes a log and takes snapshots.
   image:
     runs-on: ubuntu-24.04
     timeout-minutes: 45

@@ -241,7 +241,11 @@ pub(crate) fn command() -> Command {
     command = command.mut_subcommand("dump", |dump| {
         dump.mut_args(|arg| {
             let is_data_dir = arg.get_long() == Some("data-dir");
-            if is_data_dir { arg.hide(false) } else { arg }
+            if !is_data_dir {
+                return arg;
+            }
+            let arg = arg.hide(false).help_heading(None).long_help(None);
+            arg.help("Data directory of the stopped node")
         })
     });
     command = command.mut_subcommand("router", |router| {

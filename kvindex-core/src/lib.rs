@@ -90,7 +90,7 @@
 //!
 //! No feature is on by default. The crate then needs no async runtime and starts no threads.
 //!
-//! - `replication` adds the module of that name, which keeps the same index on several nodes with Raft. It needs tokio.
+//! - `replication` adds the module of that name. Its `ReplicatedIndex` keeps the same index on several nodes with Raft. It needs tokio.
 //!
 //! # What to read next
 //!

@@ -486,6 +486,9 @@ class WithANode(unittest.TestCase):
                 reservation.end(cached_tokens=32, prompt_tokens=40)
             end = report.call_args.args[0]
         self.assertEqual((end.prompt_tokens, end.request.prompt_tokens), (40, 40))
+        with mock.patch.object(reporter, "report") as report:
+            self.client.served(v1.WorkerMatch(sample_id=1), 32, prompt_tokens=40)
+        self.assertEqual(report.call_args.args[0].prompt_tokens, 40)
 
     def test_servers_can_be_host_names_in_a_list_or_with_commas(self) -> None:
         port = self.node.address.rpartition(":")[2]

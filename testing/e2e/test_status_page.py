@@ -294,6 +294,10 @@ def test_a_hot_prefix_can_be_explained(page):
     page.wait_for("#hot-rows", "chat")
     page.click("#hot-rows button")
     page.wait_for("#explain-result", "(100 %)")
+    pasted = page.text("#hot-rows .mono")
+    assert "(100 %)" in explain(page, "chat", pasted, "sequence_hashes")
+    unknown = explain(page, "chat", "2d7d9303707b5a37", "sequence_hashes", "16")
+    assert "cannot resolve" in unknown
 
 
 def test_tiers_have_their_colors(page, fleet, screenshot):

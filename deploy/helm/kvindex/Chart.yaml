@@ -1,6 +1,6 @@
 apiVersion: v2
 name: kvindex
-description: Cache-aware routing for LLM inference engines, as a router, an endpoint picker or an index
+description: A replicated index of the KV caches of LLM engines, with a cache-aware router and an endpoint picker
 type: application
 version: 0.1.0
 appVersion: "0.1.0"

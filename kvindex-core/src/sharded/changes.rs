@@ -171,11 +171,13 @@ impl KvIndex {
     /// use kvindex_core::command::{Batch, StreamEvents};
     /// use kvindex_core::ids::Generation;
     ///
+    /// // Raise the generation with each engine restart. Otherwise its new batches would count as duplicates.
+    /// let generation = Generation(0);
     /// let removed = KvEvent::BlockRemoved(BlockRemoved::new(vec![EngineBlockHash(12)]));
-    /// let mut hasher = index.stream_hasher(&stream, Generation(0)).ok_or("not registered")?;
+    /// let mut hasher = index.stream_hasher(&stream, generation).ok_or("not registered")?;
     /// let changes = hasher.hash(&EventBatch::new(vec![removed]));
     /// let batch = Batch::new(BatchSeq(1), changes);
-    /// let command = Command::Events(StreamEvents::new(stream, Generation(0), [batch].into()));
+    /// let command = Command::Events(StreamEvents::new(stream, generation, [batch].into()));
     ///
     /// assert_eq!(index.apply(&command).removed, 1);
     /// // A replay delivers the batch again.

@@ -26,7 +26,7 @@ const PLACEHOLDERS = {
 export function initExplain() {
   byId("explain-form").addEventListener("submit", (event) => {
     event.preventDefault();
-    run();
+    run(resolveSingleHash);
   });
   byId("explain-format").addEventListener("change", showFormat);
   showFormat();
@@ -34,7 +34,7 @@ export function initExplain() {
 
 function showFormat() {
   const format = byId("explain-format").value;
-  byId("explain-prompt").placeholder = PLACEHOLDERS[format] ?? "One hash per block, decimal or 0x9f3a…";
+  byId("explain-prompt").placeholder = PLACEHOLDERS[format] ?? "One hash per block, with 16 hexadecimal digits or decimal. A single sequence hash names a hot prefix.";
   // A request has these values itself.
   for (const name of ["model", "lora", "cache-salt"]) byId(`explain-${name}`).disabled = format in REQUEST_APIS;
 }
@@ -43,14 +43,24 @@ function showFormat() {
 export function explainHotPrefix({ tenant, model, lora, hash }) {
   byId("explain").open = true;
   byId("explain").scrollIntoView();
-  run(async () => {
-    const { prefixes } = await callApi(`v1/hot?${new URLSearchParams({ tenant, model, sequence_hash: hash })}`);
-    const prefix = prefixes.find((prefix) => prefix.sequence_hashes !== "");
-    if (prefix === undefined) throw new Error("the node no longer keeps the hashes of this prefix");
-    const values = { tenant, model, lora, "cache-salt": "", format: "sequence_hashes", "block-size": prefix.block_size, prompt: prefix.sequence_hashes };
-    for (const [name, value] of Object.entries(values)) byId(`explain-${name}`).value = value;
-    showFormat();
-  });
+  run(() => fillWithHotPrefix({ tenant, model, lora, hash }));
+}
+
+/** Replaces a single sequence hash in the form by all blocks of the hot prefix that ends with it. */
+async function resolveSingleHash() {
+  const [format, input, tenant, model, lora] = ["format", "prompt", "tenant", "model", "lora"].map((name) => byId(`explain-${name}`).value);
+  if (format !== "sequence_hashes") return;
+  const hashes = parseNumbers(input, format);
+  if (!hashes.includes(",")) await fillWithHotPrefix({ tenant, model, lora, hash: hashes });
+}
+
+async function fillWithHotPrefix({ tenant, model, lora, hash }) {
+  const { prefixes } = await callApi(`v1/hot?${new URLSearchParams({ tenant, model, sequence_hash: hash })}`);
+  const prefix = prefixes.find((prefix) => prefix.sequence_hashes !== "");
+  if (prefix === undefined) throw new Error("cannot resolve this hash: the node keeps the blocks only of its hot prefixes");
+  const values = { tenant, model, lora, "cache-salt": "", format: "sequence_hashes", "block-size": prefix.block_size, prompt: prefix.sequence_hashes };
+  for (const [name, value] of Object.entries(values)) byId(`explain-${name}`).value = value;
+  showFormat();
 }
 
 async function run(fillForm) {
@@ -59,7 +69,7 @@ async function run(fillForm) {
   setText("explain-status", "querying …");
   byId("explain-status").classList.remove("bad");
   try {
-    await fillForm?.();
+    await fillForm();
     const { prompt, estimate } = await readPrompt();
     const response = await callApi("v1/explain", `{"prompt":${prompt},"top_k":${MAX_WORKERS}}`);
     setText("explain-status", `${count(response.workers.length, "stream")}, answered in ${number(response.timing.hash_us + response.timing.search_us)} µs`);

@@ -89,10 +89,11 @@ function matchedShare({ summary }) {
 
 /** Returns the figure of the event streams, which has no history and so no plot. */
 function liveStreams(streams) {
+  const name = "Live event streams";
   const { live, others } = describeStates(streams);
   const kind = others === "" ? "streams" : "streams.warn";
   const note = streams.length === 0 ? "no engine has KV events" : others || "all matches are up to date";
-  return { key: "streams", name: "Live event streams", kind, value: live, note };
+  return { key: name, name, kind, value: live, note };
 }
 
 function hitRate({ summary, hit_rate_origin: origin }) {
@@ -179,7 +180,7 @@ function nextStep(summary, workers, awaitedWorkers) {
     return "No engine is registered. Add one with `kvindex register HOST:PORT`, in the configuration file or by discovery.";
   }
   if (summary.requests === 0) {
-    return "No request has ended in this time, and no query has arrived. Query this node from your router, or send requests to the address that `kvindex router` has printed.";
+    return "No request has ended in this time, and no query has arrived. Send requests to the address that `kvindex router` has printed, or query this node from your own router.";
   }
   if (summary.requests === summary.errors) return "";
   if (!isMeasured(summary.hit_rate)) {

@@ -19,19 +19,25 @@ class RouteReports:
 
     def routed(self, worker: query_pb2.WorkerMatch) -> None:
         """Reports the chosen worker of an answer, if the query was sampled. Returns at once and never raises."""
-        self._report(worker, schedule_pb2.REQUEST_STATE_SENT, None)
+        self._report(worker, schedule_pb2.REQUEST_STATE_SENT)
 
     def served(
-        self, worker: query_pb2.WorkerMatch, cached_tokens: Optional[int] = None
+        self,
+        worker: query_pb2.WorkerMatch,
+        cached_tokens: Optional[int] = None,
+        prompt_tokens: Optional[int] = None,
     ) -> None:
-        """Like `routed`, at the end of the response, with its `usage.prompt_tokens_details.cached_tokens`."""
-        self._report(worker, schedule_pb2.REQUEST_STATE_ENDED, cached_tokens)
+        """Like `routed`, at the end of the response, with its `usage.prompt_tokens_details.cached_tokens` and its
+        `usage.prompt_tokens`. The latter matters if the query had only a prefix of the prompt."""
+        ended = schedule_pb2.REQUEST_STATE_ENDED
+        self._report(worker, ended, cached_tokens, prompt_tokens)
 
     def _report(
         self,
         worker: query_pb2.WorkerMatch,
         state: schedule_pb2.RequestState,
-        cached_tokens: Optional[int],
+        cached_tokens: Optional[int] = None,
+        prompt_tokens: Optional[int] = None,
     ) -> None:
         self._will_report = True
         with contextlib.suppress(Exception):
@@ -47,6 +53,7 @@ class RouteReports:
                     ),
                     state=state,
                     cached_tokens=cached_tokens,
+                    prompt_tokens=prompt_tokens,
                 )
                 self._scheduling.reporter.report(report, is_open=False)
 
