@@ -53,4 +53,4 @@ def test_kvindex_computes_fewer_tokens_than_round_robin(engines):
     assert computed(kvindex) < 0.8 * computed(round_robin)
     # The engines have also computed the probes of their speed.
     probes = computed_tokens() - before - computed(kvindex) - computed(round_robin)
-    assert 0 < probes < 1500
+    assert 0 < probes < 1500 * len(engines)

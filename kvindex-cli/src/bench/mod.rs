@@ -8,11 +8,14 @@ use kvindex_demo::comparison::{
     RoutingComparison,
 };
 use kvindex_engines::EngineAddress;
+use kvindex_gateway::GatewayOptions;
+use kvindex_net::ServerTrust;
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::runtime::Runtime;
+use tokio_rustls::rustls::RootCertStore;
 
 use crate::output::{self, Output};
 use crate::router::{EmbeddedRouter, ShutdownSignals};
@@ -36,7 +39,8 @@ pub(crate) struct BenchArgs {
     /// Model name for the requests [default: that of the engines]
     #[arg(long, value_name = "NAME")]
     model: Option<String>,
-    /// File with the API key of the engines, and of --against
+    /// File with the API key of the engines, and of --against. Over HTTPS it is sent only to a verified server: engines
+    /// need `-- --engine-ca`, and --against needs an authority of the system, or of SSL_CERT_FILE
     #[arg(long, value_name = "PATH")]
     engine_key_file: Option<PathBuf>,
     /// Time for which the load is sized; longer runs have less spread
@@ -56,7 +60,7 @@ pub(crate) struct BenchArgs {
     /// Short for --output json
     #[arg(long)]
     json: bool,
-    /// Routing flags of `kvindex router`, such as --admission
+    /// Flags of `kvindex router`, such as --engine-ca
     #[arg(last = true, value_name = "ROUTER_FLAGS")]
     router_flags: Vec<OsString>,
 }
@@ -72,16 +76,19 @@ pub(crate) fn run(args: &BenchArgs, format: Output) -> anyhow::Result<ExitCode> 
     let trace = args.read_trace()?;
     let runtime = Runtime::new().context("cannot start the async runtime")?;
     let mut signals = runtime.block_on(async { ShutdownSignals::listen() })?;
-    let router = EmbeddedRouter::start(args.router_arguments(), &runtime)?;
+    let router = EmbeddedRouter::start(args.router_arguments(), &runtime, |options| {
+        args.check_engine_trust(options)
+    })?;
     runtime.block_on(async {
         let mut comparison = tokio::select! {
             prepared = args.prepare(&router, trace, format) => prepared?,
             () = signals.next() => return Ok(ExitCode::from(INTERRUPTED)),
         };
-        let is_interrupted = tokio::select! {
-            () = comparison.run() => false,
-            () = signals.next() => true,
+        let ended = tokio::select! {
+            ended = comparison.run() => Some(ended),
+            () = signals.next() => None,
         };
+        let is_interrupted = ended.is_none();
         if is_interrupted {
             eprintln!(
                 "\nStopped; the open requests were cancelled, and only finished rounds count."
@@ -93,6 +100,7 @@ pub(crate) fn run(args: &BenchArgs, format: Output) -> anyhow::Result<ExitCode> 
             (Some(report), Output::Table) => output::line(&format!("\n{report}"))?,
             (None, _) => {}
         }
+        ended.transpose()?;
         Ok(if is_interrupted {
             ExitCode::from(INTERRUPTED)
         } else if report.is_some_and(|report| report.has_failures()) {
@@ -110,6 +118,19 @@ impl BenchArgs {
                 .map_err(|error| failure::usage(format!("--trace {}: {error:#}", path.display())))
         };
         self.trace.as_ref().map(read).transpose()
+    }
+
+    /// Refuses to send the key to an HTTPS engine whose certificate is not verified.
+    fn check_engine_trust(&self, options: &GatewayOptions) -> anyhow::Result<()> {
+        let has_key = !options.probe_key.headers().is_empty();
+        let is_unverified = matches!(options.engine_trust, ServerTrust::AnyCertificate);
+        match self.engines.iter().find(|engine| engine.is_https) {
+            Some(engine) if has_key && is_unverified => Err(failure::usage(format!(
+                "https://{}: the key is sent only to a verified engine; add `-- --engine-ca PATH` with its CA certificate",
+                engine.authority
+            ))),
+            _ => Ok(()),
+        }
     }
 
     fn router_arguments(&self) -> Vec<OsString> {
@@ -133,14 +154,27 @@ impl BenchArgs {
         let model = self.model.as_ref().unwrap_or(&engines.model);
         say(format, &engines.description())?;
         let client = ChatClient::new(model.clone(), router.key.headers().clone());
-        client.greet(&engines.addresses).await?;
-        client.greet(&self.against).await.context("--against")?;
-        client.greet(std::slice::from_ref(&router.address)).await?;
-        let speed = EngineSpeed::measure(&client, &engines.addresses[0], engines.size).await?;
+        let engine_client = client.with_trust(&router.engine_trust);
+        let has_key = !router.key.headers().is_empty();
+        let mut contestants = vec![Contestant::round_robin(
+            engine_client.clone(),
+            &engines.addresses,
+        )];
+        for other in &self.against {
+            let other_client = if has_key && other.is_https {
+                client.with_trust(&system_trust())
+            } else {
+                client.clone()
+            };
+            contestants.push(Contestant::other(other_client, other.clone()));
+        }
+        contestants.push(Contestant::kvindex(client, router.address.clone()));
+        for contestant in &contestants {
+            contestant.greet().await?;
+        }
+        let speed =
+            EngineSpeed::measure_slowest(&engine_client, &engines.addresses, engines.size).await?;
 
-        let mut contestants = vec![Contestant::round_robin(&engines.addresses)];
-        contestants.extend(self.against.iter().cloned().map(Contestant::other));
-        contestants.push(Contestant::kvindex(router.address.clone()));
         let count = contestants.len() as u32;
         let time = self.duration / count;
         let load = match trace {
@@ -161,7 +195,7 @@ impl BenchArgs {
         );
         say(format, &plan)?;
         Ok(RoutingComparison::new(
-            client,
+            engine_client,
             engines.addresses,
             contestants,
             load,
@@ -174,6 +208,13 @@ impl BenchArgs {
             shared: f64::from(self.shared) / 100.0,
         }
     }
+}
+
+/// Returns the authorities of the operating system, or those in `SSL_CERT_FILE`.
+fn system_trust() -> ServerTrust {
+    let mut authorities = RootCertStore::empty();
+    authorities.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    ServerTrust::Authorities(authorities)
 }
 
 /// Prints a paragraph. With JSON, standard output has only the report.

@@ -4,7 +4,8 @@ use anyhow::Context;
 use clap::{Args, Command, FromArgMatches};
 use kvindex_client::{Client, v1};
 use kvindex_engines::EngineAddress;
-use kvindex_gateway::{ProbeKey, Router};
+use kvindex_gateway::{GatewayOptions, ProbeKey, Router};
+use kvindex_net::ServerTrust;
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -26,6 +27,8 @@ pub(crate) struct EmbeddedRouter {
     pub(crate) address: EngineAddress,
     /// The key of `--engine-key-file`.
     pub(crate) key: ProbeKey,
+    /// The engines that `--engine-ca` accepts.
+    pub(crate) engine_trust: ServerTrust,
     client: Client,
     router: Arc<Router>,
     /// `None` only while it is dropped.
@@ -33,8 +36,13 @@ pub(crate) struct EmbeddedRouter {
 }
 
 impl EmbeddedRouter {
-    /// Starts a router with the arguments of `kvindex router`, which must list engines.
-    pub(crate) fn start(mut arguments: Vec<OsString>, runtime: &Runtime) -> anyhow::Result<Self> {
+    /// Starts a router with the arguments of `kvindex router`, which must list engines. `check` can refuse the options
+    /// before any engine is called.
+    pub(crate) fn start(
+        mut arguments: Vec<OsString>,
+        runtime: &Runtime,
+        check: impl FnOnce(&GatewayOptions) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Self> {
         arguments.push(format!("--node-listen={ANY_LOOPBACK_PORT}").into());
         let command = Command::new("kvindex router").no_binary_name(true);
         let mut args = RouterServeArgs::augment_args(command)
@@ -44,7 +52,9 @@ impl EmbeddedRouter {
         args.node.make_temporary()?;
         args.check()?;
         let options = args.options()?;
+        check(&options.gateway)?;
         let key = options.gateway.probe_key.clone();
+        let engine_trust = options.gateway.engine_trust.clone();
         let listener = runtime.block_on(async { kvindex_net::listen(ANY_LOOPBACK_PORT) })?;
         let address = listener.local_addr()?;
         let is_https = args.gateway.tls_cert.is_some();
@@ -62,6 +72,7 @@ impl EmbeddedRouter {
                 is_https,
             },
             key,
+            engine_trust,
             client,
             router,
             node: Some((node, node_runtime)),

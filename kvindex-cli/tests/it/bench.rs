@@ -162,3 +162,14 @@ fn unsuitable_engines_get_a_remedy_before_any_load() {
         );
     }
 }
+
+#[test]
+fn key_is_not_sent_to_an_unverified_engine() {
+    let folder = Folder::new("bench");
+    let key = folder.file("key");
+    std::fs::write(&key, "secret").unwrap();
+    let engines = ["https://127.0.0.1:1", "https://127.0.0.1:2"];
+    let Finished { code, err, .. } =
+        run(&["bench", engines[0], engines[1], "--engine-key-file", &key]);
+    assert!(code == 2 && err.contains("--engine-ca"), "{err}");
+}

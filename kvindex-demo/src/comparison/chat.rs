@@ -4,7 +4,7 @@ use anyhow::{Context, bail, ensure};
 use axum::http::HeaderMap;
 use futures_util::future::{join_all, try_join_all};
 use kvindex_engines::{AskedEngine, EngineAddress, EngineCall, EngineClient, EngineReader};
-use kvindex_net::{NameOwner, next_chunk, read_body};
+use kvindex_net::{NameOwner, ServerTrust, next_chunk, read_body};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,7 +13,7 @@ use tokio::time::{Instant, timeout};
 use super::text::TextWriter;
 
 const CHAT_PATH: &str = "/v1/chat/completions";
-/// A request that takes longer counts as failed.
+/// A request that takes longer ends the comparison.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(300);
 const METRICS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most bytes that are read of an error's body, and the most characters that are shown.
@@ -31,6 +31,7 @@ pub struct ChatClient {
     reader: EngineReader,
     model: String,
     headers: HeaderMap,
+    pub(super) answer_timeout: Duration,
 }
 
 /// What a client has seen of one response.
@@ -77,15 +78,23 @@ impl ChatClient {
             reader: EngineReader::default(),
             model,
             headers,
+            answer_timeout: ANSWER_TIMEOUT,
+        }
+    }
+
+    /// Returns a copy that calls only the servers in `trust`. With authorities, every call uses TLS.
+    #[must_use]
+    pub fn with_trust(&self, trust: &ServerTrust) -> Self {
+        Self {
+            http: EngineClient::with_trust(trust.clone()),
+            reader: EngineReader::with_trust(trust.clone()),
+            ..self.clone()
         }
     }
 
     /// Sends a short request to each address. That finds a wrong model or key early, and the first request of an engine
     /// is often slow.
-    ///
-    /// # Errors
-    /// Returns an error with the address if a request fails.
-    pub async fn greet(&self, addresses: &[EngineAddress]) -> anyhow::Result<()> {
+    pub(super) async fn greet(&self, addresses: &[EngineAddress]) -> anyhow::Result<()> {
         let greet = |address| self.ask(address, TextWriter::fresh_chat(GREETING_TOKENS, 1.0), 2);
         try_join_all(addresses.iter().map(greet)).await?;
         Ok(())
@@ -107,9 +116,9 @@ impl ChatClient {
             "stream_options": {"include_usage": true},
         });
         let call = EngineCall::post(CHAT_PATH, body.to_string()).with_headers(self.headers.clone());
-        timeout(ANSWER_TIMEOUT, self.read_answer(address, call))
+        timeout(self.answer_timeout, self.read_answer(address, call))
             .await
-            .with_context(|| format!("no complete answer within {ANSWER_TIMEOUT:?}"))
+            .with_context(|| format!("no complete answer within {:?}", self.answer_timeout))
             .flatten()
             .with_context(|| format!("a request to {} has failed", address.authority))
     }

@@ -12,11 +12,12 @@ mod sizing;
 mod text;
 mod trace;
 
-use futures_util::future::{BoxFuture, join_all};
+use futures_util::future::{BoxFuture, try_join_all};
 use indicatif::ProgressBar;
 use kvindex_engines::EngineAddress;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep};
 
 use crate::progress::progress_bar;
@@ -42,6 +43,7 @@ const KVINDEX: &str = "kvindex";
 #[derive(Debug)]
 pub struct Contestant {
     name: String,
+    client: ChatClient,
     /// Requests go to these addresses in turn.
     addresses: Vec<EngineAddress>,
     sent: AtomicUsize,
@@ -53,20 +55,20 @@ pub struct Contestant {
 impl Contestant {
     /// Sends requests directly to the engines, in turn. `engines` must not be empty.
     #[must_use]
-    pub fn round_robin(engines: &[EngineAddress]) -> Self {
-        Self::new("round robin".into(), engines.to_vec())
+    pub fn round_robin(client: ChatClient, engines: &[EngineAddress]) -> Self {
+        Self::new("round robin".into(), client, engines.to_vec())
     }
 
     /// Sends requests to kvindex's router.
     #[must_use]
-    pub fn kvindex(router: EngineAddress) -> Self {
-        Self::new(KVINDEX.into(), vec![router])
+    pub fn kvindex(client: ChatClient, router: EngineAddress) -> Self {
+        Self::new(KVINDEX.into(), client, vec![router])
     }
 
     /// Sends requests to another router, which is named by its address.
     #[must_use]
-    pub fn other(router: EngineAddress) -> Self {
-        Self::new(router.authority.clone(), vec![router])
+    pub fn other(client: ChatClient, router: EngineAddress) -> Self {
+        Self::new(router.authority.clone(), client, vec![router])
     }
 
     /// Returns its name in the report.
@@ -75,9 +77,18 @@ impl Contestant {
         &self.name
     }
 
-    fn new(name: String, addresses: Vec<EngineAddress>) -> Self {
+    /// Sends a short request to each of its addresses.
+    ///
+    /// # Errors
+    /// Returns an error with the address if a request fails.
+    pub async fn greet(&self) -> anyhow::Result<()> {
+        self.client.greet(&self.addresses).await
+    }
+
+    fn new(name: String, client: ChatClient, addresses: Vec<EngineAddress>) -> Self {
         Self {
             name,
+            client,
             addresses,
             sent: AtomicUsize::new(0),
             salt: fastrand::u64(..),
@@ -100,7 +111,7 @@ pub struct RoutingComparison {
 }
 
 impl RoutingComparison {
-    /// Creates a comparison. All contestants must route to `engines`.
+    /// Creates a comparison. All contestants must route to `engines`, whose counters `client` reads.
     #[must_use]
     pub fn new(
         client: ChatClient,
@@ -118,7 +129,11 @@ impl RoutingComparison {
 
     /// Runs all rounds, with a progress bar on a terminal. A round with a failed request is the last. Dropping the future
     /// closes the open requests, and keeps the finished rounds.
-    pub fn run(&mut self) -> BoxFuture<'_, ()> {
+    ///
+    /// # Errors
+    /// Returns an error as soon as a request times out, because each further request at a frozen engine would take as
+    /// long. The finished rounds are kept.
+    pub fn run(&mut self) -> BoxFuture<'_, anyhow::Result<()>> {
         Box::pin(async move {
             let count = self.contestants.len();
             let bar = progress_bar((count * self.load.requests()) as u64, "requests");
@@ -131,6 +146,7 @@ impl RoutingComparison {
                     let name = &contestant.name;
                     bar.set_message(format!("round {} of {ROUNDS}: {name}", round + 1));
                     let result = self.play(contestant, round, &bar).await;
+                    let result = result.inspect_err(|_| bar.finish_and_clear())?;
                     self.contestants[position].rounds.push(result);
                 }
                 if self.report().is_some_and(|report| report.has_failures()) {
@@ -138,6 +154,7 @@ impl RoutingComparison {
                 }
             }
             bar.finish_and_clear();
+            Ok(())
         })
     }
 
@@ -150,19 +167,25 @@ impl RoutingComparison {
         (finished > 0).then(|| ComparisonReport::new(&Vec::from_iter(results)))
     }
 
-    async fn play(&self, contestant: &Contestant, round: usize, bar: &ProgressBar) -> RoundResult {
+    async fn play(
+        &self,
+        contestant: &Contestant,
+        round: usize,
+        bar: &ProgressBar,
+    ) -> anyhow::Result<RoundResult> {
         let counted_before = self.client.counted_tokens(&self.engines).await;
         let began = Instant::now();
         let scripts = self.load.rounds[round].iter();
-        let answers = join_all(scripts.map(|script| self.follow(contestant, script, bar))).await;
+        let answers =
+            try_join_all(scripts.map(|script| self.follow(contestant, script, bar))).await?;
         let duration = began.elapsed();
         let counted_after = self.client.counted_tokens(&self.engines).await;
         let counted = counted_after.zip(counted_before);
-        RoundResult {
+        Ok(RoundResult {
             answers: answers.into_iter().flatten().collect(),
             duration,
             counted: counted.and_then(|(after, before)| after.since(before)),
-        }
+        })
     }
 
     async fn follow(
@@ -170,7 +193,7 @@ impl RoutingComparison {
         contestant: &Contestant,
         script: &Script,
         bar: &ProgressBar,
-    ) -> Vec<Result<TimedAnswer, String>> {
+    ) -> anyhow::Result<Vec<Result<TimedAnswer, String>>> {
         let writer = TextWriter {
             salt: contestant.salt,
             tokens_per_word: self.load.tokens_per_word,
@@ -180,10 +203,50 @@ impl RoutingComparison {
             sleep(chat.pause).await;
             let messages = writer.messages(&chat.messages);
             let address = contestant.next_address();
-            let answer = self.client.ask(address, messages, chat.answer_tokens).await;
-            answers.push(answer.map_err(|error| format!("{error:#}")));
+            let client = &contestant.client;
+            match client.ask(address, messages, chat.answer_tokens).await {
+                Err(error) if error.is::<Elapsed>() => return Err(error),
+                answer => answers.push(answer.map_err(|error| format!("{error:#}"))),
+            }
             bar.inc(1);
         }
-        answers
+        Ok(answers)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    #![allow(clippy::unwrap_used)]
+    use super::*;
+    use axum::http::HeaderMap;
+    use kvindex_testkit::engine::ScriptedEngine;
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn first_timeout_ends_the_comparison() {
+        let engine = ScriptedEngine::start();
+        engine.hang("/v1/chat/completions");
+        let engines = vec![EngineAddress::parse(&engine.address().to_string()).unwrap()];
+        let mut client = ChatClient::new("m".into(), HeaderMap::new());
+        client.answer_timeout = Duration::from_millis(10);
+        let size = FleetSize {
+            ranks: 2,
+            cache_tokens: None,
+            max_model_len: None,
+        };
+        let speed = EngineSpeed {
+            prefill_rate: 100_000.0,
+            token_time: Duration::from_millis(1),
+            tokens_per_word: 1.0,
+        };
+        let time = Duration::from_secs(2);
+        let load = ComparedLoad::of_conversations(ConversationKind::DEFAULT, time, size, speed);
+        let contestants = vec![Contestant::round_robin(client.clone(), &engines)];
+        let mut comparison = RoutingComparison::new(client, engines, contestants, load.unwrap());
+        let error = comparison.run().await.unwrap_err();
+        assert!(
+            format!("{error:#}").contains("no complete answer"),
+            "{error:#}"
+        );
+        assert!(comparison.report().is_none());
     }
 }

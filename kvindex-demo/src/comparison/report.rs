@@ -42,7 +42,6 @@ struct RoutingFigures {
     ttft_p95_ms: Option<f64>,
     ttft_mean_ms_by_round: Vec<Option<f64>>,
     requests_per_second: f64,
-    requests_per_second_by_round: Vec<f64>,
 }
 
 /// kvindex's figures ÷ those of another contestant. Absent after one round, and if requests have failed.
@@ -50,7 +49,6 @@ struct RoutingFigures {
 struct RoutingRatios {
     against: String,
     ttft: Ratio,
-    throughput: Ratio,
 }
 
 /// The geometric mean of the rounds' ratios, with its interval of 95 %.
@@ -135,8 +133,6 @@ impl RoutingFigures {
         ttfts.sort_by(f64::total_cmp);
         let totals = prompt_totals(rounds).filter(|totals| totals.prompt > 0);
         let duration: Duration = rounds.iter().map(|round| round.duration).sum();
-        let rate =
-            |round: &RoundResult| round.served().count() as f64 / round.duration.as_secs_f64();
         Self {
             name: name.into(),
             requests: answers().count(),
@@ -149,7 +145,6 @@ impl RoutingFigures {
             ttft_p95_ms: ttfts.get(ttfts.len() * 95 / 100).copied(),
             ttft_mean_ms_by_round: rounds.iter().map(|round| mean(&round.ttfts_ms())).collect(),
             requests_per_second: ttfts.len() as f64 / duration.as_secs_f64(),
-            requests_per_second_by_round: rounds.iter().map(rate).collect(),
         }
     }
 
@@ -169,10 +164,6 @@ impl RoutingFigures {
         Some(RoutingRatios {
             against: other.name.clone(),
             ttft: Ratio::of(&self.round_means(), &other.round_means())?,
-            throughput: Ratio::of(
-                &self.requests_per_second_by_round,
-                &other.requests_per_second_by_round,
-            )?,
         })
     }
 
@@ -295,11 +286,10 @@ impl fmt::Display for ComparisonReport {
         let mut paragraphs = vec![self.table_lines().join("\n")];
         for ratios in &self.ratios {
             paragraphs.push(format!(
-                "kvindex ÷ {}, with the 95 % interval over {} rounds:\n mean TTFT   {}\n throughput  {}",
+                "kvindex ÷ {}, with the 95 % interval over {} rounds:\n mean TTFT   {}",
                 ratios.against,
                 self.rounds,
-                ratios.ttft.describe(),
-                ratios.throughput.describe()
+                ratios.ttft.describe()
             ));
         }
         paragraphs.extend(self.notes());
@@ -343,8 +333,7 @@ mod tests {
  kvindex          80 %     100 ms   90 ms to 120 ms    120 ms        1.00
 
 kvindex ÷ round robin, with the 95 % interval over 4 rounds:
- mean TTFT   0.50 × (0.44 to 0.56)  lower
- throughput  1.00 × (1.00 to 1.00)  level: the difference is within the spread";
+ mean TTFT   0.50 × (0.44 to 0.56)  lower";
         assert_eq!(format!("\n{}", text(&other, &own)), expected);
     }
 

@@ -76,11 +76,11 @@ impl SimulatedComparison {
                 engines.push(parse(&engine.address())?);
             }
             let contestants = vec![
-                Contestant::round_robin(&engines),
-                Contestant::kvindex(parse(&testbed.url)?),
+                Contestant::round_robin(client.clone(), &engines),
+                Contestant::kvindex(client.clone(), parse(&testbed.url)?),
             ];
             let mut comparison = RoutingComparison::new(client, engines, contestants, self.load);
-            comparison.run().await;
+            comparison.run().await?;
             testbed.stop_index().await?;
             let report = comparison.report().context("no round has finished")?;
             anyhow::ensure!(!report.has_failures(), "{report}");

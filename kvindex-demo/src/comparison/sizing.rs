@@ -1,5 +1,7 @@
 //! What is known about the engines, so that a load keeps them busy without overloading them.
 
+use anyhow::Context;
+use futures_util::future::try_join_all;
 use kvindex_engines::EngineAddress;
 use std::time::Duration;
 
@@ -57,11 +59,32 @@ impl FleetSize {
 }
 
 impl EngineSpeed {
-    /// Sends ever longer prompts to an engine. Takes a few seconds.
+    /// Times all engines at once, and returns the speed of the slowest. Round robin gives that engine a full share of
+    /// the load, so a load that is sized by a faster one would overload it. Takes a few seconds.
     ///
     /// # Errors
-    /// Returns an error if a request fails.
-    pub async fn measure(
+    /// Returns an error if a request fails, or if `engines` is empty.
+    pub async fn measure_slowest(
+        client: &ChatClient,
+        engines: &[EngineAddress],
+        fleet: FleetSize,
+    ) -> anyhow::Result<Self> {
+        let measure = |engine| Self::measure(client, engine, fleet);
+        let speeds = try_join_all(engines.iter().map(measure)).await?;
+        let slowest = speeds.into_iter().reduce(Self::slower);
+        slowest.context("no engine is listed")
+    }
+
+    fn slower(self, other: Self) -> Self {
+        Self {
+            prefill_rate: self.prefill_rate.min(other.prefill_rate),
+            token_time: self.token_time.max(other.token_time),
+            tokens_per_word: self.tokens_per_word.max(other.tokens_per_word),
+        }
+    }
+
+    /// Sends ever longer prompts to an engine.
+    async fn measure(
         client: &ChatClient,
         engine: &EngineAddress,
         fleet: FleetSize,
