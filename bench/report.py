@@ -278,7 +278,7 @@ def gateway_rows():
 
 
 def fault_rows():
-    for row in load("routing-faults.json")["tables"]["faults"]:
+    for row in load("routing-faults.json")["tables"]["one fault"]:
         if row["fault"] != "none":
             yield {
                 "fault": row["fault"],

@@ -20,6 +20,7 @@ mod failure;
 mod hash_args;
 mod hashes;
 mod help;
+mod hidden_engines;
 mod hits;
 mod logs;
 mod losses;

@@ -99,21 +99,32 @@ def test_llama_cpp_keeps_its_conversations_and_gets_no_advice_for_vllm(node):
 
 
 @needs_llama_cpp
-def test_llama_cpp_is_not_ejected_for_silence_before_a_first_token(node):
+def test_frozen_llama_cpp_is_ejected_but_keeps_its_requests(node):
     servers = [LlamaCpp(), LlamaCpp()]
     router = router_for(node, servers)
     request = chat(message("user", "Hello"), max_tokens=4, **STREAMED)
     slow = servers[0].process
     slow.send_signal(signal.SIGSTOP)
-    with ThreadPoolExecutor() as pool:
+    with ThreadPoolExecutor(max_workers=64) as pool:
         # The other server answers meanwhile, as it must for an ejection.
         answers = []
-        for _ in range(SILENT_SECONDS):
+
+        def send_one():
             answers.append(pool.submit(web.call, router.address, *request))
             time.sleep(1)
-        slow.send_signal(signal.SIGCONT)
+
+        def is_ejected():
+            send_one()
+            return "stalled" in router.process.log.read_text()
+
+        try:
+            until("the frozen server is ejected", is_ejected)
+            for _ in range(SILENT_SECONDS):
+                send_one()
+        finally:
+            slow.send_signal(signal.SIGCONT)
         assert all("[DONE]" in answer.result() for answer in answers)
-    assert "stalled" not in router.process.log.read_text()
+    assert "the engine hangs" not in router.process.log.read_text()
 
 
 class Infernex:

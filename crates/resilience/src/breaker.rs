@@ -56,7 +56,6 @@ pub(crate) struct Breaker {
     /// Ejections since the last success.
     ejections: u32,
     presence: Presence,
-    presence_since: Duration,
     /// The condition that the caller was last told.
     pub(crate) condition: Condition,
     pub(crate) open_attempts: usize,
@@ -66,6 +65,9 @@ pub(crate) struct Breaker {
     pub(crate) successes: Successes,
     /// The flows whose requests have failed or were refused since the last success.
     pub(crate) failed_flows: Flows,
+    /// The flows whose requests were rejected without a retry since the last success. Their clients may be at fault, so
+    /// they do not limit the retries of other requests.
+    pub(crate) rejected_flows: Flows,
     pub(crate) error_at: Option<Duration>,
     pub(crate) worked_at: Option<Duration>,
     /// When the oldest request was sent whose answer the engine was generating at the last tick.
@@ -80,7 +82,6 @@ impl Breaker {
             state: BreakerState::Closed,
             ejections: 0,
             presence: Presence::Up,
-            presence_since: Duration::ZERO,
             condition: Condition::Ready,
             open_attempts: 0,
             open_trials: 0,
@@ -88,6 +89,7 @@ impl Breaker {
             run: Run::default(),
             successes: Successes::default(),
             failed_flows: Flows::Empty,
+            rejected_flows: Flows::Empty,
             error_at: None,
             worked_at: None,
             answering_since: None,
@@ -103,10 +105,6 @@ impl Breaker {
             (Presence::Unreachable, _) => Condition::Unreachable,
             (Presence::Asleep, _) => Condition::Asleep,
             (_, BreakerState::Open { since, reason, .. }) => Condition::Open { since, reason },
-            (Presence::StaleMetrics, _) => Condition::Open {
-                since: self.presence_since,
-                reason: EjectionReason::StaleMetrics,
-            },
             (_, BreakerState::HalfOpen { .. }) => Condition::HalfOpen,
             (_, BreakerState::Closed) if is_avoided => Condition::Avoided,
             (_, BreakerState::Closed) => Condition::Ready,
@@ -119,7 +117,7 @@ impl Breaker {
     }
 
     fn is_present(&self) -> bool {
-        matches!(self.presence, Presence::Up | Presence::StaleMetrics)
+        self.presence == Presence::Up
     }
 
     /// Returns true if nothing speaks against another request.
@@ -139,22 +137,21 @@ impl Breaker {
     /// Returns true if a further rejection suggests that the engine does nothing but fail fast. It then looks idle, and
     /// would attract requests.
     pub(crate) fn may_reject_everything(&self, now: Duration, flow: FlowId) -> bool {
-        if self.failed_flows == Flows::Empty || self.answering_since.is_some() {
+        if self.rejected_flows == Flows::Empty || self.answering_since.is_some() {
             return false;
         }
-        let mut failed_flows = self.failed_flows;
-        failed_flows.insert(flow);
-        !self.successes.outweigh(now, failed_flows)
+        let mut rejected_flows = self.rejected_flows;
+        rejected_flows.insert(flow);
+        !self.successes.outweigh(now, rejected_flows)
     }
 
     pub(crate) fn is_half_open(&self) -> bool {
         matches!(self.state, BreakerState::HalfOpen { .. })
     }
 
-    pub(crate) fn set_presence(&mut self, now: Duration, presence: Presence) {
+    pub(crate) fn set_presence(&mut self, presence: Presence) {
         if presence != self.presence {
             self.presence = presence;
-            self.presence_since = now;
             // Forget the last probe: the engine may have restarted with other options.
             self.probing.last_result = None;
         }
@@ -174,6 +171,7 @@ impl Breaker {
         self.record_work(now);
         self.successes.record(now, flow);
         self.failed_flows = Flows::Empty;
+        self.rejected_flows = Flows::Empty;
         self.run.clear();
         self.probing.is_wanted = false;
         if !matches!(self.state, BreakerState::Open { .. }) {
@@ -192,6 +190,7 @@ impl Breaker {
         if error.run != self.run.number {
             return;
         }
+        self.failed_flows.insert(flow);
         if error.is_trial && self.is_half_open() {
             self.eject(now, EjectionReason::Errors);
             return;

@@ -23,11 +23,9 @@ pub enum Probe {
 /// What connections to an engine and its metrics show.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Presence {
-    /// Nothing is wrong.
+    /// Nothing is known to be wrong. Missing metrics prove nothing.
     #[default]
     Up,
-    /// Its metrics have stopped coming.
-    StaleMetrics,
     /// Its metrics show that it sleeps.
     Asleep,
     /// It accepts no connections.
@@ -41,8 +39,6 @@ pub enum EjectionReason {
     Errors,
     /// It is silent while a peer works.
     Stalled,
-    /// Its metrics have stopped coming.
-    StaleMetrics,
 }
 
 /// Whether an engine gets requests.
@@ -69,7 +65,7 @@ pub enum Condition {
 
 impl Condition {
     /// The names of all conditions that count as an ejection.
-    pub const FAILURES: [&str; 4] = ["errors", "stalled", "stale_metrics", "unreachable"];
+    pub const FAILURES: [&str; 3] = ["errors", "stalled", "unreachable"];
 
     /// Returns one word for logs, metrics and the status page.
     #[must_use]
@@ -81,7 +77,6 @@ impl Condition {
             Self::Open { reason, .. } => match reason {
                 EjectionReason::Errors => "errors",
                 EjectionReason::Stalled => "stalled",
-                EjectionReason::StaleMetrics => "stale_metrics",
             },
             Self::Asleep => "asleep",
             Self::Unreachable => "unreachable",

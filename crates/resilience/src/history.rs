@@ -83,10 +83,12 @@ impl History {
         self.calls.last().map_or(&[], |call| &call.engines)
     }
 
-    /// Returns true if an engine has got the request and failed it.
-    pub(crate) fn has_failed_at_an_engine(&self) -> bool {
-        let mut failures = self.calls.iter().filter_map(|call| call.failure);
-        failures.any(|failure| failure != Failure::NotSent)
+    /// Returns the number of calls that have reached an engine and failed there.
+    pub(crate) fn failures_at_engines(&self) -> usize {
+        let failures = self.calls.iter().filter_map(|call| call.failure);
+        failures
+            .filter(|failure| *failure != Failure::NotSent)
+            .count()
     }
 
     /// Returns true if another attempt may follow when the newest call ends, or has ended, with `last`.

@@ -19,7 +19,7 @@ pub struct Rules {
     /// counts, so a pause of all engines never reaches it.
     pub eject_after: Duration,
     /// The same time until begun answers are given up, if at most half of the engines are silent. An engine may
-    /// compile kernels for minutes.
+    /// compile kernels for minutes. After a pause of most engines, waiting requests stay this long too.
     pub abandon_after: Duration,
     /// If false, silence counts against an engine even while no peer works.
     pub needs_witness: bool,

@@ -84,6 +84,8 @@ pub(crate) struct Silence {
     pub(crate) alone: Duration,
     /// The part of that time since most engines were last silent.
     pub(crate) in_minority: Duration,
+    /// Whether most engines have been silent at some time during this silence.
+    pub(crate) is_part_of_pause: bool,
     /// The result of the last probe.
     pub(crate) probe: Option<Probe>,
     /// Whether requests wait now, and whether one of them has [`Blame::Own`].
@@ -138,14 +140,15 @@ impl Silence {
         self.alone >= rules.eject_after && self.probe.is_some()
     }
 
-    /// Returns the hang, if the engine has stalled and no prefill explains that.
+    /// Returns the hang, if the engine has stalled and neither a prefill nor a pause of the fleet explains that.
     pub(crate) fn hang(
         &self,
         worked_at: Option<Duration>,
         metrics: MetricsView,
         rules: &Rules,
     ) -> Option<Hang> {
-        if !self.is_stall(rules) || self.may_be_prefill(rules) {
+        let may_be_pause = self.is_part_of_pause && self.alone < rules.abandon_after;
+        if !self.is_stall(rules) || self.may_be_prefill(rules) || may_be_pause {
             return None;
         }
         let covers_whole_answers = match metrics {

@@ -10,12 +10,12 @@ use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
 
 use super::{
-    ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, capacity, has_failed, pulls, serving, stores,
-    tokenizer,
+    ADMISSION_CHECK, NODE_CHECK, PULLS_CHECK, SERVING_CHECK, capacity, has_failed, pulls, serving,
+    stores, tokenizer,
 };
 use crate::connect::{self, ServerArgs};
-use crate::engine_flags;
 use crate::failure::{self, Failure};
+use crate::{engine_flags, hidden_engines};
 
 /// Maximum difference between the clocks. More makes timestamps in logs and `explain` misleading; answers do not depend
 /// on it.
@@ -65,6 +65,14 @@ pub(super) async fn check(server: &ServerArgs, findings: &mut Vec<Finding>) -> a
             .any(|finding| finding.check == "cluster" && has_failed(finding));
         if !is_unready || !listed.workers.is_empty() {
             findings.extend(serving::check(&client, listed).await);
+        }
+        let all_workers: Vec<&v1::Worker> = listed.workers.iter().collect();
+        if let Some(what) = hidden_engines::check_names(&all_workers).await {
+            findings.push(Finding::warning(
+                SERVING_CHECK,
+                what,
+                hidden_engines::REMEDY,
+            ));
         }
         engines(&listed.workers, findings);
         findings.extend(engine_commands(&listed.workers));

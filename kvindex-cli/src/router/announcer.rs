@@ -14,7 +14,7 @@ use std::time::Duration;
 use tracing_appender::non_blocking::NonBlocking;
 
 use crate::awaited::names;
-use crate::{engine_flags, printable};
+use crate::{engine_flags, hidden_engines, printable};
 
 /// Time between two looks at the workers. Engines that become ready within it share their lines.
 const INTERVAL: Duration = Duration::from_secs(2);
@@ -87,7 +87,16 @@ impl Announcer {
             let Ok(listed) = client.list_workers(v1::ListWorkersRequest::default()).await else {
                 continue;
             };
-            let news = self.news(&listed);
+            let mut newcomers: Vec<&v1::Worker> = listed.workers.iter().collect();
+            newcomers.retain(|worker| {
+                worker.described && !self.announced.contains_key(&worker.worker_id)
+            });
+            let mut news = self.news(&listed);
+            if let Some(warning) = hidden_engines::check_names(&newcomers).await {
+                news.push(format!("Warning: {warning};\n{}.", hidden_engines::REMEDY));
+            } else if !newcomers.is_empty() && self.awaited.is_empty() {
+                news.extend(hidden_engines::check_ranks(&listed.workers));
+            }
             // An engine that is called ready must get requests from then on.
             if !news.is_empty()
                 && let Err(error) = fleet.refresh().await

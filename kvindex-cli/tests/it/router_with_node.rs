@@ -110,6 +110,36 @@ fn router_serves_engines_as_they_are_and_as_they_become_ready() {
 }
 
 #[test]
+fn unknown_model_gets_503_until_every_listed_engine_has_answered() {
+    // The router tries an unknown name at the engines of a single model, and refuses it itself beside two models.
+    for models in [&["a", "late"][..], &["a", "b", "late"]] {
+        let engines: Vec<_> = models.iter().copied().map(plain_engine).collect();
+        let (late, ready) = engines.split_last().unwrap();
+        late.answer("/v1/models", StatusCode::SERVICE_UNAVAILABLE);
+        for engine in ready {
+            engine.answer("/v1/completions", StatusCode::NOT_FOUND);
+        }
+        let addresses: Vec<_> = engines
+            .iter()
+            .map(|one| one.address().to_string())
+            .collect();
+        let arguments: Vec<_> = addresses.iter().map(String::as_str).collect();
+        let mut router = KVINDEX.start_server(&mut router_command(&arguments));
+        wait::until_blocking("the router says that the model may be loading", || {
+            let response = completion(&router, "late").send_blocking();
+            response.status == 503 && response.text().contains("may be loading")
+        });
+
+        serve_model(late, "late");
+        wait_until_served(&router, "late");
+        wait::until_blocking("an unknown model is the client's mistake", || {
+            wait::equal(completion(&router, "none").send_blocking().status, 404)
+        });
+        read_until(&mut router, "nothing to choose");
+    }
+}
+
+#[test]
 fn router_serves_and_stops_while_nothing_reads_its_log() {
     let engine = plain_engine("m");
     let (_unread, log) = std::io::pipe().unwrap();

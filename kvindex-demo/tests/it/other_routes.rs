@@ -170,6 +170,38 @@ async fn foreign_page_or_host_reaches_no_engine_by_default() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn desktop_applications_are_served_and_a_refusal_names_the_origin() {
+    let rig = TwoModels::start(RouterOptions::default()).await;
+    for (origin, status) in [
+        ("tauri://localhost", 200),
+        ("http://tauri.localhost", 200),
+        ("https://app.localhost:3000", 200),
+        ("vscode-file://vscode-app", 200),
+        ("file://", 200),
+        ("null", 403),
+        ("HTTPS://page.example", 403),
+        ("http://localhost:3000", 403),
+        ("http://a.localhost.example", 403),
+        ("http://notlocalhost", 403),
+    ] {
+        assert_eq!(
+            rig.preflight(origin).send().await.status,
+            status,
+            "{origin}"
+        );
+        let request = rig.request("POST", "/score").header("origin", origin);
+        let request = request.header("sec-fetch-site", "cross-site");
+        let response = request.json(&json!({"model": "a"})).send().await;
+        assert_eq!(response.status, status, "{origin}");
+        if status == 200 {
+            assert_eq!(response.header(ALLOW_ORIGIN), origin);
+        } else {
+            assert!(response.text().contains(origin), "{}", response.text());
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn allowed_web_page_can_read_every_response() {
     let options = RouterOptions {
         allowed_origins: "*".parse().unwrap(),

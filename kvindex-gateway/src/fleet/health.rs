@@ -1,20 +1,19 @@
-//! Decides whether an engine is reachable, awake, and has fresh metrics: a state machine without socket and clock.
+//! Decides whether an engine is reachable and awake, and keeps its last metrics: a state machine without socket and clock.
 //!
 //! The metrics usually come from a node's scrape. If that fails, it is no evidence against the engine, and the gateway
-//! scrapes the engine itself. Only the gateway's own scrape makes an engine unreachable or its metrics stale.
+//! scrapes the engine itself. Only the gateway's own scrape makes an engine unreachable.
+//!
+//! Metrics are optional. Without them, an engine's load is unknown, and only its requests and probes can eject it.
 
 use kvindex_engines::EngineMetrics;
 use kvindex_resilience::{MetricsView, Presence};
 use std::time::{Duration, Instant};
 
-/// Age at which metrics are stale.
-const STALE_TIME: Duration = Duration::from_secs(5);
+/// Time limit of the gateway's own scrape. Metrics of this age are forgotten when a scrape fails.
+pub(super) const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Age up to which a node's scrape replaces the gateway's own. It is usually below 2.3 s: a second until the next scrape, a
 /// quarter until another node has that, and a second until this process asks again.
 const MAX_SCRAPE_AGE: Duration = Duration::from_secs(3);
-/// Time limit of the gateway's own scrape if the last metrics are older than [`MAX_SCRAPE_AGE`]. It is short, so that
-/// the time spent waiting for a node does not delay the detection of a hanging engine.
-const LATE_SCRAPE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The result of a call for an engine's metrics.
 #[derive(Debug, Clone)]
@@ -26,7 +25,7 @@ pub(super) enum Scrape {
     /// No connection, for any other reason.
     Unreachable,
     Failed,
-    /// No answer within [`Health::scrape_timeout`].
+    /// No answer within [`SCRAPE_TIMEOUT`].
     TimedOut,
 }
 
@@ -60,7 +59,6 @@ pub(super) struct Health {
     stepped_at: Option<Instant>,
     /// Whether the gateway's own last scrape has failed although the engine's host answers.
     has_failed_scrape: bool,
-    is_stale: bool,
     is_unreachable: bool,
 }
 
@@ -70,8 +68,6 @@ impl Health {
             Presence::Unreachable
         } else if self.metrics().is_some_and(|metrics| metrics.is_asleep) {
             Presence::Asleep
-        } else if self.is_stale {
-            Presence::StaleMetrics
         } else {
             Presence::Up
         }
@@ -95,15 +91,6 @@ impl Health {
     /// Returns true unless a node's scrape tells all that the gateway's own would.
     pub(super) fn needs_scrape(&self, now: Instant) -> bool {
         self.is_unreachable || !self.is_read_by_node(now)
-    }
-
-    /// Returns the time limit of a scrape that begins now.
-    pub(super) fn scrape_timeout(&self, now: Instant) -> Duration {
-        if !self.is_stale && self.has_metrics_older_than(MAX_SCRAPE_AGE, now) {
-            LATE_SCRAPE_TIMEOUT
-        } else {
-            STALE_TIME
-        }
     }
 
     pub(super) fn record_node_scrape(&mut self, scrape: NodeScrape, now: Instant) -> ScrapeUse {
@@ -130,15 +117,10 @@ impl Health {
     pub(super) fn record_scrape(&mut self, scrape: Scrape, now: Instant) {
         self.is_unreachable = matches!(scrape, Scrape::NotListening | Scrape::Unreachable);
         self.has_failed_scrape = matches!(scrape, Scrape::NotListening | Scrape::Failed);
-        // A failed scrape makes the metrics stale only if the engine has answered before. An engine that has never
-        // answered may speak another protocol.
-        let is_old = self.has_metrics_older_than(STALE_TIME, now);
-        match scrape {
-            Scrape::Answered(metrics) => self.record_metrics(metrics, now),
-            _ if self.is_read_by_node(now) => {}
-            Scrape::TimedOut => self.is_stale = true,
-            Scrape::Failed if is_old => self.is_stale = true,
-            Scrape::Failed | Scrape::NotListening | Scrape::Unreachable => {}
+        if let Scrape::Answered(metrics) = scrape {
+            self.record_metrics(metrics, now);
+        } else if self.has_metrics_older_than(SCRAPE_TIMEOUT, now) {
+            self.metrics = None;
         }
     }
 
@@ -150,7 +132,6 @@ impl Health {
             self.stepped_at = Some(taken_at);
         }
         self.metrics = Some((metrics, taken_at));
-        self.is_stale = false;
     }
 
     fn is_read_by_node(&self, now: Instant) -> bool {
@@ -294,36 +275,22 @@ mod tests {
     }
 
     #[test]
-    fn page_that_stops_coming_is_stale_as_soon_as_without_a_node() {
-        let mut health = Health::default();
-        let start = Instant::now();
-        health.record_node_scrape(scrape(start, 0), start);
-        let scrape_begins = start + MAX_SCRAPE_AGE;
-        let scrape_ends = scrape_begins + health.scrape_timeout(scrape_begins);
-        assert!(scrape_ends <= start + SECOND + STALE_TIME);
-        health.record_scrape(Scrape::TimedOut, scrape_ends);
-        assert_eq!(health.presence(), Presence::StaleMetrics);
-        assert_eq!(health.scrape_timeout(scrape_ends), STALE_TIME);
-        health.record_node_scrape(scrape(start, 7), start + 8 * SECOND);
-        assert_eq!(health.presence(), Presence::Up);
-    }
-
-    #[test]
-    fn metrics_are_stale_only_if_they_hang_or_have_worked_before() {
-        let mut health = Health::default();
-        let start = Instant::now();
-        for (second, scrape, expected) in [
-            (10, Scrape::Failed, Presence::Up),
-            (11, Scrape::Unreachable, Presence::Unreachable),
-            (11, Scrape::NotListening, Presence::Unreachable),
-            (12, page(0, None), Presence::Up),
-            (16, Scrape::Failed, Presence::Up),
-            (17, Scrape::Failed, Presence::StaleMetrics),
-            (18, page(0, None), Presence::Up),
-            (24, Scrape::TimedOut, Presence::StaleMetrics),
-        ] {
-            health.record_scrape(scrape, start + second * SECOND);
-            assert_eq!(health.presence(), expected, "at {second} s");
+    fn engine_whose_metrics_fail_is_like_one_that_never_had_any() {
+        for failure in [Scrape::Failed, Scrape::TimedOut] {
+            for is_asleep in [false, true] {
+                let mut health = Health::default();
+                let start = Instant::now();
+                let metrics = EngineMetrics {
+                    is_asleep,
+                    ..EngineMetrics::default()
+                };
+                health.record_scrape(Scrape::Answered(metrics), start);
+                health.record_scrape(failure.clone(), start + SECOND);
+                assert!(health.metrics().is_some(), "{failure:?}");
+                health.record_scrape(failure.clone(), start + SCRAPE_TIMEOUT);
+                assert!(health.metrics().is_none(), "{failure:?}");
+                assert_eq!(health.presence(), Presence::Up, "{failure:?}");
+            }
         }
     }
 }

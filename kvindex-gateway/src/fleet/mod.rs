@@ -49,6 +49,8 @@ pub(crate) use state::{Effort, LiveState, LoadGuard};
 pub(crate) use supervisor::Supervisor;
 use workers::{ListAge, WorkerList};
 
+use crate::refusal::Refusal;
+
 /// Interval at which the list of workers is refreshed.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 /// Path that shows whether the engine of a lost worker still runs. Unlike SGLang's `/health`, it computes nothing.
@@ -77,6 +79,8 @@ pub struct Fleet {
 struct FleetState {
     workers: WorkerList,
     hashings: Vec<v1::BlockHashing>,
+    /// Whether the node's configuration lists an engine that has never answered.
+    has_awaited_engines: bool,
     addresses: Arc<AddressTable>,
     /// `None` if every worker with an address is an engine.
     pods: Option<Vec<PoolPod>>,
@@ -141,7 +145,10 @@ impl Fleet {
         state.addresses = Arc::new(addresses);
         let version = listed.list_version.unwrap_or_default();
         match state.workers.update(listed.workers, &version) {
-            ListAge::Newest => state.hashings = listed.hashings,
+            ListAge::Newest => {
+                state.hashings = listed.hashings;
+                state.has_awaited_engines = !listed.awaited_workers.is_empty();
+            }
             ListAge::Outdated => {
                 tracing::debug!(
                     ?version,
@@ -265,6 +272,14 @@ impl Fleet {
     /// Returns the engines as they are now. O(1).
     pub(crate) fn snapshot(&self) -> Arc<FleetSnapshot> {
         Arc::clone(&self.state.read().snapshot)
+    }
+
+    /// Returns a refusal for a request whose model no engine serves, if the model may still be loading. SDKs retry its
+    /// status 503, but not a 404.
+    pub(crate) fn refusal_while_loading(&self) -> Option<Refusal> {
+        let message = "no ready engine serves this model, but a listed engine has not answered yet and may be loading it";
+        let has_awaited_engines = self.state.read().has_awaited_engines;
+        has_awaited_engines.then(|| Refusal::no_endpoints(message))
     }
 
     /// Returns how the index hashes a model's prompts; `None` if that differs between its engines. Before the first

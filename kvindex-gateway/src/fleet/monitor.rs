@@ -12,7 +12,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio::time::{sleep_until, timeout};
 
 use super::closed_port::is_closed_port;
-use super::health::{NodeScrape, Scrape, ScrapeUse};
+use super::health::{NodeScrape, SCRAPE_TIMEOUT, Scrape, ScrapeUse};
 use super::{Engine, Fleet};
 
 impl Fleet {
@@ -84,14 +84,13 @@ impl Fleet {
         }
     }
 
-    /// Reads the engine's metrics, unless the last call is still open. Without them it keeps its last numbers.
+    /// Reads the engine's metrics, unless the last call is still open.
     async fn scrape(&self, engine: &Engine) {
         let Ok(_scraping) = engine.state.scraping.try_lock() else {
             return;
         };
         let asked = engine.next_reading().await;
-        let time_limit = engine.state.health.lock().scrape_timeout(Instant::now());
-        let scrape = match self.reader.metrics(asked, time_limit).await {
+        let scrape = match self.reader.metrics(asked, SCRAPE_TIMEOUT).await {
             Ok((status, mut metrics))
                 if !status.is_server_error() || EngineMetrics::are_off(status) =>
             {

@@ -37,7 +37,7 @@ pub(crate) struct LiveState {
     pub(super) cached_token_reports: CachedTokenReports,
     /// The attempts that the engine has served.
     pub(crate) served: Counter,
-    /// Those that it has rejected, for example with status 400 or 401.
+    /// Those that it has rejected, for example with status 400 or 401, unless a second engine has done so too.
     pub(crate) rejected: Counter,
 }
 
@@ -141,6 +141,14 @@ impl LiveState {
     /// Returns the number of requests that this process has sent and that have not ended.
     pub(crate) fn own_requests(&self) -> u64 {
         self.load.lock().requests.len() as u64
+    }
+
+    /// Returns true if a request for a computation was sent, and has no output yet.
+    pub(super) fn awaits_first_output(&self) -> bool {
+        self.load.lock().requests.values().any(|request| {
+            let is_waiting = request.sent.is_some_and(|attempt| !attempt.has_output);
+            is_waiting && request.effort == Effort::Computation
+        })
     }
 
     /// Returns the requests as the breakers see them.

@@ -4,7 +4,7 @@
 
 use kvindex_core::EngineKind;
 use kvindex_resilience::{
-    Action, Breakers, Condition, EngineKey, GroupId, Observation, Probe, Rules,
+    Action, Breakers, Condition, EngineKey, GroupId, MetricsView, Observation, Probe, Rules,
 };
 use parking_lot::Mutex;
 use std::collections::{HashMap, HashSet};
@@ -126,10 +126,8 @@ impl Supervisor {
         let mut activities = Vec::new();
         for (key, engine) in members {
             let mut activity = engine.state.take_activity();
-            let may_prefill = activity.open.iter().any(|attempt| !attempt.has_output);
-            if may_prefill && engine.model.kind == EngineKind::Other {
-                // Ignore the silence of a server other than vLLM or SGLang while it has a prompt to compute. It often
-                // runs on a CPU, where a prefill may pause all answers, and no metrics tell that from a hang.
+            // The silence of a slow prefill is no evidence while the server still answers a scrape.
+            if activity.metrics != MetricsView::Missing && may_hide_prefill(&engine) {
                 activity.open.clear();
             }
             activities.push((key, activity));
@@ -158,7 +156,7 @@ impl Supervisor {
 
     fn carry_out_actions(&self, state: &mut SupervisorState) {
         for action in state.breakers.take_actions() {
-            let (Action::Probe(key) | Action::Hangs(key, _) | Action::Changed(key, _)) = action;
+            let key = action.engine();
             let Some(engine) = state.members.get(&key) else {
                 continue;
             };
@@ -167,8 +165,10 @@ impl Supervisor {
                     state.due_probes.push((key, Arc::clone(engine)));
                     self.has_due_probes.notify_one();
                 }
+                Action::Hangs(..) if may_hide_prefill(engine) => {}
                 Action::Hangs(_, hang) => engine.state.signal_hang(hang),
                 Action::Changed(_, condition) => self.record_change(engine, condition),
+                Action::Rejected(_) => drop(engine.state.rejected.inc()),
             }
         }
     }
@@ -225,6 +225,12 @@ impl SupervisorState {
         self.breakers.set_presence(now, key, presence);
         key
     }
+}
+
+/// Returns true if a server other than vLLM or SGLang has a prompt to compute. Such a server often runs on a CPU, where a
+/// prefill may pause all answers, and no metrics tell that from a hang. So its requests never leave.
+fn may_hide_prefill(engine: &Engine) -> bool {
+    engine.model.kind == EngineKind::Other && engine.state.awaits_first_output()
 }
 
 /// Returns the keys of engines, sorted and each once: an address may have several models.

@@ -51,7 +51,9 @@ impl EligibleEngines {
         if snapshot.engines().next().is_none() {
             return Err(Refusal::no_endpoints("no engine is ready"));
         }
-        let selection = snapshot.select(request.model.as_deref())?;
+        let selection = snapshot
+            .select(request.model.as_deref())
+            .map_err(|unknown| fleet.refusal_while_loading().unwrap_or(unknown.into()))?;
         Self::of_selection(request, snapshot, &selection, &fleet.supervisor, retry)
     }
 
@@ -69,7 +71,9 @@ impl EligibleEngines {
             let message = "no engine of the gateway's subset is ready";
             return Err(Refusal::new(RefusalReason::EmptySubset, message));
         }
-        let selection = snapshot.select_among(request.model.as_deref(), is_allowed)?;
+        let selection = snapshot
+            .select_among(request.model.as_deref(), is_allowed)
+            .map_err(|unknown| fleet.refusal_while_loading().unwrap_or(unknown.into()))?;
         Self::of_selection(request, snapshot, &selection, &fleet.supervisor, None)
     }
 

@@ -83,7 +83,7 @@ pub(super) struct RequestFacts {
     pub(super) worker: String,
     /// Whether the request asks an engine to compute.
     pub(super) computes: bool,
-    attempts: u32,
+    pub(super) attempts: u32,
     pub(super) rejected_by: Option<RejectingEngine>,
     /// The status that the client has got.
     pub(super) status: Option<u16>,

@@ -56,7 +56,11 @@ pub(super) fn result_of(facts: &RequestFacts, end: RequestEnd) -> Option<Request
 
 /// Returns the report about a request. Takes the names out of `facts`.
 fn finished_request(facts: &mut RequestFacts, result: RequestResult) -> v1::RequestReport {
-    let worker = std::mem::take(&mut facts.worker);
+    let mut worker = std::mem::take(&mut facts.worker);
+    // A request that is still invalid after a retry is its client's mistake, so it counts against no engine.
+    if result == RequestResult::Invalid && facts.attempts > 1 {
+        worker.clear();
+    }
     let rejected_by = match facts.rejected_by.take() {
         Some(engine) if result == RequestResult::Served => engine.worker,
         _ => String::new(),

@@ -4,13 +4,13 @@
 //! responses need the headers too. It never allows cookies, because a client's key is an ordinary header.
 //!
 //! Every request of another page is refused, not only its preflight: a POST with the type `text/plain` has none, and
-//! would make an engine compute.
+//! would make an engine compute. Desktop applications send origins that no ordinary web page can have, and are always allowed.
 
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderValue, Method, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use kvindex_net::has_foreign_origin;
+use kvindex_net::{LogThrottle, has_foreign_origin};
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -75,28 +75,71 @@ impl AllowedOrigins {
     }
 }
 
+/// The state of [`answer`].
+#[derive(Debug)]
+pub(super) struct OriginCheck {
+    allowed: AllowedOrigins,
+    refusals: LogThrottle,
+}
+
+impl OriginCheck {
+    pub(super) fn new(allowed: AllowedOrigins) -> Self {
+        Self {
+            allowed,
+            refusals: LogThrottle::default(),
+        }
+    }
+
+    fn refuse(&self, origin: &HeaderValue) -> Response {
+        if self.refusals.is_due() {
+            tracing::warn!(
+                ?origin,
+                "refused a request from a web page; if the page is yours, add its origin to --allow-origins"
+            );
+        }
+        let message = format!(
+            "origin: {origin:?} may not call the router; its operator can add it to --allow-origins"
+        );
+        Refusal::new(RefusalReason::OtherOrigin, message).into_response()
+    }
+}
+
+/// Returns true for the origin of a desktop application, such as `tauri://localhost` or `http://tauri.localhost`.
+fn is_application(origin: &HeaderValue) -> bool {
+    let origin = origin.to_str().unwrap_or_default().to_ascii_lowercase();
+    match origin.split_once("://") {
+        Some(("http" | "https", authority)) => {
+            let host = authority.split(':').next().unwrap_or_default();
+            host.ends_with(".localhost")
+        }
+        Some(_) => true,
+        // Any page can send the origin `null`, from a sandboxed frame.
+        None => false,
+    }
+}
+
 /// Returns the response to a preflight request. Adds the CORS headers to any other response to a web page.
 pub(super) async fn answer(
-    State(allowed): State<Arc<AllowedOrigins>>,
+    State(check): State<Arc<OriginCheck>>,
     mut request: Request,
     next: Next,
 ) -> Response {
     let Some(origin) = request.headers().get(header::ORIGIN).cloned() else {
         return next.run(request).await;
     };
-    let grant = allowed.grant(&origin);
+    let listed = check.allowed.grant(&origin);
+    let is_listed = listed.is_some();
+    let grant = listed.or_else(|| is_application(&origin).then(|| origin.clone()));
     let is_preflight = request.method() == Method::OPTIONS
         && request
             .headers()
             .contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
     let mut response = if grant.is_none() && has_foreign_origin(&request) {
-        let message =
-            "origin: this page may not call the router; its operator can add it to --allow-origins";
-        Refusal::new(RefusalReason::OtherOrigin, message).into_response()
+        check.refuse(&origin)
     } else if is_preflight {
         accept_preflight(request.headers())
     } else {
-        if grant.is_some() {
+        if is_listed {
             request.extensions_mut().insert(AllowedPage);
         }
         let mut response = next.run(request).await;

@@ -183,7 +183,7 @@ impl Router {
                 .with_host_check(&admin, &self.options.allowed_hosts);
             tasks.spawn("admin port", server.serve(admin, std::future::pending()));
         }
-        let allowed_origins = Arc::new(self.options.allowed_origins.clone());
+        let origin_check = Arc::new(cors::OriginCheck::new(self.options.allowed_origins.clone()));
         let routes = paths::posted()
             .fold(Routes::new(), |routes, path| {
                 routes.route(path, post(forward_request))
@@ -205,7 +205,7 @@ impl Router {
             budget: Arc::clone(&self.pipeline.budget),
         };
         let mut server = server.with_host_check(&listener, &self.options.allowed_hosts);
-        let cors = from_fn_with_state(allowed_origins, cors::answer);
+        let cors = from_fn_with_state(origin_check, cors::answer);
         server.routes = server.routes.layer(cors);
         serve_until_failure(
             tasks,

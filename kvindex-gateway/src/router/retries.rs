@@ -70,6 +70,12 @@ impl Router {
                     Some(rejection) if !is_invalid => rejection,
                     _ => failed.error,
                 };
+                let is_unknown_model = error
+                    .engine_status
+                    .is_some_and(|status| downstream.record.is_unknown_model(status.as_u16()));
+                if is_unknown_model && let Some(refusal) = self.fleet().refusal_while_loading() {
+                    return Err(refusal);
+                }
                 downstream.record.end(RequestEnd::of_failure(error.failure));
                 return Ok(*error.response);
             };

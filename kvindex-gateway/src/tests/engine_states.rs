@@ -65,7 +65,7 @@ async fn front_reads_no_metrics_while_a_node_does() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_front_notices_engines_that_hang_or_die_with_and_without_a_node() {
+async fn idle_front_notices_engines_that_sleep_or_die_with_and_without_a_node() {
     let run = async |(front, has_node): (_, bool)| {
         let mut rig = Rig::start(front, gateway_options()).await;
         rig.engines[0].set_metrics(ASLEEP);
@@ -75,9 +75,12 @@ async fn idle_front_notices_engines_that_hang_or_die_with_and_without_a_node() {
         }
         rig.engines[0].set_metrics("");
         wait_for_condition(&rig, &rig.engines[0], "ready").await;
+        rig.engines[0].set_metrics(ASLEEP);
+        wait_for_condition(&rig, &rig.engines[0], "asleep").await;
+        // An engine without metrics gets requests, whatever its last metrics have shown.
         rig.engines[0].engine.hang("/metrics");
         rig.engines[1].engine.stop_http();
-        wait_for_condition(&rig, &rig.engines[0], "stale_metrics").await;
+        wait_for_condition(&rig, &rig.engines[0], "ready").await;
         wait_for_condition(&rig, &rig.engines[1], "unreachable").await;
     };
     let cases = FRONTS

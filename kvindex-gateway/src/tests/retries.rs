@@ -135,8 +135,8 @@ async fn mistake_of_a_client_reaches_two_engines_and_an_unknown_key_one() {
     for _ in 0..30 {
         assert_eq!(rig.post(KEY, &invalid).await.status, 400);
     }
-    // One free retry at each further engine, the reserve, and a fifth of the requests.
-    assert!(calls(&rig) <= 3 + 30 + 2 + 10 + 6);
+    assert_eq!(calls(&rig), 3 + 2 * 30);
+    assert_eq!(rejections(&rig), 1, "only the unknown key counts");
     for engine in &rig.engines {
         assert_eq!(rig.condition(engine), "ready");
     }

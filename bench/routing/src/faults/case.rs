@@ -1,11 +1,11 @@
-//! Adds a fault to a generated scenario.
+//! Adds two faults and some invalid requests to a generated scenario.
 //!
 //! The scenario first runs without a fault. Its requests then arrive at the times of that run, whatever becomes of
 //! earlier ones, so every balancer gets the same requests.
 
 use kvindex_emulator::model::ModelSpec;
 
-use super::server::State;
+use super::server::{State, Transition};
 use crate::client::{Delivery, Path};
 use crate::figures::Served;
 use crate::generator::Draft;
@@ -34,6 +34,8 @@ pub(crate) enum Fault {
     Death,
     Hang,
     Pause,
+    UnevenResume,
+    FailingMetrics,
     Refusals,
     Errors,
     OddEngine,
@@ -46,10 +48,12 @@ pub(crate) enum Fault {
 
 impl Fault {
     /// Their number has no divisor in common with that of the kinds of loads, so the seeds combine each with each.
-    pub(crate) const ALL: [Self; 11] = [
+    pub(crate) const ALL: [Self; 13] = [
         Self::Death,
         Self::Hang,
         Self::Pause,
+        Self::UnevenResume,
+        Self::FailingMetrics,
         Self::Refusals,
         Self::Errors,
         Self::OddEngine,
@@ -60,8 +64,24 @@ impl Fault {
         Self::None,
     ];
 
+    /// Returns the first fault of a seed.
     pub(crate) fn of_seed(seed: u64) -> Self {
         Self::ALL[seed as usize % Self::ALL.len()]
+    }
+
+    /// Draws the second fault of a scenario. Overload is only a first fault, because it decides the load.
+    fn draw_second(self, dice: &mut Dice) -> Self {
+        let mut others = Self::ALL.to_vec();
+        others.retain(|other| ![self, Self::Overload, Self::None].contains(other));
+        dice.one_of(&others)
+    }
+
+    /// Returns true if the fault takes no capacity away for good, so that its backlog can be compared.
+    pub(crate) fn leaves_backlog(self) -> bool {
+        matches!(
+            self,
+            Self::Pause | Self::UnevenResume | Self::FailingMetrics
+        )
     }
 
     pub(crate) fn name(self) -> &'static str {
@@ -69,6 +89,8 @@ impl Fault {
             Self::Death => "engines die",
             Self::Hang => "engines hang",
             Self::Pause => "all engines pause",
+            Self::UnevenResume => "one engine resumes early",
+            Self::FailingMetrics => "metrics fail",
             Self::Refusals => "engines refuse when full",
             Self::Errors => "engines answer with errors",
             Self::OddEngine => "an engine rejects what others serve",
@@ -124,18 +146,30 @@ impl Order {
 pub(super) struct Change {
     pub(super) at_s: f64,
     pub(super) engine: usize,
-    pub(super) state: State,
+    pub(super) transition: Transition,
 }
 
-/// A scenario with a fault.
+/// The two cases of a seed. A gain under the second fault could hide a loss under the first, so that also runs alone.
+pub(crate) struct Cases {
+    pub(crate) alone: Case,
+    pub(crate) combined: Case,
+}
+
+/// A scenario with faults.
+#[derive(Clone)]
 pub(crate) struct Case {
     pub(crate) seed: u64,
-    pub(crate) fault: Fault,
+    pub(crate) faults: Vec<Fault>,
     pub(crate) description: String,
     pub(super) fleet: Vec<ModelSpec>,
     /// In the order of their times.
     pub(super) orders: Vec<Order>,
     pub(super) changes: Vec<Change>,
+    /// The time from which every engine answers a scrape with an error.
+    pub(super) metrics_fail_s: f64,
+    /// The requests that have arrived by this time are the *backlog*: when an engine first resumes from a pause, or else
+    /// at the end of the load.
+    pub(super) backlog_at_s: f64,
     /// The balancer's memory limit.
     pub(super) memory_bytes: usize,
     /// Whether the engines reject probes, because they need an API key that the gateway lacks.
@@ -147,7 +181,7 @@ pub(crate) struct Case {
 }
 
 impl Case {
-    pub(crate) fn draw(mut draft: Draft) -> Self {
+    pub(crate) fn draw(mut draft: Draft) -> Cases {
         let fault = Fault::of_seed(draft.seed);
         let dice = &mut Dice::new(draft.seed.rotate_left(32) + 1);
         simplify_clients(&mut draft, dice);
@@ -166,11 +200,13 @@ impl Case {
         };
         let mut case = Self {
             seed: draft.seed,
-            fault,
+            faults: Vec::new(),
             description: draft.describe(),
             fleet: scenario.fleet.iter().map(|member| member.spec).collect(),
             orders: healthy.iter().map(order_of).collect(),
             changes: Vec::new(),
+            metrics_fail_s: f64::INFINITY,
+            backlog_at_s: f64::INFINITY,
             memory_bytes: MEMORY_BYTES,
             needs_key: dice.chance(0.3),
             counts_steps: dice.chance(0.8),
@@ -183,47 +219,44 @@ impl Case {
             }
             duration_s = MIN_DURATION_S;
         }
-        let begins_s = duration_s * dice.uniform(0.2..0.5);
-        match fault {
-            Fault::Death => case.add_outages(State::Dead, begins_s, dice),
-            Fault::Hang => case.add_outages(State::Hanging, begins_s, dice),
-            Fault::Errors => {
-                let state = dice.one_of(&[State::Failing, State::FailingRequests]);
-                case.add_outages(state, begins_s, dice);
-            }
-            Fault::OddEngine => {
-                let state = dice.one_of(&[State::WithOtherKey, State::WithoutToolParser]);
-                case.description += &format!("; 1 {state:?}");
-                let engine = dice.below(case.fleet.len());
-                case.change(begins_s, engine, state);
-            }
-            Fault::Pause => case.add_pause(begins_s, dice),
-            Fault::Refusals => {
-                let busy_s = healthy
-                    .iter()
-                    .map(|served| served.finished_s - served.came_s);
-                case.add_limits(busy_s.sum::<f64>() / duration_s, dice);
-            }
-            Fault::Crash => case.add_crash(begins_s),
-            Fault::BadClient => case.add_bad_client(begins_s, dice),
-            Fault::LongAnswers => case.add_long_answers(dice),
-            Fault::Overload => {
-                case.memory_bytes = peak_bytes(&healthy, &case.orders);
-                case.add_overload(block_count(scenario.requests) as u64, dice);
-            }
-            Fault::None => {}
+        let busy_s = healthy
+            .iter()
+            .map(|served| served.finished_s - served.came_s);
+        let open_requests = busy_s.sum::<f64>() / duration_s;
+        if fault == Fault::Overload {
+            case.memory_bytes = peak_bytes(&healthy, &case.orders);
+            case.add_overload(block_count(scenario.requests) as u64, dice);
         }
-        case.orders
-            .sort_by(|one, other| one.at_s.total_cmp(&other.at_s));
-        case.changes
-            .sort_by(|one, other| one.at_s.total_cmp(&other.at_s));
         if case.needs_key {
             case.description += "; probes are rejected";
         }
         if !case.counts_steps {
             case.description += "; no step counters";
         }
-        case
+        case.add_invalid_requests(dice);
+        let with_fault = |mut case: Self, fault, dice: &mut Dice| {
+            let begins_s = duration_s * dice.uniform(0.2..0.5);
+            case.add_fault(fault, begins_s, open_requests, dice);
+            case
+        };
+        let alone = with_fault(case, fault, dice);
+        let combined = with_fault(alone.clone(), fault.draw_second(dice), dice);
+        Cases {
+            alone: alone.finish(duration_s),
+            combined: combined.finish(duration_s),
+        }
+    }
+
+    /// Orders the events by their times.
+    fn finish(mut self, duration_s: f64) -> Self {
+        self.orders
+            .sort_by(|one, other| one.at_s.total_cmp(&other.at_s));
+        self.changes
+            .sort_by(|one, other| one.at_s.total_cmp(&other.at_s));
+        if self.backlog_at_s.is_infinite() {
+            self.backlog_at_s = duration_s;
+        }
+        self
     }
 
     /// Returns the number of requests of well-behaved clients.
@@ -232,11 +265,45 @@ impl Case {
         self.orders.iter().filter(is_good).count()
     }
 
+    /// `open_requests` is the mean number of open requests without any fault.
+    fn add_fault(&mut self, fault: Fault, begins_s: f64, open_requests: f64, dice: &mut Dice) {
+        self.faults.push(fault);
+        match fault {
+            Fault::Death => self.add_outages(State::Dead, begins_s, dice),
+            Fault::Hang => self.add_outages(State::Hanging, begins_s, dice),
+            Fault::Errors => {
+                let state = dice.one_of(&[State::Failing, State::FailingRequests]);
+                self.add_outages(state, begins_s, dice);
+            }
+            Fault::OddEngine => {
+                let state = dice.one_of(&[State::WithOtherKey, State::WithoutToolParser]);
+                self.description += &format!("; 1 {state:?}");
+                let engine = dice.below(self.fleet.len());
+                self.change(begins_s, engine, state);
+            }
+            Fault::Pause => self.add_pause(begins_s, dice),
+            Fault::UnevenResume => self.add_uneven_resume(begins_s, dice),
+            Fault::FailingMetrics => {
+                self.description += "; metrics fail";
+                self.metrics_fail_s = begins_s;
+            }
+            Fault::Refusals => self.add_limits(open_requests, dice),
+            Fault::Crash => self.add_crash(begins_s),
+            Fault::BadClient => self.add_bad_client(begins_s, dice),
+            Fault::LongAnswers => self.add_long_answers(dice),
+            Fault::Overload | Fault::None => {}
+        }
+    }
+
     fn change(&mut self, at_s: f64, engine: usize, state: State) {
+        self.add_transition(at_s, engine, Transition::To(state));
+    }
+
+    fn add_transition(&mut self, at_s: f64, engine: usize, transition: Transition) {
         self.changes.push(Change {
             at_s,
             engine,
-            state,
+            transition,
         });
     }
 
@@ -272,9 +339,32 @@ impl Case {
         for engine in 0..self.fleet.len() {
             let stops_s = begins_s + dice.uniform(0.0..spread_s);
             let resumes_s = begins_s + pause_s + dice.uniform(0.0..spread_s);
-            self.change(stops_s, engine, State::Paused);
-            self.change(resumes_s, engine, State::Running);
+            self.add_transition(stops_s, engine, Transition::Pause);
+            self.resume(resumes_s, engine);
         }
+    }
+
+    /// Pauses all engines at once. One resumes several seconds before the others.
+    fn add_uneven_resume(&mut self, begins_s: f64, dice: &mut Dice) {
+        let pause_s = dice.uniform(20.0..120.0);
+        let lead_s = dice.uniform(8.0..20.0);
+        self.description +=
+            &format!("; paused for {pause_s:.0} s, one resumes {lead_s:.0} s early");
+        let early = dice.below(self.fleet.len());
+        for engine in 0..self.fleet.len() {
+            self.add_transition(begins_s, engine, Transition::Pause);
+            let delay_s = if engine == early {
+                0.0
+            } else {
+                lead_s + dice.uniform(0.0..5.0)
+            };
+            self.resume(begins_s + pause_s + delay_s, engine);
+        }
+    }
+
+    fn resume(&mut self, at_s: f64, engine: usize) {
+        self.add_transition(at_s, engine, Transition::Resume);
+        self.backlog_at_s = self.backlog_at_s.min(at_s);
     }
 
     /// Gives some engines a limit below their share of the mean open requests, or all a limit above it.
@@ -293,6 +383,7 @@ impl Case {
     }
 
     fn add_crash(&mut self, at_s: f64) {
+        self.description += "; a request crashes engines";
         self.orders.push(Order {
             at_s,
             request: self.orders[0].request.clone(),
@@ -305,6 +396,7 @@ impl Case {
         let share = dice.scale(0.05..1.0);
         let flow = dice.one_of(&[0, u64::MAX]);
         let effect = dice.one_of(&[Effect::Error, Effect::Rejection]);
+        self.description += &format!("; a client gets only {effect:?}");
         for number in 0..self.orders.len() {
             if self.orders[number].at_s < begins_s || !dice.chance(share) {
                 continue;
@@ -317,8 +409,22 @@ impl Case {
         }
     }
 
+    /// Makes well-behaved clients send some requests that every engine rejects, such as prompts that are too long.
+    fn add_invalid_requests(&mut self, dice: &mut Dice) {
+        let share = dice.scale(0.01..0.1);
+        for number in 0..self.orders.len() {
+            if dice.chance(share) {
+                let mut order = self.orders[number].clone();
+                order.at_s += dice.uniform(0.0..1.0);
+                order.effect = Effect::Rejection;
+                self.orders.push(order);
+            }
+        }
+    }
+
     /// Makes three answers very long. They are not streamed.
     fn add_long_answers(&mut self, dice: &mut Dice) {
+        self.description += "; very long answers";
         let cache_tokens = self.fleet.iter().map(ModelSpec::cache_tokens).min();
         let tokens = LONG_ANSWER_TOKENS.min(cache_tokens.unwrap_or(0) / 3);
         for _ in 0..3 {

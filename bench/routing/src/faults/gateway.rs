@@ -324,14 +324,16 @@ impl Gateway {
         }
         self.breakers
             .set_presence(now, self.keys[engine], Presence::Up);
-        let metrics = server.model().metrics();
-        let scrape = EngineScrape::default()
-            .with_running(metrics.running as u32)
-            .with_waiting(metrics.waiting as u32)
-            .with_kv_usage(metrics.usage);
-        self.scheduler
-            .record_scrape(now, &[EngineId(engine as u32)], scrape);
-        let mut shows_steps = network.case.counts_steps;
+        if network.has_metrics() {
+            let metrics = server.model().metrics();
+            let scrape = EngineScrape::default()
+                .with_running(metrics.running as u32)
+                .with_waiting(metrics.waiting as u32)
+                .with_kv_usage(metrics.usage);
+            self.scheduler
+                .record_scrape(now, &[EngineId(engine as u32)], scrape);
+        }
+        let mut shows_steps = network.has_metrics() && network.case.counts_steps;
         for (order, tokens) in network.streams(engine) {
             self.scheduler
                 .record_output(now, id_of(order), tokens as u32);
@@ -354,7 +356,7 @@ impl Gateway {
             }
             Action::Hangs(key, hang) => self.leave(network, self.engine_of(key), hang),
             Action::Changed(_, Condition::Open { .. }) => network.tally.ejections += 1,
-            Action::Changed(..) => {}
+            Action::Changed(..) | Action::Rejected(_) => {}
         }
     }
 }
@@ -461,10 +463,14 @@ impl Balancer for Gateway {
                 self.sent_to(engine).map(|(_, sent)| sent.open),
             ));
         }
+        let shows_work = |engine: usize| {
+            let is_idle = network.servers[engine].requests() == 0;
+            network.has_metrics() && (network.case.counts_steps || is_idle)
+        };
         let observe = |engine: usize| Observation {
             engine: self.keys[engine],
             worked_at: self.watches[engine].worked_at,
-            metrics: if network.case.counts_steps || network.servers[engine].requests() == 0 {
+            metrics: if shows_work(engine) {
                 MetricsView::ShowsWork
             } else {
                 MetricsView::HidesWork

@@ -2,7 +2,7 @@
 //!
 //! | module | part |
 //! |---|---|
-//! | `case` | draws the fault |
+//! | `case` | draws the faults |
 //! | `server`, `network` | engines that can fail, and the calls to them |
 //! | `gateway` | drives `kvindex-resilience` and the scheduler, as the router does |
 //! | `baseline` | the plain balancer |
@@ -15,7 +15,7 @@ mod server;
 
 use crate::router::Timer;
 use baseline::Baseline;
-pub(crate) use case::{Case, Fault, OVERLOAD};
+pub(crate) use case::{Case, Cases, Fault, OVERLOAD};
 use gateway::Gateway;
 pub(crate) use gateway::Omission;
 use network::{Call, Network, Reply};
@@ -26,7 +26,7 @@ const TICK_S: f64 = 1.0;
 const SETTLING_S: f64 = 60.0;
 
 /// The counts of one run.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, Default, PartialEq)]
 pub(crate) struct Tally {
     /// Requests of well-behaved clients that got no complete answer.
     pub(crate) failed: usize,
@@ -35,6 +35,8 @@ pub(crate) struct Tally {
     /// Requests that the balancer has ended at an engine that runs, or at a paused one that had generated a token.
     pub(crate) aborted: usize,
     pub(crate) ejections: usize,
+    /// Seconds from the case's `backlog_at_s` to the last answer to a request that had arrived by then.
+    pub(crate) backlog_s: f64,
     /// Whether every counter of the balancer and of the engines has returned to zero.
     pub(crate) is_settled: bool,
 }

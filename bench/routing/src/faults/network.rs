@@ -7,7 +7,7 @@ use kvindex_emulator::model::{EngineEvent, Job};
 
 use super::Tally;
 use super::case::{Case, Change, Effect, Order};
-use super::server::{Server, State};
+use super::server::{Server, State, Transition};
 
 /// Seconds from a balancer to an engine.
 const HOP_S: f64 = 0.005;
@@ -90,6 +90,10 @@ impl<'a> Network<'a> {
         Duration::from_secs_f64(self.now)
     }
 
+    pub(super) fn has_metrics(&self) -> bool {
+        self.now < self.case.metrics_fail_s
+    }
+
     /// Sends an order, or else a probe.
     pub(super) fn send(&mut self, engine: usize, order: Option<usize>) -> Call {
         let number = self.next_number;
@@ -136,6 +140,10 @@ impl<'a> Network<'a> {
             self.tally.failed += 1;
             self.tally.cut += usize::from(has_begun);
         }
+        let backlog_at_s = self.case.backlog_at_s;
+        if answer == Answer::Served && self.case.orders[order].at_s <= backlog_at_s {
+            self.tally.backlog_s = self.tally.backlog_s.max(self.now - backlog_at_s);
+        }
     }
 
     /// Returns the streamed orders that an engine is decoding, with their tokens so far.
@@ -151,7 +159,7 @@ impl<'a> Network<'a> {
     pub(super) fn kill_hanging_engines(&mut self) {
         for engine in 0..self.servers.len() {
             if self.servers[engine].state() == State::Hanging {
-                self.set_state(engine, State::Dead);
+                self.apply(engine, Transition::To(State::Dead));
             }
         }
     }
@@ -200,7 +208,7 @@ impl<'a> Network<'a> {
             && change.at_s <= self.now
         {
             self.changes.pop_front();
-            self.set_state(change.engine, change.state);
+            self.apply(change.engine, change.transition);
         }
         while let Some((at_s, call)) = self.in_transit.front().copied()
             && at_s <= self.now
@@ -241,9 +249,9 @@ impl<'a> Network<'a> {
         }
     }
 
-    fn set_state(&mut self, engine: usize, state: State) {
-        self.servers[engine].set_state(self.now, state);
-        if state != State::Dead {
+    fn apply(&mut self, engine: usize, transition: Transition) {
+        self.servers[engine].apply(self.now, transition);
+        if transition != Transition::To(State::Dead) {
             return;
         }
         let first_in_transit = self
@@ -283,13 +291,16 @@ impl<'a> Network<'a> {
         self.replies.push_back((call, reply));
     }
 
-    /// A case with crashes has no other changes, so the restart is the last one.
     fn crash(&mut self, engine: usize) {
-        self.set_state(engine, State::Dead);
-        self.changes.push_back(Change {
+        self.apply(engine, Transition::To(State::Dead));
+        let restart = Change {
             at_s: self.now + RESTART_S,
             engine,
-            state: State::Running,
-        });
+            transition: Transition::To(State::Running),
+        };
+        let position = self
+            .changes
+            .partition_point(|change| change.at_s <= restart.at_s);
+        self.changes.insert(position, restart);
     }
 }

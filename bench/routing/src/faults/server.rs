@@ -6,9 +6,7 @@ use kvindex_emulator::model::{EngineEvent, EngineModel, Job, ModelSpec};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     Running,
-    /// It takes requests and answers for its metrics, but computes nothing until it runs again.
-    Paused,
-    /// It looks like a paused engine, but only a restart helps.
+    /// It looks like a [paused](Transition::Pause) engine, but only a restart helps.
     Hanging,
     /// It accepts no connection.
     Dead,
@@ -24,10 +22,21 @@ pub(super) enum State {
     WithoutToolParser,
 }
 
+/// What happens to an engine.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Transition {
+    To(State),
+    /// It takes requests and answers for its metrics, but computes nothing until it resumes. Its state stays.
+    Pause,
+    Resume,
+}
+
 pub(super) struct Server {
     spec: ModelSpec,
     model: EngineModel,
     state: State,
+    /// The number of pauses that have not ended. Those of two faults can overlap.
+    pauses: u32,
     changed_at: f64,
     /// Seconds for which the model's clock has stood still before that change.
     frozen_s: f64,
@@ -41,6 +50,7 @@ impl Server {
             spec,
             model: EngineModel::new(spec),
             state: State::Running,
+            pauses: 0,
             changed_at: 0.0,
             frozen_s: 0.0,
             resumed_with: None,
@@ -56,20 +66,24 @@ impl Server {
     }
 
     /// An engine that dies loses its requests and its cache.
-    pub(super) fn set_state(&mut self, now: f64, state: State) {
-        if self.state == State::Paused {
+    pub(super) fn apply(&mut self, now: f64, transition: Transition) {
+        if self.is_frozen() {
             self.resumed_with = Some(self.steps(now));
         }
         self.frozen_s = now - self.clock(now);
         self.changed_at = now;
-        self.state = state;
-        if state == State::Dead {
+        match transition {
+            Transition::To(state) => self.state = state,
+            Transition::Pause => self.pauses += 1,
+            Transition::Resume => self.pauses -= 1,
+        }
+        if transition == Transition::To(State::Dead) {
             self.model = EngineModel::new(self.spec);
         }
     }
 
     fn is_frozen(&self) -> bool {
-        matches!(self.state, State::Paused | State::Hanging)
+        self.pauses > 0 || self.state == State::Hanging
     }
 
     /// Returns the model's time.
@@ -94,7 +108,7 @@ impl Server {
 
     /// Returns true from the start of a pause until the first step after it has ended.
     pub(super) fn looks_paused(&self, now: f64) -> bool {
-        self.state == State::Paused || self.resumed_with == Some(self.steps(now))
+        self.pauses > 0 || self.resumed_with == Some(self.steps(now))
     }
 
     /// Returns each job that is decoding, with its tokens so far.

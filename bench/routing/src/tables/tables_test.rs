@@ -173,9 +173,11 @@ fn flows_get_equal_shares_that_least_requests_does_not_give() {
 
 #[test]
 fn invariants_hold_under_faults() {
-    // Chance decides how many requests an engine has when it crashes, so that fault needs more scenarios.
-    let more_crashes = drafts(60..240).filter(|draft| Fault::of_seed(draft.seed) == Fault::Crash);
-    let trials = Vec::from_iter(drafts(0..60).chain(more_crashes).map(faults::Trial::run));
+    // Single scenarios of these faults go either way, so their sums need more of them: chance decides how many streams an
+    // engine has when it dies, and under overload kvindex gains only where caches help.
+    let is_noisy = |fault| matches!(fault, Fault::Death | Fault::Crash | Fault::Overload);
+    let more = drafts(60..240).filter(|draft| is_noisy(Fault::of_seed(draft.seed)));
+    let trials = Vec::from_iter(drafts(0..60).chain(more).map(faults::Trial::run));
     for fault in Fault::ALL {
         let violations = faults::violations(&trials, fault);
         assert!(violations.is_empty(), "{fault:?}: {violations:?}");

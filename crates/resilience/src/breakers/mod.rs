@@ -20,6 +20,21 @@ pub enum Action {
     Hangs(EngineKey, Hang),
     /// The engine has a new condition.
     Changed(EngineKey, Condition),
+    /// Count a rejection against the engine: another engine has then served the request, or none has tried it.
+    Rejected(EngineKey),
+}
+
+impl Action {
+    /// Returns the engine that the action concerns.
+    #[must_use]
+    pub fn engine(self) -> EngineKey {
+        match self {
+            Self::Probe(engine)
+            | Self::Hangs(engine, _)
+            | Self::Changed(engine, _)
+            | Self::Rejected(engine) => engine,
+        }
+    }
 }
 
 /// Decides where requests are retried, when they leave an engine, and which engines are ejected.
@@ -116,7 +131,7 @@ impl Breakers {
 
     /// Records what connections to the engine and its metrics show.
     pub fn set_presence(&mut self, now: Duration, engine: EngineKey, presence: Presence) {
-        self.update(now, engine, |breaker| breaker.set_presence(now, presence));
+        self.update(now, engine, |breaker| breaker.set_presence(presence));
     }
 
     /// Returns the engine's condition. A removed engine is unreachable.

@@ -4,9 +4,12 @@
 //! success, it has failed no request, or only those of one other flow. A retry at a clean engine is free, and any other
 //! costs a token. So if one engine dies with 500 requests, all are retried. If all engines refuse, none is clean after
 //! its first answer, and the tokens allow one retry for five requests.
+//!
+//! A rejection, such as status 400, leaves no mark until another engine has served the request. So a client's mistake
+//! takes no retry away from other requests.
 
-use super::Breakers;
 use super::watching::COMPARISON_TIME;
+use super::{Action, Breakers};
 use crate::breaker::Breaker;
 use crate::errors::{Evidence, UnsettledError};
 use crate::{Attempt, Blame, EngineKey, Failure, GroupId, History, Outcome};
@@ -103,12 +106,21 @@ impl Breakers {
                 let may_reject_everything =
                     breaker.is_some_and(|breaker| breaker.may_reject_everything(now, history.flow));
                 self.record_failure(now, history, &attempt, failure);
+                let is_first = history.failures_at_engines() == 1;
+                // A retry cannot confirm the rejection of a pair, because either of its engines may be the cause.
+                let may_be_confirmed = may_retry && attempt.blame == Blame::Own;
+                if failure == Failure::Rejected && is_first && !may_be_confirmed {
+                    history.unsettled = None;
+                    self.record_lone_rejection(now, engine, history.flow);
+                }
                 let is_lone = !may_retry && history.unsettled.is_some();
                 let is_suspect = match failure {
                     Failure::NotSent | Failure::Left => return Ending::Failed,
                     Failure::TimedOut => false,
                     Failure::Refused => true,
-                    Failure::Rejected => may_reject_everything || self.has_confirmed_error(engine),
+                    Failure::Rejected => {
+                        is_first && (may_reject_everything || self.has_confirmed_error(engine))
+                    }
                     Failure::Error | Failure::Broken => is_lone || self.has_confirmed_error(engine),
                 };
                 // Blame the engine only if a peer is clean for this flow. Otherwise a client whose requests fail
@@ -183,7 +195,9 @@ impl Breakers {
 
     /// Records that the request has no further attempt.
     pub fn finish(&mut self, now: Duration, mut history: History) {
-        history.unsettled.take_if(|error| error.is_rejection);
+        if let Some(error) = history.unsettled.take_if(|error| error.is_rejection) {
+            self.record_lone_rejection(now, error.engine, history.flow);
+        }
         if let Some(error) = &mut history.unsettled {
             // A client whose requests fail at the peers too must not make an engine fail its trial.
             let mut peers = self.peers_in_service(error.engine);
@@ -204,7 +218,7 @@ impl Breakers {
             blame,
             is_trial,
         } = *attempt;
-        let is_first = !history.has_failed_at_an_engine();
+        let is_first = history.failures_at_engines() == 0;
         history.record_failure(engine, failure);
         if failure != Failure::NotSent {
             history.unsettled = None;
@@ -212,13 +226,14 @@ impl Breakers {
         self.update(now, engine, |breaker| {
             match failure {
                 Failure::NotSent | Failure::Left | Failure::TimedOut => return,
-                Failure::Refused | Failure::Rejected => {}
+                Failure::Rejected => {}
+                Failure::Refused => breaker.failed_flows.insert(history.flow),
                 Failure::Error | Failure::Broken => {
+                    breaker.failed_flows.insert(history.flow);
                     breaker.error_at = Some(now);
                     breaker.probing.is_wanted = true;
                 }
             }
-            breaker.failed_flows.insert(history.flow);
             if failure != Failure::Refused && is_first && blame == Blame::Own {
                 history.unsettled = Some(UnsettledError {
                     engine,
@@ -228,6 +243,11 @@ impl Breakers {
                 });
             }
         });
+    }
+
+    fn record_lone_rejection(&mut self, now: Duration, engine: EngineKey, flow: FlowId) {
+        self.update(now, engine, |breaker| breaker.rejected_flows.insert(flow));
+        self.actions.push(Action::Rejected(engine));
     }
 
     /// Confirms the request's error, now that `working` has worked on the request.
@@ -252,6 +272,9 @@ impl Breakers {
             self.update(now, error.engine, |breaker| {
                 breaker.settle(now, error, evidence, history.flow);
             });
+            if error.is_rejection {
+                self.actions.push(Action::Rejected(error.engine));
+            }
         }
     }
 
@@ -262,7 +285,7 @@ impl Breakers {
 
     fn has_clean_peer(&self, engine: EngineKey, flow: FlowId) -> bool {
         self.peers_in_service(engine)
-            .any(|peer| peer.is_clean_for(flow))
+            .any(|peer| peer.is_clean_for(flow) && peer.rejected_flows.is_at_most_one_besides(flow))
     }
 }
 

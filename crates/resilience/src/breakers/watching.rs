@@ -4,6 +4,10 @@
 //! 0 s and B is idle. At 3 s, A is silent and both are probed. B serves its probe, so A is *alone* from then on. At
 //! 7 s, A is ejected, and its requests without generated tokens leave. At 303 s, the others are given up too. If B had
 //! stopped as well, nothing would have happened.
+//!
+//! If most engines stop together, they are probably paused, and will not resume at the same moment. Their waiting requests
+//! then stay until a peer has worked for [`Rules::abandon_after`](crate::Rules::abandon_after). Otherwise the first engine
+//! to resume would get the backlog of the whole fleet.
 
 use super::{Action, Breakers};
 use crate::breaker::{Breaker, PeerGroup};
@@ -22,10 +26,8 @@ pub(super) const COMPARISON_TIME: Duration = Duration::from_secs(10);
 /// What the peers of a silent engine show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Company {
-    /// A peer works, and at most half of the engines have stopped.
+    /// A peer works.
     Witness,
-    /// A peer works, but most engines have stopped. That is more likely a pause than a fault of each.
-    MostlyPaused,
     /// No peer works, and one is silent too.
     Paused,
     Unknown,
@@ -53,14 +55,18 @@ impl Breakers {
                 continue;
             }
             let peers = breaker.peers;
-            let company = *companies.entry(peers).or_insert_with(|| {
+            let (company, have_most_stopped) = *companies.entry(peers).or_insert_with(|| {
                 self.seek_witness(now, peers);
-                self.company(now, peers)
+                (self.company(now, peers), self.have_most_stopped(peers))
             });
+            if have_most_stopped {
+                self.update(now, observation.engine, |breaker| {
+                    breaker.silence.is_part_of_pause = true;
+                    breaker.silence.in_minority = Duration::ZERO;
+                });
+            }
             match company {
-                Company::Witness | Company::MostlyPaused => {
-                    self.count_alone(now, observation, company, elapsed);
-                }
+                Company::Witness => self.count_alone(now, observation, elapsed),
                 Company::Paused => {
                     self.update(now, observation.engine, |breaker| {
                         breaker.silence.alone = Duration::ZERO;
@@ -127,25 +133,26 @@ impl Breakers {
     }
 
     fn company(&self, now: Duration, peers: PeerGroup) -> Company {
-        if !self.rules.needs_witness {
-            return Company::Witness;
+        if !self.rules.needs_witness || self.has_work_within(WITNESS_TIME, now, peers) {
+            Company::Witness
+        } else if self.count_stopped(peers) > 1 {
+            Company::Paused
+        } else {
+            Company::Unknown
         }
+    }
+
+    /// Returns true if most engines have stopped. That is more likely a pause than a fault of each.
+    fn have_most_stopped(&self, peers: PeerGroup) -> bool {
+        let stopped = self.count_stopped(peers);
+        self.rules.needs_witness && stopped > 1 && 2 * stopped > self.substitutes(peers).count()
+    }
+
+    fn count_stopped(&self, peers: PeerGroup) -> usize {
         let stopped = self.substitutes(peers).filter(|(_, breaker)| {
             breaker.silence.is_silent(&self.rules) || breaker.silence.probe == Some(Probe::TimedOut)
         });
-        let stopped = stopped.count();
-        if !self.has_work_within(WITNESS_TIME, now, peers) {
-            return if stopped > 1 {
-                Company::Paused
-            } else {
-                Company::Unknown
-            };
-        }
-        if 2 * stopped > self.substitutes(peers).count() {
-            Company::MostlyPaused
-        } else {
-            Company::Witness
-        }
+        stopped.count()
     }
 
     fn has_work_within(&self, time: Duration, now: Duration, peers: PeerGroup) -> bool {
@@ -175,13 +182,7 @@ impl Breakers {
         }
     }
 
-    fn count_alone(
-        &mut self,
-        now: Duration,
-        observation: &Observation<'_>,
-        company: Company,
-        elapsed: Duration,
-    ) {
+    fn count_alone(&mut self, now: Duration, observation: &Observation<'_>, elapsed: Duration) {
         let rules = self.rules;
         let mut hang = None;
         self.update(now, observation.engine, |breaker| {
@@ -189,11 +190,7 @@ impl Breakers {
                 return;
             }
             breaker.silence.alone += elapsed;
-            if company == Company::MostlyPaused {
-                breaker.silence.in_minority = Duration::ZERO;
-            } else {
-                breaker.silence.in_minority += elapsed;
-            }
+            breaker.silence.in_minority += elapsed;
             hang = breaker
                 .silence
                 .hang(breaker.worked_at, observation.metrics, &rules);

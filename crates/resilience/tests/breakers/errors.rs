@@ -169,8 +169,8 @@ fn at_most_half_of_the_reachable_engines_are_kept_out_the_oldest_first() {
     rig.breakers
         .set_presence(rig.now, keys[0], Presence::Unreachable);
     for engine in [4, 2, 3, 1, 5] {
-        rig.breakers
-            .set_presence(rig.now, keys[engine], Presence::StaleMetrics);
+        rig.engines[engine].probe = Probe::Failed;
+        rig.send(USER, engine, |_| LONE_ERROR);
         rig.pass(1);
     }
     assert_eq!(rig.excluded(), [4, 2, 0, 5]);
@@ -275,4 +275,47 @@ fn scheduler_avoids_an_engine_that_only_rejects_but_not_for_one_clients_mistakes
     let mut rig = Rig::new(2);
     assert_eq!(reject(&mut rig, USER), Ending::Cancelled);
     assert_eq!(reject(&mut rig, USER), Ending::Failed);
+}
+
+#[test]
+fn rejection_counts_against_an_engine_unless_a_second_one_repeats_it() {
+    let rejected = failed(Failure::Rejected);
+    for (outcomes, expected) in [
+        ([rejected, rejected], [0, 0]),
+        ([rejected, LONE_REJECTION], [0, 0]),
+        ([rejected, Outcome::Served], [1, 0]),
+        ([LONE_REJECTION, Outcome::Served], [1, 0]),
+    ] {
+        let mut rig = Rig::new(2);
+        rig.send(USER, 0, |engine| outcomes[engine]);
+        let counted = [rig.engines[0].rejections, rig.engines[1].rejections];
+        assert_eq!(counted, expected, "{outcomes:?}");
+    }
+}
+
+#[test]
+fn mistakes_of_clients_take_no_retry_away_from_a_crash() {
+    for engines in 2..=4 {
+        for mistake in [failed(Failure::Rejected), LONE_REJECTION] {
+            let mut rig = Rig::new(engines);
+            for engine in 0..engines {
+                rig.send(USER, engine, |_| mistake);
+                rig.send(OTHER_USER, engine, |_| mistake);
+            }
+            let mut open = Vec::new();
+            for _ in 0..40 {
+                let mut history = rig.breakers.arrive(GROUP, USER);
+                let attempt = rig.begin(&mut history, 0);
+                open.push((history, attempt));
+            }
+            let keys = rig.keys();
+            for (mut history, attempt) in open {
+                let breakers = &mut rig.breakers;
+                breakers.end(rig.now, &mut history, attempt, failed(Failure::Broken));
+                let targets = breakers.retry_targets(&history, Failure::Broken, &keys);
+                let targets = targets.unwrap_or_else(|| panic!("{engines} engines, {mistake:?}"));
+                breakers.pay(&history, &targets);
+            }
+        }
+    }
 }

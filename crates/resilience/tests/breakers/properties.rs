@@ -24,12 +24,7 @@ const PROBES: [Probe; 6] = [
     Probe::NotListening,
     Probe::TimedOut,
 ];
-const PRESENCES: [Presence; 4] = [
-    Presence::Up,
-    Presence::StaleMetrics,
-    Presence::Asleep,
-    Presence::Unreachable,
-];
+const PRESENCES: [Presence; 3] = [Presence::Up, Presence::Asleep, Presence::Unreachable];
 
 struct Request {
     history: History,

@@ -32,6 +32,7 @@ pub(crate) struct Engine {
     /// The verdict for each open attempt in the last tick. Empty if the engine did not hang.
     pub(crate) verdicts: Vec<Verdict>,
     pub(crate) ejections: u32,
+    pub(crate) rejections: u32,
 }
 
 pub(crate) struct Rig {
@@ -64,6 +65,7 @@ impl Rig {
             open: Vec::new(),
             verdicts: Vec::new(),
             ejections: 0,
+            rejections: 0,
         });
     }
 
@@ -194,7 +196,7 @@ impl Rig {
     /// Carries out the actions, until none is left.
     pub(crate) fn act(&mut self) {
         for action in self.breakers.take_actions() {
-            let (Action::Probe(key) | Action::Hangs(key, _) | Action::Changed(key, _)) = action;
+            let key = action.engine();
             let index = self.index_of(key);
             let engine = &mut self.engines[index];
             match action {
@@ -212,6 +214,7 @@ impl Rig {
                 }
                 Action::Changed(_, Condition::Open { .. }) => engine.ejections += 1,
                 Action::Changed(..) => {}
+                Action::Rejected(_) => engine.rejections += 1,
             }
         }
     }

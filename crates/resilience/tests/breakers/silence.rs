@@ -93,7 +93,7 @@ fn search_for_a_witness_passes_over_idle_engines_that_hang_and_sends_one_probe_a
     let mut rig = rig_with_paused_stream(6);
     (2..6).for_each(|engine| rig.pause(engine));
     let seconds = rig
-        .seconds_until(first_engine_hangs)
+        .seconds_until(|rig| rig.condition(0) == "stalled")
         .expect("engine 1 is a witness");
     let probes: u32 = rig.engines[1..].iter().map(|engine| engine.probes).sum();
     assert!(
@@ -319,5 +319,31 @@ fn decode_engine_is_a_witness_for_the_only_prefill_engine() {
         rig.engines[1].probe = decode_probe;
         let seconds = rig.seconds_until(first_engine_hangs);
         assert_eq!(seconds.is_some(), leaves, "{decode_probe:?}");
+    }
+}
+
+#[test]
+fn waiting_requests_stay_while_paused_engines_resume_one_by_one() {
+    for engines in 2..=5 {
+        let mut rig = Rig::new(engines);
+        for engine in 0..engines {
+            rig.open(engine, Streamed);
+            rig.pause(engine);
+        }
+        rig.pass(400);
+        let mut waited = 0;
+        for engine in 1..engines {
+            rig.resume(engine);
+            for _ in 0..20 {
+                rig.pass(1);
+                waited += 1;
+                let hangs = rig.engines.iter().any(|engine| !engine.verdicts.is_empty());
+                assert!(!hangs, "{engine} of {engines} have resumed");
+            }
+        }
+        // The first engine never resumes.
+        let seconds = rig.seconds_until(first_engine_hangs);
+        assert_eq!(seconds, Some(300 - waited), "{engines} engines");
+        assert_eq!(rig.engines[0].verdicts, [Leave]);
     }
 }

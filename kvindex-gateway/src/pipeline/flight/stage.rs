@@ -1,6 +1,6 @@
 //! Counts a request as the load of one engine, and as an attempt at that engine's breaker.
 
-use kvindex_resilience::{Attempt, AttemptWork, Failure, Outcome};
+use kvindex_resilience::{Attempt, AttemptWork, Outcome};
 use kvindex_scheduler::Ending;
 use std::sync::Arc;
 
@@ -61,14 +61,8 @@ impl Stage {
         let Some(attempt) = self.attempt else {
             return Ending::Cancelled;
         };
-        let state = &self.engine.state;
-        match outcome {
-            Outcome::Served => drop(state.served.inc()),
-            Outcome::Failed {
-                failure: Failure::Rejected,
-                ..
-            } => drop(state.rejected.inc()),
-            Outcome::Failed { .. } | Outcome::Cancelled => {}
+        if outcome == Outcome::Served {
+            self.engine.state.served.inc();
         }
         attempts.end(attempt, outcome)
     }
