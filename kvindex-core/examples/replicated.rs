@@ -103,7 +103,7 @@ mod tcp {
         Ok(response.into())
     }
 
-    /// Answers the other nodes on a free port, and returns its address.
+    /// Serves Raft messages on a free loopback port, and returns the listening address.
     pub(crate) async fn serve(index: Arc<ReplicatedIndex>) -> io::Result<String> {
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         let address = listener.local_addr()?.to_string();
