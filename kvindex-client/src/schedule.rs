@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::time::Instant;
+use tonic::Code;
 use tonic::codegen::http::HeaderMap;
 use tonic::metadata::MetadataMap;
 
@@ -25,16 +26,23 @@ use crate::waiting::{WaitEnd, poll_timeout};
 const DEFAULT_QUEUE_TIMEOUT_MS: u32 = 30_000;
 /// A request that nodes have lost this often waits no longer, so that its prompt is sent a bounded number of times.
 const MAX_LOSSES: u32 = 3;
+/// A wait of this length resets that count, so that a request outlasts a rolling restart.
+const STABLE_WAIT: Duration = Duration::from_secs(10);
+/// The interval at which a waiting request asks its caller for new engines.
+const UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// A node that pauses for less than this is not excluded. The calls for short prompts time out during such a pause, but
 /// those for long prompts have more time and still succeed.
 const TOLERATED_PAUSE: Duration = Duration::from_millis(250);
+
+/// Returns a waiting request's engines if they have changed.
+type EngineUpdates<'a> = &'a mut (dyn FnMut() -> Option<EngineSelection> + Send);
 
 /// Why [`Client::schedule`] has returned no engine.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ScheduleError {
-    /// The request is `sheddable` and would have to wait long, or it is `outranked` or needs `admission`, and its queue
-    /// timeout is over. Do not send it; answer its client with status 429.
+    /// The node has refused the request: it is `sheddable` and would wait long, its `at_deadline`
+    /// is `refuse`, or it is not admitted and cannot wait. Answer its client with status 429.
     #[error("all engines are busy; try again in {} ms", retry_after.as_millis())]
     Shed {
         /// The time after which a new attempt may succeed.
@@ -123,7 +131,8 @@ impl Client {
     ///
     /// The call takes one round trip. The node may take a quarter of the prompt's prefill time to answer, but at most
     /// 500 ms and at least the routing timeout. The request may then wait in the queue for its `queue_timeout_ms`, 30 s by
-    /// default.
+    /// default, or for longer while `admission` holds it. After a failover, the client submits it
+    /// again with its age, so it keeps its deadline and its position within its flow.
     ///
     /// ```no_run
     /// use kvindex_client::{Client, PromptTokens, ScheduleError, v1};
@@ -164,7 +173,7 @@ impl Client {
         request: v1::ScheduleRequest,
         headers: HeaderMap,
     ) -> Result<(v1::ScheduleResponse, Reservation), ScheduleError> {
-        self.reserve(request, None, headers).await
+        self.reserve(request, None, headers, &mut || None).await
     }
 
     /// Like [`schedule_with_headers`](Self::schedule_with_headers), with `engines` in place of the request's candidates.
@@ -190,14 +199,36 @@ impl Client {
         engines: &EngineSelection,
         headers: HeaderMap,
     ) -> Result<(v1::ScheduleResponse, Reservation), ScheduleError> {
-        self.reserve(request, Some(engines), headers).await
+        self.schedule_with_updates(request, engines.clone(), headers, || None)
+            .await
+    }
+
+    /// Like [`schedule_among`](Self::schedule_among), for a request that may wait while engines join.
+    ///
+    /// The client calls `new_engines` once a second while the request waits. A returned selection
+    /// replaces the request's engines, and the request keeps its queue position and its deadline.
+    /// That costs one more call with the prompt, so return `None` unless the engines have changed.
+    /// The plan may still name an earlier engine, if the node has decided in the meantime.
+    ///
+    /// # Errors
+    /// The same as for `schedule`.
+    pub async fn schedule_with_updates(
+        &self,
+        request: v1::ScheduleRequest,
+        engines: EngineSelection,
+        headers: HeaderMap,
+        mut new_engines: impl FnMut() -> Option<EngineSelection> + Send,
+    ) -> Result<(v1::ScheduleResponse, Reservation), ScheduleError> {
+        self.reserve(request, Some(engines), headers, &mut new_engines)
+            .await
     }
 
     async fn reserve(
         &self,
         request: v1::ScheduleRequest,
-        engines: Option<&EngineSelection>,
+        engines: Option<EngineSelection>,
         headers: HeaderMap,
+        new_engines: EngineUpdates<'_>,
     ) -> Result<(v1::ScheduleResponse, Reservation), ScheduleError> {
         let (model, tenant) = request
             .prompt
@@ -220,7 +251,9 @@ impl Client {
             ..request
         };
         // After an error, dropping the reservation cancels whatever a node still reserves for the request.
-        let response = self.decision(request, engines, &headers).await?;
+        let response = self
+            .decision(request, engines, &headers, new_engines)
+            .await?;
         if let Some(retry_after_ms) = response.retry_after_ms {
             let retry_after = Duration::from_millis(retry_after_ms.into());
             return Err(ScheduleError::Shed { retry_after });
@@ -234,53 +267,79 @@ impl Client {
         Ok((response, reservation))
     }
 
-    /// Returns the decision about a request. Submits the request again if the nodes lose it while it waits.
+    /// Returns the decision about a request. Submits the request again if the nodes lose it or its
+    /// engines change.
     async fn decision(
         &self,
         mut request: v1::ScheduleRequest,
-        engines: Option<&EngineSelection>,
+        mut engines: Option<EngineSelection>,
         headers: &HeaderMap,
+        new_engines: EngineUpdates<'_>,
     ) -> Result<v1::ScheduleResponse, CallError> {
         let parts = &*self.parts;
         let routing_timeout = self.config.routing_timeout;
         let arrived = Instant::now();
-        let queue_timeout_ms = request.queue_timeout_ms.unwrap_or(DEFAULT_QUEUE_TIMEOUT_MS);
-        let queue_timeout = Duration::from_millis(queue_timeout_ms.into());
-
         let mut expected = parts
             .wait_lists
             .expect_decision(request.request_id, arrived);
         let timeout = parts.prefill_speeds.timeout(&request, routing_timeout);
-        let mut response = self.submit(&request, engines, headers, timeout).await?;
+        let response = self
+            .submit(&request, engines.as_ref(), headers, timeout)
+            .await?;
         if is_decided(&response) {
             return Ok(response);
         }
+        expected.join(response);
 
         let _queued = self.reports().mark_queued();
-        let time_limit = queue_timeout + arrived.elapsed() + poll_timeout(routing_timeout);
+        let time_limit = longest_wait(&request) + arrived.elapsed() + poll_timeout(routing_timeout);
+        let first_age = Duration::from_millis(request.age_ms.into());
         let wait = async move {
             let mut losses = 0;
-            while !is_decided(&response) {
-                match expected.wait(response).await {
-                    WaitEnd::Decided(decided) => return Ok(*decided),
-                    WaitEnd::Failed(error) => return Err(error),
-                    WaitEnd::Lost => losses += 1,
+            let mut lost_at = arrived;
+            let mut is_outdated = false;
+            loop {
+                let is_lost = match tokio::time::timeout(UPDATE_INTERVAL, expected.end()).await {
+                    Ok(WaitEnd::Decided(decided)) => return Ok(*decided),
+                    Ok(WaitEnd::Failed(error)) => return Err(error),
+                    Ok(WaitEnd::Lost) => true,
+                    Err(_elapsed) => false,
+                };
+                if let Some(selection) = new_engines() {
+                    engines = Some(selection);
+                    is_outdated = true;
+                }
+                if is_lost {
+                    losses = if lost_at.elapsed() < STABLE_WAIT {
+                        losses + 1
+                    } else {
+                        1
+                    };
+                    lost_at = Instant::now();
+                    expected.renew(arrived);
+                } else if !is_outdated {
+                    continue;
+                }
+                if losses >= MAX_LOSSES {
+                    request.queue_timeout_ms = Some(0);
                 }
                 // The semaphore is never closed.
                 let _permit = parts.wait_lists.resubmissions.acquire().await;
-                let left = if losses < MAX_LOSSES {
-                    queue_timeout.saturating_sub(arrived.elapsed())
-                } else {
-                    Duration::ZERO
-                };
-                request.queue_timeout_ms = Some(left.as_millis() as u32);
-                expected = parts
-                    .wait_lists
-                    .expect_decision(request.request_id, arrived);
+                let age = first_age + arrived.elapsed();
+                request.age_ms = age.as_millis().try_into().unwrap_or(u32::MAX);
                 let timeout = MAX_SCHEDULE_TIMEOUT.max(routing_timeout);
-                response = self.submit(&request, engines, headers, timeout).await?;
+                match self
+                    .submit(&request, engines.as_ref(), headers, timeout)
+                    .await
+                {
+                    Ok(response) if is_decided(&response) => return Ok(response),
+                    Ok(response) => expected.join(response),
+                    // The request still waits with its old engines.
+                    Err(error) if !is_lost && is_transient(&error) => continue,
+                    Err(error) => return Err(error),
+                }
+                is_outdated = false;
             }
-            Ok(response)
         };
         // Boxed, because few requests wait.
         let decided = tokio::time::timeout_at(arrived + time_limit, Box::pin(wait)).await;
@@ -359,6 +418,26 @@ impl Client {
 
     fn schedule_service(&self, channel: CallChannel) -> ScheduleServiceClient<CallChannel> {
         ScheduleServiceClient::new(channel).max_decoding_message_size(self.config.max_answer_bytes)
+    }
+}
+
+/// Returns the time within which a node decides about a request.
+fn longest_wait(request: &v1::ScheduleRequest) -> Duration {
+    // A held request is not sent at its deadline.
+    let timeout_ms = if request.admission && request.at_deadline() != v1::DeadlineAction::Refuse {
+        u32::MAX
+    } else {
+        request.queue_timeout_ms.unwrap_or(DEFAULT_QUEUE_TIMEOUT_MS)
+    };
+    Duration::from_millis(timeout_ms.saturating_sub(request.age_ms).into())
+}
+
+fn is_transient(error: &CallError) -> bool {
+    match error {
+        CallError::Refused { code, .. } => {
+            matches!(code, Code::Unavailable | Code::ResourceExhausted)
+        }
+        CallError::TimedOut { .. } | CallError::Unreachable { .. } => true,
     }
 }
 

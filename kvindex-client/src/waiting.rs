@@ -97,6 +97,14 @@ impl WaitLists {
         request_id: u64,
         arrived: Instant,
     ) -> ExpectedDecision<'_> {
+        ExpectedDecision {
+            lists: self,
+            request_id,
+            end: self.insert(request_id, arrived),
+        }
+    }
+
+    fn insert(&self, request_id: u64, arrived: Instant) -> oneshot::Receiver<WaitEnd> {
         let (sender, receiver) = oneshot::channel();
         let request = UndecidedRequest {
             arrived,
@@ -104,11 +112,7 @@ impl WaitLists {
             end: sender,
         };
         self.table().requests.insert(request_id, request);
-        ExpectedDecision {
-            lists: self,
-            request_id,
-            end: receiver,
-        }
+        receiver
     }
 
     /// Adds a request to the list that the response to `Schedule` names, and has that list polled.
@@ -117,7 +121,11 @@ impl WaitLists {
         let Some(request) = table.requests.get_mut(&request_id) else {
             return;
         };
-        request.list_id = Some(response.wait_list_id);
+        if let Some(former) = request.list_id.replace(response.wait_list_id)
+            && let Some(members) = table.lists.get_mut(&former)
+        {
+            members.remove(&(request.arrived, request_id));
+        }
         let members = match table.lists.entry(response.wait_list_id) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(unknown) => {
@@ -202,10 +210,19 @@ impl WaitTable {
 }
 
 impl ExpectedDecision<'_> {
-    /// Waits for the decision. `response` is that of `Schedule`, which has put the request into a wait list.
-    pub(crate) async fn wait(mut self, response: v1::ScheduleResponse) -> WaitEnd {
+    /// Polls the wait list that a response to `Schedule` names.
+    pub(crate) fn join(&self, response: v1::ScheduleResponse) {
         self.lists.join(self.request_id, response);
+    }
+
+    /// Waits for the end of the request's wait. Cancel safe.
+    pub(crate) async fn end(&mut self) -> WaitEnd {
         (&mut self.end).await.unwrap_or(WaitEnd::Lost)
+    }
+
+    /// Listens again after [`WaitEnd::Lost`].
+    pub(crate) fn renew(&mut self, arrived: Instant) {
+        self.end = self.lists.insert(self.request_id, arrived);
     }
 }
 
@@ -356,6 +373,13 @@ mod tests {
     #![allow(clippy::unwrap_used)]
     use super::*;
     use futures_util::FutureExt;
+
+    impl ExpectedDecision<'_> {
+        async fn wait(mut self, response: v1::ScheduleResponse) -> WaitEnd {
+            self.join(response);
+            self.end().await
+        }
+    }
 
     fn waiting_in(wait_list_id: u64) -> v1::ScheduleResponse {
         v1::ScheduleResponse {

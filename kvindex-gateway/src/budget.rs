@@ -25,7 +25,7 @@ use crate::refusal::{Refusal, RefusalReason};
 
 /// Default size of the budget for connections and requests: four bodies of the maximum size.
 pub const DEFAULT_MEMORY_BUDGET_BYTES: usize = 256 << 20;
-/// A request is accepted with this multiple of its body: parsing copies the body, and its token ids are about as large.
+/// A request is accepted with this multiple of its body: its token ids are about as large as the body.
 const BODY_COPIES: usize = 2;
 /// Time for a client to send a whole request, or to read the next piece of a response.
 pub(crate) const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -49,6 +49,8 @@ const KEPT_SHARES_PER_BUDGET: usize = 4;
 pub(crate) enum Wait {
     /// The rest of a request, or a client that reads its response.
     Client,
+    /// The choice of an engine. The scheduler's queue has its own deadlines.
+    Scheduler,
     /// The next piece of a response.
     Engine,
     /// The next request of a connection.
@@ -92,6 +94,8 @@ impl LeaseEnd {
 #[derive(Debug)]
 pub(crate) struct Budget {
     max_bytes: usize,
+    /// The `retry-after` of a request that does not fit.
+    retry_after: Duration,
     table: Mutex<LeaseTable>,
     /// The sum of all [`KeptBytes`]. Their leases count them too.
     kept_bytes: AtomicUsize,
@@ -184,6 +188,10 @@ pub(crate) struct Lease {
 
 impl Budget {
     pub(crate) fn new(max_bytes: usize) -> Arc<Self> {
+        Self::with_retry_after(max_bytes, Duration::ZERO)
+    }
+
+    pub(crate) fn with_retry_after(max_bytes: usize, retry_after: Duration) -> Arc<Self> {
         let table = LeaseTable {
             admission: Admission::new(max_bytes),
             entries: HashMap::new(),
@@ -194,6 +202,7 @@ impl Budget {
         };
         Arc::new(Self {
             max_bytes,
+            retry_after,
             table: Mutex::new(table),
             kept_bytes: AtomicUsize::new(0),
             #[cfg(test)]
@@ -365,7 +374,7 @@ impl LeaseTable {
         self.release(id);
         self.update(id, |entry| {
             entry.request = request_bytes;
-            entry.wait = Wait::Engine;
+            entry.wait = Wait::Scheduler;
             entry.since = Instant::now();
         });
         let Some(entry) = self.entries.get_mut(&id) else {
@@ -542,6 +551,7 @@ impl LeaseEntry {
         let wait = self.waits_for();
         let (timeout, end) = match wait {
             Wait::Client => (CLIENT_TIMEOUT, LeaseEnd::SlowClient),
+            Wait::Scheduler => return None,
             Wait::Engine => (IDLE_TIMEOUT, LeaseEnd::Idle),
             Wait::NextRequest => (NEXT_REQUEST_TIMEOUT, LeaseEnd::Idle),
         };
@@ -587,7 +597,7 @@ impl Lease {
         let bytes = fixed_bytes + BODY_COPIES * body_bytes;
         let max_bytes = self.budget.max_bytes;
         if Admission::new(max_bytes).check(flow, bytes).is_ok() {
-            return Overloaded.into();
+            return Refusal::from(Overloaded).with_retry_after(self.budget.retry_after);
         }
         let message = format!(
             "a body of {body_bytes} bytes never fits the gateway's memory for requests ({max_bytes} bytes); send a smaller one, or raise --memory-budget"
@@ -828,6 +838,15 @@ mod tests {
         assert_eq!(ends(), [slow, slow, idle, None]);
         budget.expire(Instant::now() + NEXT_REQUEST_TIMEOUT + SECOND);
         assert_eq!((ends(), budget.used_bytes()), ([slow, slow, idle, idle], 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn request_in_the_queue_has_no_deadline_here() {
+        let budget = Budget::new(1000);
+        let held = budget.lease(1);
+        assert_eq!(held.accept(FLOW, 0), Ok(()));
+        budget.expire(Instant::now() + 10 * IDLE_TIMEOUT);
+        assert_eq!(held.end(), None);
     }
 
     #[tokio::test(start_paused = true)]

@@ -94,6 +94,13 @@ impl Refusal {
         }
     }
 
+    pub(crate) fn with_retry_after(self, retry_after: Duration) -> Self {
+        Self {
+            retry_after,
+            ..self
+        }
+    }
+
     pub(crate) fn body_too_large() -> Self {
         let message = format!("the body exceeds the limit of {MAX_BODY} bytes");
         Self::new(RefusalReason::BodyTooLarge, message)
@@ -118,7 +125,7 @@ impl Refusal {
     }
 
     pub(crate) fn not_admitted(retry_after: Duration, api: Option<Api>) -> Self {
-        let message = "the engines' caches have no room for another conversation; send the request again, and it keeps its place in the queue";
+        let message = "the engines had no room for this request within --queue-timeout; send it again, and a held conversation keeps its queue position";
         Self {
             retry_after,
             api,

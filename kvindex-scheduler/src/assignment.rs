@@ -37,8 +37,8 @@ impl Submission {
 pub enum Decision {
     /// Its engines are reserved.
     Assigned(Assignment),
-    /// It is sheddable and would have to wait long, or its queue timeout is over and it must not go to an engine: it is
-    /// outranked, or not admitted. Nothing is reserved.
+    /// The request is sheddable and would wait long, has reached a deadline at which it is refused,
+    /// or is not admitted and cannot wait. Nothing is reserved.
     #[non_exhaustive]
     Refused {
         /// The time after which the engines will probably have less to do.
@@ -58,7 +58,7 @@ pub struct Assignment {
     pub best_match: u32,
     /// Why the prompt goes to its engine.
     pub reason: Reason,
-    /// How long the request has waited in the queue.
+    /// How long the request has waited in the queue, including its [age](crate::Request::with_age).
     pub waited: Duration,
 }
 

@@ -110,7 +110,9 @@ pub use pulls::{
     Connection, ConnectionOutcome, HostPrefixes, PeerStatus, PeerTier, PullOutcome, PullReport,
 };
 pub use reports::{AdmissionLoad, Ending, EngineLoad, EngineScrape, QueueLoad};
-pub use request::{DEFAULT_QUEUE_TIMEOUT, FlowId, Hint, Precedence, Request, RequestId};
+pub use request::{
+    DEFAULT_QUEUE_TIMEOUT, DeadlineAction, FlowId, Hint, Precedence, Request, RequestId,
+};
 pub use role::Role;
 pub use scheduler::Scheduler;
 

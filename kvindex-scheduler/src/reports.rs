@@ -86,6 +86,9 @@ pub struct EngineLoad {
     pub occupancy: f64,
     /// How many times longer it takes for a prompt than the usual engine.
     pub slowness: f64,
+    /// Set if the engine has left a prompt uncomputed and has shown no progress since: the time from
+    /// which it counts as stalled. That is up to 5 s ahead if it has only just stopped working.
+    pub stalled_since: Option<Duration>,
 }
 
 /// The state of the queue.

@@ -53,9 +53,12 @@ pub struct Request {
     pub hint: Option<Hint>,
     /// Its place in the queue.
     pub precedence: Precedence,
-    /// How long it may wait in the queue. After that it goes to its best engine, or is refused if it is sheddable.
-    /// More than 300 s counts as that.
+    /// The time that the request has already waited. See [`with_age`](Self::with_age).
+    pub age: Duration,
+    /// The age at which the request reaches its deadline. With zero, it never enters the queue.
     pub queue_timeout: Duration,
+    /// The action if the request still waits at its deadline.
+    pub at_deadline: DeadlineAction,
     /// Whether it goes only to an engine whose cache has room for it. See [`with_admission`](Self::with_admission).
     pub needs_admission: bool,
     /// Whether the first token will be reported when it appears.
@@ -81,7 +84,9 @@ impl Default for Request {
             adapter: None,
             hint: None,
             precedence: Precedence::default(),
+            age: Duration::ZERO,
             queue_timeout: Duration::ZERO,
+            at_deadline: DeadlineAction::Send,
             needs_admission: false,
             is_streamed: false,
             always_split: false,
@@ -174,7 +179,26 @@ impl Request {
         self
     }
 
-    /// Sets how long the request may wait in the queue, at most 300 s. By default it does not wait.
+    /// Sets the time that the request has already waited, for example at another scheduler before
+    /// a failover.
+    ///
+    /// The age counts toward the queue timeout, and up to an hour of it restores the request's
+    /// position within its flow. It gains nothing over other flows, so an untrusted caller may set it.
+    #[must_use]
+    pub fn with_age(mut self, age: Duration) -> Self {
+        self.age = age;
+        self
+    }
+
+    /// Sets the action if the request still waits at its deadline. The default is to send it.
+    #[must_use]
+    pub fn with_deadline_action(mut self, action: DeadlineAction) -> Self {
+        self.at_deadline = action;
+        self
+    }
+
+    /// Sets the age at which the request reaches its deadline; [`Duration::MAX`] means never. With
+    /// the default of zero, the request does not wait.
     #[must_use]
     pub fn with_queue_timeout(mut self, timeout: Duration) -> Self {
         self.queue_timeout = timeout;
@@ -184,8 +208,11 @@ impl Request {
     /// Sets whether the request waits until an engine's cache has room for it beside the active conversations. That keeps
     /// the throughput up when conversations exceed the caches, but a new one may wait for minutes.
     ///
-    /// A turn whose context is still cached does not wait for room, and neither does a short request. A request that still
-    /// has no room at its queue timeout is refused. Submit it again within two minutes, and it keeps its place.
+    /// A turn whose context is still cached does not wait for room, and neither does a short request.
+    ///
+    /// A held request is never sent at its deadline: it keeps waiting, or is refused with
+    /// [`DeadlineAction::Refuse`] or a queue timeout of zero. If its conversation returns within
+    /// two minutes, it keeps its queue position.
     ///
     /// It needs [`Policy::Cost`], the engines' [capacities](crate::Scheduler::set_cache_tokens), and a
     /// [conversation](Self::with_conversation) or the [hashes](Self::with_prefix) of the whole prompt.
@@ -222,6 +249,17 @@ impl Request {
         self.policy = policy;
         self
     }
+}
+
+/// The action for a request that still waits at its deadline.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DeadlineAction {
+    /// Assign the best engine, however busy. A request that [admission](Request::with_admission)
+    /// holds is assigned as soon as it is admitted.
+    #[default]
+    Send,
+    /// Refuse the request. A sheddable request always has this action.
+    Refuse,
 }
 
 /// Decides which of the waiting requests goes first. Higher numbers go first.
@@ -286,8 +324,8 @@ impl Precedence {
         self
     }
 
-    /// Sets whether a higher priority is configured. The request then never goes to a full engine: it waits for a batch
-    /// slot, and is refused at its queue timeout, so that the caller can submit it again.
+    /// Sets whether a higher priority is configured. The request then waits for a batch slot while
+    /// its engine is full. Give it a long queue timeout, or it will fill the engine's own queue.
     #[must_use]
     pub fn with_outranked(mut self, is_outranked: bool) -> Self {
         self.is_outranked = is_outranked;

@@ -238,6 +238,27 @@ class WithANode(unittest.TestCase):
             [call.args[0] for call in calls.call_args_list], [_calls.SCHEDULE] * 3
         )
 
+    def test_lost_request_is_submitted_again_with_its_age(self) -> None:
+        wait_lists = self.client._scheduling.wait_lists
+        with (
+            ThreadPoolExecutor() as pool,
+            mock.patch.object(self.client, "_call", wraps=self.client._call) as calls,
+        ):
+            first = self.schedule_long(1)
+            waiting = pool.submit(self.schedule_long, 2, age_ms=1000)
+            self.until_waiting(1)
+            messages = [call.args[1] for call in calls.call_args_list]
+            (request,) = (one for one in messages if getattr(one, "age_ms", 0))
+            time.sleep(0.1)
+            lost = wait_lists.leave(request.request_id)
+            assert lost is not None
+            lost.set_result(None)
+            first.cancel()
+            with waiting.result(SOON) as reservation:
+                self.assertGreaterEqual(reservation.choice.waited_ms, 1100)
+            self.assertGreaterEqual(request.age_ms, 1100)
+            self.assertEqual(request.queue_timeout_ms, 300_000)
+
     def test_decision_is_cancelled_if_the_cancellation_of_its_request_was_lost(
         self,
     ) -> None:
@@ -402,8 +423,8 @@ class WithANode(unittest.TestCase):
         prompt = prompt_of_tokens("llama", [1])
         with self.assertRaisesRegex(ValueError, "no_such_field"):
             self.client.schedule(prompt, no_such_field=1)
-        with self.assertRaisesRegex(CallError, "queue_timeout_ms"):
-            self.client.schedule(prompt, queue_timeout_ms=10**6)
+        with self.assertRaisesRegex(CallError, "fallbacks"):
+            self.client.schedule(prompt, fallbacks=17)
         with self.assertRaises(TypeError):
             self.client.schedule(prompt, "10.0.0.7:8000")
         self.node.stop()

@@ -29,8 +29,6 @@ pub(crate) struct Run {
     pub(crate) served: Vec<Served>,
     /// The requests that have arrived in this time count.
     pub(crate) measured: Range<f64>,
-    /// How often a client was refused. It has then sent its request again.
-    pub(crate) refusals: usize,
 }
 
 impl Run {
@@ -231,7 +229,6 @@ mod tests {
         let run = Run {
             served: (1..=100).map(served).collect(),
             measured: 0.0..102.0,
-            refusals: 0,
         };
         assert_eq!(run.figures(), expected);
         assert_eq!(

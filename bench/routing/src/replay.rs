@@ -152,7 +152,6 @@ pub(crate) fn run(
     Some(Run {
         served: served.filter(is_routed).collect(),
         measured: replay.traffic.measured,
-        refusals: replay.router.refusals(),
     })
 }
 

@@ -75,11 +75,6 @@ pub(crate) trait Router {
     /// Returns the requests that were routed since the last call.
     fn take_routed(&mut self) -> Vec<Routed>;
 
-    /// Returns the number of times that a client was refused, and has sent its request again.
-    fn refusals(&self) -> usize {
-        0
-    }
-
     /// Called after [`advance`](Self::advance) when an engine changes. A router may act only on what it would be told.
     fn change_fleet(&mut self, _world: &World, _change: FleetChange) {}
 

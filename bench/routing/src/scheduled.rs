@@ -33,9 +33,6 @@ const CHECKS_PER_TICK: usize = 256;
 const REPORT_PAUSE_S: f64 = 0.005;
 /// Seconds of a `Schedule` call. `bench/node/README.md` has 0.4 to 0.6 ms at the node; the rest is the round trip.
 const SCHEDULE_S: f64 = 0.001;
-/// The time for which a gateway lets a request wait for admission, and the seconds until a refused client retries.
-const ADMISSION_TIMEOUT: Duration = Duration::from_secs(300);
-const RETRY_S: f64 = 1.0;
 
 pub(crate) struct ScheduledRouter<'a> {
     routing: Routing,
@@ -63,9 +60,6 @@ pub(crate) struct ScheduledRouter<'a> {
     /// The number of requests that have arrived and not ended.
     open: usize,
     routed: Vec<Routed>,
-    /// By request: its calls of `Schedule` that have timed out since its client has sent it.
-    timeouts: HashMap<usize, u32>,
-    refusals: usize,
 }
 
 /// The metrics of all engines, on their way to the schedulers.
@@ -119,8 +113,6 @@ impl<'a> ScheduledRouter<'a> {
             scrapes: None,
             open: 0,
             routed: Vec::new(),
-            timeouts: HashMap::default(),
-            refusals: 0,
         }
     }
 
@@ -282,29 +274,19 @@ impl<'a> ScheduledRouter<'a> {
                 .submit(world.time(), id_of(request), described, offer);
         let submission = submitted.expect("every simulated engine is a candidate");
         if let Some(decision) = submission.decision() {
-            self.follow(world.now, request, &decision);
+            self.follow(world.time(), request, &decision);
         }
     }
 
-    /// Calls `Schedule` again for a request that is not admitted. After the gateway's limit, the client is refused, and
-    /// sends the request again.
-    fn repeat(&mut self, now: f64, request: &Request) {
-        let timeouts = self.timeouts.entry(request.number).or_default();
-        *timeouts += 1;
-        let mut submits_at = now + SCHEDULE_S;
-        if *timeouts * DEFAULT_QUEUE_TIMEOUT >= ADMISSION_TIMEOUT {
-            *timeouts = 0;
-            self.refusals += 1;
-            submits_at += RETRY_S;
-        }
-        self.arriving.insert((submits_at.to_bits(), request.number));
-    }
-
-    fn follow(&mut self, now: f64, request: &Request, decision: &Decision) {
+    fn follow(&mut self, now: Duration, request: &Request, decision: &Decision) {
         let Decision::Assigned(assignment) = decision else {
-            self.repeat(now, request);
-            return;
+            unreachable!("no simulated request is refused");
         };
+        if self.routing != Routing::NoNode {
+            // The client reports the request as sent.
+            let known = scheduler::Request::default();
+            self.schedulers[0].announce(now, id_of(request), known, assignment.placement());
+        }
         let first = assignment.plan.first();
         let engine = first.engine;
         self.routed.push(Routed {
@@ -343,7 +325,7 @@ impl<'a> ScheduledRouter<'a> {
         for (id, decision) in self.schedulers[0].dispatch(now) {
             let decision = decision.expect("one engine of each role stays");
             let request = &self.scenario.requests[id.0 as usize];
-            self.follow(now.as_secs_f64(), request, &decision);
+            self.follow(now, request, &decision);
         }
     }
 
@@ -561,10 +543,6 @@ impl Router for ScheduledRouter<'_> {
 
     fn take_routed(&mut self) -> Vec<Routed> {
         std::mem::take(&mut self.routed)
-    }
-
-    fn refusals(&self) -> usize {
-        self.refusals
     }
 
     fn change_fleet(&mut self, world: &World, change: FleetChange) {

@@ -2,6 +2,10 @@
 
 use http::StatusCode;
 use kvindex_core::limits::MAX_NAME_BYTES;
+use serde_json::Value;
+
+/// A longer error is not about the context length, and is not parsed.
+const MAX_LENGTH_ERROR_BYTES: usize = 4096;
 
 /// Returns true if a worker's definition and a query may contain this text.
 pub(crate) fn is_name(text: &str) -> bool {
@@ -22,4 +26,21 @@ pub(crate) fn is_missing_route(status: StatusCode, body: &[u8]) -> bool {
         StatusCode::METHOD_NOT_ALLOWED | StatusCode::NOT_IMPLEMENTED
     ) || status == StatusCode::NOT_FOUND && !contains(r#""error""#)
         || status == StatusCode::FORBIDDEN && contains("--enable-scale-out")
+}
+
+/// Returns the limit in an error such as "This model's maximum context length is 4096 tokens."
+/// Source: vLLM 0.36, `renderers/params.py`.
+///
+/// Only the start of the message counts, because other errors quote the client's request.
+pub(crate) fn exceeded_context_length(status: StatusCode, body: &[u8]) -> Option<u32> {
+    if status != StatusCode::BAD_REQUEST || body.len() > MAX_LENGTH_ERROR_BYTES {
+        return None;
+    }
+    let body: Value = serde_json::from_slice(body).ok()?;
+    let message = body.get("error").unwrap_or(&body)["message"].as_str()?;
+    let (subject, rest) = message.split_once(" maximum context length is ")?;
+    if subject.len() > "This model's".len() {
+        return None;
+    }
+    rest.split(' ').next()?.parse().ok()
 }

@@ -24,6 +24,8 @@ pub enum BlindReason {
     Truncated,
     /// An engine has refused to give the token ids.
     TokenizerRejected,
+    /// The prompt exceeds the context length of every engine.
+    TooLong,
     /// The call for the token ids has failed.
     TokenizerFailed,
     /// The token ids came too late.
@@ -51,7 +53,7 @@ impl From<PromptError> for BlindReason {
             PromptError::HiddenIdentity => Self::HiddenIdentity,
             PromptError::NoRenderRoute => Self::NoRenderRoute,
             PromptError::Truncated => Self::Truncated,
-            PromptError::Rejected(_) => Self::TokenizerRejected,
+            PromptError::Rejected(_) | PromptError::TooLong(_) => Self::TokenizerRejected,
             PromptError::Failed(_) => Self::TokenizerFailed,
         }
     }

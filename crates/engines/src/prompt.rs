@@ -47,6 +47,9 @@ pub enum PromptError {
     #[error("the engine refused to render the request with status {0}")]
     #[strum(serialize = "tokenizer_rejected")]
     Rejected(u16),
+    #[error("the request exceeds the engine's context length of {0} tokens")]
+    #[strum(serialize = "tokenizer_rejected")]
+    TooLong(u32),
     #[error("rendering failed: {0}")]
     #[strum(serialize = "tokenizer_failed")]
     Failed(String),

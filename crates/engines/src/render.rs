@@ -10,7 +10,7 @@ use quick_cache::sync::Cache;
 use serde::Deserialize;
 use std::time::{Duration, Instant};
 
-use crate::answers::is_missing_route;
+use crate::answers::{exceeded_context_length, is_missing_route};
 use crate::api::Api;
 use crate::client::{EngineAddress, EngineCall, EngineClient, EngineError};
 use crate::large_work;
@@ -303,6 +303,8 @@ fn successful_body(
         Ok(body)
     } else if is_missing_route(status, &body) {
         Err(PromptError::NoRenderRoute)
+    } else if let Some(limit) = exceeded_context_length(status, &body) {
+        Err(PromptError::TooLong(limit))
     } else if status.is_server_error() {
         Err(PromptError::Failed(format!("status {}", status.as_u16())))
     } else {

@@ -98,6 +98,8 @@ async fn schedulers(client: &Client, workers: &[v1::Worker], findings: &mut Vec<
     let models = status.as_ref().map_or(&[][..], |status| &status.models);
     findings.extend(pulls::of_fleet(workers, models));
     findings.extend(models.iter().filter_map(admission));
+    let ranks = models.iter().flat_map(|model| &model.engines);
+    findings.extend(ranks.filter_map(super::serving::stalled_rank));
     if let Err(error) = &status {
         findings.push(Finding::skipped(PULLS_CHECK, error.to_string()));
     }

@@ -22,6 +22,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const RECENT_MINUTES: u32 = 3;
 /// Fewer errors of an engine may be chance.
 const MIN_ERRORS: u64 = 3;
+/// A shorter stall may be a slow prefill, so it is only a warning.
+const MIN_FAILING_STALL: Duration = Duration::from_secs(5);
 
 /// The status and the recent requests of each worker's engine, by worker id.
 type Statuses = BTreeMap<String, v1::EngineTraffic>;
@@ -128,6 +130,22 @@ async fn statuses(client: &Client) -> Result<Statuses, kvindex_client::CallError
     Ok(engines
         .map(|engine| (engine.worker_id.clone(), engine))
         .collect())
+}
+
+/// Returns a finding if a rank does not compute its prompts.
+pub(super) fn stalled_rank(rank: &v1::EngineSchedule) -> Option<Finding> {
+    let stalled = Duration::from_millis(rank.stalled_ms?);
+    let what = format!(
+        "rank {} of worker {} is stalled: a prefill is {} s overdue, and the rank has shown no progress since",
+        rank.dp_rank,
+        rank.worker_id,
+        stalled.as_secs()
+    );
+    let next = "read the engine's log, and restart the engine if the rank hangs; the rank's next token clears this";
+    if stalled < MIN_FAILING_STALL {
+        return Some(Finding::warning(SERVING_CHECK, what, next));
+    }
+    Some(Finding::failed(SERVING_CHECK, what, next))
 }
 
 /// Returns a finding if an engine refuses its clients.
@@ -270,6 +288,23 @@ mod tests {
     use kvindex_server::preflight::CheckStatus;
 
     use super::*;
+
+    #[test]
+    fn stalled_rank_is_named_and_fails_once_the_stall_lasts() {
+        let finding = |stalled_ms| {
+            stalled_rank(&v1::EngineSchedule {
+                worker_id: "a".into(),
+                dp_rank: 3,
+                stalled_ms,
+                ..v1::EngineSchedule::default()
+            })
+        };
+        assert!(finding(None).is_none());
+        assert!(finding(Some(1000)).is_some_and(|finding| !has_failed(&finding)));
+        assert!(finding(Some(9000)).is_some_and(
+            |finding| has_failed(&finding) && finding.what.starts_with("rank 3 of worker a ")
+        ));
+    }
 
     /// Returns a worker with an address and without events.
     fn worker(id: &str, model: &str) -> v1::Worker {

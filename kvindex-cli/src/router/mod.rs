@@ -42,14 +42,14 @@ pub(crate) struct GatewayArgs {
     policy: Policy,
     /// Keep the throughput up when agents exceed the caches
     ///
-    /// A conversation then waits until an engine's cache has room for it. That may take minutes, and it gets 429 at the
-    /// --queue-timeout.
+    /// A conversation then waits until it fits into an engine's cache, which may take minutes.
     #[arg(long)]
     admission: bool,
-    /// Time for which a request may wait in the queue; with 0 none waits. Without --admission, a stream waits at most 25s.
-    /// Requests below the highest --objective wait without a limit, except for streams at a picker [default: 30s, or 300s
-    /// with --admission]
-    #[arg(long, value_name = "DURATION", value_parser = units::duration::<0, 300_000>)]
+    /// Time after which a waiting request goes to a busy engine; with 0 none waits. A stream waits
+    /// at most 25s. Requests below the highest --objective have no limit, except for streams at a
+    /// picker. If set together with --admission, every request gets 429 after this time instead
+    /// [default: 30s, and no limit while admission holds a request]
+    #[arg(long, value_name = "DURATION", value_parser = units::duration::<0, 3_600_000>)]
     queue_timeout: Option<Duration>,
     /// Priority of the requests whose header x-gateway-inference-objective has this name; repeatable. Higher goes
     /// first, and other requests have 0. With a negative one, a request gets 429 if it would have to wait long

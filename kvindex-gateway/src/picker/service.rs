@@ -22,7 +22,7 @@ use super::messages::{self, MAX_STRUCTURE_BYTES, MessageReader};
 use super::pick::{OpenPick, flow_of, headers_to_read};
 use super::wire::ProcessingRequest;
 use super::wire::processing_request::Request as GatewayMessage;
-use crate::budget::Lease;
+use crate::budget::{Lease, Wait};
 use crate::fleet::AwaitedParty;
 use crate::models::ModelQuery;
 use crate::records::{REQUEST_ID, RequestRecord};
@@ -147,10 +147,12 @@ impl GatewayStream {
             Some(ExchangeEvent::Invalid(refusal)) => return Err(refusal),
             Some(ExchangeEvent::Request) => {
                 self.accept()?;
-                match self.exchange.request.model_query() {
-                    Some(query) => Box::pin(self.list_models(&query)).await?,
-                    None => Box::pin(self.pick_engine()).await?,
-                }
+                let result = match self.exchange.request.model_query() {
+                    Some(query) => Box::pin(self.list_models(&query)).await,
+                    None => Box::pin(self.pick_engine()).await,
+                };
+                self.lease.wait_for(Wait::Engine);
+                result?;
             }
             Some(ExchangeEvent::Response { status, served }) => {
                 self.record.set_status(status);

@@ -351,10 +351,6 @@ impl EligibleEngines {
         ranks.filter(|rank| self.ranks.contains(rank.id))
     }
 
-    pub(super) fn contains(&self, engine: &Engine) -> bool {
-        self.ranks_at(&engine.address.authority).next().is_some()
-    }
-
     /// Returns the ranks of the model that this request must not use.
     fn excluded(&self) -> EngineSet {
         let of_model = self.selection.of_model.candidates.engines();

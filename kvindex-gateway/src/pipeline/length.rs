@@ -59,3 +59,16 @@ pub(super) fn most_computed_tokens(request: &ClientRequest, engines: &EligibleEn
         u64::from(tokens) * u64::from(request.demand.prompts)
     })
 }
+
+/// Returns the number of tokens above which every engine rejects a request; `None` if an engine
+/// would truncate the prompt, or has reported no limit.
+pub(super) fn rejected_above(request: &ClientRequest, engines: &EligibleEngines) -> Option<u32> {
+    let truncates = request.demand.truncation_at(engines.kind()) != Truncation::Never;
+    let mut limits = engines
+        .engines()
+        .map(|engine| engine.model.longest_sequence());
+    if truncates || limits.any(|limit| limit.is_none()) {
+        return None;
+    }
+    engines.selection.largest_limit
+}

@@ -56,6 +56,9 @@ pub(crate) use transfers::PairCaller;
 
 /// Default time for which a prompt waits for its token ids.
 pub const TOKENIZE_TIMEOUT: Duration = Duration::from_millis(150);
+/// The `retry-after` of a full memory budget with admission. Held requests free their memory only
+/// after minutes, and the OpenAI and Anthropic SDKs honour at most about a minute.
+const ADMISSION_RETRY_AFTER: Duration = Duration::from_secs(50);
 
 /// Options that picker and router share.
 #[derive(Debug, Clone)]
@@ -139,7 +142,11 @@ impl Pipeline {
         Arc::new(Self {
             status: GatewayStatus::new(front, &client),
             client,
-            budget: Budget::new(options.memory_budget_bytes),
+            budget: if options.queue.admission {
+                Budget::with_retry_after(options.memory_budget_bytes, ADMISSION_RETRY_AFTER)
+            } else {
+                Budget::new(options.memory_budget_bytes)
+            },
             objectives: Objectives::new(options.queue.objectives.clone()),
             options: options.clone(),
             callers: Callers::new(),

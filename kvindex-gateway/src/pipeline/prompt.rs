@@ -13,7 +13,7 @@ use super::caller::Caller;
 use super::candidates::EligibleEngines;
 use super::conversations::{Affinity, CountedPart};
 use super::conversations::{Turn, TurnSender};
-use super::length::{PromptLength, most_computed_tokens};
+use super::length::{PromptLength, most_computed_tokens, rejected_above};
 use super::rendering::{KnownMedia, MediaCredit, MediaJob, RenderJob, Rendered, TokenQueries};
 use super::request::ClientRequest;
 use super::route::Route;
@@ -237,6 +237,7 @@ impl Pipeline {
                 scope: caller.scope,
                 hashing: prepared.hashing,
                 length_limits: engines.length_limits(request, prepared.length),
+                rejected_above: rejected_above(request, engines),
                 unseen_branch: affinity.unseen_branch,
             };
             let renderers = engines.for_rendering(request, prepared.length);

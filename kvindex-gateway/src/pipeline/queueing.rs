@@ -7,6 +7,7 @@
 //! | order within the flow | the body's `priority` | the client |
 
 use axum::http::HeaderMap;
+use kvindex_client::v1::DeadlineAction;
 use kvindex_scheduler::{DEFAULT_QUEUE_TIMEOUT, FlowId};
 use parking_lot::RwLock;
 use sha2::{Digest, Sha256};
@@ -29,19 +30,20 @@ pub(crate) const FAIRNESS_HEADERS: [&str; 2] = [
 pub(crate) const MAX_SILENCE: Duration = Duration::from_secs(29);
 /// The part of that time that a stream may spend in the queue. In the rest, its engine must send the status.
 const MAX_STREAM_WAIT: Duration = Duration::from_secs(25);
-/// A request that may wait longer calls `Schedule` again after this time, so that engines which have joined since can get it.
-const RESUBMIT_INTERVAL: Duration = Duration::from_secs(30);
-/// The default of [`QueueOptions::timeout`] with admission. Conversations leave room only when they end.
-const ADMISSION_TIMEOUT: Duration = Duration::from_secs(300);
+/// The default wait for sleeping engines with admission, whose clients expect to wait for minutes.
+const ADMISSION_WAKE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Options for the requests that wait in the scheduler's queue.
 #[derive(Debug, Clone, Default)]
 pub struct QueueOptions {
-    /// Time for which a request may wait, up to 300 s; `None` means 30 s, or 300 s with `admission`. With zero, no request
-    /// waits. Without `admission`, a stream waits at most 25 s. Requests below the highest priority have no limit, except
-    /// for streams at a picker.
+    /// Time after which a waiting request goes to a busy engine; `None` means 30 s. With zero, no
+    /// request waits. Requests below the highest priority have no limit, and a stream without
+    /// keep-alive comments waits at most 25 s.
+    ///
+    /// With `admission`, a set timeout applies to all requests, and refuses them instead.
     pub timeout: Option<Duration>,
-    /// Whether a conversation waits until an engine's cache has room for it. It is refused at the `timeout`.
+    /// Whether a conversation waits until it fits into an engine's cache. Without a `timeout`, it
+    /// waits until its client leaves.
     pub admission: bool,
     /// The priority of each objective. Higher goes first, other requests have 0, and negative ones are sheddable.
     pub objectives: BTreeMap<String, i32>,
@@ -133,45 +135,61 @@ impl Objectives {
     }
 }
 
-/// How long a request may wait in the queue.
+/// How a request waits in the node's queue. The gateway decides this once, on arrival.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Patience {
-    /// Until the timeout of the options.
-    Timeout,
-    /// The same, but a stream must also have its status within [`MAX_SILENCE`].
-    SilentStream,
-    /// Until the timeout of the options, in several calls, and streamed or not.
-    Admission,
-    /// Until an engine has a batch slot. A timeout would send a whole batch job to the engines, ahead of later requests
-    /// of a higher priority.
-    Unlimited,
+pub(super) struct WaitTerms {
+    pub(super) timeout: Duration,
+    pub(super) at_deadline: DeadlineAction,
+    pub(super) needs_admission: bool,
+    pub(super) is_sheddable: bool,
+}
+
+impl WaitTerms {
+    /// The terms of a request that goes to an engine at once.
+    pub(super) const IMMEDIATE: Self = Self {
+        timeout: Duration::ZERO,
+        at_deadline: DeadlineAction::Send,
+        needs_admission: false,
+        is_sheddable: false,
+    };
 }
 
 impl QueueOptions {
-    fn limit(&self) -> Duration {
-        let default = if self.admission {
-            ADMISSION_TIMEOUT
-        } else {
-            DEFAULT_QUEUE_TIMEOUT
-        };
-        self.timeout.unwrap_or(default)
+    /// Returns the time for which a request waits for a sleeping engine.
+    pub(super) fn wake_timeout(&self, is_streamed: bool) -> Duration {
+        let timeout = self.timeout.unwrap_or(DEFAULT_QUEUE_TIMEOUT);
+        match (is_streamed, self.timeout) {
+            (true, _) => timeout.min(MAX_STREAM_WAIT),
+            (false, None) if self.admission => ADMISSION_WAKE_TIMEOUT,
+            (false, _) => timeout,
+        }
     }
 
-    /// Returns the timeout of the next `Schedule` call for a request that has arrived `age` ago, and has `waited` in the
-    /// queue.
-    pub(super) fn time_left(
+    /// Returns the terms of a request's first attempt. For a stream without keep-alive comments,
+    /// `silent_for` is the time since its arrival.
+    pub(super) fn wait_terms(
         &self,
-        patience: Patience,
-        age: Duration,
-        waited: Duration,
-    ) -> Duration {
-        let left = self.limit().saturating_sub(waited);
-        match patience {
-            Patience::Unlimited if !self.limit().is_zero() => RESUBMIT_INTERVAL,
-            Patience::Unlimited | Patience::Timeout => left,
-            Patience::Admission => left.min(RESUBMIT_INTERVAL),
-            Patience::SilentStream => left.min(MAX_STREAM_WAIT.saturating_sub(age)),
+        class: TrafficClass,
+        silent_for: Option<Duration>,
+    ) -> WaitTerms {
+        let mut terms = WaitTerms {
+            timeout: self.timeout.unwrap_or(DEFAULT_QUEUE_TIMEOUT),
+            at_deadline: DeadlineAction::Send,
+            needs_admission: self.admission,
+            is_sheddable: class.is_sheddable(),
+        };
+        if self.admission && self.timeout.is_some() {
+            terms.at_deadline = DeadlineAction::Refuse;
+        } else if let Some(silent_for) = silent_for {
+            // A timeout of zero would refuse a request that admission holds.
+            let time_left = MAX_STREAM_WAIT.saturating_sub(silent_for);
+            terms.timeout = terms.timeout.min(time_left.max(Duration::from_millis(1)));
+        } else if class.is_outranked && !terms.timeout.is_zero() {
+            // A deadline would send a whole batch job to the engines, ahead of later requests of a
+            // higher priority.
+            terms.timeout = Duration::MAX;
         }
+        terms
     }
 }
 
@@ -263,36 +281,45 @@ mod tests {
     }
 
     #[test]
-    fn request_waits_five_minutes_for_admission_in_calls_of_half_a_minute() {
-        let options = QueueOptions {
-            admission: true,
-            ..QueueOptions::default()
-        };
-        for (waited, expected) in [(0, 30), (270, 30), (290, 10), (300, 0)] {
-            let waited = Duration::from_secs(waited);
-            let left = options.time_left(Patience::Admission, waited, waited);
-            assert_eq!(left.as_secs(), expected, "after {waited:?}");
+    fn only_a_timeout_that_the_operator_has_set_refuses_a_held_request() {
+        let seconds = Duration::from_secs;
+        for timeout in [None, Some(seconds(200))] {
+            let options = QueueOptions {
+                timeout,
+                admission: true,
+                ..QueueOptions::default()
+            };
+            for class in [classify(EndUser, &[]), classify(Gateway, &[])] {
+                for silent_for in [None, Some(seconds(0)), Some(seconds(40))] {
+                    let terms = options.wait_terms(class, silent_for);
+                    let is_refused = terms.at_deadline == DeadlineAction::Refuse;
+                    assert_eq!(is_refused.then_some(terms.timeout), timeout);
+                    assert!(!terms.timeout.is_zero());
+                }
+            }
         }
     }
 
     #[test]
-    fn no_timeout_lets_a_stream_wait_beyond_its_limit() {
+    fn no_timeout_lets_a_silent_stream_wait_beyond_its_limit() {
         let seconds = Duration::from_secs;
+        let highest = classify(EndUser, &[]);
+        let outranked = classify(Gateway, &[]);
         for timeout in [0, 5, 30, 300].map(seconds) {
             let options = QueueOptions {
                 timeout: Some(timeout),
                 ..QueueOptions::default()
             };
-            let time_left = |patience, age| options.time_left(patience, age, Duration::ZERO);
-            for age in [0, 10, 25, 40].map(seconds) {
-                assert_eq!(time_left(Patience::Timeout, age), timeout);
-                let unlimited = options.time_left(Patience::Unlimited, age, age);
-                assert_eq!(unlimited.is_zero(), timeout.is_zero());
-                let left = time_left(Patience::SilentStream, age);
-                assert!(left <= timeout && (left.is_zero() || age + left < MAX_SILENCE));
+            assert_eq!(options.wait_terms(highest, None).timeout, timeout);
+            let unlimited = options.wait_terms(outranked, None).timeout;
+            assert_eq!(unlimited == Duration::MAX, !timeout.is_zero());
+            for class in [highest, outranked] {
+                for (silent_for, left) in [(0, 25), (10, 15), (25, 0), (40, 0)] {
+                    let terms = options.wait_terms(class, Some(seconds(silent_for)));
+                    assert_eq!(terms.timeout.as_secs(), timeout.as_secs().min(left));
+                    assert_eq!(terms.at_deadline, DeadlineAction::Send);
+                }
             }
-            let at_arrival = time_left(Patience::SilentStream, Duration::ZERO);
-            assert_eq!(at_arrival, timeout.min(MAX_STREAM_WAIT));
         }
     }
 }

@@ -268,7 +268,7 @@ impl ClientRequest {
                 .owner_of_response(&id, &request, &pipeline.fleet)
                 .await;
         }
-        wait_until_awake(pipeline, &request).await;
+        wait_until_awake(pipeline, &request, arrived).await;
         Ok(request)
     }
 

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use super::Pipeline;
 use super::candidates::EligibleEngines;
 use super::prompt::PreparedPrompt;
-use super::queueing::Patience;
+use super::queueing::WaitTerms;
 use super::request::ClientRequest;
 use super::waking::wait_until_awake;
 use crate::fleet::{Engine, LocalReservation, Rank, ResponseForm};
@@ -23,8 +23,6 @@ use crate::refusal::Refusal;
 
 /// The most fallbacks that a node returns.
 const MAX_FALLBACKS: usize = 16;
-/// A request whose chosen engine has left this often waits no longer, so that its prompt is sent a bounded number of times.
-const MAX_DEPARTURES: u32 = 2;
 
 /// The engines for one request.
 #[derive(Debug)]
@@ -133,17 +131,19 @@ struct Routing<'a> {
     prompt: &'a mut PreparedPrompt,
     engines: EligibleEngines,
     options: RouteOptions,
-    /// The number of its earlier choices whose engine has left while it waited.
-    departures: u32,
-    /// The time that its earlier calls have spent in the queue.
-    waited: Duration,
+    terms: WaitTerms,
+    /// The time that the request has waited for engines that have then left.
+    age: Duration,
 }
+
+/// Returns the engines that can serve a request at the moment.
+type FindEngines<'a> = &'a (dyn Fn() -> Result<EligibleEngines, Refusal> + Sync);
 
 /// Why a node has returned no route.
 enum NoRoute {
-    /// The request is sheddable, and may be repeated after this time. Or it is outranked or not admitted, and its
-    /// call has timed out.
-    Shed(Duration),
+    Refused(Refusal),
+    /// The node has chosen an engine that is no longer eligible.
+    EngineLeft,
     /// This replica must choose.
     Blind(BlindReason),
 }
@@ -155,64 +155,72 @@ impl Pipeline {
         &self,
         request: &ClientRequest,
         prompt: &mut PreparedPrompt,
-        eligible: impl Fn() -> Result<EligibleEngines, Refusal>,
+        eligible: impl Fn() -> Result<EligibleEngines, Refusal> + Sync,
         options: RouteOptions,
     ) -> Result<(Route, Reservations), Refusal> {
         // The engines may have gone to sleep while the prompt was rendered, or during an earlier attempt.
-        wait_until_awake(self, request).await;
+        wait_until_awake(self, request, request.arrived).await;
         let length = prompt.length;
         let eligible = || eligible()?.for_length(request, length);
         let mut routing = Routing {
             pipeline: self,
             request,
-            prompt,
             engines: eligible()?,
             options,
-            departures: 0,
-            waited: Duration::ZERO,
+            terms: self.wait_terms(request, prompt, options),
+            prompt,
+            age: Duration::ZERO,
         };
-        loop {
-            let (mut route, reservations) = routing.choose(&eligible).await?;
-            route.waited += routing.waited;
-            // An engine may have left while the request waited.
-            let engines = match eligible() {
-                Ok(engines) => engines,
-                Err(refusal) => {
-                    reservations.cancel();
-                    return Err(refusal);
-                }
-            };
-            let is_eligible = |target: &RouteTarget| engines.contains(&target.engine);
-            if route.plan.engines().all(is_eligible) || routing.departures == MAX_DEPARTURES {
-                route.fallbacks.retain(|engine| engines.contains(engine));
-                route.retry_targets = engines.retry_targets;
-                return Ok((route, reservations));
-            }
-            // Requeue the request, because its engine is no longer eligible. The node may not know that yet: the engine
-            // looks idle there, and would otherwise drain the whole queue.
-            reservations.cancel();
-            routing.waited = route.waited;
-            routing.engines = engines;
-            routing.departures += 1;
-            routing.options.is_retry |= routing.departures == MAX_DEPARTURES;
+        let (mut route, reservations) = routing.choose(&eligible).await?;
+        route.retry_targets = routing.engines.retry_targets;
+        Ok((route, reservations))
+    }
+
+    fn wait_terms(
+        &self,
+        request: &ClientRequest,
+        prompt: &PreparedPrompt,
+        options: RouteOptions,
+    ) -> WaitTerms {
+        // A prompt that is too long only fetches the engine's own error.
+        let is_too_long = prompt.outcome == Coverage::Blind(BlindReason::TooLong);
+        if options.is_retry || is_too_long || !request.computes {
+            return WaitTerms::IMMEDIATE;
         }
+        // Most streams get no comments while they wait. The front would have to send status 200
+        // before any engine has seen the request, and the client would lose the status of an error.
+        let is_silent =
+            request.response_form() == ResponseForm::Streamed && !options.sends_comments;
+        let silent_for = is_silent.then(|| request.arrived.elapsed());
+        let mut terms = self.options.queue.wait_terms(request.class, silent_for);
+
+        // A waiting request keeps its body in memory, and a full budget refuses requests. With
+        // admission, that refusal does less harm than sending a conversation that does not fit.
+        let max_bytes = self.budget.max_bytes();
+        let may_skip = !terms.needs_admission && !terms.timeout.is_zero();
+        if may_skip && self.budget.accepted_bytes() > max_bytes / 2 {
+            terms.timeout = Duration::ZERO;
+            self.status.count_skipped_queue();
+            if self.skipped_queue.is_due() {
+                tracing::warn!(
+                    max_bytes,
+                    "half of the memory for requests is in use; new requests skip the queue; raise --memory-budget"
+                );
+            }
+        }
+        terms
     }
 }
 
 impl Routing<'_> {
     async fn choose(
         &mut self,
-        eligible: &impl Fn() -> Result<EligibleEngines, Refusal>,
+        eligible: FindEngines<'_>,
     ) -> Result<(Route, Reservations), Refusal> {
         let local = self.pipeline.fleet.scheduler.open();
+        let began = Instant::now();
         while let Some(message) = self.message() {
-            let queue_timeout = Duration::from_millis(message.queue_timeout_ms().into());
-            let may_repeat = (message.outranked || message.admission) && !message.sheddable;
-            let began = Instant::now();
-            let chosen = self.choose_at_node(message).await;
-            // Repeat only a call that has timed out in the queue. A node also refuses at once, if its queue is full.
-            let has_timed_out = !queue_timeout.is_zero() && began.elapsed() >= queue_timeout / 2;
-            let blind_reason = match chosen {
+            match self.choose_at_node(message, eligible).await {
                 Ok((route, shared)) => {
                     self.prompt
                         .record_match(&route, &self.pipeline.rendering.token_queries);
@@ -224,18 +232,14 @@ impl Routing<'_> {
                     };
                     return Ok((route, reservations));
                 }
-                Err(NoRoute::Shed(_)) if may_repeat && has_timed_out => {
-                    self.waited += began.elapsed();
-                    None
+                Err(NoRoute::Refused(refusal)) => return Err(refusal),
+                // Requeue the request. An ejected engine looks idle to the node, and would
+                // otherwise drain the whole queue.
+                Err(NoRoute::EngineLeft) => self.age = began.elapsed(),
+                Err(NoRoute::Blind(reason)) => {
+                    self.prompt.set_blind(reason);
+                    break;
                 }
-                Err(NoRoute::Shed(retry_after)) => return Err(self.shed(retry_after)),
-                Err(NoRoute::Blind(reason)) => Some(reason),
-            };
-            // Find the engines again: they may have changed during a long wait.
-            self.engines = eligible()?;
-            if let Some(reason) = blind_reason {
-                self.prompt.set_blind(reason);
-                break;
             }
         }
         let route = self.choose_locally(&local)?;
@@ -266,14 +270,10 @@ impl Routing<'_> {
 
     fn shed(&self, retry_after: Duration) -> Refusal {
         let api = self.request.api.ok();
-        if self.needs_admission() && !self.request.class.is_sheddable() {
+        if self.terms.needs_admission && !self.terms.is_sheddable {
             return Refusal::not_admitted(retry_after, api);
         }
         Refusal::saturated(retry_after, api)
-    }
-
-    fn needs_admission(&self) -> bool {
-        self.pipeline.options.queue.admission && !self.options.is_retry
     }
 
     fn precedence(&self) -> Precedence {
@@ -283,24 +283,8 @@ impl Routing<'_> {
             .with_flow(class.flow)
             .with_request_priority(self.request.demand.priority_at(self.engines.kind()))
             .with_crosses_flows(self.pipeline.options.queue.trusts_body_priority)
-            .with_sheddable(class.is_sheddable() && self.request.computes && !self.options.is_retry)
+            .with_sheddable(self.terms.is_sheddable)
             .with_outranked(class.is_outranked)
-    }
-
-    /// Most streams get no comments while they wait. The front would have to send status 200 before any engine has seen
-    /// the request, and the client would lose the status of an error.
-    fn patience(&self) -> Patience {
-        let is_streamed = self.request.response_form() == ResponseForm::Streamed;
-        let is_silent = is_streamed && !self.options.sends_comments;
-        if self.request.class.is_outranked && !is_silent {
-            Patience::Unlimited
-        } else if self.needs_admission() {
-            Patience::Admission
-        } else if is_silent {
-            Patience::SilentStream
-        } else {
-            Patience::Timeout
-        }
     }
 
     fn local_request(&self) -> Request {
@@ -323,30 +307,6 @@ impl Routing<'_> {
             .with_always_split(always_split)
             .with_fallbacks(fallbacks)
             .with_policy(self.pipeline.options.policy)
-    }
-
-    /// Returns the time for which the request may wait in a node's queue.
-    fn queue_timeout(&self) -> Duration {
-        let pipeline = self.pipeline;
-        let age = self.request.arrived.elapsed();
-        let queue = &pipeline.options.queue;
-        let time_left = queue.time_left(self.patience(), age, self.waited);
-        if self.options.is_retry || time_left.is_zero() {
-            return Duration::ZERO;
-        }
-        // A waiting request keeps its body and its token ids in memory, and a full budget refuses requests.
-        let max_bytes = pipeline.budget.max_bytes();
-        if pipeline.budget.accepted_bytes() <= max_bytes / 2 {
-            return time_left;
-        }
-        pipeline.status.count_skipped_queue();
-        if pipeline.skipped_queue.is_due() {
-            tracing::warn!(
-                max_bytes,
-                "half of the memory for requests is in use; new requests skip the queue; raise --memory-budget"
-            );
-        }
-        Duration::ZERO
     }
 
     /// Returns the call for a node; `None` if the request must not cost a node anything, or has no chance there.
@@ -375,7 +335,9 @@ impl Routing<'_> {
             },
             conversation: conversation.unwrap_or_default(),
             streamed: local.is_streamed,
-            queue_timeout_ms: Some(self.queue_timeout().as_millis() as u32),
+            queue_timeout_ms: Some(saturating_millis(self.terms.timeout)),
+            at_deadline: self.terms.at_deadline.into(),
+            age_ms: saturating_millis(self.age),
             policy: schedule_policy(local.policy).into(),
             fallbacks: local.fallbacks as u32,
             always_split: local.always_split,
@@ -393,7 +355,7 @@ impl Routing<'_> {
             request_priority_crosses_flows: local.precedence.crosses_flows,
             sheddable: local.precedence.is_sheddable,
             outranked: local.precedence.is_outranked,
-            admission: self.needs_admission(),
+            admission: self.terms.needs_admission,
             sequences: local.sequences,
             adapter_on_demand: self.request.has_adapter_on_demand(),
             accepts_pulls: self.request.may_pull
@@ -404,26 +366,61 @@ impl Routing<'_> {
         })
     }
 
+    /// Waits for a node's decision, and updates `self.engines`, which may change in that time.
     async fn choose_at_node(
         &mut self,
         message: v1::ScheduleRequest,
+        eligible: FindEngines<'_>,
     ) -> Result<(Route, Reservation), NoRoute> {
         let pipeline = self.pipeline;
         let engines = self.engines.for_node();
         let engines = engines.ok_or(NoRoute::Blind(BlindReason::NotIndexed))?;
-        // The token ids travel once. They stay in memory in case another node must schedule the request.
-        let flow = self.request.class.flow;
-        let _lease = pipeline
-            .budget
-            .accepted_lease(flow, self.prompt.memory_bytes());
+        // The token ids stay in memory for a resubmission. The request was accepted with as many
+        // bytes for them as its body has.
+        let further_bytes = self
+            .prompt
+            .memory_bytes()
+            .saturating_sub(self.request.body_bytes);
+        let _lease = (further_bytes > 0).then(|| {
+            pipeline
+                .budget
+                .accepted_lease(self.request.class.flow, further_bytes)
+        });
         let headers = self.request.record.trace_headers();
-        let call = pipeline.client.schedule_among(message, &engines, headers);
-        let (response, reservation) = match call.await {
-            Ok(scheduled) => scheduled,
-            Err(error) => return Err(self.no_route(&error)),
+        let mut has_changed = false;
+        let offered = &mut self.engines;
+        let new_engines = || {
+            let current = eligible().ok()?;
+            if current.ranks.difference(&offered.ranks).is_empty() {
+                return None;
+            }
+            has_changed = true;
+            *offered = current;
+            offered.for_node()
         };
+        let call = pipeline
+            .client
+            .schedule_with_updates(message, engines, headers, new_engines);
         // The request's record reports its result, after the last attempt.
-        let reservation = reservation.into_attempt();
+        let scheduled = call
+            .await
+            .map(|(response, reservation)| (response, reservation.into_attempt()));
+        if self.terms.needs_admission && self.terms.at_deadline == v1::DeadlineAction::Send {
+            // A held request may outlast a sleep, whose end the node sees before this replica.
+            wait_until_awake(pipeline, self.request, Instant::now()).await;
+        }
+        let current = match eligible() {
+            Ok(current) => current,
+            Err(refusal) => {
+                if let Ok((_, reservation)) = scheduled {
+                    reservation.cancel();
+                }
+                return Err(NoRoute::Refused(refusal));
+            }
+        };
+        has_changed |= current.ranks != self.engines.ranks;
+        self.engines = current;
+        let (response, reservation) = scheduled.map_err(|error| self.no_route(&error))?;
         match response.blind() {
             // The state of the index does not matter for a prompt that it was not asked about.
             _ if self.prompt.outcome == Coverage::TooShort => {}
@@ -433,6 +430,9 @@ impl Routing<'_> {
         }
         let Some(route) = self.route_of(response) else {
             reservation.cancel();
+            if has_changed {
+                return Err(NoRoute::EngineLeft);
+            }
             return Err(NoRoute::Blind(BlindReason::IndexUnavailable));
         };
         Ok((route, reservation))
@@ -441,7 +441,7 @@ impl Routing<'_> {
     #[deny(clippy::wildcard_enum_match_arm)]
     fn no_route(&self, error: &ScheduleError) -> NoRoute {
         match error {
-            ScheduleError::Shed { retry_after } => NoRoute::Shed(*retry_after),
+            ScheduleError::Shed { retry_after } => NoRoute::Refused(self.shed(*retry_after)),
             ScheduleError::Call(error) => NoRoute::Blind(self.explain(error)),
             _ => {
                 tracing::warn!(%error, "no node has scheduled the request; choosing locally");
@@ -506,7 +506,7 @@ impl Routing<'_> {
             fallbacks: fallbacks.map(|rank| Arc::clone(&rank.engine)).collect(),
             best_match: assignment.best_match.into(),
             reason: assignment.reason,
-            waited: Duration::ZERO,
+            waited: self.age,
             retry_targets: None,
         })
     }
@@ -616,6 +616,10 @@ impl Routing<'_> {
             ..v1::RoutedRequest::default()
         })
     }
+}
+
+fn saturating_millis(time: Duration) -> u32 {
+    time.as_millis().try_into().unwrap_or(u32::MAX)
 }
 
 fn reserved_step(step: &Step<&RouteTarget>) -> v1::ReservedStep {

@@ -6,21 +6,16 @@
 use std::time::{Duration, Instant};
 
 use super::Pipeline;
-use super::queueing::Patience;
 use super::request::ClientRequest;
 use crate::fleet::{Condition, Fleet, ResponseForm};
 
 /// Time between two looks at the engines. It is short against the interval of their metrics.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Waits until an engine of the request's model is awake, at most as long as the request may wait in the queue.
-pub(super) async fn wait_until_awake(pipeline: &Pipeline, request: &ClientRequest) {
-    let queue = &pipeline.options.queue;
-    let patience = match request.response_form() {
-        ResponseForm::Streamed => Patience::SilentStream,
-        ResponseForm::Whole => Patience::Timeout,
-    };
-    let deadline = request.arrived + queue.time_left(patience, Duration::ZERO, Duration::ZERO);
+/// Waits until an engine of the request's model is awake, at most as long as a queue timeout from `since`.
+pub(super) async fn wait_until_awake(pipeline: &Pipeline, request: &ClientRequest, since: Instant) {
+    let is_streamed = request.response_form() == ResponseForm::Streamed;
+    let deadline = since + pipeline.options.queue.wake_timeout(is_streamed);
     while are_all_asleep(&pipeline.fleet, request) && Instant::now() < deadline {
         tokio::time::sleep(LOOK_INTERVAL).await;
     }

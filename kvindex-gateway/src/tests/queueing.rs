@@ -3,6 +3,7 @@
 use futures_util::future::join_all;
 use kvindex_client::{PromptTokens, Reservation, v1};
 use kvindex_scheduler::FlowId;
+use kvindex_testkit::engine::{Json, StatusCode};
 use kvindex_testkit::wait;
 use serde_json::{Value, json};
 use std::sync::Arc;
@@ -122,13 +123,17 @@ async fn request_whose_engine_has_left_waits_for_another() {
         let at_first = occupy_only_engine(&rig).await;
         let meanwhile = async {
             until_waiting(&rig, 1).await;
-            drain_only(&rig, 0).await;
             let long = v1::ScheduleRequest {
+                candidates: vec![v1::CandidateSet {
+                    names: vec![rig.engines[1].address.clone()],
+                    ..Default::default()
+                }],
                 total_tokens: 500_000,
                 streamed: true,
                 ..(&PromptTokens::new("m", &[2; 32])).into()
             };
             let (_, at_second) = rig.client.schedule(long).await.unwrap();
+            drain_only(&rig, 0).await;
             at_first.cancel();
             wait::until("it waits for the second engine", async || {
                 let engines = status(&rig).await.engines;
@@ -363,4 +368,71 @@ async fn engines_are_prepared_again_only_when_they_change() {
     drain_only(&rig, 0).await;
     assert!(!Arc::ptr_eq(&before, &select()));
     assert_eq!(before.ranks, select().ranks, "an engine keeps its number");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn waiting_request_gets_an_engine_that_joins() {
+    let run = async |front| {
+        let rig = Rig::start(front, patient_options()).await;
+        let _running = occupy_only_engine(&rig).await;
+        let joining = &rig.engines[1].address;
+        let meanwhile = async {
+            until_waiting(&rig, 1).await;
+            rig.client.undrain(joining).await.unwrap();
+        };
+        let request = prompt(&"a".repeat(5000));
+        let (reply, ()) = tokio::join!(rig.post_beside_others(PATH, &[], &request), meanwhile);
+        assert_eq!(reply.header(ENGINE), joining, "{front:?}");
+    };
+    join_all(FRONTS.map(run)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn only_a_prompt_that_is_too_long_for_every_engine_skips_the_queue() {
+    const TOO_LONG: &str = "This model's maximum context length is 600000 tokens.";
+    let run = async |front| {
+        let rig = Rig::start(front, patient_options()).await;
+        for worker in &rig.engines {
+            let cards = json!({"data": [{"id": "m", "max_model_len": 600_000}]});
+            worker.engine.answer("/v1/models", Json(cards));
+        }
+        wait::until("the front has the engines' limits", async || {
+            rig.fleet
+                .all()
+                .iter()
+                .all(|engine| engine.model.served.is_some())
+        })
+        .await;
+        let _running = occupy_only_engine(&rig).await;
+        let reject_rendering = |status, message: &str| {
+            let status = StatusCode::from_u16(status).unwrap();
+            let error = Json(json!({"error": {"message": message}}));
+            rig.engines[0].engine.answer("/tokenize", (status, error));
+        };
+        let long = prompt(&"a".repeat(LONG));
+        let mut truncated = long.clone();
+        truncated["truncate_prompt_tokens"] = json!(-1);
+        let quoted = format!("Unknown field: {TOO_LONG}");
+        let lower_limit = TOO_LONG.replace("600000", "4096");
+        for (status, message, servable) in [
+            (400, "This field needs `stream`.", &long),
+            (400, &quoted, &long),
+            (400, &lower_limit, &long),
+            (413, TOO_LONG, &long),
+            (400, TOO_LONG, &truncated),
+        ] {
+            reject_rendering(status, message);
+            tokio::select! {
+                reply = rig.post_beside_others(PATH, &[], servable) => panic!("{message}: {reply:?}"),
+                () = until_waiting(&rig, 1) => {}
+            }
+            until_waiting(&rig, 0).await;
+        }
+        reject_rendering(400, TOO_LONG);
+        rig.engines[0].fail_prompts(400, "the engine's own error");
+        let reply = rig.post_beside_others(PATH, &[], &long).await;
+        assert_eq!(reply.status, 400, "{front:?}");
+        assert_eq!(reply.header(ENGINE), rig.engines[0].address);
+    };
+    join_all(FRONTS.map(run)).await;
 }

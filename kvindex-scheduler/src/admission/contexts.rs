@@ -16,7 +16,7 @@ const MAX_CONTEXTS: usize = 1024;
 const REPORT_DELAY: Duration = Duration::from_millis(250);
 
 /// The prompt and the answer of a conversation's last turn.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub(super) struct Context {
     conversation: Option<u64>,
     prefix: Prefix,
@@ -24,6 +24,9 @@ pub(super) struct Context {
     output_tokens: u32,
     /// The leading tokens that a later context has too, such as a system prompt. They count only there.
     shared_tokens: u32,
+    /// The tokens that the request adds to the cache once its engine accepts it. Until then, they
+    /// keep other conversations out, but evict nothing.
+    pub(super) unaccepted_tokens: u64,
     priority: i32,
     /// When a request has arrived that may be its next turn, although its own request was still open. If that does not end
     /// within [`REPORT_DELAY`], the two were rollouts of one task. Until then, its tokens count only in the later context.
@@ -49,6 +52,7 @@ impl Context {
             prompt_tokens: request.tokens,
             output_tokens: 0,
             shared_tokens: 0,
+            unaccepted_tokens: 0,
             priority: request.precedence.priority,
             overtaken_at: None,
             state: ContextState::Running(id),
@@ -58,6 +62,11 @@ impl Context {
     /// Returns the positions of its tokens that no later context has.
     pub(super) fn own_range(&self) -> std::ops::Range<u32> {
         self.shared_tokens..self.prompt_tokens.saturating_add(self.output_tokens)
+    }
+
+    /// Like [`Self::own_range`], without the answer, which the next turn may not repeat.
+    pub(super) fn own_prompt_range(&self) -> std::ops::Range<u32> {
+        self.shared_tokens..self.prompt_tokens
     }
 
     pub(super) fn tokens(&self) -> u64 {
@@ -126,6 +135,14 @@ pub(super) struct Contexts {
     all: Vec<Context>,
     /// When a held request was last admitted here.
     pub(super) admitted_at: Duration,
+    /// The engine's counter of computed prompt tokens at its last scrape.
+    pub(super) counter: Option<ComputedTokens>,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub(super) struct ComputedTokens {
+    pub(super) total: u64,
+    pub(super) scraped_at: Duration,
 }
 
 impl Contexts {
@@ -156,7 +173,9 @@ impl Contexts {
     }
 
     pub(super) fn cached_tokens(&self) -> u64 {
-        self.cached().map(Context::tokens).sum()
+        let accepted =
+            |context: &Context| context.tokens().saturating_sub(context.unaccepted_tokens);
+        self.cached().map(accepted).sum()
     }
 
     /// Returns the leading tokens of a prompt that a cached context has, except the one at position `ignored`.
@@ -167,12 +186,33 @@ impl Contexts {
         prefix.longest_common(others.map(|(_, context)| &context.prefix), 0)
     }
 
-    pub(super) fn add(&mut self, mut context: Context) {
+    /// Makes `context`, which is not in the list, the one in which its shared prefixes count.
+    fn take_over_shared_tokens(&mut self, context: &mut Context) {
         context.shared_tokens = 0;
         for other in self.all.iter_mut().filter(|other| !other.is_evicted()) {
             let common = other.common_tokens(&context.prefix);
             other.shared_tokens = other.shared_tokens.max(common);
         }
+    }
+
+    /// Removes the context of a rejected request. Its shared prefix counts in another one again.
+    pub(super) fn discard(&mut self, id: RequestId) {
+        let Some(position) = self.position(id) else {
+            return;
+        };
+        let discarded = self.all.remove(position);
+        let cached = (0..self.all.len()).filter(|position| !self.all[*position].is_evicted());
+        let closest =
+            cached.max_by_key(|position| self.all[*position].common_tokens(&discarded.prefix));
+        if let Some(position) = closest {
+            let mut heir = self.all.remove(position);
+            self.take_over_shared_tokens(&mut heir);
+            self.all.insert(position, heir);
+        }
+    }
+
+    pub(super) fn add(&mut self, mut context: Context) {
+        self.take_over_shared_tokens(&mut context);
         self.all.push(context);
         if self.all.len() > MAX_CONTEXTS {
             let has_ended = |context: &Context| !matches!(context.state, ContextState::Running(_));
@@ -186,15 +226,35 @@ impl Contexts {
         self.all.remove(position)
     }
 
-    pub(super) fn get(&self, position: usize) -> &Context {
-        &self.all[position]
+    /// Returns a context whose next turn has come. Removes it, unless its request is still open.
+    pub(super) fn continue_at(&mut self, now: Duration, position: usize) -> Context {
+        let context = &mut self.all[position];
+        if !matches!(context.state, ContextState::Running(_)) {
+            return self.all.remove(position);
+        }
+        context.overtaken_at = Some(now);
+        context.clone()
     }
 
-    /// Records that a context's next turn has come.
-    pub(super) fn continue_at(&mut self, now: Duration, position: usize) {
-        match self.all[position].state {
-            ContextState::Running(_) => self.all[position].overtaken_at = Some(now),
-            ContextState::Idle(_) | ContextState::Evicted(_) => drop(self.all.remove(position)),
+    /// Reverses [`Self::continue_at`], because no engine has accepted the next turn.
+    pub(super) fn restore(&mut self, now: Duration, mut context: Context) {
+        if let ContextState::Running(id) = context.state
+            && let Some(position) = self.position(id)
+        {
+            self.all[position].overtaken_at = None;
+            return;
+        }
+        context.overtaken_at = None;
+        context.unaccepted_tokens = 0;
+        if !context.is_evicted() {
+            context.state = ContextState::Idle(now);
+        }
+        self.add(context);
+    }
+
+    pub(super) fn accept(&mut self, id: RequestId) {
+        if let Some(position) = self.position(id) {
+            self.all[position].unaccepted_tokens = 0;
         }
     }
 

@@ -20,7 +20,8 @@ mod contexts;
 mod hold_time;
 mod pressure;
 
-use foldhash::HashMap;
+use std::collections::BTreeMap;
+use std::ops::Range;
 use std::time::Duration;
 
 use crate::engine_set::EngineId;
@@ -29,7 +30,7 @@ use crate::ledger::Ledger;
 use crate::prefix::Prefix;
 use crate::request::{Request, RequestId};
 use crate::work::Work;
-use contexts::{Context, ContextState, Contexts};
+use contexts::{ComputedTokens, Context, ContextState, Contexts};
 use hold_time::{HoldTime, MAX_HOLD_TIME};
 use pressure::Pressure;
 
@@ -37,13 +38,14 @@ use pressure::Pressure;
 const ADMITTED_SHARE: f64 = 0.9;
 /// Contexts are followed for this long after a request has asked for admission.
 const IN_USE_TIME: Duration = Duration::from_secs(600);
+/// An engine's counter is ignored if its last scrape is older than this.
+const COUNTER_LIFETIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Default)]
 pub(crate) struct CacheAdmission {
     /// By engine.
     engines: Vec<Contexts>,
-    /// The engine that has the context of each open request.
-    running: HashMap<RequestId, EngineId>,
+    running: BTreeMap<RequestId, OpenTurn>,
     hold_time: HoldTime,
     pressure: Pressure,
     in_use_until: Duration,
@@ -56,7 +58,44 @@ pub(crate) struct PreviousContext {
     position: usize,
 }
 
-/// Questions.
+/// The context that a new request has taken over from its previous turn.
+#[derive(Debug)]
+pub(crate) struct ContinuedContext {
+    engine: EngineId,
+    context: Context,
+    /// Whether the engine has evicted the context, by this module's estimate.
+    is_lost: bool,
+}
+
+/// An open request that has a context.
+#[derive(Debug)]
+struct OpenTurn {
+    engine: EngineId,
+    /// `None` once the engine has accepted the request.
+    unaccepted: Option<UnacceptedTurn>,
+    /// The token positions of the previous turn whose miss would show an eviction.
+    previous_range: Range<u32>,
+    /// Whether the estimate takes these tokens for evicted.
+    is_loss_suspected: bool,
+    /// The response's `cached_tokens`.
+    cached_tokens: Option<u32>,
+}
+
+#[derive(Debug)]
+struct UnacceptedTurn {
+    /// The tokens that the engine must compute even if it has evicted nothing.
+    new_tokens: u32,
+    /// Restored if the request is rejected.
+    continued: Option<ContinuedContext>,
+}
+
+impl ContinuedContext {
+    /// Returns the engine that still caches the context.
+    pub(crate) fn home(&self) -> Option<EngineId> {
+        (!self.is_lost).then_some(self.engine)
+    }
+}
+
 impl CacheAdmission {
     pub(crate) fn is_in_use(&self, now: Duration) -> bool {
         now < self.in_use_until
@@ -150,44 +189,95 @@ impl CacheAdmission {
     }
 }
 
-/// Changes.
 impl CacheAdmission {
     pub(crate) fn record_use(&mut self, now: Duration) {
         self.in_use_until = now + IN_USE_TIME;
     }
 
-    /// Removes a context because its next turn has come. Returns true if its engine still has it.
+    /// Removes a context because its next turn has come.
     pub(crate) fn take_previous(
         &mut self,
         now: Duration,
         ledger: &Ledger,
         speeds: &Speeds,
         previous: PreviousContext,
-    ) -> bool {
+    ) -> ContinuedContext {
         let capacity = ledger.engine(previous.engine).capacity();
         let contexts = self.contexts_mut(previous.engine);
         let is_overfull = capacity.is_some_and(|capacity| contexts.cached_tokens() > capacity);
-        let context = contexts.get(previous.position);
+        let context = contexts.continue_at(now, previous.position);
         let idle_time = context.idle_time(now).unwrap_or_default();
         let prefill_seconds = speeds.usual_seconds(Work::of_range(context.own_range()));
-        let is_lost = context.is_evicted() || is_overfull;
-        contexts.continue_at(now, previous.position);
         self.hold_time.record_turn(idle_time, prefill_seconds);
-        if is_lost {
-            self.pressure.record_loss(prefill_seconds);
+        ContinuedContext {
+            engine: previous.engine,
+            is_lost: context.is_evicted() || is_overfull,
+            context,
         }
-        !is_lost
     }
 
-    /// Adds the context of a request that will go to `engine`.
+    /// Adds the context of a request that will go to `engine`. No other conversation has its
+    /// `own_tokens`.
     pub(crate) fn begin(
         &mut self,
-        ledger: &Ledger,
         id: RequestId,
         request: &Request,
         engine: EngineId,
+        own_tokens: u32,
+        continued: Option<ContinuedContext>,
     ) {
-        self.place(ledger, id, Context::running(id, request), engine);
+        let mut context = Context::running(id, request);
+        context.unaccepted_tokens = own_tokens.into();
+        let mut new_tokens = own_tokens;
+        let mut previous_range = 0..0;
+        if let Some(continued) = &continued {
+            let previous = continued.context.own_prompt_range();
+            new_tokens = own_tokens.min(request.tokens.saturating_sub(previous.end));
+            if continued.home() == Some(engine) {
+                context.unaccepted_tokens = new_tokens.into();
+            }
+            if continued.is_lost || continued.engine == engine {
+                previous_range = previous.start..previous.end.min(request.tokens);
+            }
+        }
+        self.contexts_mut(engine).add(context);
+        let turn = OpenTurn {
+            is_loss_suspected: continued
+                .as_ref()
+                .is_some_and(|continued| continued.is_lost),
+            engine,
+            unaccepted: Some(UnacceptedTurn {
+                new_tokens,
+                continued,
+            }),
+            previous_range,
+            cached_tokens: None,
+        };
+        self.running.insert(id, turn);
+    }
+
+    /// Records that a request's engine has accepted it, so that its context evicts others.
+    pub(crate) fn accept(&mut self, ledger: &Ledger, id: RequestId) {
+        let Some(turn) = self.running.get_mut(&id) else {
+            return;
+        };
+        let Some(unaccepted) = turn.unaccepted.take() else {
+            return;
+        };
+        let engine = turn.engine;
+        let contexts = self.contexts_mut(engine);
+        contexts.accept(id);
+        if contexts.counter.is_some() {
+            self.pressure.record_new_tokens(unaccepted.new_tokens);
+        }
+        self.evict(ledger, engine);
+    }
+
+    /// Records that a running conversation is held. It loses its context meanwhile, so this loss
+    /// needs no confirmation.
+    pub(crate) fn record_held(&mut self, speeds: &Speeds, continued: &ContinuedContext) {
+        let work = Work::of_range(continued.context.own_range());
+        self.pressure.record_loss(speeds.usual_seconds(work));
     }
 
     pub(crate) fn record_admission(&mut self, now: Duration, engine: EngineId) {
@@ -195,14 +285,19 @@ impl CacheAdmission {
     }
 
     /// Moves the context of a request, if it has one at another engine.
-    pub(crate) fn move_to(&mut self, ledger: &Ledger, id: RequestId, engine: EngineId) {
-        let Some(&from) = self.running.get(&id).filter(|from| **from != engine) else {
+    pub(crate) fn move_to(&mut self, id: RequestId, engine: EngineId) {
+        let Some(turn) = self
+            .running
+            .get_mut(&id)
+            .filter(|turn| turn.engine != engine)
+        else {
             return;
         };
+        let from = std::mem::replace(&mut turn.engine, engine);
         let contexts = self.contexts_mut(from);
         if let Some(position) = contexts.position(id) {
             let context = contexts.remove(position);
-            self.place(ledger, id, context, engine);
+            self.contexts_mut(engine).add(context);
         }
     }
 
@@ -211,16 +306,80 @@ impl CacheAdmission {
     }
 
     pub(crate) fn record_output(&mut self, id: RequestId, tokens: u32) {
-        if let Some(&engine) = self.running.get(&id) {
-            self.contexts_mut(engine).set_output(id, tokens);
+        if let Some(turn) = self.running.get(&id) {
+            self.contexts_mut(turn.engine).set_output(id, tokens);
         }
     }
 
-    /// Records the end of a request. Its context stays for the next turn, or for a retry.
-    pub(crate) fn end(&mut self, now: Duration, ledger: &Ledger, id: RequestId) {
-        if let Some(engine) = self.running.remove(&id) {
-            self.contexts_mut(engine).end(now, id);
-            self.evict(ledger, engine);
+    pub(crate) fn record_cached_tokens(&mut self, id: RequestId, tokens: u32) {
+        if let Some(turn) = self.running.get_mut(&id) {
+            turn.cached_tokens = Some(tokens);
+        }
+    }
+
+    /// Records the counter of computed prompt tokens that these ranks share.
+    pub(crate) fn record_computed_tokens(&mut self, now: Duration, ranks: &[EngineId], total: u64) {
+        let counter = ComputedTokens {
+            total,
+            scraped_at: now,
+        };
+        let mut before = None;
+        for rank in ranks {
+            before = self.contexts_mut(*rank).counter.replace(counter);
+        }
+        if let Some(before) = before {
+            self.pressure
+                .record_computed_tokens(total.saturating_sub(before.total));
+        }
+    }
+
+    /// Ends a request that was served. Its context stays for the next turn.
+    pub(crate) fn end(&mut self, now: Duration, ledger: &Ledger, speeds: &Speeds, id: RequestId) {
+        self.accept(ledger, id);
+        let Some(turn) = self.running.remove(&id) else {
+            return;
+        };
+        self.contexts_mut(turn.engine).end(now, id);
+        self.evict(ledger, turn.engine);
+        self.verify_loss(speeds, turn);
+    }
+
+    /// Ends a request that was not served. Unless its engine had accepted it, the contexts return
+    /// to their state before the request.
+    pub(crate) fn cancel(&mut self, now: Duration, ledger: &Ledger, id: RequestId) {
+        let Some(turn) = self.running.remove(&id) else {
+            return;
+        };
+        let contexts = self.contexts_mut(turn.engine);
+        let Some(unaccepted) = turn.unaccepted else {
+            contexts.end(now, id);
+            self.evict(ledger, turn.engine);
+            return;
+        };
+        contexts.discard(id);
+        if let Some(continued) = unaccepted.continued {
+            self.contexts_mut(continued.engine)
+                .restore(now, continued.context);
+        }
+    }
+
+    /// Adds a turn's suspected loss to the pressure, as far as its engine confirms the loss.
+    fn verify_loss(&mut self, speeds: &Speeds, turn: OpenTurn) {
+        let loss = turn.previous_range;
+        let is_lost = match turn.cached_tokens {
+            // A context's length may be an estimate, so a missing end proves no eviction.
+            Some(cached_tokens) => cached_tokens <= loss.start.midpoint(loss.end),
+            None => turn.is_loss_suspected,
+        };
+        if !is_lost || loss.is_empty() {
+            return;
+        }
+        let tokens = loss.end - loss.start;
+        let prefill_seconds = speeds.usual_seconds(Work::of_range(loss));
+        if turn.cached_tokens.is_none() && self.contexts_mut(turn.engine).counter.is_some() {
+            self.pressure.record_suspected_loss(tokens, prefill_seconds);
+        } else {
+            self.pressure.record_loss(prefill_seconds);
         }
     }
 
@@ -239,11 +398,24 @@ impl CacheAdmission {
         ledger: &Ledger,
         held_tokens: u64,
     ) {
+        // Without streaming, only the ledger's estimate may show that a prompt was computed.
+        let unaccepted = self
+            .running
+            .iter()
+            .filter(|(_, turn)| turn.unaccepted.is_some());
+        let ids = unaccepted.map(|(id, _)| *id);
+        let answered: Vec<_> = ids.filter(|id| ledger.is_answered(*id)).collect();
+        for id in answered {
+            self.accept(ledger, id);
+        }
         let mut engines = 0;
         let mut capacities = 0.0;
         let mut running_tokens = 0;
         for (contexts, engine) in self.engines.iter_mut().zip((0..).map(EngineId)) {
             contexts.age(now, MAX_HOLD_TIME);
+            contexts
+                .counter
+                .take_if(|counter| now > counter.scraped_at + COUNTER_LIFETIME);
             let capacity = ledger.engine(engine).capacity();
             let Some(capacity) = capacity.filter(|_| contexts.iter().next().is_some()) else {
                 continue;
@@ -263,13 +435,9 @@ impl CacheAdmission {
             self.hold_time.update(elapsed, engines, running_tokens);
             let held_caches = held_tokens as f64 / (capacities / f64::from(engines));
             self.pressure.update(elapsed, engines, held_caches);
+        } else {
+            self.pressure.forget_computed_tokens();
         }
-    }
-
-    fn place(&mut self, ledger: &Ledger, id: RequestId, context: Context, engine: EngineId) {
-        self.running.insert(id, engine);
-        self.contexts_mut(engine).add(context);
-        self.evict(ledger, engine);
     }
 
     fn evict(&mut self, ledger: &Ledger, engine: EngineId) {

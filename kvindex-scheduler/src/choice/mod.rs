@@ -171,6 +171,7 @@ impl Choice {
             chooser.find_popular_prefix(&computing);
         }
         chooser.apply_hints();
+        chooser.discredit_stalled();
         chooser.price_pulls();
         let routes = chooser.best_routes(pending.request.fallbacks.saturating_add(1));
         let best = *routes.first().ok_or(NoEngine)?;
@@ -260,6 +261,18 @@ impl Chooser<'_> {
             assumed: cached,
             hinted: None,
             pull: None,
+        }
+    }
+
+    /// Removes the credit for cache and conversation from stalled engines.
+    fn discredit_stalled(&mut self) {
+        let discredited = self.situation.ledger.stalls.discredited();
+        for priced in &mut self.engines {
+            if discredited.contains(priced.engine) {
+                priced.assumed = Cached::default();
+                priced.in_flight.to = priced.in_flight.from;
+                priced.hinted = None;
+            }
         }
     }
 
@@ -512,7 +525,7 @@ impl Chooser<'_> {
             fallbacks: Vec::new(),
             best_match: self.best_match(),
             reason: pull.map_or_else(|| self.reason(chosen), |_| Reason::Pull),
-            waited: self.situation.now.saturating_sub(self.pending.arrived),
+            waited: self.pending.waited(self.situation.now),
         };
         let cached = assignment.placement().cached_after_pull();
         let load = PlannedLoad {

@@ -88,10 +88,14 @@ impl Chooser<'_> {
         if offer.host_prefixes.is_empty() || request.adapter.is_some() {
             return Vec::new();
         }
-        let Situation { now, pulls, .. } = self.situation;
+        let Situation {
+            now, pulls, ledger, ..
+        } = self.situation;
         let holders_of = |tokens: u32, engines: &EngineSet| Holders {
             tokens: tokens.min(request.tokens),
-            engines: pulls.readable(now, engines, *arrived),
+            engines: pulls
+                .readable(now, engines, *arrived)
+                .difference(ledger.stalls.discredited()),
         };
         let indexed = offer
             .host_prefixes

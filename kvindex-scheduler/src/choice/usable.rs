@@ -35,10 +35,23 @@ impl Usable {
         })
     }
 
-    /// Leaves out the engines that have become unwanted while the request has waited, unless it has no others.
+    /// Leaves out stalled engines, and those that have become unwanted while the request has
+    /// waited, unless it has no others.
     fn of_wanted(pending: &Pending, ledger: &Ledger) -> Result<Self, NoEngine> {
-        let among =
+        let with =
             |engines: &EngineSet| Self::new(&pending.offer, engines, pending.request.always_split);
+        let avoided = ledger.stalls.avoided();
+        let among = |engines: &EngineSet| -> Result<Self, NoEngine> {
+            let all = with(engines)?;
+            if avoided.is_empty() {
+                return Ok(all);
+            }
+            // Keep the last prefill engine: its decode engines may be unable to compute a prompt.
+            match with(&engines.difference(avoided)) {
+                Ok(working) if working.prefill.is_empty() == all.prefill.is_empty() => Ok(working),
+                _ => Ok(all),
+            }
+        };
         if Arc::ptr_eq(&pending.unwanted, ledger.unwanted()) {
             return among(ledger.available());
         }
@@ -47,7 +60,7 @@ impl Usable {
     }
 
     /// With `always_split`, a decode engine without a prefill engine is used only if no other engine can decode.
-    pub(super) fn new(
+    pub(crate) fn new(
         offer: &Offer,
         available: &EngineSet,
         always_split: bool,

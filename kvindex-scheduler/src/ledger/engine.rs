@@ -42,6 +42,8 @@ pub(crate) struct EngineAccount {
     pub(crate) context: f64,
     /// Recent failures. Without them, an engine that fails at once would look idle.
     pub(crate) faults: f64,
+    /// Until this time, the engine's last progress shows that it works.
+    pub(super) working_until: Duration,
     /// Number of the engine's last reservation.
     pub(crate) last_chosen: u64,
     pub(crate) prefills: Prefills,
@@ -99,6 +101,7 @@ pub(super) struct Measured {
     other_waiting: f64,
     /// Tokens in the KV cache, less those that the ledger expects there.
     memory_correction: f64,
+    pub(super) kv_usage: Option<f64>,
     has_queue: bool,
     /// Whether nothing waited, although the ledger had several prompts.
     was_ahead_of_estimate: bool,
@@ -310,6 +313,7 @@ impl EngineAccount {
         let shown = f64::from(scrape.running) + f64::from(scrape.waiting);
         self.measured.other_sequences = rank.surplus;
         self.measured.other_waiting = rank.surplus * f64::from(scrape.waiting) / shown.max(1.0);
+        self.measured.kv_usage = scrape.kv_usage;
         self.measured.has_queue = scrape.waiting > 0;
         self.measured.was_ahead_of_estimate = scrape.waiting == 0 && self.prefills.len() > 1;
         self.measured.valid_until = now + SCRAPE_MEMORY;

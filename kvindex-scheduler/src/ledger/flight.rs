@@ -27,6 +27,8 @@ pub(crate) struct Flight {
     pub(crate) origin: Origin,
     /// Whether its caller has announced it, or has moved it from the engines that this scheduler chose.
     pub(super) is_placed_by_caller: bool,
+    /// Whether the caller has confirmed the engines that this scheduler chose.
+    pub(super) is_reported_sent: bool,
     pub(crate) reserved_at: Duration,
     /// When its prompt was seen to be computed.
     pub(crate) prefilled_at: Option<Duration>,
@@ -54,6 +56,14 @@ impl Flight {
             (Origin::Scheduled { arrived, .. }, None) => Some(arrived),
             _ => None,
         }
+    }
+
+    /// Returns true if the request was sent as planned, and its engine has shown no sign of it.
+    /// A pair's prefill may end unseen unless the request is streamed.
+    pub(super) fn awaits_first_step(&self) -> bool {
+        let has_begun = self.prefilled_at.is_some() || self.confirmed_at.is_some();
+        let may_end_unseen = self.placement.plan.is_pair() && !self.request.is_streamed;
+        self.is_reported_sent && !has_begun && !may_end_unseen
     }
 
     /// Returns the time from which `engine` should have the request. The decode engine of a pair gets it last.

@@ -11,6 +11,7 @@ mod flight;
 mod prefills;
 mod recent_prompts;
 mod scrapes;
+mod stalls;
 
 use foldhash::HashMap;
 use std::collections::VecDeque;
@@ -30,14 +31,18 @@ use engine::WarmUp;
 pub(crate) use flight::{Flight, Origin, Output};
 use prefills::PrefillProgress;
 pub(crate) use prefills::PrefillSample;
+use stalls::Stalls;
 
-/// The number of a removed engine stays unused for this long, because waiting requests may still name it.
+/// An offer may still name a removed engine for this long. The engine's number stays unused until
+/// no request with such an offer waits.
 const REUSE_DELAY: Duration = Duration::from_secs(600);
 /// An engine that has joined should get this part of an even share of the requests, until its cache is as warm as the
 /// others'.
 const WARM_UP_SHARE: f64 = 0.75;
 /// A request that is served within this time may end before the index shows its prompt.
 const INDEX_DELAY: Duration = Duration::from_millis(500);
+/// An engine with requests counts as working for this long after its last progress.
+const WORKING_TIME: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(crate) struct Ledger {
@@ -62,6 +67,7 @@ pub(crate) struct Ledger {
     /// Until this time, requests that the ledger lacks may be those of another scheduler.
     incomplete_until: Duration,
     pub(crate) stalled_prefills: u64,
+    pub(crate) stalls: Stalls,
 }
 
 /// What the index has shown of a prompt.
@@ -74,8 +80,9 @@ pub(crate) struct IndexProgress {
 
 /// Engines.
 impl Ledger {
-    pub(crate) fn add_engine(&mut self, now: Duration) -> EngineId {
-        let id = self.reuse_number(now).unwrap_or_else(|| {
+    /// Adds an engine. No waiting request was submitted before `oldest_offer`.
+    pub(crate) fn add_engine(&mut self, now: Duration, oldest_offer: Duration) -> EngineId {
+        let id = self.reuse_number(now, oldest_offer).unwrap_or_else(|| {
             self.engines.push(EngineAccount::default());
             EngineId(self.engines.len() as u32 - 1)
         });
@@ -103,9 +110,9 @@ impl Ledger {
         (share - warm_up.requests).max(0.0)
     }
 
-    fn reuse_number(&mut self, now: Duration) -> Option<EngineId> {
+    fn reuse_number(&mut self, now: Duration, oldest_offer: Duration) -> Option<EngineId> {
         let (id, removed_at) = *self.removed.front()?;
-        if now < removed_at + REUSE_DELAY {
+        if oldest_offer < removed_at + REUSE_DELAY {
             return None;
         }
         self.removed.pop_front();
@@ -172,6 +179,7 @@ impl Ledger {
     pub(crate) fn restart_engine(&mut self, now: Duration, id: EngineId) {
         if self.exists(id) {
             self.engine_mut(id).restart(now);
+            self.stalls.end(id);
             self.mark_as_new(now, id);
         }
     }
@@ -192,6 +200,10 @@ impl Ledger {
     fn engine_mut(&mut self, id: EngineId) -> &mut EngineAccount {
         self.changed.insert(id);
         &mut self.engines[id.index()]
+    }
+
+    pub(crate) fn present(&self) -> &EngineSet {
+        &self.present
     }
 
     pub(crate) fn available(&self) -> &EngineSet {
@@ -324,6 +336,7 @@ impl Ledger {
             placement,
             origin,
             is_placed_by_caller: false,
+            is_reported_sent: false,
             reserved_at: now,
             prefilled_at: None,
             confirmed_at: None,
@@ -333,6 +346,17 @@ impl Ledger {
             previous_turn,
         };
         self.flights.insert(id, flight);
+        if self.stalls.since(placement.first()).is_some() {
+            self.stalls.record_request(now, placement.first());
+            self.update_stalls(now);
+        }
+    }
+
+    /// Records that a request's caller has confirmed its placement.
+    pub(crate) fn record_sent(&mut self, id: RequestId) {
+        if let Some(flight) = self.flights.get_mut(&id) {
+            flight.is_reported_sent = !flight.is_placed_by_caller;
+        }
     }
 
     /// Remembers a reserved prompt beyond its request, because the index cannot see the engine's cache.
@@ -388,6 +412,7 @@ impl Ledger {
             }
             if is_first_sign || progress != PrefillProgress::Unchanged {
                 flight.confirmed_at = Some(now);
+                self.record_progress(now, engine_id);
             }
         }
         IndexProgress {
@@ -406,6 +431,7 @@ impl Ledger {
         let flight = self.flights.get_mut(&id)?;
         flight.prefilled_at.get_or_insert(now);
         let placement = flight.placement;
+        self.record_progress(now, placement.first());
         let engine = self.engine_mut(placement.first());
         let sample = engine.prefills.end(now, id, max_period);
         if engine.occupancy() > 1.0 || engine.is_shared(now) {
@@ -425,6 +451,7 @@ impl Ledger {
         flight.output = Some(output);
         let engine = flight.placement.responder();
         self.engine_mut(engine).set_output(id, output.tokens);
+        self.record_progress(output.at, engine);
     }
 
     /// Ends a request, and returns it.
@@ -522,8 +549,34 @@ impl Ledger {
                 engine.record_fault();
                 self.stalled_prefills += 1;
                 self.changed.insert(id);
+                let flight = self.flights.get(&request);
+                if flight.is_some_and(|flight| flight.is_reported_sent) && self.present.contains(id)
+                {
+                    self.stalls.begin(now.max(engine.working_until), id);
+                }
             }
         }
+        self.update_stalls(now);
+    }
+
+    fn record_progress(&mut self, now: Duration, engine: EngineId) {
+        self.engines[engine.index()].working_until = now + WORKING_TIME;
+        self.stalls.end(engine);
+    }
+
+    /// O(engines) while an engine is stalled.
+    fn update_stalls(&mut self, now: Duration) {
+        if self.stalls.is_empty() {
+            return;
+        }
+        let is_working = |id: &EngineId| {
+            let engine = self.engine(*id);
+            let is_idle = engine.request_count() == 0;
+            self.stalls.since(*id).is_none() && (is_idle || now < engine.working_until)
+        };
+        let wanted = self.available.difference(&self.unwanted);
+        let working_engines = wanted.iter().filter(is_working).count();
+        self.stalls.update(now, working_engines);
     }
 
     /// Ages contexts, faults and scrapes. No waiting request was matched before `oldest_match`. O(engines).

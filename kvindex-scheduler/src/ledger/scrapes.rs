@@ -20,6 +20,9 @@ use crate::request::RequestId;
 
 /// The time that a request may need to appear in its engine's metrics: it is sent and tokenized first.
 const TRANSIT_TIME: Duration = Duration::from_secs(1);
+/// The same for a request that was sent as planned. vLLM updates its gauges only after a step, and
+/// a step with a prefill can take seconds.
+const FIRST_STEP_TIME: Duration = Duration::from_secs(15);
 /// For this long after the index has shown progress, a request is at its engine, whatever the metrics say.
 const PROOF_TIME: Duration = Duration::from_secs(3);
 /// The time in which callers announce their open requests to a scheduler that has taken over. They do so once a second.
@@ -36,11 +39,14 @@ struct ExpectedRequest {
     evidence: ClaimSupport,
 }
 
-/// What speaks for a request, weakest first.
+/// The evidence for a request, in the order in which requests explain missing sequences.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ClaimSupport {
     /// Only its caller says where it is.
     Announced,
+    /// The request may be in a step that has not ended. It explains missing sequences, but is not
+    /// discounted.
+    InFirstStep,
     Scheduled,
     /// The index shows that its engine is computing it, or has done so and the answer still grows.
     Proven,
@@ -52,6 +58,9 @@ impl ClaimSupport {
         match flight.confirmed_at {
             Some(at) if now < at.max(output_at) + PROOF_TIME => Self::Proven,
             None if flight.is_placed_by_caller => Self::Announced,
+            None if flight.awaits_first_step() && now < flight.reserved_at + FIRST_STEP_TIME => {
+                Self::InFirstStep
+            }
             _ => Self::Scheduled,
         }
     }
@@ -105,6 +114,9 @@ impl Ledger {
             is_mean: rank_count > 1,
         };
         for rank in ranks {
+            if !part.is_mean {
+                self.check_progress(now, rank, usage);
+            }
             self.engine_mut(rank).record_scrape(now, part);
             if now < self.incomplete_until {
                 self.engine_mut(rank).forget_other_clients();
@@ -115,6 +127,32 @@ impl Ledger {
             if self.engine(rank).is_shared(now) {
                 self.drop_unproven_prompts(now, rank);
             }
+        }
+    }
+
+    /// Takes a change of a rank's KV usage as progress. A rank that hangs under load keeps showing
+    /// a queue, which excuses its prefills, so only the frozen usage reveals its stall.
+    fn check_progress(&mut self, now: Duration, rank: EngineId, usage: Option<f64>) {
+        let engine = self.engine(rank);
+        let Some((before, after)) = engine.measured.kv_usage.zip(usage) else {
+            return;
+        };
+        if before != after {
+            self.record_progress(now, rank);
+            return;
+        }
+        let mut flights = engine
+            .requests
+            .iter()
+            .map(|running| &self.flights[&running.id]);
+        let is_overdue = |flight: &Flight| {
+            let silent_since = flight.reserved_at.max(engine.working_until);
+            flight.request.is_streamed
+                && flight.awaits_first_step()
+                && now >= silent_since + FIRST_STEP_TIME
+        };
+        if engine.has_queue() && self.is_present(rank) && flights.any(is_overdue) {
+            self.stalls.begin(now, rank);
         }
     }
 
@@ -179,17 +217,26 @@ impl Ledger {
             expected.sort_by_key(|request| (request.evidence, Reverse(request.sequences)));
             for request in &expected {
                 let ended = unexplained.min(request.sequences - 1);
-                if ended > 0 {
+                if ended > 0 && request.evidence != ClaimSupport::InFirstStep {
                     self.engine_mut(request.engine)
                         .end_sequences(request.id, ended);
-                    unexplained -= ended;
                 }
+                unexplained -= ended;
             }
             expected.retain(|request| request.evidence != ClaimSupport::Proven);
             expected.sort_by_key(|request| (request.evidence, Reverse(request.tokens)));
             for request in expected.iter().take(unexplained as usize) {
-                self.discount(now, request.id, request.engine);
                 unexplained -= 1;
+                if request.evidence == ClaimSupport::InFirstStep {
+                    continue;
+                }
+                // The gauges of a hung rank are frozen. A sum over ranks does not name that rank.
+                let is_stalled = ranks.len() == 1 && self.flights[&request.id].awaits_first_step();
+                if is_stalled && self.is_present(request.engine) {
+                    let since = now.max(self.engine(request.engine).working_until);
+                    self.stalls.begin(since, request.engine);
+                }
+                self.discount(now, request.id, request.engine);
             }
         }
         self.engine_mut(ranks[0]).measured.missing_sequences = missing - certain + unexplained;

@@ -53,6 +53,9 @@ impl Pulls {
         holders: &EngineSet,
         matched_at: Duration,
     ) -> EngineSet {
+        if now > matched_at + peers::RESTART_MEMORY {
+            return EngineSet::default();
+        }
         let unreadable = self
             .cooldowns
             .sources_in_cooldown(now)

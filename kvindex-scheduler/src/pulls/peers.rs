@@ -31,8 +31,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(60);
 /// The share of their tokens that conversations in use have in the contexts, which fade between two turns. With this
 /// value, copies end where they began to cost more than they gain in the simulation.
 const CONTEXT_WEIGHT: f64 = 0.7;
-/// A restart is remembered for this long. No request waits longer in the queue.
-const RESTART_MEMORY: Duration = Duration::from_secs(300);
+/// A restart is remembered for this long, so a request with older matches does not pull.
+pub(super) const RESTART_MEMORY: Duration = Duration::from_secs(300);
 
 /// Says that an engine can pull from its peers' host tiers, and they from its own.
 ///

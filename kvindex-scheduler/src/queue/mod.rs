@@ -18,7 +18,7 @@ use crate::candidates::Offer;
 use crate::engine_set::{EngineId, EngineSet};
 use crate::policy::Policy;
 use crate::reports::QueueLoad;
-use crate::request::{Precedence, Request, RequestId};
+use crate::request::{DeadlineAction, Precedence, Request, RequestId};
 pub(crate) use backpressure::{Backpressure, WaitRule};
 pub(crate) use destinations::{Destination, Destinations, PlannedLoad};
 use order::{Order, OrderKey};
@@ -28,8 +28,8 @@ use places::{KeptPlaces, Place};
 const MAX_BYTES: usize = 32 << 20;
 /// Estimated bytes of a waiting request in the queue's tables.
 const TABLE_BYTES: usize = 256;
-/// The longest wait that a caller can ask for. It is shorter than the time after which an engine's number is reused.
-const MAX_TIMEOUT: Duration = Duration::from_secs(300);
+/// The largest claimed age that counts in the order and in the reported wait.
+const MAX_AGE: Duration = Duration::from_secs(3600);
 /// A sheddable request is refused if it would wait longer than this, or has done so. Users notice such a wait.
 pub(crate) const SHEDDING_WAIT: Duration = Duration::from_secs(2);
 /// If engines have changed but none has opened, the waiting requests are priced again after this time.
@@ -51,12 +51,25 @@ pub(crate) struct Pending {
 
 impl Pending {
     fn deadline(&self) -> Duration {
-        let limit = if self.request.precedence.is_sheddable {
-            SHEDDING_WAIT
-        } else {
-            MAX_TIMEOUT
-        };
-        self.arrived + self.request.queue_timeout.min(limit)
+        let mut timeout = self.request.queue_timeout;
+        if self.request.precedence.is_sheddable {
+            timeout = timeout.min(SHEDDING_WAIT);
+        }
+        let time_left = timeout.saturating_sub(self.request.age);
+        self.arrived.saturating_add(time_left)
+    }
+
+    pub(crate) fn is_refused_at_deadline(&self) -> bool {
+        self.request.at_deadline == DeadlineAction::Refuse || self.request.precedence.is_sheddable
+    }
+
+    /// Returns the request's whole wait so far.
+    pub(crate) fn waited(&self, now: Duration) -> Duration {
+        self.claimed_age() + now.saturating_sub(self.arrived)
+    }
+
+    fn claimed_age(&self) -> Duration {
+        self.request.age.min(MAX_AGE)
     }
 
     /// Returns its memory without the candidates, which many requests share.
@@ -87,8 +100,10 @@ pub(crate) struct RequestSize {
 pub(crate) struct HeldRequest {
     /// The room that it needs.
     pub(crate) own_tokens: u32,
-    /// The start of its wait, or of that of its earlier attempts.
+    /// When this scheduler first held the request, or an earlier attempt of it.
     pub(crate) since: Duration,
+    /// The age that the caller claimed at that time.
+    claimed_age: Duration,
 }
 
 /// What a request waits for.
@@ -108,13 +123,15 @@ struct Entry {
     is_passed: bool,
 }
 
-/// Orders the requests of each engine by priority, and then as in a flow.
+/// Orders the requests of each engine by priority, and then as in a flow. It spans flows, so it
+/// ignores claimed ages.
 type EngineKey = (EngineId, Reverse<i32>, OrderKey);
 
 impl Entry {
     fn engine_key(&self, destination: Destination) -> EngineKey {
         let priority = self.pending.request.precedence.priority;
-        (destination.engine, Reverse(priority), self.key)
+        let key = order_key(&self.pending, self.key.due, Duration::ZERO);
+        (destination.engine, Reverse(priority), key)
     }
 }
 
@@ -236,7 +253,8 @@ impl Queue {
     }
 
     pub(crate) fn insert(&mut self, pending: Pending, size: RequestSize, destination: Destination) {
-        let key = order_key(&pending, pending.arrived + size.prefill_time);
+        let due = pending.arrived + size.prefill_time;
+        let key = order_key(&pending, due, pending.claimed_age());
         self.order
             .insert(pending.request.precedence, key, size.tokens);
         self.destinations.add(destination);
@@ -248,13 +266,16 @@ impl Queue {
     /// Adds a request that waits for admission.
     pub(crate) fn hold(&mut self, pending: Pending, own_tokens: u32) {
         let kept_place = self.kept_places.take(pending.request.conversation);
-        let since = kept_place.unwrap_or(pending.arrived);
-        let key = order_key(&pending, since);
+        let held = HeldRequest {
+            own_tokens,
+            since: kept_place.map_or(pending.arrived, |place| place.since),
+            claimed_age: kept_place.map_or(pending.claimed_age(), |place| place.claimed_age),
+        };
+        let key = order_key(&pending, held.since, held.claimed_age);
         self.held_order
             .insert(pending.request.precedence, key, own_tokens.into());
         self.held.requests += 1;
         self.held.tokens += u64::from(own_tokens);
-        let held = HeldRequest { own_tokens, since };
         let entry = self.new_entry(pending, key, Awaited::Admission(held));
         self.entries.insert(key.id, entry);
     }
@@ -262,7 +283,10 @@ impl Queue {
     /// Records the deadline and the memory of a request.
     fn new_entry(&mut self, pending: Pending, key: OrderKey, awaited: Awaited) -> Entry {
         let bytes = pending.bytes();
-        self.deadlines.insert((pending.deadline(), pending.id));
+        // A held request is never sent at its deadline, because it would evict an admitted context.
+        if matches!(awaited, Awaited::Engine(_)) || pending.is_refused_at_deadline() {
+            self.deadlines.insert((pending.deadline(), pending.id));
+        }
         self.bytes += bytes + self.unshared_bytes(&pending);
         *self
             .candidate_users
@@ -283,6 +307,7 @@ impl Queue {
             let place = Place {
                 conversation: pending.request.conversation,
                 since: held.since,
+                claimed_age: held.claimed_age,
                 prompt_tokens: pending.request.tokens,
                 id,
             };
@@ -472,11 +497,15 @@ impl Queue {
         is_due
     }
 
-    /// Forgets idle flows, and returns the arrival of the oldest request. O(flows + requests).
-    pub(crate) fn age(&mut self, now: Duration) -> Option<Duration> {
+    /// Forgets idle flows and expired queue positions. O(flows + positions).
+    pub(crate) fn age(&mut self, now: Duration) {
         self.order.forget_idle(now);
         self.held_order.forget_idle(now);
         self.kept_places.forget_expired(now);
+    }
+
+    /// Returns when the oldest waiting request was submitted. O(requests).
+    pub(crate) fn oldest_arrival(&self) -> Option<Duration> {
         self.entries
             .values()
             .map(|entry| entry.pending.arrived)
@@ -484,9 +513,10 @@ impl Queue {
     }
 }
 
-fn order_key(pending: &Pending, due: Duration) -> OrderKey {
+fn order_key(pending: &Pending, due: Duration, claimed_age: Duration) -> OrderKey {
     OrderKey {
         request_priority: Reverse(pending.request.precedence.request_priority),
+        aged_due: due + MAX_AGE - claimed_age,
         due,
         id: pending.id,
     }

@@ -26,6 +26,8 @@ const MAX_CREDIT_TOKENS: u64 = 16_384;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct OrderKey {
     pub(super) request_priority: Reverse<i64>,
+    /// `due` less the claimed age, plus a constant that keeps it positive on a young clock.
+    pub(super) aged_due: Duration,
     /// Its arrival plus its prefill time. So only requests that arrive within its prefill time can pass it.
     pub(super) due: Duration,
     pub(super) id: RequestId,
@@ -34,6 +36,7 @@ pub(super) struct OrderKey {
 impl OrderKey {
     pub(super) const FIRST: Self = Self {
         request_priority: Reverse(i64::MAX),
+        aged_due: Duration::ZERO,
         due: Duration::ZERO,
         id: RequestId(0),
     };
@@ -86,6 +89,7 @@ struct Flow {
 struct Position {
     /// Its flow's count when its turn comes.
     served_tokens: u64,
+    /// Breaks ties between flows, so it excludes the claimed age.
     due: Duration,
     flow: FlowId,
     key: OrderKey,

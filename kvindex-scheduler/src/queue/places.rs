@@ -10,7 +10,7 @@ use crate::request::RequestId;
 
 /// The time within which a request must return. Clients back off for up to a minute.
 const RETURN_TIME: Duration = Duration::from_secs(120);
-/// The most places that are kept. They take about 5 MiB.
+/// The most places that are kept. They take about 6 MiB.
 const MAX_PLACES: usize = 65_536;
 
 /// Ordered by conversation, and then by the start of the wait.
@@ -18,6 +18,7 @@ const MAX_PLACES: usize = 65_536;
 pub(super) struct Place {
     pub(super) conversation: Option<u64>,
     pub(super) since: Duration,
+    pub(super) claimed_age: Duration,
     /// Tells the rollouts of one task apart, which share a key.
     pub(super) id: RequestId,
     pub(super) prompt_tokens: u32,
@@ -34,11 +35,11 @@ impl KeptPlaces {
         }
     }
 
-    /// Removes the best place of a conversation, and returns the start of its wait.
-    pub(super) fn take(&mut self, conversation: Option<u64>) -> Option<Duration> {
+    /// Removes and returns the best place of a conversation.
+    pub(super) fn take(&mut self, conversation: Option<u64>) -> Option<Place> {
         let place = self.of(conversation).next()?;
         self.0.remove(&place);
-        Some(place.since)
+        Some(place)
     }
 
     /// Returns the places of a conversation, best first.
@@ -46,6 +47,7 @@ impl KeptPlaces {
         let lowest = Place {
             conversation,
             since: Duration::ZERO,
+            claimed_age: Duration::ZERO,
             id: RequestId(0),
             prompt_tokens: 0,
         };

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use super::dispatch::{Decisions, FRONT_LENGTH};
 use super::{NoEngine, Scheduler};
+use crate::admission::ContinuedContext;
 use crate::assignment::{Decision, Submission};
 use crate::choice::{Choice, Usable};
 use crate::engine_set::{EngineId, EngineSet};
@@ -15,8 +16,10 @@ use crate::queue::{HeldRequest, Pending};
 use crate::request::{Hint, Request, RequestId};
 use crate::work::Work;
 
-/// A request is short if it adds at most this many tokens of its own to a cache, and at most one part in this many of
-/// that cache. It evicts little, and computing it again takes about a tenth of a second.
+/// A request is short if its own tokens fill at most this share of a KV cache, so that it evicts little.
+const SHORT_SHARE: f64 = 0.01;
+/// In a small cache, a request is also short within both of these limits. Recomputing it takes
+/// about a tenth of a second.
 const SHORT_TOKENS: u64 = 2048;
 const SHORT_PARTS: u64 = 16;
 /// An engine that has admitted no held request for this long takes one without room, so that conversations which
@@ -34,12 +37,11 @@ pub(super) const NOT_ADMITTED: Decision = Decision::Refused {
 };
 
 /// What the contexts say about a request that is not short.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 struct RoomNeed {
     /// Its tokens that no other conversation has.
     own_tokens: u32,
-    /// The engine that still has the context of its previous turn.
-    home: Option<EngineId>,
+    continued: Option<ContinuedContext>,
 }
 
 impl Scheduler {
@@ -62,17 +64,24 @@ impl Scheduler {
             return Ok(self.assign_or_enqueue(now, pending, choice));
         };
         if !needs_room {
-            return Ok(self.admit(now, pending, choice));
+            return Ok(self.admit(now, pending, choice, need));
         }
         let priority = request.precedence.priority;
         let computing = Usable::of(&pending, &self.ledger)?.computing();
-        let mut allowed = EngineSet::from_iter(need.home).intersection(&computing);
+        let home = need.continued.as_ref().and_then(ContinuedContext::home);
+        let mut allowed = EngineSet::from_iter(home)
+            .intersection(&computing)
+            .difference(self.ledger.stalls.discredited());
         if !self.queue.holds_any_from(priority) {
             let room = |engine| self.admission.room(now, &self.ledger, engine, priority);
             let has_room = |engine: &EngineId| room(*engine) >= need.own_tokens.into();
             allowed.extend(computing.iter().filter(has_room));
         }
         if allowed.is_empty() {
+            if let Some(continued) = &need.continued {
+                self.admission
+                    .record_held(&self.estimator.speeds, continued);
+            }
             return Ok(self.hold(now, pending, need.own_tokens));
         }
         let is_allowed = allowed.contains(choice.destination.engine);
@@ -82,7 +91,7 @@ impl Scheduler {
         } else {
             self.choose(now, &pending)?
         };
-        Ok(self.admit(now, pending, choice))
+        Ok(self.admit(now, pending, choice, need))
     }
 
     /// Removes the context that a request continues. Returns `None` and does nothing if the request is short.
@@ -111,21 +120,25 @@ impl Scheduler {
         };
         let shared = in_contexts.max(popular.min(chosen.cached.all));
         let own_tokens = request.tokens.saturating_sub(shared);
-        let capacity = self.ledger.engine(chosen.engine).capacity();
-        let short_tokens = SHORT_TOKENS.min(capacity.unwrap_or(u64::MAX) / SHORT_PARTS);
-        if u64::from(own_tokens) <= short_tokens {
+        if self.is_short(chosen.engine, own_tokens) {
             return None;
         }
         let speeds = &self.estimator.speeds;
-        let mut home = None;
-        if let Some(previous) = previous
-            && self
-                .admission
+        let continued = previous.map(|previous| {
+            self.admission
                 .take_previous(now, &self.ledger, speeds, previous)
-        {
-            home = Some(previous.engine);
-        }
-        Some(RoomNeed { own_tokens, home })
+        });
+        Some(RoomNeed {
+            own_tokens,
+            continued,
+        })
+    }
+
+    fn is_short(&self, engine: EngineId, own_tokens: u32) -> bool {
+        let engine = self.ledger.engine(engine);
+        let least = SHORT_TOKENS.min(engine.capacity().unwrap_or(u64::MAX) / SHORT_PARTS);
+        let share = SHORT_SHARE * engine.cache_tokens.unwrap_or(0) as f64;
+        u64::from(own_tokens) <= least.max(share as u64)
     }
 
     fn hold(&mut self, now: Duration, pending: Pending, own_tokens: u32) -> Submission {
@@ -139,20 +152,31 @@ impl Scheduler {
         if may_wait {
             return Submission::Waiting;
         }
-        // It has a place all the same, for its next attempt.
+        // Save the queue position of the refused request, so that a retry keeps it.
         self.queue.remove(now, id);
         Submission::Decided(NOT_ADMITTED)
     }
 
     /// Adds a request's context to its engine. The request may still wait there behind long prompts.
-    fn admit(&mut self, now: Duration, pending: Pending, choice: Choice) -> Submission {
+    fn admit(
+        &mut self,
+        now: Duration,
+        pending: Pending,
+        choice: Choice,
+        need: RoomNeed,
+    ) -> Submission {
         let engine = choice.destination.engine;
-        self.admission
-            .begin(&self.ledger, pending.id, &pending.request, engine);
+        self.admission.begin(
+            pending.id,
+            &pending.request,
+            engine,
+            need.own_tokens,
+            need.continued,
+        );
         let id = pending.id;
         let submission = self.assign_or_enqueue(now, pending, choice);
         if matches!(submission, Submission::Decided(Decision::Refused { .. })) {
-            self.admission.end(now, &self.ledger, id);
+            self.admission.cancel(now, &self.ledger, id);
         }
         submission
     }
@@ -169,8 +193,11 @@ impl Scheduler {
                 continue;
             };
             let Ok(usable) = Usable::of(pending, &self.ledger) else {
-                self.queue.remove(now, id);
-                decisions.push((id, Err(NoEngine)));
+                // The request stays held while its engines only sleep, as for new weights.
+                if Usable::new(&pending.offer, self.ledger.present(), false).is_err() {
+                    self.queue.remove(now, id);
+                    decisions.push((id, Err(NoEngine)));
+                }
                 continue;
             };
             let engines = usable.computing().intersection(&unclaimed);
@@ -235,24 +262,32 @@ impl Scheduler {
         let choice = self.choose(now, &pending)?;
         self.admission
             .record_admission(now, choice.destination.engine);
-        Ok(self.admit(now, pending, choice))
+        let need = RoomNeed {
+            own_tokens: held.own_tokens,
+            continued: None,
+        };
+        Ok(self.admit(now, pending, choice, need))
     }
 
     /// Adds the context of a request that another scheduler has placed, or moves a known one. After a fail-over, that
     /// comes before any request asks for admission.
     pub(super) fn follow_announced(&mut self, now: Duration, id: RequestId) {
         let Some(flight) = self.ledger.flight(id) else {
-            self.admission.end(now, &self.ledger, id);
+            self.admission.cancel(now, &self.ledger, id);
             return;
         };
         let engine = flight.placement.first();
         if self.admission.has_context(id) {
-            self.admission.move_to(&self.ledger, id, engine);
+            self.admission.move_to(id, engine);
         } else if flight.request.conversation.is_some()
-            && u64::from(flight.request.tokens) > SHORT_TOKENS
+            && !self.is_short(engine, flight.request.tokens)
         {
+            let uncached = flight
+                .request
+                .tokens
+                .saturating_sub(flight.placement.cached.all);
             self.admission
-                .begin(&self.ledger, id, &flight.request, engine);
+                .begin(id, &flight.request, engine, uncached, None);
         }
     }
 }

@@ -78,8 +78,7 @@ impl Scheduler {
             decisions.push((id, Ok(NOT_ADMITTED)));
             return;
         }
-        // Outranked requests would fill the engines' own queues, where the higher priority cannot pass them.
-        if precedence.is_sheddable || precedence.is_outranked {
+        if pending.is_refused_at_deadline() {
             let choice = self.choose_now(now, id);
             self.drop_waiting(now, id);
             decisions.push((id, choice.map(|choice| refusal(&choice))));
@@ -120,7 +119,7 @@ impl Scheduler {
         }
         if let Some(pending) = self.queue.take_admitted(id) {
             if choice.is_err() {
-                self.admission.end(now, &self.ledger, id);
+                self.admission.cancel(now, &self.ledger, id);
             }
             let decision = choice.map(|choice| self.reserve(now, pending, choice, tokens));
             decisions.push((id, decision));

@@ -61,7 +61,7 @@ impl Scheduler {
     ///
     /// The engine gets requests as soon as an [`Offer`] names it.
     ///
-    /// Amortized O(1).
+    /// O(waiting requests).
     ///
     /// ```
     /// # use kvindex_scheduler::*;
@@ -73,7 +73,8 @@ impl Scheduler {
     /// ```
     #[must_use = "only this id names the engine"]
     pub fn add_engine(&mut self, now: Duration) -> EngineId {
-        let engine = self.ledger.add_engine(now);
+        let oldest_offer = self.queue.oldest_arrival().unwrap_or(now);
+        let engine = self.ledger.add_engine(now, oldest_offer);
         self.estimator.add_engine(engine);
         engine
     }
@@ -178,6 +179,17 @@ impl Scheduler {
         self.ledger.record_scrape(now, ranks, scrape, connecting);
         if let Some(tokens) = scrape.pulled_tokens {
             self.pulls.record_counter(now, ranks, tokens);
+        }
+    }
+
+    /// Records an engine's counter of the prompt tokens that it has computed: all prompt tokens
+    /// less the cached ones, summed over `ranks`. Call it with each scrape.
+    ///
+    /// [Admission](Request::with_admission) uses it as evidence of evictions for the requests
+    /// without [`cached_tokens`](Self::record_cached_tokens). O(ranks).
+    pub fn record_computed_tokens(&mut self, now: Duration, ranks: &[EngineId], total: u64) {
+        if ranks.iter().all(|rank| self.ledger.exists(*rank)) {
+            self.admission.record_computed_tokens(now, ranks, total);
         }
     }
 }
@@ -305,7 +317,8 @@ impl Scheduler {
             return;
         }
         self.aged_at = now;
-        let oldest_match = self.queue.age(now).unwrap_or(now);
+        self.queue.age(now);
+        let oldest_match = self.queue.oldest_arrival().unwrap_or(now);
         self.ledger.age(now, oldest_match);
         self.admission
             .age(now, elapsed, &self.ledger, self.queue.held_tokens());
@@ -391,7 +404,7 @@ impl Scheduler {
     /// Takes a request out of the queue that goes to no engine.
     fn drop_waiting(&mut self, now: Duration, id: RequestId) {
         self.queue.remove(now, id);
-        self.admission.end(now, &self.ledger, id);
+        self.admission.cancel(now, &self.ledger, id);
     }
 
     /// Returns the tokens that an engine will compute for a request: the rest of its prompt, and its answers.
@@ -420,7 +433,7 @@ impl Scheduler {
             let seconds = speeds.overhead() + speeds.usual_seconds(choice.destination.load.work);
             self.pulls.price.earn_trial(seconds);
         }
-        self.admission.move_to(&self.ledger, id, placement.first());
+        self.admission.move_to(id, placement.first());
         self.estimator.record_choice(&self.ledger, &request);
         self.shortlister
             .record_prompt(&self.ledger, &request, placement.first());
@@ -464,6 +477,9 @@ fn refusal(choice: &Choice) -> Decision {
 /// Reports.
 impl Scheduler {
     /// Records a request that was placed without this scheduler, or moves a known one to other engines.
+    ///
+    /// With the placement that this scheduler has assigned, the call confirms that the request was
+    /// sent. Only such a request can mark its engine as [stalled](EngineLoad::stalled_since).
     ///
     /// Repeat the call once a second while the request runs, because the scheduler may ignore it. If three
     /// [scrapes](Self::record_scrape) in a row lack the requests that were announced for an engine, it ignores further
@@ -509,6 +525,7 @@ impl Scheduler {
             known.engines().eq(plan.engines()) && !has_skipped_pull
         });
         if is_unchanged {
+            self.ledger.record_sent(id);
             return;
         }
         let (request, origin) = match self.release(now, id, Ending::Cancelled) {
@@ -591,6 +608,9 @@ impl Scheduler {
         if let Some((engine, sample)) = self.ledger.end_prefill(now, id, speeds.max_sample()) {
             speeds.record_prefill(engine, sample);
         }
+        if self.ledger.flight(id).is_some() {
+            self.admission.accept(&self.ledger, id);
+        }
     }
 
     /// Records the tokens that a request has generated so far, in all its answers. Call it about once a second for a
@@ -666,7 +686,13 @@ impl Scheduler {
             self.drop_waiting(now, id);
             return;
         };
-        self.admission.end(now, &self.ledger, id);
+        match ending {
+            Ending::Served | Ending::Expired => {
+                self.admission
+                    .end(now, &self.ledger, &self.estimator.speeds, id);
+            }
+            Ending::Cancelled | Ending::Failed => self.admission.cancel(now, &self.ledger, id),
+        }
         let Origin::Scheduled { charge, .. } = flight.origin else {
             return;
         };
@@ -743,6 +769,7 @@ impl Scheduler {
             batch_slots: engine.slot_limit(),
             occupancy: engine.occupancy(),
             slowness: speeds.slowness(id),
+            stalled_since: self.ledger.stalls.since(id),
         }
     }
 

@@ -82,13 +82,14 @@ impl Scheduler {
     }
 
     /// Records the `cached_tokens` that the [first](crate::Plan::first) engine of a request has reported. They tell
-    /// whether its pull has arrived. Call it before [`finish`](Self::finish).
+    /// whether its pull has arrived, and whether its context was evicted. Call it before [`finish`](Self::finish).
     ///
     /// [`EngineScrape::pulled_tokens`](crate::EngineScrape::pulled_tokens) outranks this report.
     pub fn record_cached_tokens(&mut self, now: Duration, id: RequestId, tokens: u32) {
         if let Some(placement) = self.placement(id) {
             let puller = *placement.plan.first();
             self.pulls.record_claim(now, (puller, id), tokens);
+            self.admission.record_cached_tokens(id, tokens);
         }
     }
 

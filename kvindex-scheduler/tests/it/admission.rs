@@ -1,7 +1,7 @@
 //! Admission by memory, with agents on engines whose caches hold five contexts.
 
 use kvindex_scheduler::{
-    Cached, Decision, Ending, EngineId, FlowId, Precedence, Request, RequestId,
+    Cached, DeadlineAction, Decision, Ending, EngineId, FlowId, Precedence, Request, RequestId,
 };
 use std::time::Duration;
 
@@ -24,6 +24,12 @@ struct Agent {
     /// The engine and the length of its last turn, unless it has been held since.
     cached: Option<(EngineId, u32)>,
     stage: Stage,
+    /// The share of its previous turn that its engine really has.
+    hit_share: f64,
+    /// Whether its responses have `cached_tokens`.
+    has_usage: bool,
+    /// The prompt tokens that engines have really computed for it.
+    computed_tokens: u64,
     turns: u32,
     refusals: u32,
     /// When each of its turns has got an engine, and which.
@@ -100,6 +106,9 @@ impl Agents {
             pause: SECOND / 2,
             turns_left: u32::MAX,
             cached: None,
+            hit_share: 1.0,
+            has_usage: false,
+            computed_tokens: 0,
             stage: Stage::Pausing {
                 until: self.rig.now,
             },
@@ -156,6 +165,16 @@ impl Agent {
             }
             Stage::Prefilling { id, until } if now >= until => {
                 rig.end_prefill(id);
+                let previous_tokens = if self.starts.len() > 1 {
+                    self.prompt.tokens - self.growth
+                } else {
+                    0
+                };
+                let hit = (self.hit_share * f64::from(previous_tokens)) as u32;
+                self.computed_tokens += u64::from(self.prompt.tokens - hit);
+                if self.has_usage {
+                    rig.scheduler.record_cached_tokens(now, id, hit);
+                }
                 let until = now + ANSWER_TIME;
                 self.stage = Stage::Answering { id, until };
             }
@@ -280,8 +299,11 @@ fn growing_contexts_are_held_until_the_others_fit() {
 #[test]
 fn request_without_room_is_refused_at_its_timeout_and_keeps_its_place() {
     let mut agents = Agents::full();
-    agents.add(CONTEXT_TOKENS).describe =
-        |request| with_admission(request).with_queue_timeout(4 * SECOND);
+    agents.add(CONTEXT_TOKENS).describe = |request| {
+        with_admission(request)
+            .with_queue_timeout(4 * SECOND)
+            .with_deadline_action(DeadlineAction::Refuse)
+    };
     agents.run(1);
     agents.add(CONTEXT_TOKENS);
     assert_eq!(agents.turns_in(15)[5..], [0, 0]);
@@ -479,4 +501,100 @@ fn engine_of_unknown_capacity_always_has_room() {
     agents.add(CONTEXT_TOKENS);
     agents.rig.scheduler.set_cache_tokens(EngineId(0), None);
     assert_eq!(running(&agents.turns_in(5)), 6);
+}
+
+#[test]
+fn held_request_outlasts_its_deadline() {
+    let mut agents = Agents::full();
+    agents.add(CONTEXT_TOKENS).describe =
+        |request| with_admission(request).with_queue_timeout(SECOND);
+    assert_eq!(agents.turns_in(15)[5], 0);
+    agents.all[0].turns_left = 1;
+    assert!(agents.turns_in(10)[5] > 0);
+    assert_eq!(agents.all[5].refusals, 0);
+}
+
+#[test]
+fn nobody_is_held_while_usage_or_counters_show_that_an_unreported_tier_has_the_contexts() {
+    for (has_usage, has_counters) in [(true, true), (true, false), (false, true), (false, false)] {
+        for is_evicting in [true, false] {
+            let mut agents = Agents::new(1);
+            for _ in 0..15 {
+                let agent = agents.add(CONTEXT_TOKENS);
+                agent.hit_share = if is_evicting { 0.0 } else { 1.0 };
+                agent.has_usage = has_usage;
+                agent.growth = 100;
+            }
+            let mut most_held = 0;
+            for _ in 0..120 {
+                if has_counters {
+                    let computed = agents.all.iter().map(|agent| agent.computed_tokens).sum();
+                    let rig = &mut agents.rig;
+                    rig.scheduler
+                        .record_computed_tokens(rig.now, &[EngineId(0)], computed);
+                }
+                agents.run(1);
+                most_held = most_held.max(agents.waiting());
+            }
+            let case =
+                format!("usage {has_usage}, counters {has_counters}, evicting {is_evicting}");
+            if is_evicting || !(has_usage || has_counters) {
+                assert!(agents.waiting() >= 9, "{case}: {}", agents.waiting());
+            } else {
+                assert_eq!(most_held, 0, "{case}");
+            }
+        }
+    }
+}
+
+#[test]
+fn rejected_request_costs_no_conversation_its_admission() {
+    for ending in [Ending::Cancelled, Ending::Failed] {
+        let mut agents = Agents::full();
+        agents.add(CONTEXT_TOKENS);
+        for _ in 0..10 {
+            // A retry from another engine, and a turn that has outgrown the context length.
+            let foreign = Prompt::new(99, 3 * CONTEXT_TOKENS);
+            let outgrown = agents.all[0].prompt.continued(3 * CONTEXT_TOKENS);
+            for prompt in [foreign, outgrown] {
+                let rig = &mut agents.rig;
+                rig.assign(
+                    prompt.request().with_queue_timeout(Duration::ZERO),
+                    &empty(1),
+                );
+                rig.finish(rig.last(), ending);
+            }
+            agents.run(1);
+        }
+        let turns = agents.turns_in(5);
+        assert_eq!((running(&turns), turns[5]), (5, 0), "{turns:?}");
+    }
+}
+
+#[test]
+fn short_is_one_percent_of_a_large_cache() {
+    let mut agents = Agents::full();
+    agents
+        .rig
+        .scheduler
+        .set_cache_tokens(EngineId(0), Some(500_000));
+    agents.add(400_000);
+    agents.add(4_500);
+    agents.add(5_500);
+    let turns = agents.turns_in(5);
+    assert!(turns[6] > 0 && turns[7] == 0, "{turns:?}");
+}
+
+#[test]
+fn held_request_outlasts_a_sleep_but_not_the_removal_of_its_engines() {
+    let Agents { mut rig, .. } = Agents::full();
+    let held = rig.enqueue(
+        with_admission(Prompt::new(9, CONTEXT_TOKENS).request()),
+        &empty(1),
+    );
+    rig.scheduler.set_available(EngineId(0), false);
+    assert_eq!(rig.pass(60 * SECOND), []);
+    rig.scheduler.remove_engine(rig.now, EngineId(0));
+    let decisions = rig.scheduler.dispatch(rig.now + SECOND);
+    assert!(matches!(decisions[..], [(id, Err(_))] if id == held));
 }

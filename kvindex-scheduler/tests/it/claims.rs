@@ -154,6 +154,27 @@ fn abandoned_reservation_does_not_stall_an_idle_engine() {
 }
 
 #[test]
+fn prompt_in_a_slow_step_is_not_taken_for_an_invented_one() {
+    for is_streamed in [true, false] {
+        let mut rig = Rig::new(1);
+        rig.send(request(1, 2000).with_streamed(is_streamed), &only(0));
+        let sent = rig.last();
+        rig.report_sent(sent);
+        let invented = RequestId(100);
+        for _ in 0..3 {
+            announce(&mut rig, invented, 0, 100);
+            observe(&mut rig, 0, 0);
+            assert!(!rig.scheduler.is_discounted(sent));
+            assert!(rig.scheduler.is_discounted(invented));
+        }
+        // No step takes this long, so the report was false.
+        observe(&mut rig, 0, 0);
+        observe(&mut rig, 0, 0);
+        assert!(rig.scheduler.is_discounted(sent));
+    }
+}
+
+#[test]
 fn one_scrape_or_no_scrape_discounts_nothing() {
     let mut rig = Rig::new(1);
     rig.send(request(1, 400_000), &only(0));

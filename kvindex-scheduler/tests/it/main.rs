@@ -22,4 +22,5 @@ mod pulls;
 mod random_calls;
 mod sharing;
 mod speeds;
+mod stalls;
 mod waiting;

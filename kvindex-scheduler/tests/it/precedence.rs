@@ -24,10 +24,17 @@ fn request_with(precedence: Precedence, text: u64, tokens: u32) -> Request {
 
 /// Lets prompts of these lengths wait for one engine. Returns their positions in the order in which they leave.
 fn order_of(waiting: &[(Precedence, u32)]) -> Vec<u64> {
+    let requests = (2..).zip(waiting);
+    let requests =
+        requests.map(|(text, (precedence, tokens))| request_with(*precedence, text, *tokens));
+    leaving_order(&requests.collect::<Vec<_>>())
+}
+
+fn leaving_order(waiting: &[Request]) -> Vec<u64> {
     let mut rig = Rig::new(1);
     rig.send(request_with(of_flow(99), 1, 20_000), &only(0));
-    for (text, (precedence, tokens)) in (2..).zip(waiting) {
-        rig.enqueue(request_with(*precedence, text, *tokens), &only(0));
+    for request in waiting {
+        rig.enqueue(request.clone(), &only(0));
     }
     let mut computing = RequestId(1);
     let mut order = Vec::new();
@@ -262,7 +269,7 @@ fn short_prompt_of_a_rival_passes_a_flood_at_a_full_engine() {
     }
 }
 
-/// The example of docs/scheduling.md. The job's caller submits a request again when it is refused, as a router does.
+/// The example of docs/scheduling.md.
 #[test]
 fn chat_that_was_idle_waits_for_at_most_one_answer_of_a_job_whose_prompts_are_all_served() {
     const PROMPTS: usize = 1000;
@@ -271,7 +278,9 @@ fn chat_that_was_idle_waits_for_at_most_one_answer_of_a_job_whose_prompts_are_al
     let of_job = Precedence::default().with_outranked(true);
     let submit = |fleet: &mut Fleet, precedence| {
         let prompt = fleet.prompt(100);
-        fleet.submit(Job::new(prompt, 200).with(precedence))
+        let mut job = Job::new(prompt, 200).with(precedence);
+        job.request.queue_timeout = Duration::MAX;
+        fleet.submit(job)
     };
     let alone = submit(&mut fleet, of_job);
     let began = fleet.rig.now;
@@ -284,10 +293,10 @@ fn chat_that_was_idle_waits_for_at_most_one_answer_of_a_job_whose_prompts_are_al
         jobs.filter(|job| job.request.precedence == of_job && holds(job))
             .count()
     };
+    for _ in 0..PROMPTS {
+        submit(&mut fleet, of_job);
+    }
     for second in 1.. {
-        for _ in count(&fleet, |job| job.retry_after.is_none())..PROMPTS {
-            submit(&mut fleet, of_job);
-        }
         if count(&fleet, |job| job.engine.is_some()) == PROMPTS {
             break;
         }
@@ -505,4 +514,38 @@ fn flood_without_match_or_streaming_waits_for_a_rival_unless_the_engine_keeps_up
     assert_eq!(rig.scheduler.queue_load().requests, 7);
     rig.read(0, 3);
     assert_eq!(rig.dispatch().len(), 7);
+}
+
+#[test]
+fn claimed_age_orders_its_flow_and_gains_nothing_over_other_flows() {
+    let order = |flows: [u64; 3]| {
+        let ages = [0, 100, 1_000_000];
+        leaving_order(&[0, 1, 2].map(|number| {
+            request_with(of_flow(flows[number]), 2 + number as u64, 20_000)
+                .with_age(ages[number] * SECOND)
+                .with_queue_timeout(Duration::MAX)
+        }))
+    };
+    assert_eq!(order([1, 1, 1]), [2, 1, 0]);
+    assert_eq!(order([1, 2, 3]), [0, 1, 2]);
+}
+
+#[test]
+fn long_prompt_without_a_deadline_does_not_starve_behind_a_minute_of_short_ones() {
+    let mut fleet = Fleet::new(&[USUAL]);
+    let submit = |fleet: &mut Fleet, tokens| {
+        let outranked = Precedence::default().with_outranked(true);
+        let mut job = Job::new(fleet.prompt(tokens), 1).with(outranked);
+        job.request.queue_timeout = Duration::MAX;
+        fleet.submit(job)
+    };
+    let mut long = None;
+    for _ in 0..70 {
+        for _ in fleet.jobs.iter().filter(|job| !job.has_ended).count()..200 {
+            submit(&mut fleet, 2000);
+        }
+        long.get_or_insert_with(|| submit(&mut fleet, 50_000));
+        fleet.run(SECOND);
+    }
+    assert!(fleet.jobs[long.unwrap()].has_ended);
 }

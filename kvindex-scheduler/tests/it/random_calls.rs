@@ -2,9 +2,10 @@
 
 use fastrand::Rng;
 use kvindex_scheduler::{
-    Assignment, Cached, Candidate, Connection, ConnectionOutcome, Decision, Ending, EngineId,
-    EngineScrape, EngineSet, FlowId, Hint, HostPrefixes, NoEngine, Offer, PeerTier, Placement,
-    Plan, Policy, Precedence, Pull, QueueLoad, Request, RequestId, Role, Scheduler, Submission,
+    Assignment, Cached, Candidate, Connection, ConnectionOutcome, DeadlineAction, Decision, Ending,
+    EngineId, EngineScrape, EngineSet, FlowId, Hint, HostPrefixes, NoEngine, Offer, PeerTier,
+    Placement, Plan, Policy, Precedence, Pull, QueueLoad, Request, RequestId, Role, Scheduler,
+    Submission,
 };
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -141,6 +142,12 @@ impl Run {
             .with_precedence(self.any_precedence())
             .with_queue_timeout(self.number_below(8) * SECOND)
             .with_admission(self.one_in(2))
+            .with_age(self.number_below(3) * SECOND)
+            .with_deadline_action(
+                self.random
+                    .choice([DeadlineAction::Send, DeadlineAction::Refuse])
+                    .unwrap(),
+            )
             .with_streamed(self.random.bool())
             .with_always_split(self.one_in(4))
             .with_fallbacks(self.number_below(4) as usize);
@@ -357,10 +364,15 @@ impl Run {
         for (id, decision) in self.scheduler.dispatch(self.now) {
             self.check_decision(id, decision);
         }
+        let mut overdue = 0;
         for (id, submitted) in &self.waiting {
-            let waited = self.now - submitted.time;
-            assert!(waited < submitted.request.queue_timeout, "{id:?} is late");
+            let request = &submitted.request;
+            if request.age + (self.now - submitted.time) >= request.queue_timeout {
+                assert_eq!(request.at_deadline, DeadlineAction::Send, "{id:?} is late");
+                overdue += 1;
+            }
         }
+        assert!(overdue <= self.scheduler.queue_load().held_requests);
         assert_eq!(self.scheduler.queue_load().requests, self.waiting.len());
     }
 }
@@ -502,12 +514,17 @@ impl Run {
             Ok(Decision::Assigned(assignment)) => {
                 check_assignment(assignment, &submitted.request, &usable);
                 self.check_pull(assignment, &submitted);
-                assert_eq!(assignment.waited, self.now - submitted.time);
+                assert_eq!(
+                    assignment.waited,
+                    submitted.request.age.min(3600 * SECOND) + (self.now - submitted.time)
+                );
                 placement = Some(assignment.placement());
             }
             Ok(Decision::Refused { retry_after, .. }) => {
                 assert!(
-                    submitted.request.precedence.is_sheddable || submitted.request.needs_admission
+                    submitted.request.precedence.is_sheddable
+                        || submitted.request.needs_admission
+                        || submitted.request.at_deadline == DeadlineAction::Refuse
                 );
                 assert!(!retry_after.is_zero());
             }

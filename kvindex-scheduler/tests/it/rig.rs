@@ -73,6 +73,13 @@ impl Rig {
         engine
     }
 
+    /// Reports that a request was sent as planned, as the clients do within a second.
+    pub(crate) fn report_sent(&mut self, id: RequestId) {
+        let placement = self.scheduler.placement(id).unwrap();
+        self.scheduler
+            .announce(self.now, id, Request::default(), placement);
+    }
+
     pub(crate) fn end_prefill(&mut self, id: RequestId) {
         self.scheduler.end_prefill(self.now, id);
     }

@@ -2,7 +2,7 @@
 
 use kvindex_scheduler::internal::heap_bytes_of;
 use kvindex_scheduler::{
-    Decision, Ending, EngineId, Policy, QueueLoad, Request, RequestId, Submission,
+    DeadlineAction, Decision, Ending, EngineId, Policy, QueueLoad, Request, RequestId, Submission,
 };
 use std::time::Duration;
 
@@ -94,6 +94,41 @@ fn wait_ends_with_the_requests_own_timeout() {
         panic!("{decisions:?}");
     };
     assert_eq!(assignment.waited, 30 * SECOND);
+}
+
+#[test]
+fn deadline_includes_the_age_and_has_the_requested_action() {
+    for action in [DeadlineAction::Send, DeadlineAction::Refuse] {
+        let mut rig = Rig::new(1);
+        rig.send(request(1, ENDLESS_TOKENS), &only(0));
+        let resubmitted = request(2, 9000).with_age(25 * SECOND);
+        rig.enqueue(resubmitted.with_deadline_action(action), &only(0));
+        assert_eq!(rig.pass(5 * SECOND - TICK), []);
+        match (&rig.scheduler.dispatch(rig.now + TICK)[..], action) {
+            ([(_, Ok(Decision::Assigned(assignment)))], DeadlineAction::Send) => {
+                assert_eq!(assignment.waited, 30 * SECOND);
+            }
+            ([(_, Ok(Decision::Refused { .. }))], DeadlineAction::Refuse) => {}
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+#[test]
+fn engine_number_is_not_reused_while_a_waiting_request_names_it() {
+    let mut rig = Rig::new(2);
+    for engine in [0, 1] {
+        rig.send(request(engine.into(), ENDLESS_TOKENS), &only(engine));
+    }
+    let unlimited = request(3, 9000).with_queue_timeout(Duration::MAX);
+    let waiting = rig.enqueue(unlimited, &crate::rig::empty(2));
+    let removed = kvindex_scheduler::EngineId(1);
+    rig.scheduler.remove_engine(rig.now, removed);
+    rig.finish(RequestId(2), Ending::Failed);
+    rig.now += 3600 * SECOND;
+    assert_ne!(rig.scheduler.add_engine(rig.now), removed);
+    rig.finish(waiting, Ending::Cancelled);
+    assert_eq!(rig.scheduler.add_engine(rig.now), removed);
 }
 
 #[test]

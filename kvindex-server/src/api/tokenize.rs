@@ -483,6 +483,7 @@ fn remedy(error: &PromptError) -> &'static str {
         PromptError::Rejected(401 | 403) => {
             "; the node needs the engine's API key in server.engine_key_file"
         }
+        PromptError::TooLong(_) => "; shorten the prompt, or lower max_tokens",
         PromptError::Rejected(_) => "; send the request to the engine to see its error",
         _ => "; check the worker's address, or use token ids",
     }

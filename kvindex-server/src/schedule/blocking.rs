@@ -6,7 +6,7 @@
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use kvindex_proto::v1;
-use kvindex_scheduler::RequestId;
+use kvindex_scheduler::{DeadlineAction, RequestId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::Schedulers;
 use super::messages::{
-    ClientKey, DecisionPoll, ModelKey, POLL_INTERVAL, SchedulerCall, SchedulerReply,
+    ClientKey, DecisionPoll, ModelKey, POLL_INTERVAL, RequestTerms, SchedulerCall, SchedulerReply,
     SubmittedRequest,
 };
 use super::requests::progress::{HashCharge, HashUse};
@@ -27,8 +27,12 @@ const MIN_DEADLINE_MARGIN: Duration = Duration::from_millis(200);
 const MAX_DEADLINE_MARGIN: Duration = Duration::from_secs(1);
 /// The time that a scheduler has to end a wait by itself, before the call does it: two of its ticks.
 const DISPATCH_TIME: Duration = Duration::from_millis(100);
+/// The protocol's longest queue timeout, which also bounds the wait of a held request.
+const MAX_WAIT: Duration = Duration::from_millis(u32::MAX as u64);
 /// A request that nodes have lost this often waits no longer.
 const MAX_LOSSES: u32 = 3;
+/// A wait of this length resets that count, so that a request outlasts a rolling restart.
+const STABLE_WAIT: Duration = Duration::from_secs(10);
 /// A model's node that has not answered for this long counts as gone. That is enough for two elections.
 const MAX_SILENCE: Duration = Duration::from_secs(2);
 /// Number of lost requests that are submitted at the same time. A whole queue at once would overload the next node.
@@ -85,9 +89,11 @@ impl Schedulers {
         let began = Instant::now();
         let time_left =
             || deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));
-        let queue_timeout = within_deadline(submission.terms.queue_timeout, time_left());
-        let wait_end = began + queue_timeout + DISPATCH_TIME;
-        submission.terms.queue_timeout = queue_timeout;
+        let terms = &mut submission.terms;
+        let first_age = terms.age;
+        let longest_wait = within_deadline(longest_wait(terms), time_left());
+        let wait_end = began + longest_wait + DISPATCH_TIME;
+        terms.queue_timeout = terms.queue_timeout.min(first_age + longest_wait);
         let submit = |submission: &SubmittedRequest| {
             let call = SchedulerCall::Submit(Box::new(submission.clone()));
             self.call(model, call, time_left().map(|left| left / 2))
@@ -96,35 +102,33 @@ impl Schedulers {
         let mut call = self.blocked.begin(model, submission.id);
         let (mut reply, _) = submit(&submission).await;
         let mut _hashes = None;
-        let waits = matches!(reply, SchedulerReply::Waiting(_));
-        if waits {
+        if matches!(reply, SchedulerReply::Waiting(_)) {
             on_wait();
             _hashes = self.keep_hashes(&mut submission);
         }
         let mut losses = 0;
         while let SchedulerReply::Waiting(waiting) = &reply {
+            let submitted_at = Instant::now();
             if let Ok(Some(response)) =
                 timeout_at(wait_end, call.wait_in(waiting.wait_list_id)).await
             {
                 reply = SchedulerReply::Decided(response);
                 break;
             }
-            losses += 1;
+            losses = if submitted_at.elapsed() < STABLE_WAIT {
+                losses + 1
+            } else {
+                1
+            };
             call = self.blocked.begin(model, submission.id);
             let _permit = timeout_at(wait_end, self.blocked.resubmissions.acquire()).await;
-            // Submit the request again. With a queue timeout of zero, it also replaces a copy that still waits.
-            submission.terms.queue_timeout = if losses < MAX_LOSSES {
-                queue_timeout.saturating_sub(began.elapsed())
-            } else {
-                Duration::ZERO
-            };
+            submission.terms.age = first_age + began.elapsed();
+            if losses >= MAX_LOSSES || Instant::now() >= wait_end {
+                submission.terms.queue_timeout = Duration::ZERO;
+            }
             (reply, _) = submit(&submission).await;
         }
-        if let SchedulerReply::Decided(response) = &mut reply {
-            if waits {
-                // The scheduler knows only the time since the last submission.
-                response.waited_ms = response.waited_ms.max(began.elapsed().as_millis() as u32);
-            }
+        if let SchedulerReply::Decided(response) = &reply {
             let mut table = self.blocked.table.lock();
             table.end_wait(&call.request, Some(response));
         }
@@ -197,6 +201,14 @@ impl Schedulers {
         }
         table.lock().close(list_id);
     }
+}
+
+/// Returns the time within which a scheduler decides about a request.
+fn longest_wait(terms: &RequestTerms) -> Duration {
+    if terms.needs_admission && terms.at_deadline == DeadlineAction::Send {
+        return MAX_WAIT;
+    }
+    terms.queue_timeout.saturating_sub(terms.age)
 }
 
 /// Returns how long a request may wait, so that a caller with `time_left` still gets an engine.

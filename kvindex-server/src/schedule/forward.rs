@@ -79,7 +79,9 @@ impl Schedulers {
         let key = &forwarded.model;
         match &mut forwarded.call {
             SchedulerCall::Submit(submission) => {
+                // A stand-in has no queue, and knows too few contexts to refuse a conversation.
                 submission.terms.queue_timeout = Duration::ZERO;
+                submission.terms.needs_admission = false;
                 if let Some(model) = self.of(key) {
                     model.count_unforwarded();
                 }

@@ -6,7 +6,7 @@
 use bytes::Bytes;
 use kvindex_core::internal::PromptKeys;
 use kvindex_proto::v1;
-use kvindex_scheduler::RequestId;
+use kvindex_scheduler::{DeadlineAction, RequestId};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -186,6 +186,10 @@ pub(crate) struct RequestTerms {
     #[serde(default)]
     pub(crate) needs_admission: bool,
     pub(crate) queue_timeout: Duration,
+    #[serde(default)]
+    pub(crate) age: Duration,
+    #[serde(default)]
+    pub(crate) at_deadline: DeadlineAction,
     pub(crate) is_streamed: bool,
     pub(crate) always_split: bool,
     pub(crate) fallbacks: usize,

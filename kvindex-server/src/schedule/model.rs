@@ -11,7 +11,7 @@ use tokio::time::{Instant, timeout};
 use super::fleet::ModelFleet;
 use super::fleet::engines::{SchedulerEngines, SchedulerLock};
 use super::messages::{
-    DecisionPoll, ModelKey, POLL_INTERVAL, Report, SchedulerReply, SubmittedRequest,
+    DecisionPoll, ModelKey, POLL_INTERVAL, Report, RequestTerms, SchedulerReply, SubmittedRequest,
 };
 use super::pulls::connections::{ConnectionOrder, ConnectionResult};
 use super::requests::progress::HashBudget;
@@ -103,8 +103,12 @@ impl ModelScheduler {
             client: submission.client,
             lease: submission.lease,
         };
-        let queue_timeout = submission.terms.queue_timeout;
-        if let Some(reply) = self.with_lock(|all, now| all.repeat(now, submitter, queue_timeout)) {
+        let RequestTerms {
+            age, queue_timeout, ..
+        } = submission.terms;
+        if let Some(reply) =
+            self.with_lock(|all, now| all.repeat(now, submitter, age, queue_timeout))
+        {
             return reply;
         }
         match self.engines.prepare(self, submission) {
@@ -173,6 +177,14 @@ impl ModelScheduler {
             let Some(metrics) = metrics else {
                 return;
             };
+            if let Some(prompts) = metrics.prompts
+                && !is_decode
+            {
+                let engines: Vec<_> = ranks.iter().map(|rank| rank.engine).collect();
+                let computed = prompts.tokens.saturating_sub(prompts.cached);
+                all.scheduler
+                    .record_computed_tokens(now, &engines, computed);
+            }
             metrics.load.for_each_scrape(ranks, |engines, mut scrape| {
                 // The counter is the sum of all ranks, so it tells nothing about one of them.
                 if engines.len() == at_address.len() && !is_decode {

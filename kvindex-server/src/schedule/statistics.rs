@@ -219,6 +219,10 @@ impl ScheduleStatistics {
             batch_slots: load.batch_slots,
             occupancy: load.occupancy,
             slowness: load.slowness,
+            stalled_ms: load
+                .stalled_since
+                .and_then(|since| now.checked_sub(since))
+                .map(|time| time.as_millis() as u64),
             ttft_ms: self.ttft_ms.get(&engine.id).copied(),
             peer: self.pulls.describe_engine(now, scheduler, fleet, engine.id),
         }

@@ -23,6 +23,8 @@ Candidates = Union[Names, EngineList]
 #: A node that has not answered within this time counts as frozen.
 _TIMEOUT_S = 0.5
 _DEFAULT_QUEUE_TIMEOUT_MS = 30_000
+#: The largest age and queue timeout in the protocol.
+_MAX_MS = 2**32 - 1
 #: A `Schedule` call may take this share of the time that an engine needs for the whole prompt.
 _PREFILL_SHARE = 0.25
 #: Applies until a node has told the model's speed. It is that of a small model, so it gives short timeouts.
@@ -167,7 +169,7 @@ class Reservation:
         self.choice = schedule_pb2.ScheduleResponse()
         #: Why no node has chosen.
         self.unknown: Optional[Unknown] = None
-        #: Set if a request with `sheddable` or `admission` is refused: the seconds after which a new attempt may succeed.
+        #: Set if the node has refused the request: the seconds after which a new attempt may succeed.
         self.retry_after: Optional[float] = None
         self._reporter = reporter
         self._output_tokens = 0
@@ -395,7 +397,7 @@ class ScheduleCall:
             candidates._refer(self._request)
         else:
             self._request.candidates.extend(candidate_sets(candidates))
-        self._queue_timeout_ms = self._request.queue_timeout_ms
+        self._first_age_ms = self._request.age_ms
         self.timeout = self._scheduling.timeout(self._request)
         self.reservation._record = schedule_pb2.RoutedRequest(
             model=prompt.model, tenant=prompt.tenant, **self._lease
@@ -403,11 +405,8 @@ class ScheduleCall:
 
     def prepare(self) -> schedule_pb2.ScheduleRequest:
         """Returns the message of the next `Schedule` call."""
-        if self._is_repeated:
-            if self.time_left() <= 0:
-                raise _too_late()
-            left_ms = self._queue_timeout_ms - self.reservation._elapsed_ms()
-            self._request.queue_timeout_ms = max(int(left_ms), 0)
+        if self._is_repeated and self.time_left() <= 0:
+            raise _too_late()
         self._is_repeated = True
         self.decision = self._scheduling.wait_lists.expect(self._request.request_id)
         return self._request
@@ -439,8 +438,14 @@ class ScheduleCall:
 
     def time_left(self) -> float:
         """Returns the seconds until the decision is overdue."""
-        left_ms = self._queue_timeout_ms - self.reservation._elapsed_ms()
-        return left_ms / 1000 + _TIMEOUT_S + self.timeout
+        request = self._request
+        is_refused = request.at_deadline == schedule_pb2.DEADLINE_ACTION_REFUSE
+        # A held request is not sent at its deadline.
+        may_be_held = request.admission and not is_refused
+        timeout_ms = _MAX_MS if may_be_held else request.queue_timeout_ms
+        longest_wait_ms = max(timeout_ms - self._first_age_ms, 0)
+        left_ms = longest_wait_ms - self.reservation._elapsed_ms()
+        return min(left_ms / 1000 + _TIMEOUT_S + self.timeout, threading.TIMEOUT_MAX)
 
     def end_wait(self) -> None:
         self.waits = False
@@ -452,6 +457,8 @@ class ScheduleCall:
         else:
             # All requests of the lost list are submitted again at once, so the node may need longer for each.
             self.timeout = max(self.timeout, _TIMEOUT_S)
+            age_ms = self._first_age_ms + int(self.reservation._elapsed_ms())
+            self._request.age_ms = min(age_ms, _MAX_MS)
 
     def __enter__(self) -> ScheduleCall:
         return self

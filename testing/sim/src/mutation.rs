@@ -47,6 +47,10 @@ pub enum Mutation {
     DropEnd,
     /// A second node counts the end of a request too.
     CountTwice,
+    /// A request that is submitted again after a failover counts as new.
+    ForgetAge,
+    /// A longer prompt waits behind all shorter ones.
+    ShortestFirst,
 }
 
 impl Mutation {

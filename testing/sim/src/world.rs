@@ -291,6 +291,7 @@ impl World {
         for caller in 1..=self.plan.callers {
             tokio::spawn(callers::run(Arc::clone(self), caller));
         }
+        tokio::spawn(callers::batch_job::run(Arc::clone(self)));
         tokio::spawn(RequestChecker::watch(Arc::clone(self)));
         for fault in self.plan.faults.clone() {
             tokio::spawn(faults::inject(Arc::clone(self), fault));

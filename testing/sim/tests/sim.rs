@@ -43,6 +43,14 @@ fn each_invariant_of_requests_finds_its_planted_fault() {
         (Mutation::StretchLease, "no reservation outlives its lease"),
         (Mutation::DropEnd, "the ledger is empty after the last end"),
         (Mutation::CountTwice, "each end counts once"),
+        (
+            Mutation::ForgetAge,
+            "a request keeps its age through a failover",
+        ),
+        (
+            Mutation::ShortestFirst,
+            "no request starves within its priority",
+        ),
     ] {
         let finds_it = |seed| {
             let run = Run {

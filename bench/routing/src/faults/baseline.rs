@@ -10,7 +10,6 @@ use std::collections::BTreeMap;
 
 use super::Balancer;
 use super::network::{Answer, Call, Network, Reply};
-use super::server::State;
 
 const CONSECUTIVE_ERRORS: u32 = 5;
 /// An ejection lasts this long, times the number of recent ejections.
@@ -48,9 +47,9 @@ impl Baseline {
         Self {
             open: BTreeMap::new(),
             bytes: 0,
-            requests: vec![0; network.servers.len()],
-            is_reachable: vec![true; network.servers.len()],
-            outliers: vec![Outlier::default(); network.servers.len()],
+            requests: vec![0; network.case.engine_count()],
+            is_reachable: vec![true; network.case.engine_count()],
+            outliers: vec![Outlier::default(); network.case.engine_count()],
             dice: fastrand::Rng::with_seed(network.case.seed),
         }
     }
@@ -63,15 +62,19 @@ impl Baseline {
         if engines.iter().any(is_in_service) {
             engines.retain(is_in_service);
         }
+        // An operator weights the engines by their ranks.
+        let load = |engine: &usize| {
+            self.requests[*engine] as f64 / network.case.ranks(*engine).len() as f64
+        };
         self.dice.shuffle(&mut engines);
         let Some(engine) = engines
             .into_iter()
-            .min_by_key(|engine| self.requests[*engine])
+            .min_by(|one, other| load(one).total_cmp(&load(other)))
         else {
             return self.finish(network, order, Answer::Failed);
         };
         self.requests[engine] += 1;
-        let call = network.send(engine, Some(order));
+        let call = network.send_to_engine(engine, Some(order));
         let may_retry = tried.is_none();
         self.open.insert(order, Forwarded { call, may_retry });
     }
@@ -145,8 +148,8 @@ impl Balancer for Baseline {
     }
 
     fn tick(&mut self, network: &mut Network<'_>) {
-        for (is_reachable, server) in self.is_reachable.iter_mut().zip(&network.servers) {
-            *is_reachable = server.state() != State::Dead;
+        for (engine, is_reachable) in self.is_reachable.iter_mut().enumerate() {
+            *is_reachable = !network.is_dead(engine);
         }
     }
 

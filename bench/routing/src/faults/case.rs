@@ -3,6 +3,8 @@
 //! The scenario first runs without a fault. Its requests then arrive at the times of that run, whatever becomes of
 //! earlier ones, so every balancer gets the same requests.
 
+use std::ops::Range;
+
 use kvindex_emulator::model::ModelSpec;
 
 use super::server::{State, Transition};
@@ -33,6 +35,7 @@ const LONG_ANSWER_TOKENS: u64 = 100_000;
 pub(crate) enum Fault {
     Death,
     Hang,
+    HungRank,
     Pause,
     UnevenResume,
     FailingMetrics,
@@ -47,10 +50,10 @@ pub(crate) enum Fault {
 }
 
 impl Fault {
-    /// Their number has no divisor in common with that of the kinds of loads, so the seeds combine each with each.
-    pub(crate) const ALL: [Self; 13] = [
+    pub(crate) const ALL: [Self; 14] = [
         Self::Death,
         Self::Hang,
+        Self::HungRank,
         Self::Pause,
         Self::UnevenResume,
         Self::FailingMetrics,
@@ -64,9 +67,10 @@ impl Fault {
         Self::None,
     ];
 
-    /// Returns the first fault of a seed.
+    /// Returns the first fault of a seed. The rotation combines each fault with each kind of load.
     pub(crate) fn of_seed(seed: u64) -> Self {
-        Self::ALL[seed as usize % Self::ALL.len()]
+        let rotation = seed as usize / Self::ALL.len();
+        Self::ALL[(seed as usize + rotation) % Self::ALL.len()]
     }
 
     /// Draws the second fault of a scenario. Overload is only a first fault, because it decides the load.
@@ -88,6 +92,7 @@ impl Fault {
         match self {
             Self::Death => "engines die",
             Self::Hang => "engines hang",
+            Self::HungRank => "one rank hangs",
             Self::Pause => "all engines pause",
             Self::UnevenResume => "one engine resumes early",
             Self::FailingMetrics => "metrics fail",
@@ -131,6 +136,11 @@ impl Order {
         self.request.conversation.is_multiple_of(3)
     }
 
+    /// A quarter of the conversations is interactive.
+    pub(super) fn is_interactive(&self) -> bool {
+        self.request.conversation.is_multiple_of(4)
+    }
+
     pub(super) fn is_streamed(&self) -> bool {
         self.request.client.delivery == Delivery::Streamed
     }
@@ -141,11 +151,11 @@ impl Order {
     }
 }
 
-/// An engine changes its state.
+/// A rank changes its state.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Change {
     pub(super) at_s: f64,
-    pub(super) engine: usize,
+    pub(super) rank: usize,
     pub(super) transition: Transition,
 }
 
@@ -161,7 +171,13 @@ pub(crate) struct Case {
     pub(crate) seed: u64,
     pub(crate) faults: Vec<Fault>,
     pub(crate) description: String,
+    /// One entry for each data-parallel rank. An engine has consecutive ranks, and one address.
     pub(super) fleet: Vec<ModelSpec>,
+    ranks_per_engine: usize,
+    /// Whether the operator has set `--admission`.
+    pub(super) has_admission: bool,
+    /// Whether the operator has given [some conversations](Order::is_interactive) a higher priority.
+    pub(super) has_priorities: bool,
     /// In the order of their times.
     pub(super) orders: Vec<Order>,
     pub(super) changes: Vec<Change>,
@@ -198,11 +214,18 @@ impl Case {
             request: scenario.requests[served.request].clone(),
             effect: Effect::Harmless,
         };
+        let second_fault = fault.draw_second(dice);
+        // A fleet keeps at least two engines, so that a retry has another one.
+        let has_ranks = scenario.fleet.len() >= 4
+            && ([fault, second_fault].contains(&Fault::HungRank) || dice.chance(0.3));
         let mut case = Self {
             seed: draft.seed,
             faults: Vec::new(),
             description: draft.describe(),
             fleet: scenario.fleet.iter().map(|member| member.spec).collect(),
+            ranks_per_engine: if has_ranks { 2 } else { 1 },
+            has_admission: dice.chance(0.3),
+            has_priorities: dice.chance(0.3),
             orders: healthy.iter().map(order_of).collect(),
             changes: Vec::new(),
             metrics_fail_s: f64::INFINITY,
@@ -227,11 +250,16 @@ impl Case {
             case.memory_bytes = peak_bytes(&healthy, &case.orders);
             case.add_overload(block_count(scenario.requests) as u64, dice);
         }
-        if case.needs_key {
-            case.description += "; probes are rejected";
-        }
-        if !case.counts_steps {
-            case.description += "; no step counters";
+        for (applies, feature) in [
+            (case.needs_key, "; probes are rejected"),
+            (!case.counts_steps, "; no step counters"),
+            (has_ranks, "; two ranks at each address"),
+            (case.has_admission, "; admission"),
+            (case.has_priorities, "; priorities"),
+        ] {
+            if applies {
+                case.description += feature;
+            }
         }
         case.add_invalid_requests(dice);
         let with_fault = |mut case: Self, fault, dice: &mut Dice| {
@@ -240,7 +268,7 @@ impl Case {
             case
         };
         let alone = with_fault(case, fault, dice);
-        let combined = with_fault(alone.clone(), fault.draw_second(dice), dice);
+        let combined = with_fault(alone.clone(), second_fault, dice);
         Cases {
             alone: alone.finish(duration_s),
             combined: combined.finish(duration_s),
@@ -259,6 +287,19 @@ impl Case {
         self
     }
 
+    pub(super) fn engine_count(&self) -> usize {
+        self.fleet.len().div_ceil(self.ranks_per_engine)
+    }
+
+    pub(super) fn engine(&self, rank: usize) -> usize {
+        rank / self.ranks_per_engine
+    }
+
+    pub(super) fn ranks(&self, engine: usize) -> Range<usize> {
+        let first = engine * self.ranks_per_engine;
+        first..self.fleet.len().min(first + self.ranks_per_engine)
+    }
+
     /// Returns the number of requests of well-behaved clients.
     pub(crate) fn good_requests(&self) -> usize {
         let is_good = |order: &&Order| order.effect == Effect::Harmless;
@@ -271,6 +312,14 @@ impl Case {
         match fault {
             Fault::Death => self.add_outages(State::Dead, begins_s, dice),
             Fault::Hang => self.add_outages(State::Hanging, begins_s, dice),
+            Fault::HungRank => {
+                self.description += "; 1 rank hangs";
+                self.changes.push(Change {
+                    at_s: begins_s,
+                    rank: dice.below(self.fleet.len()),
+                    transition: Transition::To(State::Hanging),
+                });
+            }
             Fault::Errors => {
                 let state = dice.one_of(&[State::Failing, State::FailingRequests]);
                 self.add_outages(state, begins_s, dice);
@@ -278,7 +327,7 @@ impl Case {
             Fault::OddEngine => {
                 let state = dice.one_of(&[State::WithOtherKey, State::WithoutToolParser]);
                 self.description += &format!("; 1 {state:?}");
-                let engine = dice.below(self.fleet.len());
+                let engine = dice.below(self.engine_count());
                 self.change(begins_s, engine, state);
             }
             Fault::Pause => self.add_pause(begins_s, dice),
@@ -300,16 +349,18 @@ impl Case {
     }
 
     fn add_transition(&mut self, at_s: f64, engine: usize, transition: Transition) {
-        self.changes.push(Change {
-            at_s,
-            engine,
-            transition,
-        });
+        for rank in self.ranks(engine) {
+            self.changes.push(Change {
+                at_s,
+                rank,
+                transition,
+            });
+        }
     }
 
     /// Returns one engine, two, or half of them, but never all.
     fn some_engines(&self, dice: &mut Dice) -> Vec<usize> {
-        let mut engines = Vec::from_iter(0..self.fleet.len());
+        let mut engines = Vec::from_iter(0..self.engine_count());
         dice.shuffle(&mut engines);
         let count = dice.one_of(&[1, 1, 2, engines.len() / 2]);
         engines.truncate(count.min(engines.len() - 1));
@@ -336,7 +387,7 @@ impl Case {
         let spread_s = dice.one_of(&[0.0, 2.0, 20.0]);
         let pause_s = spread_s + dice.scale(5.0..120.0);
         self.description += &format!("; paused for {pause_s:.0} s, within {spread_s} s");
-        for engine in 0..self.fleet.len() {
+        for engine in 0..self.engine_count() {
             let stops_s = begins_s + dice.uniform(0.0..spread_s);
             let resumes_s = begins_s + pause_s + dice.uniform(0.0..spread_s);
             self.add_transition(stops_s, engine, Transition::Pause);
@@ -350,8 +401,8 @@ impl Case {
         let lead_s = dice.uniform(8.0..20.0);
         self.description +=
             &format!("; paused for {pause_s:.0} s, one resumes {lead_s:.0} s early");
-        let early = dice.below(self.fleet.len());
-        for engine in 0..self.fleet.len() {
+        let early = dice.below(self.engine_count());
+        for engine in 0..self.engine_count() {
             self.add_transition(begins_s, engine, Transition::Pause);
             let delay_s = if engine == early {
                 0.0
@@ -369,7 +420,7 @@ impl Case {
 
     /// Gives some engines a limit below their share of the mean open requests, or all a limit above it.
     fn add_limits(&mut self, open_requests: f64, dice: &mut Dice) {
-        let mut engines = Vec::from_iter(0..self.fleet.len());
+        let mut engines = Vec::from_iter(0..self.engine_count());
         let mut factor = dice.uniform(1.0..2.0);
         if dice.chance(0.5) {
             engines = self.some_engines(dice);

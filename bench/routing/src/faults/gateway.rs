@@ -1,7 +1,7 @@
 //! One router with its node: [`Admission`] accepts a request, the scheduler places it, and [`Breakers`] decides the rest.
 //!
-//! The index is exact and has no lag. Only a first attempt may wait in the scheduler's queue, and only while half
-//! of the memory is free.
+//! The index is exact and has no lag. Only a first attempt may wait in the scheduler's queue. Without
+//! admission, it waits only while half of the memory is free.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,7 +22,6 @@ use kvindex_scheduler::{
 use super::Balancer;
 use super::case::Fault;
 use super::network::{Answer, Call, Network, Reply};
-use super::server::State;
 use crate::router::Timer;
 
 const GROUP: GroupId = GroupId(0);
@@ -38,16 +37,24 @@ pub(crate) enum Omission {
     HarmLimit,
     /// Every request is accepted, and the oldest ones are ended to make room.
     RefusalOnArrival,
+    /// The scheduler marks no rank as stalled, because no request is reported as sent.
+    StalledRanks,
 }
 
 impl Omission {
-    pub(crate) const ALL: [Self; 3] = [Self::Witness, Self::HarmLimit, Self::RefusalOnArrival];
+    pub(crate) const ALL: [Self; 4] = [
+        Self::Witness,
+        Self::HarmLimit,
+        Self::RefusalOnArrival,
+        Self::StalledRanks,
+    ];
 
     pub(crate) fn rule(self) -> &'static str {
         match self {
             Self::Witness => "silence counts only while a peer works",
             Self::HarmLimit => "at most one more engine after a possible harm",
             Self::RefusalOnArrival => "overload is refused on arrival",
+            Self::StalledRanks => "a stalled rank attracts no requests",
         }
     }
 
@@ -57,6 +64,7 @@ impl Omission {
             Self::Witness => Fault::Pause,
             Self::HarmLimit => Fault::Crash,
             Self::RefusalOnArrival => Fault::Overload,
+            Self::StalledRanks => Fault::HungRank,
         }
     }
 }
@@ -67,6 +75,10 @@ struct Accepted {
     history: History,
     /// `None` while it waits in the queue.
     sent: Option<Sent>,
+    /// The terms of its first attempt; `None` for a retry, which does not wait.
+    queue_timeout: Option<Duration>,
+    /// The engines of its last submission.
+    offered: Vec<EngineKey>,
 }
 
 struct Sent {
@@ -78,7 +90,8 @@ struct Sent {
 /// What the gateway has last seen of an engine.
 #[derive(Default)]
 struct Watch {
-    steps: u64,
+    /// The step counter of each rank.
+    steps: BTreeMap<usize, u64>,
     worked_at: Option<Duration>,
     /// The open probe, and the end of its time.
     probe: Option<(Call, Duration)>,
@@ -111,18 +124,21 @@ impl Gateway {
         match omission {
             Some(Omission::Witness) => rules.needs_witness = false,
             Some(Omission::HarmLimit) => rules.engines_after_harm = u8::MAX,
-            Some(Omission::RefusalOnArrival) | None => {}
+            Some(Omission::RefusalOnArrival | Omission::StalledRanks) | None => {}
         }
         let fleet = &network.case.fleet;
         let mut breakers = Breakers::new(rules);
         let mut scheduler = Scheduler::default();
-        let mut keys = Vec::new();
+        let engines = 0..network.case.engine_count();
+        let keys = engines
+            .clone()
+            .map(|_| breakers.add(GROUP, Role::Aggregate))
+            .collect();
         let mut candidates = Vec::new();
         for spec in fleet {
             let engine = scheduler.add_engine(Duration::ZERO);
             scheduler.set_cache_tokens(engine, Some(spec.cache_tokens()));
             candidates.push(Candidate::new(engine));
-            keys.push(breakers.add(GROUP, Role::Aggregate));
         }
         Self {
             omission,
@@ -131,7 +147,7 @@ impl Gateway {
             scheduler,
             candidates: Arc::new(candidates.into_iter().collect()),
             keys,
-            watches: fleet.iter().map(|_| Watch::default()).collect(),
+            watches: engines.map(|_| Watch::default()).collect(),
             accepted: BTreeMap::new(),
             queue_ticks: Timer::new(QUEUE_TICK_S),
         }
@@ -141,15 +157,38 @@ impl Gateway {
         self.keys.binary_search(&key).expect("no engine is removed")
     }
 
+    /// Returns the engines for a first attempt.
+    fn eligible(&self) -> Vec<EngineKey> {
+        let excluded = self.breakers.excluded(&self.keys);
+        let keys = self.keys.iter().copied();
+        keys.filter(|key| !excluded.contains(key)).collect()
+    }
+
+    /// Submits the waiting requests again that have gained an engine.
+    fn offer_new_engines(&mut self, network: &mut Network<'_>) {
+        let eligible = self.eligible();
+        let outdated = self.accepted.iter().filter(|(_, accepted)| {
+            accepted.sent.is_none() && eligible.iter().any(|key| !accepted.offered.contains(key))
+        });
+        for order in outdated.map(|(order, _)| *order).collect::<Vec<_>>() {
+            self.route(network, order, &self.eligible());
+        }
+    }
+
     /// Asks the scheduler for one of the `allowed` engines.
-    fn route(
-        &mut self,
-        network: &mut Network<'_>,
-        order: usize,
-        allowed: &[EngineKey],
-        queue_timeout: Duration,
-    ) {
-        let placed = &network.case.orders[order];
+    fn route(&mut self, network: &mut Network<'_>, order: usize, allowed: &[EngineKey]) {
+        let case = network.case;
+        let accepted = self
+            .accepted
+            .get_mut(&order)
+            .expect("the request is accepted");
+        accepted.offered = allowed.to_vec();
+        let queue_timeout = accepted.queue_timeout;
+        let placed = &case.orders[order];
+        let precedence = Precedence::default()
+            .with_flow(FlowId(placed.request.client.flow))
+            .with_priority((case.has_priorities && placed.is_interactive()).into())
+            .with_outranked(case.has_priorities && !placed.is_interactive());
         let request = &placed.request;
         let spec = network.case.fleet[0];
         let block_tokens = spec.block_tokens as u32;
@@ -157,8 +196,10 @@ impl Gateway {
             .with_prefix(Prefix::new(&request.blocks, block_tokens, 0))
             .with_max_output_tokens((spec.stages == Stages::Prefill).then_some(1))
             .with_conversation(request.conversation)
-            .with_precedence(Precedence::default().with_flow(FlowId(request.client.flow)))
-            .with_queue_timeout(queue_timeout)
+            .with_precedence(precedence)
+            .with_age(Duration::from_secs_f64(network.now - placed.at_s))
+            .with_queue_timeout(queue_timeout.unwrap_or_default())
+            .with_admission(case.has_admission && queue_timeout.is_some())
             .with_streamed(placed.is_streamed());
         let engines = self.candidates.engines().iter();
         let match_at = |engine: EngineId| {
@@ -167,7 +208,8 @@ impl Gateway {
                 .prefix(&request.blocks);
             (engine, Cached::on_device(blocks as u32 * block_tokens))
         };
-        let is_excluded = |engine: &EngineId| !allowed.contains(&self.keys[engine.index()]);
+        let is_excluded =
+            |engine: &EngineId| !allowed.contains(&self.keys[case.engine(engine.index())]);
         let offer = Offer::new(Arc::clone(&self.candidates))
             .with_excluded(engines.clone().filter(is_excluded).collect())
             .with_matches(engines.map(match_at).collect());
@@ -183,7 +225,13 @@ impl Gateway {
         let Decision::Assigned(assignment) = decision else {
             unreachable!("no simulated request is sheddable");
         };
-        let engine = assignment.plan.first().engine.index();
+        let rank = assignment.plan.first().engine.index();
+        let engine = network.case.engine(rank);
+        if self.omission != Some(Omission::StalledRanks) {
+            let known = scheduler::Request::default();
+            self.scheduler
+                .announce(network.time(), id_of(order), known, assignment.placement());
+        }
         let placed = &network.case.orders[order];
         let cached_tokens = u64::from(assignment.plan.first().cached.all);
         let form = if placed.is_streamed() {
@@ -211,7 +259,7 @@ impl Gateway {
             self.keys[engine],
             Blame::Own,
         );
-        let call = network.send(engine, Some(order));
+        let call = network.send(rank, Some(order));
         accepted.sent = Some(Sent {
             call,
             attempt,
@@ -259,8 +307,13 @@ impl Gateway {
             Outcome::Failed { failure, may_retry },
         );
         if may_retry && let Some(targets) = self.retry_targets(order, failure) {
-            self.breakers.pay(&self.accepted[&order].history, &targets);
-            self.route(network, order, &targets.engines, Duration::ZERO);
+            let accepted = self
+                .accepted
+                .get_mut(&order)
+                .expect("the request is accepted");
+            accepted.queue_timeout = None;
+            self.breakers.pay(&accepted.history, &targets);
+            self.route(network, order, &targets.engines);
         } else {
             self.finish(network, order, Answer::Failed);
         }
@@ -315,43 +368,47 @@ impl Gateway {
     /// Reads an engine's metrics, and the tokens of its streams.
     fn read(&mut self, network: &Network<'_>, engine: usize) {
         let now = network.time();
-        let server = &network.servers[engine];
-        if server.state() == State::Dead {
+        if network.is_dead(engine) {
             self.breakers
                 .set_presence(now, self.keys[engine], Presence::Unreachable);
-            self.watches[engine].steps = 0;
+            self.watches[engine].steps.clear();
             return;
         }
         self.breakers
             .set_presence(now, self.keys[engine], Presence::Up);
-        if network.has_metrics() {
-            let metrics = server.model().metrics();
-            let scrape = EngineScrape::default()
-                .with_running(metrics.running as u32)
-                .with_waiting(metrics.waiting as u32)
-                .with_kv_usage(metrics.usage);
-            self.scheduler
-                .record_scrape(now, &[EngineId(engine as u32)], scrape);
+        let ranks = network.case.ranks(engine);
+        let counts_steps = network.has_metrics() && network.case.counts_steps;
+        for rank in ranks {
+            let server = &network.servers[rank];
+            if network.has_metrics() {
+                let metrics = server.gauges();
+                let scrape = EngineScrape::default()
+                    .with_running(metrics.running as u32)
+                    .with_waiting(metrics.waiting as u32)
+                    .with_kv_usage(metrics.usage);
+                self.scheduler
+                    .record_scrape(now, &[EngineId(rank as u32)], scrape);
+            }
+            let mut shows_steps = counts_steps;
+            for (order, tokens) in network.streams(rank) {
+                self.scheduler
+                    .record_output(now, id_of(order), tokens as u32);
+                shows_steps = true;
+            }
+            let watch = &mut self.watches[engine];
+            let steps = server.steps(network.now);
+            let steps_before = watch.steps.insert(rank, steps).unwrap_or(0);
+            if steps != steps_before && shows_steps {
+                watch.worked_at = Some(now);
+            }
         }
-        let mut shows_steps = network.has_metrics() && network.case.counts_steps;
-        for (order, tokens) in network.streams(engine) {
-            self.scheduler
-                .record_output(now, id_of(order), tokens as u32);
-            shows_steps = true;
-        }
-        let watch = &mut self.watches[engine];
-        let steps = server.steps(network.now);
-        if steps != watch.steps && shows_steps {
-            watch.worked_at = Some(now);
-        }
-        watch.steps = steps;
     }
 
     fn act(&mut self, network: &mut Network<'_>, action: Action) {
         match action {
             Action::Probe(key) => {
                 let engine = self.engine_of(key);
-                let call = network.send(engine, None);
+                let call = network.send_to_engine(engine, None);
                 self.watches[engine].probe = Some((call, network.time() + PROBE_TIMEOUT));
             }
             Action::Hangs(key, hang) => self.leave(network, self.engine_of(key), hang),
@@ -369,22 +426,25 @@ impl Balancer for Gateway {
         if refuses && self.admission.check(flow, placed.bytes()).is_err() {
             return network.answer(order, Answer::Failed);
         }
+        let case = network.case;
+        let charge = self.admission.charge(flow, placed.bytes());
+        let is_memory_short = self.admission.accepted_bytes() > case.memory_bytes / 2;
+        let queue_timeout = if is_memory_short && !case.has_admission {
+            Duration::ZERO
+        } else if case.has_priorities && !placed.is_interactive() {
+            Duration::MAX
+        } else {
+            DEFAULT_QUEUE_TIMEOUT
+        };
         let accepted = Accepted {
-            charge: self.admission.charge(flow, placed.bytes()),
+            charge,
             history: self.breakers.arrive(GROUP, flow),
             sent: None,
+            queue_timeout: Some(queue_timeout),
+            offered: Vec::new(),
         };
         self.accepted.insert(order, accepted);
-        let excluded = self.breakers.excluded(&self.keys);
-        let mut allowed = self.keys.clone();
-        allowed.retain(|key| !excluded.contains(key));
-        let may_wait = self.admission.accepted_bytes() <= network.case.memory_bytes / 2;
-        let queue_timeout = if may_wait {
-            DEFAULT_QUEUE_TIMEOUT
-        } else {
-            Duration::ZERO
-        };
-        self.route(network, order, &allowed, queue_timeout);
+        self.route(network, order, &self.eligible());
         if !refuses {
             self.make_room(network);
         }
@@ -450,8 +510,8 @@ impl Balancer for Gateway {
         let mut open = Vec::new();
         for engine in 0..self.keys.len() {
             self.read(network, engine);
-            if network.servers[engine].state() == State::Dead {
-                dead.insert(EngineId(engine as u32));
+            if network.is_dead(engine) {
+                dead.extend(network.case.ranks(engine).map(|rank| EngineId(rank as u32)));
             }
             if let Some((call, ends_at)) = self.watches[engine].probe
                 && ends_at <= now
@@ -464,7 +524,10 @@ impl Balancer for Gateway {
             ));
         }
         let shows_work = |engine: usize| {
-            let is_idle = network.servers[engine].requests() == 0;
+            let is_idle = network
+                .case
+                .ranks(engine)
+                .all(|rank| network.servers[rank].requests() == 0);
             network.has_metrics() && (network.case.counts_steps || is_idle)
         };
         let observe = |engine: usize| Observation {
@@ -481,6 +544,7 @@ impl Balancer for Gateway {
         self.breakers.tick(now, &observations);
         // The node knows which engines are down, but not which ones the gateway has ejected.
         self.scheduler.set_unwanted(&dead);
+        self.offer_new_engines(network);
     }
 
     fn advance(&mut self, network: &mut Network<'_>) {
@@ -490,7 +554,16 @@ impl Balancer for Gateway {
         loop {
             for (id, decision) in self.scheduler.dispatch(network.time()) {
                 let decision = decision.expect("no engine is removed");
-                self.send(network, id.0 as usize, &decision);
+                let eligible = self.eligible();
+                if let Decision::Assigned(assignment) = &decision
+                    && let engine = network.case.engine(assignment.plan.first().engine.index())
+                    && !eligible.contains(&self.keys[engine])
+                {
+                    // The engine was ejected while the request waited.
+                    self.route(network, id.0 as usize, &eligible);
+                } else {
+                    self.send(network, id.0 as usize, &decision);
+                }
             }
             let actions = self.breakers.take_actions();
             if actions.is_empty() {

@@ -22,6 +22,7 @@ pub(super) struct Call {
     /// Also the number of its job in the engine.
     number: usize,
     pub(super) engine: usize,
+    rank: usize,
     /// The position in the case's orders; `None` for a probe.
     pub(super) order: Option<usize>,
 }
@@ -50,6 +51,7 @@ pub(super) enum Answer {
 pub(super) struct Network<'a> {
     pub(super) case: &'a Case,
     pub(super) now: f64,
+    /// One for each rank.
     pub(super) servers: Vec<Server>,
     pub(super) tally: Tally,
     /// The orders whose clients wait.
@@ -94,13 +96,33 @@ impl<'a> Network<'a> {
         self.now < self.case.metrics_fail_s
     }
 
-    /// Sends an order, or else a probe.
-    pub(super) fn send(&mut self, engine: usize, order: Option<usize>) -> Call {
+    /// Returns true if an engine accepts no connection. Its ranks die together.
+    pub(super) fn is_dead(&self, engine: usize) -> bool {
+        let mut ranks = self.case.ranks(engine);
+        ranks.any(|rank| self.servers[rank].state() == State::Dead)
+    }
+
+    /// Sends a call without naming a rank. Like vLLM, the engine chooses its least loaded one.
+    pub(super) fn send_to_engine(&mut self, engine: usize, order: Option<usize>) -> Call {
+        let load = |rank: &usize| {
+            let arriving = self
+                .in_transit
+                .iter()
+                .filter(|(_, call)| call.rank == *rank);
+            self.servers[*rank].requests() + arriving.count() as u64
+        };
+        let rank = self.case.ranks(engine).min_by_key(load);
+        self.send(rank.expect("an engine has a rank"), order)
+    }
+
+    /// Sends an order to a rank, or else a probe.
+    pub(super) fn send(&mut self, rank: usize, order: Option<usize>) -> Call {
         let number = self.next_number;
         self.next_number += 1;
         let call = Call {
             number,
-            engine,
+            engine: self.case.engine(rank),
+            rank,
             order,
         };
         self.calls.insert(number, call);
@@ -112,12 +134,12 @@ impl<'a> Network<'a> {
     pub(super) fn close(&mut self, call: Call) {
         self.calls.remove(&call.number);
         self.generating.remove(&call.number);
-        self.servers[call.engine].abort(self.now, call.number);
+        self.servers[call.rank].abort(self.now, call.number);
     }
 
     /// Closes a call although its client still waits, and counts that if the engine works.
     pub(super) fn abort(&mut self, call: Call) {
-        let server = &self.servers[call.engine];
+        let server = &self.servers[call.rank];
         let is_harmful = match server.state() {
             State::Hanging | State::Dead => false,
             _ if server.looks_paused(self.now) => self.generating.contains(&call.number),
@@ -146,9 +168,9 @@ impl<'a> Network<'a> {
         }
     }
 
-    /// Returns the streamed orders that an engine is decoding, with their tokens so far.
-    pub(super) fn streams(&self, engine: usize) -> impl Iterator<Item = (usize, u64)> {
-        let generated = self.servers[engine].generated(self.now);
+    /// Returns the streamed orders that a rank is decoding, with their tokens so far.
+    pub(super) fn streams(&self, rank: usize) -> impl Iterator<Item = (usize, u64)> {
+        let generated = self.servers[rank].generated(self.now);
         generated.filter_map(|(number, tokens)| {
             let call = self.calls.get(&number)?;
             let order = call.order?;
@@ -157,14 +179,14 @@ impl<'a> Network<'a> {
     }
 
     pub(super) fn kill_hanging_engines(&mut self) {
-        for engine in 0..self.servers.len() {
-            if self.servers[engine].state() == State::Hanging {
-                self.apply(engine, Transition::To(State::Dead));
+        for rank in 0..self.servers.len() {
+            if self.servers[rank].state() == State::Hanging {
+                self.apply(rank, Transition::To(State::Dead));
             }
         }
     }
 
-    /// Returns true if no call is open, and no engine has a request.
+    /// Returns true if no call is open, and no rank has a request.
     pub(super) fn is_idle(&self) -> bool {
         self.calls.is_empty() && self.servers.iter().all(|server| server.requests() == 0)
     }
@@ -199,16 +221,16 @@ impl<'a> Network<'a> {
     /// Lets the engines do all that is due at `now`.
     pub(super) fn advance(&mut self, now: f64) {
         self.now = self.now.max(now);
-        for engine in 0..self.servers.len() {
-            if self.servers[engine].next_time() <= self.now {
-                self.end_steps(engine);
+        for rank in 0..self.servers.len() {
+            if self.servers[rank].next_time() <= self.now {
+                self.end_steps(rank);
             }
         }
         while let Some(change) = self.changes.front().copied()
             && change.at_s <= self.now
         {
             self.changes.pop_front();
-            self.apply(change.engine, change.transition);
+            self.apply(change.rank, change.transition);
         }
         while let Some((at_s, call)) = self.in_transit.front().copied()
             && at_s <= self.now
@@ -225,8 +247,8 @@ impl<'a> Network<'a> {
             .is_some_and(|order| self.case.orders[order].is_streamed())
     }
 
-    fn end_steps(&mut self, engine: usize) {
-        for event in self.servers[engine].end_steps() {
+    fn end_steps(&mut self, rank: usize) {
+        for event in self.servers[rank].end_steps() {
             match event {
                 EngineEvent::FirstToken { request, .. } => {
                     let call = self.calls[&request];
@@ -249,8 +271,8 @@ impl<'a> Network<'a> {
         }
     }
 
-    fn apply(&mut self, engine: usize, transition: Transition) {
-        self.servers[engine].apply(self.now, transition);
+    fn apply(&mut self, rank: usize, transition: Transition) {
+        self.servers[rank].apply(self.now, transition);
         if transition != Transition::To(State::Dead) {
             return;
         }
@@ -259,7 +281,7 @@ impl<'a> Network<'a> {
             .front()
             .map_or(self.next_number, |(_, call)| call.number);
         for (_, call) in self.calls.range(..first_in_transit) {
-            if call.engine == engine {
+            if call.rank == rank {
                 self.replies.push_back((*call, Reply::Broken));
             }
         }
@@ -267,7 +289,7 @@ impl<'a> Network<'a> {
 
     fn deliver(&mut self, call: Call) {
         let order = call.order.map(|order| &self.case.orders[order]);
-        let server = &mut self.servers[call.engine];
+        let server = &mut self.servers[call.rank];
         let reply = match (server.state(), order.map(|order| order.effect)) {
             (State::Dead, _) => Reply::NotConnected,
             (_, None) if self.case.needs_key => Reply::Rejected,
@@ -292,15 +314,19 @@ impl<'a> Network<'a> {
     }
 
     fn crash(&mut self, engine: usize) {
-        self.apply(engine, Transition::To(State::Dead));
-        let restart = Change {
-            at_s: self.now + RESTART_S,
-            engine,
-            transition: Transition::To(State::Running),
-        };
-        let position = self
-            .changes
-            .partition_point(|change| change.at_s <= restart.at_s);
-        self.changes.insert(position, restart);
+        let at_s = self.now + RESTART_S;
+        let position = self.changes.partition_point(|change| change.at_s <= at_s);
+        for rank in self.case.ranks(engine) {
+            self.apply(rank, Transition::To(State::Dead));
+            let transition = Transition::To(State::Running);
+            self.changes.insert(
+                position,
+                Change {
+                    at_s,
+                    rank,
+                    transition,
+                },
+            );
+        }
     }
 }

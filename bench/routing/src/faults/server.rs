@@ -1,6 +1,6 @@
 //! An engine that can die, freeze, refuse and fail.
 
-use kvindex_emulator::model::{EngineEvent, EngineModel, Job, ModelSpec};
+use kvindex_emulator::model::{EngineEvent, EngineModel, Job, Metrics, ModelSpec};
 
 /// What an engine does with its requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +42,8 @@ pub(super) struct Server {
     frozen_s: f64,
     /// The number of steps at the end of the last pause.
     resumed_with: Option<u64>,
+    /// The gauges when it began to hang. vLLM updates them only after a step.
+    frozen_gauges: Option<Metrics>,
 }
 
 impl Server {
@@ -54,6 +56,7 @@ impl Server {
             changed_at: 0.0,
             frozen_s: 0.0,
             resumed_with: None,
+            frozen_gauges: None,
         }
     }
 
@@ -77,9 +80,14 @@ impl Server {
             Transition::Pause => self.pauses += 1,
             Transition::Resume => self.pauses -= 1,
         }
+        self.frozen_gauges = (self.state == State::Hanging).then(|| self.gauges());
         if transition == Transition::To(State::Dead) {
             self.model = EngineModel::new(self.spec);
         }
+    }
+
+    pub(super) fn gauges(&self) -> Metrics {
+        self.frozen_gauges.unwrap_or_else(|| self.model.metrics())
     }
 
     fn is_frozen(&self) -> bool {

@@ -230,17 +230,11 @@ fn describe_runs(row: &mut Row, runs: &[Run]) -> f64 {
     let each = Vec::from_iter(runs.iter().map(Run::figures));
     let figures = Figures::mean_of(&each);
     let waits = sorted(runs.iter().flat_map(Run::measured).map(Served::wait_s));
-    let refusals: usize = runs.iter().map(|run| run.refusals).sum();
-    let turns: usize = runs.iter().map(|run| run.served.len()).sum();
     row.set("turns/s", figures.completed)
         .set("hit rate, %", 100.0 * figures.hit_rate)
         .set("median TTFT, s", quantile(&waits, 0.5))
         .set("mean TTFT, s", figures.mean)
         .set("p99 TTFT, s", figures.p99)
-        .set("longest, s", highest(each.iter().map(|run| run.longest)))
-        .set(
-            "refusals for 100 turns",
-            100.0 * refusals as f64 / turns as f64,
-        );
+        .set("longest, s", highest(each.iter().map(|run| run.longest)));
     figures.completed
 }

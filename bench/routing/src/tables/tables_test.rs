@@ -174,8 +174,13 @@ fn flows_get_equal_shares_that_least_requests_does_not_give() {
 #[test]
 fn invariants_hold_under_faults() {
     // Single scenarios of these faults go either way, so their sums need more of them: chance decides how many streams an
-    // engine has when it dies, and under overload kvindex gains only where caches help.
-    let is_noisy = |fault| matches!(fault, Fault::Death | Fault::Crash | Fault::Overload);
+    // engine has when it dies, and under overload or with full engines kvindex gains only where caches help.
+    let is_noisy = |fault| {
+        matches!(
+            fault,
+            Fault::Death | Fault::Crash | Fault::Overload | Fault::Refusals
+        )
+    };
     let more = drafts(60..240).filter(|draft| is_noisy(Fault::of_seed(draft.seed)));
     let trials = Vec::from_iter(drafts(0..60).chain(more).map(faults::Trial::run));
     for fault in Fault::ALL {
@@ -186,12 +191,18 @@ fn invariants_hold_under_faults() {
 
 #[test]
 fn invariants_fail_without_a_rule() {
-    // A request that crashes three engines then leaves none, while the balancer keeps one.
-    let generator = Generator::new(&[])
-        .with_max_requests(REQUESTS)
-        .with_engines(3);
     for omission in Omission::ALL {
-        let seeds = (0..60).filter(|seed| Fault::of_seed(*seed) == omission.fault());
+        // A request that crashes three engines leaves none, while the balancer keeps one. Ranks
+        // share an address only in larger fleets.
+        let engines = if omission == Omission::StalledRanks {
+            4
+        } else {
+            3
+        };
+        let generator = Generator::new(&[])
+            .with_max_requests(REQUESTS)
+            .with_engines(engines);
+        let seeds = (0..240).filter(|seed| Fault::of_seed(*seed) == omission.fault());
         let drafts = seeds.filter_map(|seed| generator.draw(seed));
         let trials = Vec::from_iter(drafts.map(faults::Trial::run));
         let violations = faults::violations_without(&trials, omission);

@@ -158,7 +158,9 @@ impl Rendering {
         let error = match timeout(OVERTIME, rendered).await {
             Ok(Ok(rendered)) => return Some(rendered),
             // Log nothing: the request itself is at fault, and its client gets the same error from the engine.
-            Ok(Err(MediaError::Render(PromptError::Rejected(400 | 401 | 422)))) => return None,
+            Ok(Err(MediaError::Render(
+                PromptError::Rejected(400 | 401 | 422) | PromptError::TooLong(_),
+            ))) => return None,
             Ok(Err(error)) => error,
             Err(_) => PromptError::Failed("timed out".into()).into(),
         };

@@ -64,6 +64,8 @@ pub(super) struct RenderJob {
     pub(super) hashing: Option<BlockHashing>,
     /// The numbers of tokens above which the prompt is too long for some engines, but not for all.
     pub(super) length_limits: Vec<u64>,
+    /// The number of tokens above which every engine rejects the request, if that is known.
+    pub(super) rejected_above: Option<u32>,
     /// The bytes before a branch whose engine this replica does not know.
     pub(super) unseen_branch: Option<usize>,
 }
@@ -80,6 +82,17 @@ impl RenderJob {
             && self.unseen_branch.is_none_or(is_beyond)
             && known.render_time != RenderTime::Now
             && !self.length_limits.iter().any(may_exceed)
+    }
+
+    /// Converts a tokenizer's error. Its limit may be lower than that of an engine, which could
+    /// then still serve the request.
+    fn blind_reason(&self, error: PromptError) -> BlindReason {
+        match (&error, self.rejected_above) {
+            (PromptError::TooLong(limit), Some(largest)) if *limit >= largest => {
+                BlindReason::TooLong
+            }
+            _ => error.into(),
+        }
     }
 
     fn is_long(&self) -> bool {
@@ -169,6 +182,7 @@ impl Rendering {
             let deadline = self.timeout + wait_for_length(&job.request);
             match timeout(deadline, self.spawn(job, tokenizers, bytes, None)).await {
                 Ok(Ok(Ok(ids))) => return Rendered::Ids(ids),
+                Ok(Ok(Err(reason @ BlindReason::TooLong))) => return Rendered::Missing(reason),
                 Ok(Ok(Err(reason))) => reason,
                 Ok(Err(_)) => BlindReason::TokenizerFailed,
                 Err(_) => BlindReason::TokenizerLate,
@@ -248,7 +262,7 @@ impl Rendering {
             let ids = lease.run(work).await;
             drop(renewal);
             ids.map_or(Err(BlindReason::Displaced), |ids| {
-                ids.map_err(BlindReason::from)
+                ids.map_err(|error| job.blind_reason(error))
             })
         })
     }

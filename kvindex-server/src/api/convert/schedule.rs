@@ -2,7 +2,7 @@
 
 use kvindex_core::limits::{MAX_NAME_BYTES, MAX_PROMPT_TOKENS};
 use kvindex_proto::v1;
-use kvindex_scheduler::{DEFAULT_QUEUE_TIMEOUT, RequestId};
+use kvindex_scheduler::{DEFAULT_QUEUE_TIMEOUT, DeadlineAction, RequestId};
 use std::sync::Arc;
 use std::time::Duration;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
@@ -20,7 +20,6 @@ pub(crate) const MAX_REPORTS: usize = 1024;
 /// Maximum number of steps in a plan: pull, prefill and decode.
 pub(crate) const MAX_PLAN_STEPS: usize = 3;
 const MAX_FALLBACKS: u32 = 16;
-const MAX_QUEUE_TIMEOUT_MS: u32 = 300_000;
 /// vLLM's default limit of the choices of one request.
 const MAX_SEQUENCES: u32 = 16_384;
 const DEFAULT_LEASE_MS: u32 = 60_000;
@@ -140,11 +139,8 @@ impl<'a> ValidatedSchedule<'a> {
         prompt: &'a v1::Prompt,
         limits: &ApiLimits,
     ) -> Result<Self, ApiError> {
-        at_most(
-            "queue_timeout_ms",
-            message.queue_timeout_ms(),
-            MAX_QUEUE_TIMEOUT_MS,
-        )?;
+        v1::DeadlineAction::checked(message.at_deadline)
+            .map_err(|rule| ApiError::invalid("at_deadline", rule))?;
         at_most("lease_ms", message.lease_ms, MAX_LEASE_MS)?;
         at_most("fallbacks", message.fallbacks, MAX_FALLBACKS)?;
         at_most("sequences", message.sequences, MAX_SEQUENCES)?;
@@ -248,6 +244,11 @@ impl<'a> ValidatedSchedule<'a> {
             is_outranked: message.outranked,
             needs_admission: message.admission,
             queue_timeout: queue_timeout.unwrap_or(DEFAULT_QUEUE_TIMEOUT),
+            age: Duration::from_millis(message.age_ms.into()),
+            at_deadline: match message.at_deadline() {
+                v1::DeadlineAction::Unspecified | v1::DeadlineAction::Send => DeadlineAction::Send,
+                v1::DeadlineAction::Refuse => DeadlineAction::Refuse,
+            },
             is_streamed: message.streamed,
             always_split: message.always_split,
             fallbacks: message.fallbacks as usize,

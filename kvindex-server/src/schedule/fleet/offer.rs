@@ -225,6 +225,8 @@ fn request(
         .with_hint(hint)
         .with_precedence(precedence(terms))
         .with_queue_timeout(terms.queue_timeout)
+        .with_age(terms.age)
+        .with_deadline_action(terms.at_deadline)
         .with_admission(terms.needs_admission)
         .with_streamed(terms.is_streamed)
         .with_always_split(terms.always_split || fleet.roster.always_splits)

@@ -148,7 +148,8 @@ struct WaitingStage {
     draft: ResponseDraft,
     /// Its part of [`MAX_DRAFT_BYTES`].
     bytes: usize,
-    /// Other requests are refused only so that their caller submits them again.
+    /// The age in the call that has submitted the request.
+    age: Duration,
     is_sheddable: bool,
 }
 
@@ -165,10 +166,6 @@ impl OpenRequest {
             prompt: None,
             has_first_token: false,
         }
-    }
-
-    fn is_waiting(&self) -> bool {
-        matches!(self.stage, RequestStage::Waiting(_))
     }
 
     /// Returns true if the caller knows the request's engine, and so may have sent it.
@@ -208,11 +205,13 @@ impl OpenRequests {
 
     /// Returns the reply to a submission whose request is known; `None` if the request must be submitted.
     ///
-    /// A repetition whose `queue_timeout` is zero replaces a waiting request, so that a caller can end the wait.
+    /// A repetition replaces a waiting request if its `age` is higher, so that a caller can offer
+    /// other engines, or if its `queue_timeout` is zero, so that a caller can end the wait.
     pub(crate) fn repeat(
         &mut self,
         now: Duration,
         submitter: Submitter,
+        age: Duration,
         queue_timeout: Duration,
     ) -> Option<SchedulerReply> {
         if self.ended.contains(&submitter.id) {
@@ -220,7 +219,9 @@ impl OpenRequests {
         }
         self.dispatch(now);
         let open = self.open.get(&submitter.id)?;
-        if queue_timeout.is_zero() && open.is_waiting() {
+        if let RequestStage::Waiting(waiting) = &open.stage
+            && (age > waiting.age || queue_timeout.is_zero())
+        {
             return None;
         }
         Some(self.reply_to(now, submitter))
@@ -240,7 +241,7 @@ impl OpenRequests {
             draft,
             claimant,
         } = prepared;
-        if let Some(reply) = self.repeat(now, submitter, request.queue_timeout) {
+        if let Some(reply) = self.repeat(now, submitter, request.age, request.queue_timeout) {
             return reply;
         }
         let id = submitter.id;
@@ -253,6 +254,7 @@ impl OpenRequests {
             request.queue_timeout = Duration::ZERO;
             self.statistics.overflows += 1;
         }
+        let age = request.age;
         let is_sheddable = request.precedence.is_sheddable;
         let Ok(submission) = self.scheduler.submit(now, id, request, offer) else {
             return SchedulerReply::NoEngine;
@@ -261,6 +263,7 @@ impl OpenRequests {
         let stage = RequestStage::Waiting(Box::new(WaitingStage {
             draft,
             bytes,
+            age,
             is_sheddable,
         }));
         let mut open = OpenRequest::new(now, stage, self.claims.shared(&claimant), submitter.lease);

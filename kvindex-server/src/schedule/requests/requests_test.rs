@@ -202,6 +202,21 @@ fn repetition_without_a_queue_timeout_ends_the_wait() {
 }
 
 #[test]
+fn only_a_repetition_with_a_higher_age_replaces_a_waiting_request() {
+    let mut rig = Rig::new();
+    rig.submit(1);
+    rig.enlist(2, client(1));
+    // The second call is a late copy. The last two would be past their deadline.
+    for (age, timeout, is_sent) in [(5, 300, false), (4, 1, false), (6, 1, true)] {
+        let mut repeated = rig.prepared();
+        repeated.request.age = Duration::from_secs(age);
+        repeated.request.queue_timeout = Duration::from_secs(timeout);
+        assert_eq!(is_decided(&rig.submit_as(2, client(1), repeated)), is_sent);
+    }
+    assert_eq!(rig.counts(), (2, 0));
+}
+
+#[test]
 fn calls_in_any_order_leave_the_furthest_state() {
     let calls = [
         None,

@@ -15,6 +15,12 @@ class SchedulePolicy(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SCHEDULE_POLICY_LENGTH_BUCKETS: _ClassVar[SchedulePolicy]
     SCHEDULE_POLICY_ROUND_ROBIN: _ClassVar[SchedulePolicy]
 
+class DeadlineAction(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    DEADLINE_ACTION_UNSPECIFIED: _ClassVar[DeadlineAction]
+    DEADLINE_ACTION_SEND: _ClassVar[DeadlineAction]
+    DEADLINE_ACTION_REFUSE: _ClassVar[DeadlineAction]
+
 class StepKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     STEP_KIND_UNSPECIFIED: _ClassVar[StepKind]
@@ -63,6 +69,9 @@ SCHEDULE_POLICY_COST: SchedulePolicy
 SCHEDULE_POLICY_RANDOM: SchedulePolicy
 SCHEDULE_POLICY_LENGTH_BUCKETS: SchedulePolicy
 SCHEDULE_POLICY_ROUND_ROBIN: SchedulePolicy
+DEADLINE_ACTION_UNSPECIFIED: DeadlineAction
+DEADLINE_ACTION_SEND: DeadlineAction
+DEADLINE_ACTION_REFUSE: DeadlineAction
 STEP_KIND_UNSPECIFIED: StepKind
 STEP_KIND_PULL: StepKind
 STEP_KIND_PREFILL: StepKind
@@ -94,7 +103,7 @@ REQUEST_RESULT_FAILED: RequestResult
 REQUEST_RESULT_UNKNOWN: RequestResult
 
 class ScheduleRequest(_message.Message):
-    __slots__ = ("prompt", "candidates", "total_tokens", "conversation", "streamed", "request_id", "queue_timeout_ms", "lease_ms", "policy", "fallbacks", "always_split", "scope", "previous", "unmatched", "priority", "flow", "request_priority", "request_priority_crosses_flows", "sheddable", "sequences", "max_output_tokens", "keep_candidates", "candidates_id", "excluded", "client_id", "adapter_on_demand", "accepts_pulls", "outranked", "admission")
+    __slots__ = ("prompt", "candidates", "total_tokens", "conversation", "streamed", "request_id", "queue_timeout_ms", "at_deadline", "age_ms", "lease_ms", "policy", "fallbacks", "always_split", "scope", "previous", "unmatched", "priority", "flow", "request_priority", "request_priority_crosses_flows", "sheddable", "sequences", "max_output_tokens", "keep_candidates", "candidates_id", "excluded", "client_id", "adapter_on_demand", "accepts_pulls", "outranked", "admission")
     PROMPT_FIELD_NUMBER: _ClassVar[int]
     CANDIDATES_FIELD_NUMBER: _ClassVar[int]
     TOTAL_TOKENS_FIELD_NUMBER: _ClassVar[int]
@@ -102,6 +111,8 @@ class ScheduleRequest(_message.Message):
     STREAMED_FIELD_NUMBER: _ClassVar[int]
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     QUEUE_TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    AT_DEADLINE_FIELD_NUMBER: _ClassVar[int]
+    AGE_MS_FIELD_NUMBER: _ClassVar[int]
     LEASE_MS_FIELD_NUMBER: _ClassVar[int]
     POLICY_FIELD_NUMBER: _ClassVar[int]
     FALLBACKS_FIELD_NUMBER: _ClassVar[int]
@@ -131,6 +142,8 @@ class ScheduleRequest(_message.Message):
     streamed: bool
     request_id: int
     queue_timeout_ms: int
+    at_deadline: DeadlineAction
+    age_ms: int
     lease_ms: int
     policy: SchedulePolicy
     fallbacks: int
@@ -153,7 +166,7 @@ class ScheduleRequest(_message.Message):
     accepts_pulls: bool
     outranked: bool
     admission: bool
-    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., queue_timeout_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., priority: _Optional[int] = ..., flow: _Optional[str] = ..., request_priority: _Optional[int] = ..., request_priority_crosses_flows: bool = ..., sheddable: bool = ..., sequences: _Optional[int] = ..., max_output_tokens: _Optional[int] = ..., keep_candidates: bool = ..., candidates_id: _Optional[str] = ..., excluded: _Optional[_Iterable[int]] = ..., client_id: _Optional[int] = ..., adapter_on_demand: bool = ..., accepts_pulls: bool = ..., outranked: bool = ..., admission: bool = ...) -> None: ...
+    def __init__(self, prompt: _Optional[_Union[_query_pb2.Prompt, _Mapping]] = ..., candidates: _Optional[_Iterable[_Union[CandidateSet, _Mapping]]] = ..., total_tokens: _Optional[int] = ..., conversation: _Optional[str] = ..., streamed: bool = ..., request_id: _Optional[int] = ..., queue_timeout_ms: _Optional[int] = ..., at_deadline: _Optional[_Union[DeadlineAction, str]] = ..., age_ms: _Optional[int] = ..., lease_ms: _Optional[int] = ..., policy: _Optional[_Union[SchedulePolicy, str]] = ..., fallbacks: _Optional[int] = ..., always_split: bool = ..., scope: _Optional[int] = ..., previous: _Optional[_Union[PreviousTurn, _Mapping]] = ..., unmatched: _Optional[str] = ..., priority: _Optional[int] = ..., flow: _Optional[str] = ..., request_priority: _Optional[int] = ..., request_priority_crosses_flows: bool = ..., sheddable: bool = ..., sequences: _Optional[int] = ..., max_output_tokens: _Optional[int] = ..., keep_candidates: bool = ..., candidates_id: _Optional[str] = ..., excluded: _Optional[_Iterable[int]] = ..., client_id: _Optional[int] = ..., adapter_on_demand: bool = ..., accepts_pulls: bool = ..., outranked: bool = ..., admission: bool = ...) -> None: ...
 
 class CandidateSet(_message.Message):
     __slots__ = ("names", "dp_rank", "role", "pd_group")
@@ -424,7 +437,7 @@ class PullProblem(_message.Message):
     def __init__(self, worker_id: _Optional[str] = ..., message: _Optional[str] = ..., remedy: _Optional[str] = ...) -> None: ...
 
 class EngineSchedule(_message.Message):
-    __slots__ = ("worker_id", "dp_rank", "requests", "waiting_requests", "backlog_tokens", "context_tokens", "other_requests", "slowness", "ttft_ms", "backlog_ms", "batch_slots", "occupancy", "discounted_requests", "peer")
+    __slots__ = ("worker_id", "dp_rank", "requests", "waiting_requests", "backlog_tokens", "context_tokens", "other_requests", "slowness", "ttft_ms", "backlog_ms", "batch_slots", "occupancy", "discounted_requests", "peer", "stalled_ms")
     WORKER_ID_FIELD_NUMBER: _ClassVar[int]
     DP_RANK_FIELD_NUMBER: _ClassVar[int]
     REQUESTS_FIELD_NUMBER: _ClassVar[int]
@@ -439,6 +452,7 @@ class EngineSchedule(_message.Message):
     OCCUPANCY_FIELD_NUMBER: _ClassVar[int]
     DISCOUNTED_REQUESTS_FIELD_NUMBER: _ClassVar[int]
     PEER_FIELD_NUMBER: _ClassVar[int]
+    STALLED_MS_FIELD_NUMBER: _ClassVar[int]
     worker_id: str
     dp_rank: int
     requests: int
@@ -453,7 +467,8 @@ class EngineSchedule(_message.Message):
     occupancy: float
     discounted_requests: int
     peer: PeerSchedule
-    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., requests: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., context_tokens: _Optional[int] = ..., other_requests: _Optional[int] = ..., slowness: _Optional[float] = ..., ttft_ms: _Optional[float] = ..., backlog_ms: _Optional[float] = ..., batch_slots: _Optional[int] = ..., occupancy: _Optional[float] = ..., discounted_requests: _Optional[int] = ..., peer: _Optional[_Union[PeerSchedule, _Mapping]] = ...) -> None: ...
+    stalled_ms: int
+    def __init__(self, worker_id: _Optional[str] = ..., dp_rank: _Optional[int] = ..., requests: _Optional[int] = ..., waiting_requests: _Optional[int] = ..., backlog_tokens: _Optional[int] = ..., context_tokens: _Optional[int] = ..., other_requests: _Optional[int] = ..., slowness: _Optional[float] = ..., ttft_ms: _Optional[float] = ..., backlog_ms: _Optional[float] = ..., batch_slots: _Optional[int] = ..., occupancy: _Optional[float] = ..., discounted_requests: _Optional[int] = ..., peer: _Optional[_Union[PeerSchedule, _Mapping]] = ..., stalled_ms: _Optional[int] = ...) -> None: ...
 
 class ModelPulls(_message.Message):
     __slots__ = ("done", "slow", "failed", "unknown", "pulled_tokens", "timed", "total_ms", "ms_per_10k_tokens", "accepted", "proven")

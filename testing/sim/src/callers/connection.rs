@@ -10,18 +10,21 @@ use kvindex_client::tonic::body::Body;
 use kvindex_client::tonic::codegen::StdError;
 use kvindex_client::{http, v1};
 use kvindex_net::ConnectionInfo;
-use std::future::pending;
+use std::future::{pending, ready};
 use std::net::Ipv4Addr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use tokio::sync::oneshot;
 
+use super::batch_job::LONGER_TOKENS;
+use super::may_outlast_deadline;
 use crate::mutation::Mutation;
 use crate::network::{Delivery, node_at};
 use crate::node::Running;
 use crate::world::World;
 
 const SCHEDULE: &str = "/kvindex.v1.ScheduleService/Schedule";
+const POLL: &str = "/kvindex.v1.ScheduleService/PollDecisions";
 const REPORT: &str = "/kvindex.v1.ScheduleService/Report";
 /// A gRPC message follows a flag and its length.
 const FRAME_HEAD_BYTES: usize = 5;
@@ -42,6 +45,8 @@ pub(super) struct Connection {
 struct Call {
     head: http::request::Parts,
     body: Bytes,
+    /// Of a client's `Schedule` call: the time since the request's first call.
+    true_age_ms: u64,
 }
 
 impl Connection {
@@ -95,7 +100,16 @@ impl Connection {
             };
             let (head, body) = request.into_parts();
             let body = body.collect().await?.to_bytes();
-            let call = Call { head, body };
+            let mut call = Call {
+                head,
+                body,
+                true_age_ms: 0,
+            };
+            if let Some(request) = call.message::<v1::ScheduleRequest>(SCHEDULE) {
+                call.true_age_ms = world
+                    .requests
+                    .true_age_ms(request.request_id, world.trace.now_ms());
+            }
             if world.mutation == Mutation::CountTwice && call.head.uri.path() == REPORT {
                 let other = node % world.nodes_created() + 1;
                 tokio::spawn(deliver(
@@ -143,7 +157,7 @@ async fn deliver(
         plant_bug(world.mutation, &mut call);
         let response = tokio::select! {
             biased;
-            response = answer(&running, machine, call) => response,
+            response = answer(&world, &running, machine, call) => response,
             () = cancelled => None,
         };
         if response.as_ref().is_some_and(is_success) {
@@ -154,8 +168,14 @@ async fn deliver(
     network.exchange(machine, node, handle).await
 }
 
-async fn answer(running: &Running, machine: u64, call: Call) -> Option<http::Response<Body>> {
-    let mut request = http::Request::from_parts(call.head, axum::body::Body::from(call.body));
+async fn answer(
+    world: &World,
+    running: &Running,
+    machine: u64,
+    call: Call,
+) -> Option<http::Response<Body>> {
+    let mut request =
+        http::Request::from_parts(call.head.clone(), axum::body::Body::from(call.body.clone()));
     *request.version_mut() = http::Version::HTTP_2;
     request.extensions_mut().insert(ConnectionInfo {
         client: Ipv4Addr::new(10, 0, 0, u8::try_from(machine).ok()?).into(),
@@ -164,14 +184,41 @@ async fn answer(running: &Running, machine: u64, call: Call) -> Option<http::Res
     });
     let (head, body) = running.api.handle(request).await.into_parts();
     let whole = body.collect().await.ok()?;
-    Some(http::Response::from_parts(head, Body::new(whole)))
+    let trailers = whole.trailers().cloned().map(Ok);
+    let frame = whole.to_bytes();
+    observe_response(world, &call, &frame);
+    let body = Full::new(frame).with_trailers(ready(trailers));
+    Some(http::Response::from_parts(head, Body::new(body)))
+}
+
+/// Reports to the checker which requests wait, and how long their node says that they have waited.
+fn observe_response(world: &World, call: &Call, frame: &[u8]) {
+    if let Some(request) = call.message::<v1::ScheduleRequest>(SCHEDULE)
+        && let Some(response) = decode::<v1::ScheduleResponse>(frame)
+        && response.wait_list_id != 0
+    {
+        world
+            .requests
+            .enlisted(response.wait_list_id, request.request_id, call.true_age_ms);
+    }
+    if let Some(poll) = call.message::<v1::PollDecisionsRequest>(POLL) {
+        let response = decode::<v1::PollDecisionsResponse>(frame).unwrap_or_default();
+        for decision in &response.decisions {
+            world.requests.check_age(world, poll.wait_list_id, decision);
+        }
+    }
 }
 
 /// Tells the checker which requests a call names.
 fn observe(world: &World, call: &Call) {
     let now_ms = world.trace.now_ms();
     if let Some(request) = call.message::<v1::ScheduleRequest>(SCHEDULE) {
-        let hold_ms = u64::from(request.queue_timeout_ms() + request.lease_ms) + FETCH_TIME_MS;
+        let wait_ms = if may_outlast_deadline(&request) {
+            u32::MAX
+        } else {
+            request.queue_timeout_ms().saturating_sub(request.age_ms)
+        };
+        let hold_ms = u64::from(wait_ms) + u64::from(request.lease_ms) + FETCH_TIME_MS;
         world.requests.named(request.request_id, now_ms, hold_ms);
     }
     let message = call.message::<v1::ReportRequest>(REPORT);
@@ -202,10 +249,15 @@ fn is_success(response: &http::Response<Body>) -> bool {
 }
 
 fn plant_bug(mutation: Mutation, call: &mut Call) {
-    if let Some(mut request) = call.message::<v1::ScheduleRequest>(SCHEDULE)
-        && mutation == Mutation::StretchLease
-    {
-        request.lease_ms *= 10;
+    if let Some(mut request) = call.message::<v1::ScheduleRequest>(SCHEDULE) {
+        match mutation {
+            Mutation::StretchLease => request.lease_ms *= 10,
+            Mutation::ForgetAge => request.age_ms = 0,
+            Mutation::ShortestFirst if request.total_tokens == LONGER_TOKENS => {
+                request.request_priority = -1
+            }
+            _ => return,
+        }
         call.body = encode(&request);
     }
     if let Some(mut request) = call.message::<v1::ReportRequest>(REPORT)

@@ -1,6 +1,7 @@
 //! Routers that have their requests scheduled. They use the real client, and the real API of any node. Some leave while
 //! a request waits, some crash, and some repeat their calls.
 
+pub(crate) mod batch_job;
 mod blocking;
 mod connection;
 
@@ -102,6 +103,7 @@ fn draw_request(world: &World, rng: &mut Rng) -> v1::ScheduleRequest {
         // The long prompts keep the engines busy, so that requests wait.
         total_tokens: [0, 4_000, 60_000][rng.below(3)],
         queue_timeout_ms: Some([0, 400, 3_000, 3_000][rng.below(4)]),
+        at_deadline: [v1::DeadlineAction::Send, v1::DeadlineAction::Refuse][rng.below(2)].into(),
         sheddable: rng.percent(10),
         // Conversations return often, so that admission finds it worthwhile to hold others.
         conversation: rng.below(CONVERSATIONS).to_string(),
@@ -117,7 +119,13 @@ fn draw_patience(request: &v1::ScheduleRequest, rng: &mut Rng) -> (Duration, boo
         return (Duration::from_millis(rng.within(0..400)), true);
     }
     let queue_timeout = Duration::from_millis(request.queue_timeout_ms().into());
-    (queue_timeout + OVERTIME, false)
+    (queue_timeout + OVERTIME, may_outlast_deadline(request))
+}
+
+/// Returns true if admission may hold a request until its caller leaves.
+fn may_outlast_deadline(request: &v1::ScheduleRequest) -> bool {
+    let is_refused = request.sheddable || request.at_deadline() == v1::DeadlineAction::Refuse;
+    request.admission && request.queue_timeout_ms() > 0 && !is_refused
 }
 
 /// Takes one request through the client, from its call to its end.
@@ -135,7 +143,7 @@ async fn serve(world: Arc<World>, client: Client, request: v1::ScheduleRequest, 
             announce(&world, &client, &mut rng)
         }
         Ok(Err(_shed)) if is_sheddable => return,
-        Ok(Err(_refused)) => return world.requests.count(|counts| counts.not_admitted += 1),
+        Ok(Err(_refused)) => return world.requests.count(|counts| counts.refused += 1),
         Err(_) if is_leaving => return world.requests.count(|counts| counts.left += 1),
         Err(_) => {
             let detail = format!("the client has not returned after {patience:?}");
@@ -203,6 +211,7 @@ pub(crate) async fn run_last_requests(world: &Arc<World>) {
         let request = v1::ScheduleRequest {
             sheddable: false,
             admission: false,
+            at_deadline: v1::DeadlineAction::Send.into(),
             ..draw_request(world, &mut rng)
         };
         let before = StableScheduler::of(world);

@@ -39,7 +39,9 @@ use events::{DiskId, ProcessId, describe};
 pub(crate) use held::of as held_of;
 use ledger::Ledger;
 pub use requests::RequestCounts;
-pub(crate) use requests::{EMPTY_LEDGER, ONE_DECISION, RequestChecker, StableScheduler};
+pub(crate) use requests::{
+    EMPTY_LEDGER, NO_STARVATION, ONE_DECISION, RequestChecker, StableScheduler,
+};
 
 /// A violated invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,7 +6,10 @@
 //! | lease | no node keeps a request for longer than the last message about it allows |
 //! | empty ledger | a reported end releases the request at once; after the last end, all ledgers become empty |
 //! | counted once | the nodes together count each reported end once |
+//! | age | the wait that a node reports includes the time before a failover |
+//! | no starvation | a bounded number of requests passes a longer one; see `callers/batch_job.rs` |
 
+use kvindex_client::v1;
 use kvindex_core::worker::DEFAULT_TENANT;
 use kvindex_server::SchedulerState;
 use kvindex_server::node::Node as Server;
@@ -27,10 +30,14 @@ pub(crate) const ONE_DECISION: &str = "each request gets one decision";
 const LEASE: &str = "no reservation outlives its lease";
 pub(crate) const EMPTY_LEDGER: &str = "the ledger is empty after the last end";
 const COUNTED_ONCE: &str = "each end counts once";
+const AGE: &str = "a request keeps its age through a failover";
+pub(crate) const NO_STARVATION: &str = "no request starves within its priority";
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Time for a message's second hop, and for the scheduler's next tick.
 const MARGIN_MS: u64 = 400;
+/// Within this time, the client may repeat one call unchanged at other nodes.
+const CALL_TIME_MS: u64 = 500;
 /// Time in which the last requests end, and their leases run out.
 const DRAIN_TIME: Duration = Duration::from_secs(20);
 
@@ -41,8 +48,10 @@ pub struct RequestCounts {
     pub decided: u64,
     /// The part of them that has waited in the queue.
     pub waited: u64,
-    /// Requests that admission has refused.
-    pub not_admitted: u64,
+    /// Requests that were refused at their deadline, or by admission.
+    pub refused: u64,
+    /// Requests that waited again after a failover, and whose age was checked.
+    pub resubmitted: u64,
     /// Repeated calls whose plans were compared.
     pub compared: u64,
     /// Requests that no node has decided, so that their caller chose an engine.
@@ -57,7 +66,8 @@ impl AddAssign for RequestCounts {
     fn add_assign(&mut self, other: Self) {
         self.decided += other.decided;
         self.waited += other.waited;
-        self.not_admitted += other.not_admitted;
+        self.refused += other.refused;
+        self.resubmitted += other.resubmitted;
         self.compared += other.compared;
         self.undecided += other.undecided;
         self.left += other.left;
@@ -70,7 +80,8 @@ impl fmt::Display for RequestCounts {
         let Self {
             decided,
             waited,
-            not_admitted,
+            refused,
+            resubmitted,
             compared,
             undecided,
             left,
@@ -78,7 +89,7 @@ impl fmt::Display for RequestCounts {
         } = self;
         write!(
             f,
-            "requests: {decided} decided, {waited} of them after a wait; {not_admitted} not admitted; {compared} repeated; \
+            "requests: {decided} decided, {waited} of them after a wait; {refused} refused; {resubmitted} kept their age after a failover; {compared} repeated; \
              {undecided} without a node's decision; {left} left; {crashes} crashes of callers"
         )
     }
@@ -91,6 +102,10 @@ pub(crate) struct RequestChecker(Mutex<Seen>);
 struct Seen {
     /// By request id.
     holds: BTreeMap<u64, Hold>,
+    /// The time of the first `Schedule` call, by request id.
+    first_calls: BTreeMap<u64, u64>,
+    /// The true age at which a request joined a wait list, by the ids of list and request.
+    enlisted_ages: BTreeMap<(u64, u64), u64>,
     /// The requests whose end has reached a node, with the first such node and its latest process.
     arrived_ends: BTreeMap<u64, (u64, u64)>,
     /// The ends that were repeated after a restart of that node, which has lost its count and counts them anew.
@@ -180,6 +195,35 @@ impl RequestChecker {
         let hold = seen.holds.entry(id).or_default();
         hold.until_ms = hold.until_ms.max(now_ms + hold_ms);
         hold.longest_ms = hold.longest_ms.max(hold_ms);
+    }
+
+    /// Records a `Schedule` call, and returns the time since the request's first one.
+    pub(crate) fn true_age_ms(&self, id: u64, now_ms: u64) -> u64 {
+        now_ms - *self.0.lock().first_calls.entry(id).or_insert(now_ms)
+    }
+
+    /// Records that a node has put a request of this true age into a wait list.
+    pub(crate) fn enlisted(&self, list_id: u64, id: u64, age_ms: u64) {
+        self.0.lock().enlisted_ages.insert((list_id, id), age_ms);
+    }
+
+    /// Checks that the wait in a decision includes the time before the request joined the list.
+    pub(crate) fn check_age(&self, world: &World, list_id: u64, decision: &v1::WaitDecision) {
+        let id = decision.request_id;
+        let age_ms = self.0.lock().enlisted_ages.remove(&(list_id, id));
+        let (Some(age_ms), Some(response)) = (age_ms, &decision.response) else {
+            return;
+        };
+        if response.plan.is_empty() || age_ms <= CALL_TIME_MS {
+            return;
+        }
+        self.count(|counts| counts.resubmitted += 1);
+        let waited_ms = u64::from(response.waited_ms);
+        if waited_ms + CALL_TIME_MS < age_ms {
+            let detail =
+                format!("request {id:x} came after {age_ms} ms, and has waited {waited_ms} ms");
+            world.checker.fail(AGE, detail);
+        }
     }
 
     /// Records that a node has got the ends of these requests.
